@@ -12,6 +12,7 @@
     rocks_sizes    estimates the size of key ranges, from the rows that rocks_samples draws
     deleted_rows   tracks large deleted rows to trigger RocksDB compactions
     tombstones     samples deleted keys, so that a scan can stop before it skips too many
+    writeback      sends new tables to the device gradually, so that they don't delay the log
     boot           reconciles the engine and the log after a crash (a pure function)
     checkpoint     snapshots as byte streams
     integrity      finds and remembers damage, and keeps it out of copies

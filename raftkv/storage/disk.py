@@ -43,6 +43,8 @@ FILL_BYTES = 1 << 20
 """Files are filled with zeros, and read for their checksums, in pieces of this size. That bounds the memory and the
 time that one system call takes."""
 ZEROS = bytes(FILL_BYTES)
+FILL_REST_S = 0.05
+"""The pause between the pieces of a file that isn't urgent, in which the log has the device to itself."""
 SYNC_BYTES = 4 << 20
 """A large file is synced after every so many bytes. One sync at its end would stall every log on the same device."""
 TEMPORARY_SUFFIX = ".tmp"
@@ -207,6 +209,7 @@ class Disk(ABC):
             for offset in range(len(head), filled_bytes, FILL_BYTES):
                 if offset > len(head):
                     file.sync()  # one sync of all pieces would hold up everybody else's on this device
+                    self._rest()
                 file.write(offset, ZEROS[: min(FILL_BYTES, size_bytes - offset)])
             file.sync()
             self.move(temporary, path)
@@ -217,6 +220,12 @@ class Disk(ABC):
             raise
         file.path = path
         return file
+
+    def set_urgent(self, is_urgent: bool) -> None:  # noqa: B027 - only a real disk takes time
+        """Say whether the last `create_in_background` must hurry. It does by default, and if other bulk work waits."""
+
+    def _rest(self) -> None:  # noqa: B027
+        pass
 
     def _remove_failed(self, path: str) -> None:
         """Remove an unfinished file, to free its space. If that fails, it stays until the next start-up."""
@@ -561,6 +570,17 @@ class OsDisk(Disk):
         """How many writes to the log were given to its thread, and aren't reported as ended. Until they are, no direct
         write may begin."""
         self._locks: dict[str, tuple[int, ...]] = {}
+        self._urgent = threading.Event()
+        self._urgent.set()
+
+    def set_urgent(self, is_urgent: bool) -> None:
+        if not is_urgent:
+            self._urgent.clear()
+        elif not self._urgent.is_set():
+            self._urgent.set()
+
+    def _rest(self) -> None:
+        self._urgent.wait(FILL_REST_S)
 
     def read(self, path: str) -> bytes:
         with open(path, "rb") as file:
@@ -650,6 +670,8 @@ class OsDisk(Disk):
         return os.urandom(count)
 
     def submit(self, lane: int, job: Job, done: Done) -> None:
+        if lane == BULK_LANE:
+            self.set_urgent(True)
         self._lanes[lane].submit(getattr(self, job.operation), job.arguments, done)
 
     def write_and_sync(self, file: DiskFile, writes: Sequence[tuple[int, bytes]], done: Done) -> None:
@@ -728,6 +750,7 @@ class OsDisk(Disk):
 
     def close(self) -> None:
         self._close_direct()
+        self.set_urgent(True)
         for lane in self._lanes:
             lane.close()
         for path in list(self._locks):

@@ -36,6 +36,7 @@ from raftkv.storage.inspection import Inspector
 from raftkv.storage.rocks_inspector import RocksInspector
 from raftkv.storage.rocks_sizes import sampled_sizes, small_size
 from raftkv.storage.tombstones import SAMPLE_STRIDE, Tombstones
+from raftkv.storage.writeback import Writeback
 
 BLOOM_BITS_PER_KEY: Final = 10
 TABLE_FORMAT_VERSION: Final = 6
@@ -59,8 +60,9 @@ because it has the applied row, so each compaction rewrites the whole next level
 leaves room for the writes that arrive during a compaction."""
 DELETED_SHARE: Final = 0.25
 """RocksDB soon compacts a table in which a larger share of the rows are deletions, without waiting for later writes."""
-COMPACTION_NICENESS: Final = 10
-"""On a busy machine compactions get the processor after clients' requests. RocksDB's own setting would starve them."""
+NICENESS: Final = {"rocksdb:high": 5, "rocksdb:low": 10}
+"""By thread name: on a busy machine, flushes and compactions get the processor after clients' requests. RocksDB's own
+setting would starve them."""
 LOG_FILE_BYTES_MAX: Final = 1 << 20
 READ_ONLY_FILES_MAX: Final = 32
 """How many files a read-only engine, or a salvage's working copy, keeps open. A restore has one for each group."""
@@ -131,9 +133,12 @@ class RocksEngine:
             self._db.set_write_options(write_options)
         except Exception as error:  # rocksdict raises bare Exception
             raise EngineUnreadable(directory, _one_line(error)) from error
+        self._writeback: Writeback | None = None
         if compacts and not read_only:
-            for thread in threads_named("rocksdb:low"):
-                lower_priority(thread, COMPACTION_NICENESS)
+            self._writeback = Writeback(directory)
+            for name, niceness in NICENESS.items():
+                for thread in threads_named(name):
+                    lower_priority(thread, niceness)
 
     def get(self, key: bytes) -> bytes | None:
         recent = self._recent
@@ -189,9 +194,9 @@ class RocksEngine:
         `Rdict.items` would just end there. `options` is an argument only to stay alive: it holds the bytes of the upper
         bound, and RocksDB has no more than a pointer to them.
         """
-        valid, key, value, step = cursor.valid, cursor.key, cursor.value, cursor.next
-        while valid():
-            yield key(), value()
+        key, value, step = cursor.key, cursor.value, cursor.next
+        while (found := key()) is not None:
+            yield found, value()
             step()
         try:
             cursor.status()
@@ -382,6 +387,8 @@ class RocksEngine:
             self._db.close()
         except Exception:
             pass  # its last flush failed: what it held comes back from the log
+        if self._writeback is not None:
+            self._writeback.close()
 
     async def estimate_sizes(self, ranges: Sequence[Range], key_offset: int = 0) -> list[int]:
         await self._settled()

@@ -52,6 +52,8 @@ SEGMENT_BYTES = 16 << 20
 BATCH_BYTES_MAX = 1 << 19
 """A batch that has grown beyond this takes no more appends. That bounds the size of one write, and so the time for
 which its sync holds up others on the same device."""
+URGENT_SHARE = 0.65
+"""The next segment is begun when the active one is half full. It is filled slowly until this share is used."""
 MARK_INTERVAL_S = 5.0
 
 
@@ -455,7 +457,11 @@ class Wal:
         self._note_submitted(batch)
         self._disk.write_and_sync(self._file, (write,), self._written)
         if self._next is None and 2 * self._position > self._active.header.size_bytes and not self._no_room_ahead:
-            self._prepare(self._segment_bytes)
+            if self._position > URGENT_SHARE * self._active.header.size_bytes:
+                self._prepare(self._segment_bytes)
+            elif not self._preparing:
+                self._prepare(self._segment_bytes)
+                self._disk.set_urgent(False)
 
     def _written(self, result: Any, error: Exception | None) -> None:
         if self._ended:
@@ -560,6 +566,7 @@ class Wal:
 
     def _prepare(self, size_bytes: int) -> None:
         if self._preparing:
+            self._disk.set_urgent(True)
             return
         self._preparing = True
         segment = self._following(size_bytes)

@@ -160,6 +160,30 @@ def test_a_file_that_is_only_allocated_gets_no_direct_writes(tmp_path: Path) -> 
     disk.close()
 
 
+@pytest.mark.parametrize("cause", ["urgent", "other job", "close"])
+def test_slow_fill_hurries_when_something_waits_for_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    monkeypatch.setattr(disk_module, "FILL_REST_S", 10 * HANG_S)
+    disk, path, gate = OsDisk(), tmp_path / "f", threading.Event()
+    disk.gate = gate.wait
+
+    async def scenario() -> None:
+        created = asyncio.get_running_loop().create_future()
+        disk.run("gate")
+        disk.create_in_background(str(path), 3 << 20, b"", lambda file, _: created.set_result(file))
+        disk.set_urgent(False)
+        gate.set()
+        await asyncio.sleep(0.1)
+        assert not path.exists()
+        {"urgent": lambda: disk.set_urgent(True), "other job": lambda: disk.run("gate"), "close": disk.close}[cause]()
+        (await asyncio.wait_for(created, HANG_S)).close_now()
+
+    run(scenario())
+    disk.close()
+    assert path.read_bytes() == bytes(3 << 20)
+
+
 def test_a_failed_job_reports_its_error(place: tuple[Disk, str]) -> None:
     disk, root = place
 

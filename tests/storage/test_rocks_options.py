@@ -117,11 +117,12 @@ def test_a_bulk_load_defers_compactions_until(end: str, tmp_path: Path, monkeypa
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has priorities per thread")
-def test_compactions_run_at_a_lower_priority(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("name", "niceness"), [("rocksdb:high", 5), ("rocksdb:low", 10)])
+def test_flushes_and_compactions_run_at_a_lower_priority(tmp_path: Path, name: str, niceness: int) -> None:
     own = os.getpriority(os.PRIO_PROCESS, 0)
     RocksEngine(str(tmp_path)).close()
-    priorities = {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads_named("rocksdb:low")}
-    assert priorities == {min(19, own + rocks.COMPACTION_NICENESS)}
+    priorities = {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads_named(name)}
+    assert priorities == {min(19, own + niceness)}
     assert os.getpriority(os.PRIO_PROCESS, 0) == own
 
 

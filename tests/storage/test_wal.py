@@ -13,6 +13,7 @@ from raftkv.raft.membership import Membership
 from raftkv.storage.disk import TEMPORARY_SUFFIX, Job
 from raftkv.storage.errors import Corruption, DiskFailed
 from raftkv.storage.wal import Wal
+from raftkv.storage.wal_format import SECTOR_BYTES
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.helpers import (
     DIRECTORY,
@@ -195,6 +196,22 @@ def test_after_a_bulk_load_the_log_moves_to_a_filled_segment(disk: FakeDisk, loa
     run(scenario())
     disk.power_loss()
     assert open_wal(disk)[1].entries == entries(1, loaded + 12)
+
+
+def test_next_segment_becomes_urgent_before_the_log_needs_it(disk: FakeDisk) -> None:
+    calls = []
+
+    async def scenario() -> None:
+        wal, _ = open_wal(disk, segment_bytes=100 * SECTOR_BYTES)
+        disk.set_urgent = lambda is_urgent: calls.append((is_urgent, wal.last_index))
+        for index in range(1, 80):
+            await append(wal, None, entries(index, index))
+        assert wal.segments == 1
+
+    disk.latency_s = lambda job: 1.0 * (job.operation == "create")
+    run_virtual(scenario())
+    (first, begun), (second, hurried), *_ = calls
+    assert (first, second, hurried - begun) == (False, True, 15)
 
 
 def test_a_batch_larger_than_a_segment_gets_a_segment_of_its_size(disk: FakeDisk) -> None:
