@@ -26,7 +26,9 @@ from raftkv.storage.store import Store
 WAITING_MAX: Final = 64
 """Further slices are refused as Busy, because their clients would time out and resend them."""
 REST_S: Final = 0.002
-"""The pause after a full slice, if other clients are active."""
+REST_S_PER_PRESSURE: Final = 0.008
+REST_S_MAX: Final = 0.05
+"""If other clients are active, a pause follows each full slice. It grows with their queueing delay."""
 WINDOW_MAX: Final = 3
 WINDOW_STEP_S: Final = 0.01
 LATENCIES_KEPT: Final = 32
@@ -89,5 +91,10 @@ class SliceQueue:
         request.client.deliver(request.request_id, result)
         self._latencies_s.append(self._loop.time() - admitted_s)
         keys: int = request.command[_ROWS_MAX]
-        rest_s = REST_S * keys / SLICE_KEYS_MAX if self._serving.require_replica().has_clients() else 0.0
-        self._loop.call_later(rest_s, self._admit, keys)
+        self._loop.call_later(self._rest_s() * keys / SLICE_KEYS_MAX, self._admit, keys)
+
+    def _rest_s(self) -> float:
+        replica = self._serving.require_replica()
+        if not replica.has_clients():
+            return 0.0
+        return min(REST_S_MAX, REST_S + REST_S_PER_PRESSURE * replica.client_pressure())

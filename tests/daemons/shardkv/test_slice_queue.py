@@ -23,6 +23,7 @@ class Leader:
     def __init__(self, count: int, keys: int = SLICE_KEYS_MAX, has_clients: bool = True) -> None:
         self.logged: list[tuple[Any, Any]] = []
         self.has_clients = lambda: has_clients
+        self.client_pressure = lambda: 0.0
         self.client = Mock(closed=False)
         self.queue = SliceQueue(Mock(shards=Mock(serving={})), Mock(), Mock(require_replica=lambda: self))
         for number in range(count):
@@ -51,10 +52,12 @@ def test_one_full_slice_or_several_small_ones_are_in_the_log() -> None:
     run_virtual(run())
 
 
-def test_leader_pauses_after_a_slice_if_other_clients_write() -> None:
+@pytest.mark.parametrize(("pressure", "rest_s"), [(0.0, 0.002), (2.0, 0.018), (100.0, 0.05)])
+def test_pause_after_a_slice_grows_with_the_delay_of_other_clients(pressure: float, rest_s: float) -> None:
     async def run() -> None:
         leader = Leader(2)
-        await leader.answer([0], wait_s=REST_S / 2)
+        leader.client_pressure = lambda: pressure
+        await leader.answer([0], wait_s=rest_s - REST_S / 2)
         assert not leader.logged
         await asyncio.sleep(REST_S)
         assert leader.logged
