@@ -39,6 +39,9 @@ from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, SHARDS_MAX, WATCH_
 
 EXACT: Final = 16
 """The flag of a watch on one key instead of a prefix. `messages.FOLLOWER_OK` and `KEYS_ONLY` apply, too."""
+RESUMES: Final = 64
+"""The client accepts a key as a page's `more`, and lists on after that key. Such a page may be empty: it ends where the
+engine would have to skip too many deleted rows."""
 
 PUT: Final = 0
 TTL: Final = 1

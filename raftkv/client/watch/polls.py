@@ -23,7 +23,7 @@ from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, Unavailable
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.messages import FOLLOWER_OK, Verb
-from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, GONE, PUT, RESET, TTL, WatchOp
+from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, GONE, PUT, RESET, RESUMES, TTL, WatchOp
 
 T = TypeVar("T")
 
@@ -62,7 +62,7 @@ class Polls:
     def __init__(self, cluster: Cluster, prefix: bytes, flags: int, *, any_replica: bool) -> None:
         self._cluster = cluster
         self._prefix = prefix
-        self._flags = flags
+        self._flags = flags | RESUMES
         self.selection = (prefix, flags)
         self._any_replica = any_replica
         self._own: dict[int, Replicas] = {}
@@ -236,5 +236,6 @@ def _are_valid(left: Any, arrived: Any, pages: Any) -> bool:
     return (
         all([type(field) for field in item] == [int, int, int] for item in left)
         and all([type(field) for field in item] == [int, int] for item in arrived)
-        and all((pairs or not more) and all(len(pair) >= 3 for pair in pairs) for _, pairs, more in pages)
+        and all(pairs or not more or type(more) is bytes for _, pairs, more in pages)
+        and all(len(pair) >= 3 for _, pairs, _ in pages for pair in pairs)
     )

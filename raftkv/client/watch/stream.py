@@ -368,7 +368,9 @@ class Watch:
         changes = [change for change in reply.changes if self._is_listed(change.shard, change.key)]
         for shard, pairs, more in reply.pages:
             changes += [listed(shard, pair) for pair in pairs]
-            if more:
+            if type(more) is bytes:
+                self._unlisted[shard] = more
+            elif more:
                 last_key, *_ = pairs[-1]
                 self._unlisted[shard] = last_key
             else:

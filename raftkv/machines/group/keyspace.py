@@ -177,20 +177,15 @@ class Keyspace:
                     yield Pair(key, value, left_ms)
 
     def stored(
-        self, engine: StorageEngine, shard: Shard, prefix: bytes, after_key: bytes | None
+        self, engine: StorageEngine, shard: Shard, prefix: bytes, low: bytes, high: bytes | None
     ) -> Iterator[tuple[bytes, bytes, int, int]]:
-        """Yield (key, value, version, type) of the keys that begin with `prefix` and follow `after_key`, ascending.
+        """Yield (key, value, version, type) of the keys in [low, high) that begin with `prefix`, ascending.
 
         This is the state that the history describes: locks are ignored, and an expired key remains until its purge.
         """
-        base = shard.value_prefix
-        start, end = base + prefix, prefix_end(base + prefix)
-        if after_key is not None:
-            start = max(start, base + after_key + b"\x00")
-        if start < end:
-            for row_key, row in engine.scan(start, end):
-                value, version = unpack_value(row)
-                yield row_key[len(base) :], b"" if kind_of(row) else value, version, kind_of(row)
+        for row_key, row in self.rows(engine, shard, prefix, low, high):
+            value, version = unpack_value(row)
+            yield key_of(shard, row_key), b"" if kind_of(row) else value, version, kind_of(row)
 
     def rows(
         self, source: Overlay | StorageEngine, shard: Shard, prefix: bytes, low: bytes, high: bytes | None
@@ -400,17 +395,19 @@ class Keyspace:
         if len(rows) > MARKED_KEYS_MAX:
             floor = sorted(versions)[-1 - MARKED_KEYS_MAX]
             raise_floor(view, shard, int.from_bytes(floor))
-        history, number, revision, key_offset = self._history, shard.number, shard.revision, len(shard.value_prefix)
+        key_offset = len(shard.value_prefix)
+        keys: list[bytes] = []
         for position, (row_key, row) in enumerate(rows):  # mypyc has no native `zip(strict=True)`
             if len(row) >= ROW_BYTES_MIN:
                 view.get(row_key)  # the engine reclaims a large row's space promptly only if it has seen its size
             key = row_key[key_offset:]  # `key_of`, inlined
+            keys.append(key)
+            view.delete(row_key)
             if versions[position] > floor:
-                self._remove(view, shard, DELETE, key, row)
+                self._trace_delete(view, shard, key, int.from_bytes(versions[position]))
             else:
-                history.add(number, revision, DELETE, key, None, 0)
-                view.delete(row_key)
                 _set_trace(shard, key)
+        self._history.add_deletes(shard.number, shard.revision, keys)
 
     def next_revision(self, shard: Shard) -> None:
         shard.revision += 1

@@ -23,10 +23,11 @@ from raftkv.machines.group.history import (
     VALUE,
     Record,
 )
+from raftkv.machines.group.keyspace import SKIPS_MAX
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.limits import WATCH_REPLY_BYTES_MAX
 from raftkv.protocol.messages import KEYS_ONLY
-from raftkv.protocol.watch_messages import CURRENT, GONE, PARTIAL, PUT, RESET, TTL, PollBody
+from raftkv.protocol.watch_messages import CURRENT, GONE, PARTIAL, PUT, RESET, RESUMES, TTL, PollBody
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
@@ -201,16 +202,21 @@ class WatchReads:
             batch.is_due = True
 
     def _list(self, batch: Batch, engine: StorageEngine, poll: PollBody) -> None:
-        pairs_left = LISTED_MAX
+        pairs_left, skips_left, prefix = LISTED_MAX, SKIPS_MAX, poll.filter.prefix
         for number, after_key in poll.unlisted:
             shard = self._shards.serving.get(number)
             if shard is None or not poll.follows(number):
                 continue
             pairs: list[list[Any]] = []
-            more = False
-            for key, value, version, kind in self._keyspace.stored(engine, shard, poll.filter.prefix, after_key):
-                if not poll.filter.matches(key):
-                    break
+            more: bool | bytes = False
+            low = b"" if after_key is None else after_key + b"\x00"
+            high = prefix + b"\x00" if poll.filter.is_exact else None
+            if poll.filter.flags & RESUMES:
+                stop, skips = self._keyspace.reach(engine, shard, prefix, low, high, skips_left)
+                skips_left -= skips
+                if stop is not None:
+                    more, high = stop, stop + b"\x00"
+            for key, value, version, kind in self._keyspace.stored(engine, shard, prefix, low, high):
                 if pairs and (pairs_left <= 0 or batch.size_bytes > WATCH_REPLY_BYTES_MAX):
                     more = True
                     break
@@ -222,7 +228,7 @@ class WatchReads:
             batch.pages.append([number, pairs, more])
             batch.cost += LISTED_COST * (1 + len(pairs))
             batch.is_due = True
-            if pairs_left <= 0 or batch.size_bytes > WATCH_REPLY_BYTES_MAX:
+            if pairs_left <= 0 or skips_left <= 0 or batch.size_bytes > WATCH_REPLY_BYTES_MAX:
                 break
 
 

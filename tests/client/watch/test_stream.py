@@ -16,6 +16,8 @@ from raftkv.machines.records import Pair
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Unavailable
 from raftkv.sim.cluster import shards_of
+from raftkv.storage.engine import Reach
+from raftkv.storage.memory import MemoryEngine
 from tests.client.watch.rig import KEYS, SHARDS, WatchRig, by_shard, watches_of
 
 TAG = b"{x}"
@@ -187,6 +189,22 @@ def test_a_lost_group_causes_a_reset() -> None:
 
 
 @pytest.mark.long
+def test_listing_continues_after_pages_that_end_among_deleted_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    def reach(self: MemoryEngine, start: bytes, end: bytes, skips_max: int) -> Reach:
+        base = start[: start.find(TAG)] + TAG
+        stops = [base + suffix for suffix in (b"!", b"#", b"0001", b"0001x", b"z")]
+        found.extend(stop for stop in stops if start < stop < end)
+        return Reach(next((stop for stop in stops if start < stop < end), None), 0)
+
+    found: list[bytes] = []
+    with WatchRig() as rig:
+        rig.put_many(tagged(4))
+        monkeypatch.setattr(MemoryEngine, "reach", reach)
+        watcher = rig.watch(TAG, initial=True).catch_up()
+        assert [change.key for change in watcher.changes] == list(tagged(4)) and watcher.is_synced
+    assert len(found) == 5 + 4 + 3 + 2 + 1
+
+
 def test_a_shard_that_was_frozen_for_a_lost_group_causes_a_reset() -> None:
     with WatchRig(2) as rig:
         shard, source = rig.owned_by(1)[0], shards_of(rig.leader(rig.group))

@@ -13,7 +13,8 @@ from raftkv.machines.group.watch_reads import EXAMINED_MAX, LISTED_MAX, Batch
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.limits import FRAME_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.messages import KEYS_ONLY, encode_reply
-from raftkv.protocol.watch_messages import CURRENT, DELETE, EXACT, GONE, PARTIAL, PollBody, WatchOp
+from raftkv.protocol.watch_messages import CURRENT, DELETE, EXACT, GONE, PARTIAL, RESUMES, PollBody, WatchOp
+from raftkv.storage.engine import Reach
 from tests.machines.group.test_history import Group, commit, put
 
 TAGS = [next(tag for tag in (b"{%d}" % n for n in range(99)) if shard_of(tag, 2) == shard) for shard in (0, 1)]
@@ -177,3 +178,15 @@ def test_pages_show_the_stored_rows_and_have_a_bounded_size() -> None:
     ]
     assert read(group, cursor, b"k", flags=EXACT, unlisted=[(0, None)]).pages == [[0, [], False]]
     assert read(group, now(group, 0b01), unlisted=[(1, None)]).pages == []
+
+
+def test_page_ends_among_deleted_rows_only_if_the_client_can_resume(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Group(2)
+    group.run(*(put(key, shards=2) for key in (A0, B0, A1)))
+    monkeypatch.setattr(group.engine, "reach", lambda start, end, skips_max: Reach(start + b"b", skips_max + 1))
+    cursor, unlisted = now(group, 0b11), [(0, None), (1, None)]
+    assert read(group, cursor, flags=RESUMES, unlisted=unlisted).pages == [[0, [[A0, b"v", 1]], b"b"]]
+    assert [(len(pairs), more) for _, pairs, more in read(group, cursor, unlisted=unlisted).pages] == [
+        (2, False),
+        (1, False),
+    ]
