@@ -18,7 +18,8 @@ POLL returns the matching changes in `shards` from `position` on, and waits up t
     changes   [[position, shard, revision, kind, key, value or nil, ttl_ms] …]
     left      [[shard, config_num, gid] …]     shards that left for group `gid` after the last of `changes`
     arrived   [[shard, position] …]            where the history of an awaited shard begins
-    pages     [[shard, [[key, value, revision] …], more] …], as of the reply's position; a collection also has its type
+    pages     [[shard, [[key, value, revision] …], more] …], as of the reply's position; a collection also has its type;
+              `more` is a bool, or a key (RESUMES)
 
 A *ticket* identifies a read barrier that began after the poll which first returned that ticket. The client sends it
 back until a reply is CONFIRMED; 0 requests a new one.
@@ -40,8 +41,8 @@ from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, SHARDS_MAX, WATCH_
 EXACT: Final = 16
 """The flag of a watch on one key instead of a prefix. `messages.FOLLOWER_OK` and `KEYS_ONLY` apply, too."""
 RESUMES: Final = 64
-"""The client accepts a key as a page's `more`, and lists on after that key. Such a page may be empty: it ends where the
-engine would have to skip too many deleted rows."""
+"""The client accepts a key as a page's `more`, and resumes the listing after it. Such a page may be empty: it ends
+where the engine would have to skip too many deleted rows."""
 
 PUT: Final = 0
 TTL: Final = 1

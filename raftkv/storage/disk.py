@@ -222,10 +222,10 @@ class Disk(ABC):
         return file
 
     def set_urgent(self, is_urgent: bool) -> None:  # noqa: B027 - only a real disk takes time
-        """Say whether the last `create_in_background` must hurry. It does by default, and if other bulk work waits."""
+        """Set whether zero-filling runs without pauses. Submitting any bulk job sets it."""
 
     def _rest(self) -> None:  # noqa: B027
-        pass
+        """Pause between two pieces of a file, unless it is urgent."""
 
     def _remove_failed(self, path: str) -> None:
         """Remove an unfinished file, to free its space. If that fails, it stays until the next start-up."""

@@ -495,8 +495,8 @@ class Store:
             raise DiskFailed.of(error, directory) from error
         self._receiver = None
         engine = self._open_received(directory, manifest)
-        level = read_level(directory, engine)
         try:
+            level = read_level(directory, engine)
             self.expect_level(level)
         except BaseException:
             engine.close()

@@ -53,7 +53,7 @@ BATCH_BYTES_MAX = 1 << 19
 """A batch that has grown beyond this takes no more appends. That bounds the size of one write, and so the time for
 which its sync holds up others on the same device."""
 URGENT_SHARE = 0.65
-"""The next segment is begun when the active one is half full. It is filled slowly until this share is used."""
+"""Zero-filling of the next segment starts when the active one is half full. It has pauses until this share is used."""
 MARK_INTERVAL_S = 5.0
 
 
@@ -577,6 +577,7 @@ class Wal:
 
     def _prepared(self, segment: Segment, file: DiskFile | None, error: Exception | None) -> None:
         self._preparing = False
+        self._disk.set_urgent(True)
         if self._ended:
             if file is not None:
                 file.close()
@@ -603,6 +604,7 @@ class Wal:
         self._disk.discard([segment.path for segment in segments])
 
     def _close_files(self) -> None:
+        self._disk.set_urgent(True)
         self._file.close()
         if self._next is not None:
             self._next.file.close()

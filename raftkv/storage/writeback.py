@@ -1,8 +1,8 @@
 """Sends RocksDB's new tables to the device while they are written, rather than all at once when they are synced.
 
-A sync of the log waits for everything that the device was given before it. Behind a table of 64 MB, that takes over
-100 ms. RocksDB's option for this, `bytes_per_sync`, has no effect in rocksdict's builds. So a thread watches the
-directory with inotify(7), and calls sync_file_range(2) for each table that has grown. The pages stay cached.
+A sync of the log waits for everything that the device was given before it. RocksDB's option against that,
+`bytes_per_sync`, has no effect in rocksdict's builds. So a thread watches the directory with inotify(7), and calls
+sync_file_range(2) for each table that has grown. It needs the GIL a few times per MiB. The pages stay cached.
 
 Durability never depends on this module. It does nothing on systems other than Linux, or if a call fails.
 """
@@ -10,6 +10,7 @@ Durability never depends on this module. It does nothing on systems other than L
 from __future__ import annotations
 
 import ctypes
+import logging
 import os
 import struct
 import sys
@@ -18,6 +19,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from raftkv.storage.engine import TABLE_SUFFIX
+
+log = logging.getLogger("raftkv.storage.writeback")
 
 PIECE_BYTES = 256 << 10
 """Only whole pieces are sent, because appending to a page that is being written out may have to wait for it."""
@@ -36,17 +39,22 @@ class Writeback:
         self._thread: threading.Thread | None = None
         if sys.platform != "linux":
             return
-        self._libc = ctypes.CDLL(None)
+        self._libc = ctypes.CDLL(None, use_errno=True)
         self._libc.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
         self._events = self._libc.inotify_init1(os.O_CLOEXEC)
-        if self._events < 0:
-            return
-        self._watch = self._libc.inotify_add_watch(self._events, os.fsencode(directory), _IN_MODIFY)
-        if self._watch < 0:
-            os.close(self._events)
-            return
-        self._thread = threading.Thread(target=self._run, name="rocksdb-writeback", daemon=True)
-        self._thread.start()
+        try:
+            if self._events >= 0:
+                self._watch = self._libc.inotify_add_watch(self._events, os.fsencode(directory), _IN_MODIFY)
+            if self._events < 0 or self._watch < 0:
+                raise OSError(os.strerror(ctypes.get_errno()))
+            self._thread = threading.Thread(target=self._run, name="rocksdb-writeback", daemon=True)
+            self._thread.start()
+        except (OSError, RuntimeError) as error:
+            self._thread = None
+            with suppress(OSError):
+                os.close(self._events)
+            advice = "check the limits in /proc/sys/fs/inotify"
+            log.warning("can't watch %s (%s), so flushes may delay writes longer; %s", directory, error, advice)
 
     def close(self) -> None:
         thread, self._thread = self._thread, None

@@ -48,9 +48,12 @@ def test_engine_releases_the_thread(tmp_path: Path, ending: str) -> None:
 
 
 @pytest.mark.parametrize("is_missing_at_first", [True, False])
-def test_missing_directory_is_harmless(tmp_path: Path, is_missing_at_first: bool) -> None:
+def test_missing_directory_is_harmless(
+    tmp_path: Path, is_missing_at_first: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     before = resources()
     writeback = Writeback(str(tmp_path / ("missing" if is_missing_at_first else "")))
+    assert ("No such file or directory" in caplog.text) == is_missing_at_first
     shutil.rmtree(tmp_path)
     writeback.close()
     writeback.close()

@@ -28,7 +28,9 @@ WAITING_MAX: Final = 64
 REST_S: Final = 0.002
 REST_S_PER_PRESSURE: Final = 0.008
 REST_S_MAX: Final = 0.05
-"""If other clients are active, a pause follows each full slice. It grows with their queueing delay."""
+"""With other clients, a full slice is followed by a pause of REST_S + REST_S_PER_PRESSURE * `client_pressure`."""
+RESTS_S_MAX: Final = 0.5
+"""The pauses of all waiting slices together. Beyond that, their clients could time out and resend them."""
 WINDOW_MAX: Final = 3
 WINDOW_STEP_S: Final = 0.01
 LATENCIES_KEPT: Final = 32
@@ -97,4 +99,5 @@ class SliceQueue:
         replica = self._serving.require_replica()
         if not replica.has_clients():
             return 0.0
-        return min(REST_S_MAX, REST_S + REST_S_PER_PRESSURE * replica.client_pressure())
+        rest_s = REST_S + REST_S_PER_PRESSURE * replica.client_pressure()
+        return min(rest_s, REST_S_MAX, RESTS_S_MAX / max(1, len(self._waiting)))

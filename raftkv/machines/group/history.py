@@ -91,7 +91,7 @@ class History:
         self.recent = 0
         """The records from this position on are in the last two chunks, and so are cheap to read."""
         self._run: list[Any] = []
-        """Consecutive records that aren't packed yet: the first position, then a tuple or three items for each."""
+        """Consecutive records that aren't packed yet: the first position, then the items of `add` and its variants."""
         self._chunks: list[bytes] = []
         """Each is a sequence of packed runs."""
         self._chunk_ends: list[int] = []
@@ -146,13 +146,13 @@ class History:
 
     def add_deletes(self, shard: int, revision: int, keys: list[bytes]) -> None:
         """Record a DELETE of each key."""
-        unpacked: list[bytes] = []
+        in_run: list[bytes] = []
         self.pack_run()
         for key in keys:
             if not self._run:
-                unpacked = []
-                self._run += (self._next, (shard, revision, unpacked))
-            unpacked.append(key)
+                in_run = []
+                self._run += (self._next, (shard, revision, in_run))
+            in_run.append(key)
             self._added(len(key))
 
     def _added(self, size_bytes: int) -> None:

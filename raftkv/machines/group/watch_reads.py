@@ -214,6 +214,7 @@ class WatchReads:
             if poll.filter.flags & RESUMES:
                 stop, skips = self._keyspace.reach(engine, shard, prefix, low, high, skips_left)
                 skips_left -= skips
+                batch.cost += skips * EXAMINED_MAX // SKIPS_MAX
                 if stop is not None:
                     more, high = stop, stop + b"\x00"
             for key, value, version, kind in self._keyspace.stored(engine, shard, prefix, low, high):

@@ -188,7 +188,6 @@ def test_a_lost_group_causes_a_reset() -> None:
         assert watcher.pairs == rig.stored() and len(watcher.pairs) == SHARDS // 2
 
 
-@pytest.mark.long
 def test_listing_continues_after_pages_that_end_among_deleted_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     def reach(self: MemoryEngine, start: bytes, end: bytes, skips_max: int) -> Reach:
         base = start[: start.find(TAG)] + TAG
@@ -205,6 +204,7 @@ def test_listing_continues_after_pages_that_end_among_deleted_rows(monkeypatch: 
     assert len(found) == 5 + 4 + 3 + 2 + 1
 
 
+@pytest.mark.long
 def test_a_shard_that_was_frozen_for_a_lost_group_causes_a_reset() -> None:
     with WatchRig(2) as rig:
         shard, source = rig.owned_by(1)[0], shards_of(rig.leader(rig.group))

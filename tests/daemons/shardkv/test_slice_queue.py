@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import msgpack
 import pytest
 
+from raftkv.client.direct import WRITE_ATTEMPT_S
 from raftkv.daemons.shardkv.slice_queue import REST_S, WAITING_MAX, WINDOW_MAX, SliceQueue
 from raftkv.machines.commands import DELETE_SLICE
 from raftkv.protocol.errors import Busy, NotLeader
@@ -61,6 +62,20 @@ def test_pause_after_a_slice_grows_with_the_delay_of_other_clients(pressure: flo
         assert not leader.logged
         await asyncio.sleep(REST_S)
         assert leader.logged
+
+    run_virtual(run())
+
+
+def test_pauses_do_not_outlast_the_timeouts_of_waiting_slices() -> None:
+    async def run() -> None:
+        leader, loop = Leader(1 + WAITING_MAX), asyncio.get_running_loop()
+        leader.client_pressure = lambda: 100.0
+        began_s = loop.time()
+        for _ in range(1 + WAITING_MAX):
+            while not leader.logged:
+                await asyncio.sleep(0.0001)
+            await leader.answer([0], wait_s=0)
+        assert loop.time() - began_s < 0.75 * WRITE_ATTEMPT_S
 
     run_virtual(run())
 

@@ -185,7 +185,8 @@ def test_page_ends_among_deleted_rows_only_if_the_client_can_resume(monkeypatch:
     group.run(*(put(key, shards=2) for key in (A0, B0, A1)))
     monkeypatch.setattr(group.engine, "reach", lambda start, end, skips_max: Reach(start + b"b", skips_max + 1))
     cursor, unlisted = now(group, 0b11), [(0, None), (1, None)]
-    assert read(group, cursor, flags=RESUMES, unlisted=unlisted).pages == [[0, [[A0, b"v", 1]], b"b"]]
+    batch = read(group, cursor, flags=RESUMES, unlisted=unlisted)
+    assert batch.pages == [[0, [[A0, b"v", 1]], b"b"]] and batch.cost >= EXAMINED_MAX
     assert [(len(pairs), more) for _, pairs, more in read(group, cursor, unlisted=unlisted).pages] == [
         (2, False),
         (1, False),
