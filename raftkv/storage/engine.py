@@ -66,6 +66,10 @@ class StorageEngine(Protocol):
         """
         ...
 
+    def take_pause_s(self) -> float:
+        """Return how long to pause for the writes since the last call, so that the engine needn't refuse later ones."""
+        ...
+
     def set_loading(self, is_loading: bool, compresses: bool = False) -> None:
         """Begin or end a bulk load, in which the engine may trade read speed for write speed. No data changes.
 

@@ -107,6 +107,9 @@ class MemoryEngine:
         self._unflushed.append(write)
         self._apply(write)
 
+    def take_pause_s(self) -> float:
+        return 0.0
+
     def set_loading(self, is_loading: bool, compresses: bool = False) -> None:
         """Do nothing, because there are no compactions to defer."""
 

@@ -58,11 +58,17 @@ LOADING_FILES_MAX: Final = 40
 """During a bulk load, compactions wait for this many files at level 0. Every flushed file spans the whole key range,
 because it has the applied row, so each compaction rewrites the whole next level. The distance to LEVEL0_FILES_MAX
 leaves room for the writes that arrive during a compaction."""
+BYTES_PER_S_PER_FILE: Final = 512 << 10
+"""Above LOADING_FILES_MAX, writes are slowed to this rate for each file that level 0 still has room for. A refusal
+would last until the running compaction ends, which can take a minute."""
+PACED_BYTES: Final = 256 << 10
+"""Level 0 is counted after this many bytes. Each row counts as its value and PACED_ROW_BYTES."""
+PACED_ROW_BYTES: Final = 50
 DELETED_SHARE: Final = 0.25
 """RocksDB soon compacts a table in which a larger share of the rows are deletions, without waiting for later writes."""
-NICENESS: Final = {"rocksdb:high": 5, "rocksdb:low": 10}
-"""By thread name: on a busy machine, flushes and compactions get the processor after clients' requests. RocksDB's own
-setting would starve them."""
+NICENESS: Final = 5
+"""On a busy machine, flushes and compactions get the processor after clients' requests. With 10, or with RocksDB's own
+setting, compactions can't keep up with a bulk load."""
 LOG_FILE_BYTES_MAX: Final = 1 << 20
 READ_ONLY_FILES_MAX: Final = 32
 """How many files a read-only engine, or a salvage's working copy, keeps open. A restore has one for each group."""
@@ -112,6 +118,8 @@ class RocksEngine:
         """The sizes of the large rows that were read last. State machines read a pair before they delete it."""
         self._deleted = DeletedRows()
         self._deletions = 0
+        self._level0_files_max = level0_files_max
+        self._unpaced_bytes = 0
         self._tombstones = Tombstones()
         self._worker = Worker("rocksdb")
         self._cleaner = Worker("rocksdb-reclaim")
@@ -136,9 +144,8 @@ class RocksEngine:
         self._writeback: Writeback | None = None
         if compacts and not read_only:
             self._writeback = Writeback(directory)
-            for name, niceness in NICENESS.items():
-                for thread in threads_named(name):
-                    lower_priority(thread, niceness)
+            for thread in threads_named("rocksdb:high") + threads_named("rocksdb:low"):
+                lower_priority(thread, NICENESS)
 
     def get(self, key: bytes) -> bytes | None:
         recent = self._recent
@@ -224,6 +231,16 @@ class RocksEngine:
         else:
             self._recent.update(changes)
             self._recent_bytes += size_bytes
+        self._unpaced_bytes += size_bytes + PACED_ROW_BYTES * len(changes)
+
+    def take_pause_s(self) -> float:
+        if self._unpaced_bytes < PACED_BYTES:
+            return 0.0
+        size_bytes, self._unpaced_bytes = self._unpaced_bytes, 0
+        files = int(self._db.property_value("rocksdb.num-files-at-level0") or 0)
+        if files <= LOADING_FILES_MAX or self._mode is not _COMPACTING:
+            return 0.0
+        return size_bytes / (BYTES_PER_S_PER_FILE * max(1, self._level0_files_max - files))
 
     def _note_deletions(self, changes: Mapping[bytes, bytes | None]) -> None:
         for key, value in changes.items():

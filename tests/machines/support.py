@@ -47,6 +47,9 @@ class DictEngine:
             else:
                 self.rows[key] = row
 
+    def take_pause_s(self) -> float:
+        return 0.0
+
     def set_loading(self, is_loading: bool) -> None:
         return None
 

@@ -116,13 +116,29 @@ def test_a_bulk_load_defers_compactions_until(end: str, tmp_path: Path, monkeypa
     engine.close()
 
 
+def test_writes_are_paced_by_the_room_at_level_0(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def pause_s() -> float:
+        engine.write({b"key": bytes(rocks.BYTES_PER_S_PER_FILE - rocks.PACED_ROW_BYTES)})
+        return engine.take_pause_s()
+
+    monkeypatch.setattr(rocks, "LOADING_FILES_MAX", 1)
+    engine = RocksEngine(str(tmp_path), level0_files_max=6)
+    pauses = []
+    for _ in range(4):  # RocksDB compacts at four files
+        run(engine.flush())
+        pauses.append(pause_s())
+    assert pauses == [0.0, 0.0, 1 / 4, 1 / 3]
+    assert engine.take_pause_s() == 0.0
+    engine.close()
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has priorities per thread")
-@pytest.mark.parametrize(("name", "niceness"), [("rocksdb:high", 5), ("rocksdb:low", 10)])
-def test_flushes_and_compactions_run_at_a_lower_priority(tmp_path: Path, name: str, niceness: int) -> None:
+@pytest.mark.parametrize("name", ["rocksdb:high", "rocksdb:low"])
+def test_flushes_and_compactions_run_at_a_lower_priority(tmp_path: Path, name: str) -> None:
     own = os.getpriority(os.PRIO_PROCESS, 0)
     RocksEngine(str(tmp_path)).close()
     priorities = {os.getpriority(os.PRIO_PROCESS, thread) for thread in threads_named(name)}
-    assert priorities == {min(19, own + niceness)}
+    assert priorities == {min(19, own + rocks.NICENESS)}
     assert os.getpriority(os.PRIO_PROCESS, 0) == own
 
 

@@ -74,6 +74,7 @@ class Applier:
         self._stalled: tuple[Entry, Overlay, list[list[Any]]] | None = None
         self._applied_s = self._loop.time()
         self.index = store.applied.index
+        self.queued_bytes = 0
         self.is_scheduled = False
         """Whether a call of `go_on` is planned already."""
         self.behind_since_s: float | None = None
@@ -106,7 +107,9 @@ class Applier:
 
     def add(self, entries: Sequence[Entry]) -> None:
         """Queue committed entries, so that `apply_some` applies them."""
-        self._queue.extend(entries)
+        for entry in entries:
+            self._queue.append(entry)
+            self.queued_bytes += len(entry.encoded)
 
     def schedule(self) -> None:
         """Have `go_on` called in the next turn of the loop, to apply more entries."""
@@ -130,7 +133,9 @@ class Applier:
         if self._stalled is not None and not self._write(*self._stalled):
             return
         while queue and not (self.stays_at and self.is_staying):
-            if not self._apply(queue.popleft()):
+            entry = queue.popleft()
+            self.queued_bytes -= len(entry.encoded)
+            if not self._apply(entry):
                 break
             if queue and self._loop.time() > slice_end_s:
                 self.schedule()
@@ -229,6 +234,7 @@ class Applier:
         Entries that were queued before are forgotten.
         """
         self._queue.clear()
+        self.queued_bytes = 0
         self._stalled = None
         self.behind_since_s = None
         self.index = index

@@ -19,7 +19,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from raftkv.daemons.last_words import last_words
 from raftkv.daemons.replica.applying import Applier
@@ -46,6 +46,10 @@ from raftkv.storage.errors import StorageError
 from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.replica")
+
+BACKLOG_BYTES_MAX: Final = 256 << 20
+"""A follower with more committed entries to apply stops acknowledging new ones, so that they don't fill its memory.
+To its leader that looks like a slow disk."""
 
 
 class Replica:
@@ -98,6 +102,8 @@ class Replica:
         self.fatal = fatal
 
         self._durable_seq = 0
+        self._withheld_seq = 0
+        """A write to the log that is durable, but that the core isn't told of because of a backlog; 0 if none."""
         self._held_sends: deque[act.Send] = deque()
         self._turn_scheduled = False
         self._in_turn = False
@@ -368,6 +374,8 @@ class Replica:
         """
         if self._stopped or self._in_turn:
             return
+        if self._withheld_seq and not self._has_backlog():
+            self._report_durable(self._withheld_seq)
         self._in_turn = True
         try:
             if self.writes.commands:
@@ -429,17 +437,27 @@ class Replica:
     # ---- durability and messages
 
     def _persist(self, action: act.Persist) -> None:
-        self.store.wal.append(action.hard_state, action.entries, partial(self._persisted, action.seq))
+        done = partial(self._persisted, action.seq, action.hard_state is not None)
+        self.store.wal.append(action.hard_state, action.entries, done)
 
-    def _persisted(self, seq: int) -> None:
+    def _persisted(self, seq: int, has_hard_state: bool) -> None:
         if self._stopped:
             return
-        self._durable_seq = seq
+        if self._has_backlog() and not has_hard_state:  # elections must go on
+            self._withheld_seq = seq
+        else:
+            self._report_durable(seq)
+        self._turn()
+
+    def _has_backlog(self) -> bool:
+        return self.applier.queued_bytes > BACKLOG_BYTES_MAX and not self.is_leader and not self.snapshots.installing
+
+    def _report_durable(self, seq: int) -> None:
+        self._durable_seq, self._withheld_seq = seq, 0
         self.raft.persisted(seq)
         held = self._held_sends
         while held and held[0].after <= seq:
             self._send_now(held.popleft())
-        self._turn()
 
     def _send_when_durable(self, action: act.Send) -> None:
         if action.after <= self._durable_seq:
@@ -485,6 +503,9 @@ class Replica:
 
     def _applied(self) -> None:
         self.raft.applied(self.applier.index)
+        pause_s = self.store.engine.take_pause_s()
+        if pause_s:
+            self.writes.pause(pause_s)
         self.compaction.consider()
         if self.halts.are_watched:
             self.halts.applied()

@@ -36,6 +36,8 @@ SHARE_WITH_FEW_MS: Final = 2
 under way. If entries take longer to be committed, several are therefore under way at once."""
 GATHERED_MAX: Final = 32
 """Fewer commands wait for others while these keep arriving: the clients that were just answered, usually."""
+PAUSE_MS_MAX: Final = 1_000
+"""A pause for the engine ends before clients time out and resend their commands."""
 
 
 def array_header(count: int) -> bytes:
@@ -68,6 +70,7 @@ class WriteQueue:
         results."""
         self._proposed_ms = 0
         self._held_ms = 0
+        self._paused_until_ms = 0
         self._last_count = 0  # how many commands the latest entry has
         self._seen = 0  # how many commands were queued when `gathers` was asked
         self.is_held = False
@@ -108,10 +111,19 @@ class WriteQueue:
         self.is_held = True
         self._held_ms = self._now_ms()
 
+    def pause(self, pause_s: float) -> None:
+        """Keep commands out of the log for this much longer, because the engine is behind with its compactions."""
+        now_ms = self._now_ms()
+        self._paused_until_ms = min(max(now_ms, self._paused_until_ms) + round(1000 * pause_s), now_ms + PAUSE_MS_MAX)
+
     def may_propose(self) -> bool:
         """Whether the queued commands may go to the log now. If not, they wait to share an entry."""
         if self.is_held:
             return False
+        if self._paused_until_ms:
+            if self._now_ms() < self._paused_until_ms:
+                return False
+            self._paused_until_ms = 0
         under_way = self._logged
         if not under_way:
             return True
@@ -184,7 +196,7 @@ class WriteQueue:
     def deadline_ms(self, latest_ms: int) -> int:
         """When to call `propose` again: at `latest_ms`, or earlier if queued commands may then go to the log."""
         if self._encoded and not self.is_held and len(self._logged) < ENTRIES_IN_FLIGHT_MAX:
-            return min(latest_ms, self._proposed_ms + _share_ms(self._uncommitted()))
+            return min(latest_ms, max(self._paused_until_ms, self._proposed_ms + _share_ms(self._uncommitted())))
         return latest_ms
 
     @property

@@ -1,0 +1,78 @@
+"""An engine that is behind slows its leader's writes, and bounds its follower's memory. In the simulator."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.daemons.replica import replica as replica_module
+from raftkv.daemons.replica.writes import PAUSE_MS_MAX
+from raftkv.sim.process import DaemonProcess
+from tests.acceptance.kv_rig import Clerk, Rig
+
+BACKLOG_BYTES = 10_000
+VALUE = bytes(1_000)
+
+
+def replica_of(process: DaemonProcess):
+    return process.daemon.replica
+
+
+async def put_keys(clerk: Clerk, count: int) -> None:
+    for number in range(count):
+        await clerk.put(b"k%d" % number, VALUE)
+
+
+@pytest.mark.parametrize(("pause_s", "expected_s"), [(0.3, 0.3), (60.0, PAUSE_MS_MAX / 1000)])
+def test_pause_delays_writes_but_not_reads(pause_s: float, expected_s: float) -> None:
+    with Rig(3, 1) as rig:
+        clerk = rig.clerk()
+        clerk.do(clerk.put(b"k", b"first"))
+        pauses = [pause_s]
+        replica_of(rig.leader()).store.engine.take_pause_s = lambda: pauses.pop() if pauses else 0.0
+        clerk.do(clerk.put(b"k", b"second"))
+        began_s = rig.now
+        assert clerk.do(clerk.get(b"k")).value == b"second"
+        assert rig.now - began_s < 0.05
+        clerk.do(clerk.put(b"k", b"third"))
+        assert rig.now - began_s == pytest.approx(expected_s, abs=0.05)
+
+
+@pytest.fixture
+def small_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replica_module, "BACKLOG_BYTES_MAX", BACKLOG_BYTES)
+
+
+@pytest.mark.usefixtures("small_backlog")
+def test_followers_with_a_backlog_hold_writes_until_they_catch_up() -> None:
+    with Rig(3, 1) as rig:
+        clerk, leader = rig.clerk(), rig.leader()
+        followers = [server for server in rig.servers if server is not leader]
+        for follower in followers:
+            follower.engine_stalls = True
+        writing = clerk.spawn(put_keys(clerk, 50))
+        rig.sleep(5)
+        assert not writing.done and rig.leader() is leader
+        assert all(BACKLOG_BYTES < replica_of(each).applier.queued_bytes < 2 * BACKLOG_BYTES for each in followers)
+        reader = rig.clerk()
+        assert reader.do(reader.get(b"k0")).value == VALUE
+        for follower in followers:
+            follower.engine_stalls = False
+        rig.finish_all([writing], 5)
+        rig.wait_equal()
+        assert [replica_of(each).applier.queued_bytes for each in followers] == [0, 0]
+
+
+@pytest.mark.usefixtures("small_backlog")
+def test_follower_with_a_backlog_delays_neither_writes_nor_an_election() -> None:
+    with Rig(3, 1) as rig:
+        clerk, leader = rig.clerk(), rig.leader()
+        slow, healthy = (server for server in rig.servers if server is not leader)
+        slow.engine_stalls = True
+        clerk.do(put_keys(clerk, 300))
+        assert replica_of(slow).applier.queued_bytes < 100 * len(VALUE)
+        rig.crash(leader)
+        rig.wait_until(lambda: replica_of(healthy).is_leader, "an election", 10)
+        slow.engine_stalls = False
+        rig.start(leader)
+        clerk.do(clerk.put(b"k", b"after"))
+        rig.wait_equal()
