@@ -58,6 +58,12 @@ LOADING_FILES_MAX: Final = 40
 """During a bulk load, compactions wait for this many files at level 0. Every flushed file spans the whole key range,
 because it has the applied row, so each compaction rewrites the whole next level. The distance to LEVEL0_FILES_MAX
 leaves room for the writes that arrive during a compaction."""
+TRIGGER_FILES: Final = 4
+"""RocksDB compacts level 0 when it has this many files, or BASE_LEVEL_BYTES."""
+BASE_LEVEL_BYTES: Final = 256 << 20
+BEHIND_FILES: Final = 32
+"""The trigger while compactions are behind. RocksDB ranks level 0 by its files divided by the trigger. With the usual
+one it would neglect the next level, which would grow to gigabytes that each compaction of level 0 rewrites."""
 BYTES_PER_S_PER_FILE: Final = 512 << 10
 """Above LOADING_FILES_MAX, writes are slowed to this rate for each file that level 0 still has room for. A refusal
 would last until the running compaction ends, which can take a minute."""
@@ -84,7 +90,10 @@ READ_ROW_BYTES_MAX: Final = 4096
 """Longer rows aren't kept: what is saved is the call of RocksDB, which costs about as much for every row."""
 ROW_OVERHEAD_BYTES: Final = 200
 """What Python takes for a row that is kept, beside its bytes."""
-_COMPACTING: Final = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
+_TRIGGER: Final = "level0_file_num_compaction_trigger"
+_AUTOMATIC: Final = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
+_COMPACTING: Final = {**_AUTOMATIC, _TRIGGER: str(TRIGGER_FILES)}
+_CATCHING_UP: Final = {**_AUTOMATIC, _TRIGGER: str(BEHIND_FILES)}
 _DEFERRING: Final = {"disable_auto_compactions": "true", "compression": "kNoCompression"}
 _DEFERRING_COMPRESSED: Final = {"disable_auto_compactions": "true", "compression": "kSnappyCompression"}
 
@@ -238,7 +247,7 @@ class RocksEngine:
             return 0.0
         size_bytes, self._unpaced_bytes = self._unpaced_bytes, 0
         files = int(self._db.property_value("rocksdb.num-files-at-level0") or 0)
-        if files <= LOADING_FILES_MAX or self._mode is not _COMPACTING:
+        if files <= LOADING_FILES_MAX or self._mode is _DEFERRING or self._mode is _DEFERRING_COMPRESSED:
             return 0.0
         return size_bytes / (BYTES_PER_S_PER_FILE * max(1, self._level0_files_max - files))
 
@@ -303,7 +312,7 @@ class RocksEngine:
         await self._slow(self._flush)
 
     def _flush(self) -> None:
-        """Flush, and pause or resume automatic compactions. A pause comes first, or the new table could start one.
+        """Flush, and choose the mode of automatic compactions. A pause comes first, or the new table could start one.
 
         While they are paused, RocksDB has no limit on level 0.
         """
@@ -313,8 +322,13 @@ class RocksEngine:
         self._update_mode()
 
     def _update_mode(self) -> None:
-        defers = self._is_loading and sum(not file["level"] for file in self._db.live_files()) < LOADING_FILES_MAX
-        mode = self._loading_mode if defers else _COMPACTING
+        sizes = [file["size"] for file in self._db.live_files() if not file["level"]]
+        if self._mode is _CATCHING_UP and len(sizes) >= TRIGGER_FILES:
+            mode = _CATCHING_UP
+        elif self._is_loading and len(sizes) < LOADING_FILES_MAX:
+            mode = self._loading_mode
+        else:
+            mode = _CATCHING_UP if len(sizes) >= BEHIND_FILES or sum(sizes) >= BASE_LEVEL_BYTES else _COMPACTING
         if self._may_compact and mode is not self._mode:  # rare, and it must be: it syncs a file while it holds the GIL
             self._db.set_options(mode)
             self._mode = mode
@@ -473,6 +487,8 @@ def _options(cache_bytes: int, write_buffer_bytes: int, level0_files_max: int) -
     options.set_max_write_buffer_number(WRITE_BUFFERS_MAX)
     options.set_memtable_prefix_bloom_ratio(WRITE_BUFFER_BLOOM_RATIO)
     options.set_memtable_whole_key_filtering(True)
+    options.set_level_zero_file_num_compaction_trigger(TRIGGER_FILES)
+    options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES)
     options.set_level_zero_slowdown_writes_trigger(level0_files_max)
     options.set_level_zero_stop_writes_trigger(level0_files_max)
     options.add_compact_on_deletion_collector_factory(0, 0, DELETED_SHARE)

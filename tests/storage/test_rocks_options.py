@@ -116,6 +116,29 @@ def test_a_bulk_load_defers_compactions_until(end: str, tmp_path: Path, monkeypa
     engine.close()
 
 
+@pytest.mark.parametrize(("limit", "value"), [("BEHIND_FILES", 5), ("BASE_LEVEL_BYTES", 5 << 20)])
+def test_trigger_is_higher_until_compactions_catch_up(
+    limit: str, value: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def trigger_after(files: int) -> int:
+        for _ in range(files):
+            engine.write({b"key": os.urandom(1 << 20)})
+            run(engine.flush())
+        return written_options(tmp_path)['CFOptions "default"'].getint("level0_file_num_compaction_trigger")
+
+    engine = RocksEngine(str(tmp_path))
+    monkeypatch.setattr(rocks, limit, value)
+    engine.set_loading(True)
+    assert trigger_after(4) == 4
+    monkeypatch.setattr(rocks, "LOADING_FILES_MAX", 5)
+    assert trigger_after(1) == 32
+    engine.set_loading(False)
+    assert trigger_after(1) == 32
+    engine._db.compact_range(None, None)
+    assert trigger_after(1) == 4
+    engine.close()
+
+
 def test_writes_are_paced_by_the_room_at_level_0(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def pause_s() -> float:
         engine.write({b"key": bytes(rocks.BYTES_PER_S_PER_FILE - rocks.PACED_ROW_BYTES)})
