@@ -493,6 +493,9 @@ def _options(cache_bytes: int, write_buffer_bytes: int, level0_files_max: int) -
     options.set_level_zero_stop_writes_trigger(level0_files_max)
     options.add_compact_on_deletion_collector_factory(0, 0, DELETED_SHARE)
     options.set_max_background_jobs(2)
+    # Otherwise closing a scan deletes the tables that were compacted meanwhile, which blocks the loop for seconds.
+    options.set_avoid_unnecessary_blocking_io(True)
+    options.set_advise_random_on_open(False)  # the kernel then reads ahead for a series of short scans
     options.set_keep_log_file_num(2)
     options.set_max_log_file_size(LOG_FILE_BYTES_MAX)
     options.set_stats_dump_period_sec(0)

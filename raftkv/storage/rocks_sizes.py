@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import Sequence
+from contextlib import suppress
 
 from rocksdict import Rdict, RdictIter, ReadOptions
 
@@ -60,7 +61,7 @@ async def sampled_sizes(
             for samples in await inspector.sample_rows(directory, files, ranges[at : at + RANGES_PER_CALL], key_offset):
                 size_bytes = 0.0
                 for sample in samples:
-                    size_bytes += sample.weight_bytes * _is_current(cursor, sample)
+                    size_bytes += sample.weight_bytes * _is_current(db, cursor, sample)
                     await asyncio.sleep(0)
                 sizes.append(round(size_bytes))
         return sizes
@@ -68,7 +69,12 @@ async def sampled_sizes(
         del cursor  # a traceback would keep it, and with it the database, open
 
 
-def _is_current(cursor: RdictIter, sample: Sample) -> bool:
+def _is_current(db: Rdict, cursor: RdictIter, sample: Sample) -> bool:
+    """Try a lookup first, which uses the Bloom filters. A seek reads a block of every table in level 0."""
+    with suppress(Exception):  # a damaged block; rocksdict raises bare Exception
+        value = db.get(sample.key)
+        if value is not None and zlib.crc32(value) == sample.checksum:
+            return True
     cursor.seek(sample.key)
     return cursor.valid() and cursor.key() == sample.key and zlib.crc32(cursor.value()) == sample.checksum
 

@@ -78,6 +78,18 @@ def test_options_hold_after_a_restart(tmp_path: Path) -> None:
         engine.close()
 
 
+def test_tables_that_a_scan_has_kept_are_deleted_in_the_background(tmp_path: Path) -> None:
+    engine = RocksEngine(str(tmp_path))
+    assert written_options(tmp_path)["DBOptions"].getboolean("avoid_unnecessary_blocking_io")
+    for _ in range(2):
+        write_rows(engine, b"k", 10)
+    rows = engine.scan(b"k", b"l")
+    engine._db.compact_range(None, None)
+    assert len(list(tmp_path.glob("*.sst"))) == 3 and len(list(rows)) == 10
+    engine.close()  # it waits for the deletions
+    assert len(list(tmp_path.glob("*.sst"))) == 1
+
+
 def test_the_format_of_the_files_is_that_of_release_0_1_0(tmp_path: Path) -> None:
     for _ in range(2):
         RocksEngine(str(tmp_path)).close()

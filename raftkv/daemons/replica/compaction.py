@@ -46,7 +46,8 @@ the last flush: less isn't worth it."""
 BULK_BYTES = 1 << 20
 BULK_S = 1.0
 BULK_END_S = 3.0
-"""Bulk work begins when BULK_BYTES are imported or deleted in BULK_S. It ends after BULK_END_S at a lower rate."""
+"""Bulk work begins when BULK_BYTES are imported or deleted in BULK_S. It ends after BULK_END_S at a lower rate and
+without imports. An import that yields to clients would only get slower if compactions resumed."""
 DELETION_BYTES = 50
 """What a deleted key counts as."""
 BULK_FREE_BYTES_MIN = 4 << 30
@@ -130,9 +131,11 @@ class Compaction:
         slow_s = 0.0
         try:
             while slow_s < BULK_END_S:
-                self._seen_bulk_bytes = self._bulk_bytes()
+                self._seen_bulk_bytes, imported_bytes = self._bulk_bytes(), self.imported_bytes()
                 await asyncio.sleep(BULK_S)
-                slow_s = 0.0 if self._bulk_bytes() - self._seen_bulk_bytes >= BULK_BYTES else slow_s + BULK_S
+                is_fast = self._bulk_bytes() - self._seen_bulk_bytes >= BULK_BYTES
+                still_imports = self._has_bulk_work and self.imported_bytes() > imported_bytes
+                slow_s = 0.0 if is_fast or still_imports else slow_s + BULK_S
                 if not slow_s or slow_s >= BULK_END_S:
                     self._has_bulk_work = not slow_s and self._may_defer()
                     self.consider()

@@ -158,3 +158,25 @@ def test_what_is_worth_it_is_flushed_when_nothing_more_is_written(
         await tasks.cancel_all()
 
     run_virtual(main())
+
+
+def test_import_that_slows_down_keeps_compactions_deferred() -> None:
+    async def scenario() -> None:
+        replica, tasks = Cut(10_000), Tasks(lambda name, error: pytest.fail(name))
+        replica.store.free_bytes = lambda: 1 << 40
+        replica.store.level = SimpleNamespace(number=3)
+        replica.store.engine.set_loading = lambda is_loading, compresses: replica.modes.append(
+            is_loading and compresses
+        )
+        flusher = Compaction(replica, replica.machine, replica.snapshots, replica.catch_up, tasks, 1 << 30, 1 << 30)
+        imported = []
+        flusher.imported_bytes = lambda: sum(imported)
+        for size_bytes in [compaction.BULK_BYTES] * 4 + [1] * 30:
+            imported.append(size_bytes)
+            flusher.consider()
+            await asyncio.sleep(compaction.BULK_S / 2)
+        assert replica.modes[-1] and flusher.flushes == 1
+        await asyncio.sleep(2 * compaction.BULK_END_S)
+        assert not replica.modes[-1]
+
+    run_virtual(scenario())
