@@ -7,7 +7,8 @@ replace a replica; verify; shrink to one group; check every value and the count.
 increments counters and reads loaded keys, and checks every result.
 
 Each phase prints its time, also per GB of all keys and values, each daemon's peak resident memory, the peak disk use,
-and the background client's errors and slowest request. Run it at two sizes to see whether the time per GB grows.
+the elections and engine stalls, and the background client's errors and slowest request. Run it at two sizes to see
+whether the time per GB grows.
 Lost or wrong data, a failed command or a daemon's exit ends the run, which then keeps its logs and data.
 """
 
@@ -210,7 +211,7 @@ class Run:
 
     def phase(self, name: str, work: Callable[[], object], *, is_loaded: bool = True) -> None:
         """Run `work`, beside the background client if the keys are loaded, and print the figures."""
-        peaks = Peaks(self.cluster)
+        peaks, before = Peaks(self.cluster), self.incidents()
         with in_processes(*[self.background.load] * is_loaded) as results, peaks.sampling():
             start_s = time.monotonic()
             work()
@@ -218,12 +219,17 @@ class Run:
         per_gb_s = took_s / (self.dataset.size_bytes / 1e9)
         print(f"{name:8}{took_s:8.2f} s {per_gb_s:8.2f} s/GB   peak disk {peaks.disk_bytes / 1e9:.2f} GB")
         print(f"  peak RSS, MiB: {peaks.memory_text()}", flush=True)
+        print("  " + ", ".join(f"{name}: {count - before[name]}" for name, count in self.incidents().items()))
         if is_loaded:
             [self.background] = results
             print(f"  background: {self.background}", flush=True)
         assert not self.background.wrong, self.background.wrong[:10]
         for process in self.cluster.processes:
             assert process.running, f"{process.name} has exited: {process.last_words()}"
+
+    def incidents(self) -> dict[str, int]:
+        logs = "".join(process.log() for process in self.cluster.processes)
+        return {"elections": logs.count(": leader in term"), "engine stalls": logs.count("engine is stalled")}
 
     def grow(self, new_groups: dict[int, list[str]]) -> None:
         with self.cluster.admin() as admin:
