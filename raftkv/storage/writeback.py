@@ -12,8 +12,8 @@ from __future__ import annotations
 import ctypes
 import logging
 import os
+import platform
 import struct
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
@@ -37,7 +37,7 @@ class Writeback:
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._thread: threading.Thread | None = None
-        if sys.platform != "linux":
+        if platform.system() != "Linux":
             return
         self._libc = ctypes.CDLL(None, use_errno=True)
         self._libc.sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
