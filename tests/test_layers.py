@@ -53,6 +53,7 @@ THREAD_MAKERS = {
 THREADS_ALLOWED = {
     "storage/disk.py",
     "storage/rocks.py",
+    "storage/writeback.py",
     "protocol/transport/lookup.py",
     "protocol/native_thread.py",
     "daemons/log_writer.py",
