@@ -64,7 +64,7 @@ def readiness(
 
 def _why_hung(replica: Replica) -> str | None:
     raft = replica.raft
-    if not raft.disk_hangs:
+    if not raft.disk_hangs or replica.has_backlog():  # the core takes a backlog for a slow disk
         return None
     return f"the disk has been at one write of the log for {raft.write_age_ms / 1000:.0f} s; replace it if that goes on"
 

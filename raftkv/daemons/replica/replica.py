@@ -374,7 +374,7 @@ class Replica:
         """
         if self._stopped or self._in_turn:
             return
-        if self._withheld_seq and not self._has_backlog():
+        if self._withheld_seq and not self.has_backlog():
             self._report_durable(self._withheld_seq)
         self._in_turn = True
         try:
@@ -443,13 +443,14 @@ class Replica:
     def _persisted(self, seq: int, has_hard_state: bool) -> None:
         if self._stopped:
             return
-        if self._has_backlog() and not has_hard_state:  # elections must go on
+        if self.has_backlog() and not has_hard_state:  # elections must go on
             self._withheld_seq = seq
         else:
             self._report_durable(seq)
         self._turn()
 
-    def _has_backlog(self) -> bool:
+    def has_backlog(self) -> bool:
+        """Whether this follower withholds acknowledgements until it has applied more entries."""
         return self.applier.queued_bytes > BACKLOG_BYTES_MAX and not self.is_leader and not self.snapshots.installing
 
     def _report_durable(self, seq: int) -> None:

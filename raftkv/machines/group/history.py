@@ -26,7 +26,7 @@ from typing import Any, Final
 import msgpack
 
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
-from raftkv.protocol.watch_messages import DELETE, PUT
+from raftkv.protocol.watch_messages import PUT
 
 LEFT: Final = 16
 ARRIVED: Final = 17
@@ -59,9 +59,6 @@ KEY: Final = 4
 VALUE: Final = 5
 TTL_OR_GID: Final = 6
 
-_DELETES_FIELDS: Final = 3
-"""`add_deletes` stores its records as one tuple: (shard, revision, keys)."""
-
 
 def position_after(index: int) -> int:
     """Return the position that follows all records of the entries up to `index`."""
@@ -91,7 +88,7 @@ class History:
         self.recent = 0
         """The records from this position on are in the last two chunks, and so are cheap to read."""
         self._run: list[Any] = []
-        """Consecutive records that aren't packed yet: the first position, then the items of `add` and its variants."""
+        """Consecutive records that aren't packed yet: the first position, then a tuple or three items for each."""
         self._chunks: list[bytes] = []
         """Each is a sequence of packed runs."""
         self._chunk_ends: list[int] = []
@@ -143,17 +140,6 @@ class History:
             self._run.append(self._next)
         self._run.append((shard, revision, kind, key, kept, number))
         self._added(len(key) + size_bytes)
-
-    def add_deletes(self, shard: int, revision: int, keys: list[bytes]) -> None:
-        """Record a DELETE of each key."""
-        in_run: list[bytes] = []
-        self.pack_run()
-        for key in keys:
-            if not self._run:
-                in_run = []
-                self._run += (self._next, (shard, revision, in_run))
-            in_run.append(key)
-            self._added(len(key))
 
     def _added(self, size_bytes: int) -> None:
         self._next += 1
@@ -237,22 +223,15 @@ class History:
         position: int = run[POSITION]
         at = 1
         while at < len(run):
-            if type(run[at]) is not tuple:
+            if type(run[at]) is tuple:
+                records.append((position, *run[at]))
+                at += 1
+            else:
                 assert self.decode_row is not None
                 value, revision = self.decode_row(run[at + 2])
                 records.append((position, run[at], revision, PUT, run[at + 1], value, 0))
-                position += 1
                 at += 3
-            elif len(run[at]) == _DELETES_FIELDS:
-                shard, revision, keys = run[at]
-                for key in keys:
-                    records.append((position, shard, revision, DELETE, key, None, 0))
-                    position += 1
-                at += 1
-            else:
-                records.append((position, *run[at]))
-                position += 1
-                at += 1
+            position += 1
 
     def large_value(self, position: int) -> bytes | None:
         """Return the value of a record that has only its length; None if the value was evicted."""

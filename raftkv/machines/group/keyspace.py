@@ -395,19 +395,17 @@ class Keyspace:
         if len(rows) > MARKED_KEYS_MAX:
             floor = sorted(versions)[-1 - MARKED_KEYS_MAX]
             raise_floor(view, shard, int.from_bytes(floor))
-        key_offset = len(shard.value_prefix)
-        keys: list[bytes] = []
+        history, number, revision, key_offset = self._history, shard.number, shard.revision, len(shard.value_prefix)
         for position, (row_key, row) in enumerate(rows):  # mypyc has no native `zip(strict=True)`
             if len(row) >= ROW_BYTES_MIN:
                 view.get(row_key)  # the engine reclaims a large row's space promptly only if it has seen its size
             key = row_key[key_offset:]  # `key_of`, inlined
-            keys.append(key)
-            view.delete(row_key)
             if versions[position] > floor:
-                self._trace_delete(view, shard, key, int.from_bytes(versions[position]))
+                self._remove(view, shard, DELETE, key, row)
             else:
+                history.add(number, revision, DELETE, key, None, 0)
+                view.delete(row_key)
                 _set_trace(shard, key)
-        self._history.add_deletes(shard.number, shard.revision, keys)
 
     def next_revision(self, shard: Shard) -> None:
         shard.revision += 1

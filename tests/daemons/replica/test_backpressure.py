@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from raftkv.daemons.replica import replica as replica_module
 from raftkv.daemons.replica.writes import PAUSE_MS_MAX
-from raftkv.sim.process import DaemonProcess
+from raftkv.sim.process import DaemonProcess, SimEngine
+from raftkv.sim.run import run_seed
+from raftkv.sim.scenario import load
 from tests.acceptance.kv_rig import Clerk, Rig
 
 BACKLOG_BYTES = 10_000
@@ -70,9 +74,33 @@ def test_follower_with_a_backlog_delays_neither_writes_nor_an_election() -> None
         slow.engine_stalls = True
         clerk.do(put_keys(clerk, 300))
         assert replica_of(slow).applier.queued_bytes < 100 * len(VALUE)
+        rig.sleep(15)
+        problems = {check.name: check.problem for check in slow.daemon.readiness()}
+        assert replica_of(slow).raft.disk_hangs and problems["applied"] and not problems["disk"]
         rig.crash(leader)
         rig.wait_until(lambda: replica_of(healthy).is_leader, "an election", 10)
         slow.engine_stalls = False
         rig.start(leader)
         clerk.do(clerk.put(b"k", b"after"))
         rig.wait_equal()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("scenario", "seed"), [("snapshots", 1), ("disks", 1)])
+def test_pauses_and_backlogs_are_safe_under_faults(scenario: str, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    seen, report_durable = Counter(), replica_module.Replica._report_durable
+
+    def take_pause_s(engine: SimEngine) -> float:
+        seen["applied"] += 1
+        return 0.0 if seen["applied"] % 50 else 0.2
+
+    def noting(replica: replica_module.Replica, seq: int) -> None:
+        seen["released"] += replica._withheld_seq > 0
+        report_durable(replica, seq)
+
+    monkeypatch.setattr(replica_module, "BACKLOG_BYTES_MAX", 0)
+    monkeypatch.setattr(replica_module.Replica, "_report_durable", noting)
+    monkeypatch.setattr(SimEngine, "take_pause_s", take_pause_s)
+    report = run_seed(seed, load(scenario))
+    assert report.passed, report.violations
+    assert seen["released"] and seen["applied"] > 50 and report.faults_by_kind["stalled_engine"]

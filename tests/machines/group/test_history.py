@@ -226,22 +226,6 @@ def test_eviction_keeps_the_bound_and_every_record_from_the_floor_on(seed: int) 
     assert 0 < history.floor <= min(history.moves.values())
 
 
-@pytest.mark.parametrize("count", [0, 1, 255, 256, 700])
-@pytest.mark.parametrize("key_bytes", [4, 1000])
-def test_deletes_recorded_together_equal_single_ones(count: int, key_bytes: int) -> None:
-    keys = [b"%0*d" % (key_bytes, number) for number in range(count)]
-    together, singly = History(), History()
-    for history in (together, singly):
-        history.begin_entry(7)
-        history.add(1, 4, PUT, b"before", b"v", 0)
-    together.add_deletes(1, 5, keys)
-    for key in keys:
-        singly.add(1, 5, DELETE, key, None, 0)
-    for history in (together, singly):
-        history.add(1, 6, PUT, b"after", b"v", 0)
-    assert records(together) == records(singly) and len(records(together)) == count + 2
-
-
 def test_large_values_are_evicted_before_other_records() -> None:
     history = History()
     history.bytes_max, history.floor = 1 << 20, 0
