@@ -70,6 +70,10 @@ class StorageEngine(Protocol):
         """Return how long to pause for the writes since the last call, so that the engine needn't refuse later ones."""
         ...
 
+    async def catch_up(self) -> None:
+        """Wait until compactions that a flush found behind are done, and restore their usual settings."""
+        ...
+
     def set_loading(self, is_loading: bool, compresses: bool = False) -> None:
         """Begin or end a bulk load, in which the engine may trade read speed for write speed. No data changes.
 

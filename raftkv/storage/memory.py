@@ -110,6 +110,9 @@ class MemoryEngine:
     def take_pause_s(self) -> float:
         return 0.0
 
+    async def catch_up(self) -> None:
+        """Do nothing, because there are no compactions."""
+
     def set_loading(self, is_loading: bool, compresses: bool = False) -> None:
         """Do nothing, because there are no compactions to defer."""
 

@@ -64,6 +64,7 @@ BASE_LEVEL_BYTES: Final = 256 << 20
 BEHIND_FILES: Final = 32
 """The trigger while compactions are behind. RocksDB ranks level 0 by its files divided by the trigger. With the usual
 one it would neglect the next level, which would grow to gigabytes that each compaction of level 0 rewrites."""
+CATCH_UP_POLL_S: Final = 5.0
 BYTES_PER_S_PER_FILE: Final = 512 << 10
 """Above LOADING_FILES_MAX, writes are slowed to this rate for each file that level 0 still has room for. A refusal
 would last until the running compaction ends, which can take a minute."""
@@ -321,9 +322,19 @@ class RocksEngine:
         self._db.flush(True)
         self._update_mode()
 
+    async def catch_up(self) -> None:
+        while self._mode is _CATCHING_UP and not self._closing:
+            await asyncio.sleep(CATCH_UP_POLL_S)
+            if not self._closing:
+                await self._slow(self._update_mode)
+
+    def _is_compacting(self) -> bool:
+        names = ("rocksdb.num-running-compactions", "rocksdb.compaction-pending")
+        return any(int(self._db.property_value(name) or 0) for name in names)
+
     def _update_mode(self) -> None:
         sizes = [file["size"] for file in self._db.live_files() if not file["level"]]
-        if self._mode is _CATCHING_UP and len(sizes) >= TRIGGER_FILES:
+        if self._mode is _CATCHING_UP and len(sizes) >= TRIGGER_FILES and self._is_compacting():
             mode = _CATCHING_UP
         elif self._is_loading and len(sizes) < LOADING_FILES_MAX:
             mode = self._loading_mode

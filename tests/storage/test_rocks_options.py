@@ -151,6 +151,20 @@ def test_trigger_is_higher_until_compactions_catch_up(
     engine.close()
 
 
+def test_usual_trigger_returns_without_another_flush(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    engine = RocksEngine(str(tmp_path))
+    monkeypatch.setattr(rocks, "CATCH_UP_POLL_S", 0.001)
+    with monkeypatch.context() as patch:
+        patch.setattr(rocks, "BEHIND_FILES", 1)
+        for _ in range(6):
+            engine.write({b"key": b"value"})
+            run(engine.flush())
+    assert written_options(tmp_path)['CFOptions "default"'].getint("level0_file_num_compaction_trigger") == 32
+    run(engine.catch_up())
+    assert written_options(tmp_path)['CFOptions "default"'].getint("level0_file_num_compaction_trigger") == 4
+    engine.close()
+
+
 def test_writes_are_paced_by_the_room_at_level_0(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def pause_s() -> float:
         engine.write({b"key": bytes(rocks.BYTES_PER_S_PER_FILE - rocks.PACED_ROW_BYTES)})

@@ -85,6 +85,7 @@ class Compaction:
         self._reclaiming = False
         self._lacks_room = False
         self._awaiting_rest = False
+        self._catching_up = False
         self._is_loading = False
         self._has_bulk_work = False
         self._watches_bulk = False
@@ -196,6 +197,12 @@ class Compaction:
             self._running = False
         if self._is_bulk() != self._is_loading:  # no further entry may come to trigger this
             self.consider()
+        if not self._catching_up:
+            self._catching_up = True
+            try:
+                await store.engine.catch_up()
+            finally:
+                self._catching_up = False
 
     async def _reclaim(self) -> None:
         try:

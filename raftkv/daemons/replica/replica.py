@@ -437,13 +437,14 @@ class Replica:
     # ---- durability and messages
 
     def _persist(self, action: act.Persist) -> None:
-        done = partial(self._persisted, action.seq, action.hard_state is not None)
-        self.store.wal.append(action.hard_state, action.entries, done)
+        # A backlog must not block an election, or the new leader's first entry, without which it can't serve reads.
+        is_urgent = action.hard_state is not None or any(entry.kind == EntryKind.NOOP for entry in action.entries)
+        self.store.wal.append(action.hard_state, action.entries, partial(self._persisted, action.seq, is_urgent))
 
-    def _persisted(self, seq: int, has_hard_state: bool) -> None:
+    def _persisted(self, seq: int, is_urgent: bool) -> None:
         if self._stopped:
             return
-        if self.has_backlog() and not has_hard_state:  # elections must go on
+        if self.has_backlog() and not is_urgent:
             self._withheld_seq = seq
         else:
             self._report_durable(seq)

@@ -37,7 +37,11 @@ under way. If entries take longer to be committed, several are therefore under w
 GATHERED_MAX: Final = 32
 """Fewer commands wait for others while these keep arriving: the clients that were just answered, usually."""
 PAUSE_MS_MAX: Final = 1_000
-"""A pause for the engine ends before clients time out and resend their commands."""
+PACED_MS: Final = 2_000
+PACED_PENDING_BYTES_MAX: Final = 2 * BATCH_BYTES_MAX
+LARGE_COMMAND_BYTES: Final = 16 * 1024
+"""A command must not queue until its client times out and resends it. So a pause for the engine is short, and for
+PACED_MS after it the queue is, too. Large commands may fill only half of it, which leaves room for the others."""
 
 
 def array_header(count: int) -> bytes:
@@ -71,6 +75,7 @@ class WriteQueue:
         self._proposed_ms = 0
         self._held_ms = 0
         self._paused_until_ms = 0
+        self._is_paced = False
         self._last_count = 0  # how many commands the latest entry has
         self._seen = 0  # how many commands were queued when `gathers` was asked
         self.is_held = False
@@ -91,12 +96,18 @@ class WriteQueue:
         if len(self._encoded) >= PENDING_COMMANDS_MAX or self._pending_bytes >= PENDING_BYTES_MAX:
             self.refuse(deliver, token, Busy("too many commands are queued for the log"))
             return
+        if self._is_paced and self._exceeds_pace(len(encoded)) and self._is_clients(command):
+            self.refuse(deliver, token, Busy("writes are slowed until the storage engine's compactions catch up"))
+            return
         if not self._client_queued_ms and self._is_clients(command):
             self._client_queued_ms = self._now_ms()
         self._encoded.append(encoded)
         self.commands.append(command)
         self._callers.append((deliver, token))
         self._pending_bytes += len(encoded)
+
+    def _exceeds_pace(self, size_bytes: int) -> bool:
+        return self._pending_bytes >= PACED_PENDING_BYTES_MAX // (2 if size_bytes >= LARGE_COMMAND_BYTES else 1)
 
     def _is_clients(self, command: list[Any]) -> bool:
         number = command[NUMBER] if type(command) is list and command else None
@@ -115,15 +126,16 @@ class WriteQueue:
         """Keep commands out of the log for this much longer, because the engine is behind with its compactions."""
         now_ms = self._now_ms()
         self._paused_until_ms = min(max(now_ms, self._paused_until_ms) + round(1000 * pause_s), now_ms + PAUSE_MS_MAX)
+        self._is_paced = True
 
     def may_propose(self) -> bool:
         """Whether the queued commands may go to the log now. If not, they wait to share an entry."""
         if self.is_held:
             return False
-        if self._paused_until_ms:
-            if self._now_ms() < self._paused_until_ms:
-                return False
-            self._paused_until_ms = 0
+        if self._is_paced:
+            self._is_paced = self._now_ms() < self._paused_until_ms + PACED_MS
+            if self._is_paced:  # one entry at a time, because the pause for an entry is known once it is applied
+                return self._now_ms() >= self._paused_until_ms and not self._logged
         under_way = self._logged
         if not under_way:
             return True
@@ -195,7 +207,7 @@ class WriteQueue:
 
     def deadline_ms(self, latest_ms: int) -> int:
         """When to call `propose` again: at `latest_ms`, or earlier if queued commands may then go to the log."""
-        if self._encoded and not self.is_held and len(self._logged) < ENTRIES_IN_FLIGHT_MAX:
+        if self._encoded and not self.is_held and len(self._logged) < (1 if self._is_paced else ENTRIES_IN_FLIGHT_MAX):
             return min(latest_ms, max(self._paused_until_ms, self._proposed_ms + _share_ms(self._uncommitted())))
         return latest_ms
 

@@ -104,3 +104,30 @@ def test_pauses_and_backlogs_are_safe_under_faults(scenario: str, seed: int, mon
     report = run_seed(seed, load(scenario))
     assert report.passed, report.violations
     assert seen["released"] and seen["applied"] > 50 and report.faults_by_kind["stalled_engine"]
+
+
+@pytest.mark.usefixtures("small_backlog")
+def test_new_leader_serves_reads_with_a_backlogged_follower() -> None:
+    with Rig(3, 1) as rig:
+        clerk, leader = rig.clerk(), rig.leader()
+        slow, healthy = (server for server in rig.servers if server is not leader)
+        slow.engine_stalls = True
+        clerk.do(put_keys(clerk, 15))
+        assert replica_of(slow).has_backlog()
+        rig.crash(leader)
+        rig.wait_until(lambda: replica_of(healthy).is_leader, "an election", 10)
+        assert clerk.do(clerk.get(b"k0")).value == VALUE and replica_of(slow).has_backlog()
+
+
+def test_small_write_does_not_queue_behind_a_paced_load() -> None:
+    with Rig(3, 1) as rig:
+        loader, clerk = rig.clerk(), rig.clerk()
+        clerk.do(clerk.put(b"k", b"first"))
+        replica_of(rig.leader()).store.engine.take_pause_s = lambda: 0.5
+        clerk.do(clerk.put(b"k", b"second"))
+        for number in range(64):
+            loader.spawn(loader.put(b"k%d" % number, bytes(500_000)))
+        rig.sleep(0.3)
+        began_s = rig.now
+        clerk.do(clerk.put(b"k", b"third"))
+        assert rig.now - began_s < 1.5
