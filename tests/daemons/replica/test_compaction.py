@@ -23,7 +23,7 @@ class Cut:
         self.catch_up = SimpleNamespace(droppable=lambda index: index)
         self.raft = self
         self.store = SimpleNamespace(applied=SimpleNamespace(index=0), flush=self._flush, compact=self._compact_wal)
-        self.store.engine = SimpleNamespace(deleted_bytes=0, deletions=0)
+        self.store.engine = SimpleNamespace(deleted_bytes=0, deletions=0, catch_up=lambda: asyncio.sleep(0))
         self.is_loading = False
         self.machine = SimpleNamespace(is_loading=lambda: self.is_loading)
         self.modes: list[bool] = []
