@@ -21,7 +21,9 @@ _NAMES = {
     "client.recipes.kept_key": "KeptKey",
     "client.recipes.lock": "Lock",
     "client.recipes.observers": "Leader",
+    "client.snapshots": "Snapshot",
     "client.sync": "SyncControllers SyncRaftKV",
+    "client.sync_snapshots": "SyncSnapshot",
     "client.sync_transactions": "SyncTransaction",
     "client.sync_watch": "SyncKeptKey SyncLock SyncWatch",
     "client.transactions": "Transaction TxnPhase",
@@ -39,7 +41,7 @@ _NAMES = {
         LockLost LockTimeout Malformed MigrationRefused NoAnswer NoSuchConfig NoSuchGroup NotAuthenticated NotHolder
         NotLeader OutcomeUnknown RaftKVError ReplicaMustBeReplaced ServerError ShuttingDown StatusWithheld Superseded
         Timeout TlsRefused TooLarge TooOld Unavailable Unconfirmed VersionMismatch WrongCluster WrongGroup WrongPeer
-        WrongType
+        SnapshotLost WrongType
     """,
     "protocol.member_messages": "MemberOp",
     "protocol.tls": "BadTls client_context",

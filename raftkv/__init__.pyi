@@ -14,8 +14,10 @@ from raftkv.client.members import MemberChange as MemberChange
 from raftkv.client.recipes.kept_key import KeptKey as KeptKey
 from raftkv.client.recipes.lock import Lock as Lock
 from raftkv.client.recipes.observers import Leader as Leader
+from raftkv.client.snapshots import Snapshot as Snapshot
 from raftkv.client.sync import SyncControllers as SyncControllers
 from raftkv.client.sync import SyncRaftKV as SyncRaftKV
+from raftkv.client.sync_snapshots import SyncSnapshot as SyncSnapshot
 from raftkv.client.sync_transactions import SyncTransaction as SyncTransaction
 from raftkv.client.sync_watch import SyncKeptKey as SyncKeptKey
 from raftkv.client.sync_watch import SyncLock as SyncLock
@@ -73,6 +75,7 @@ from raftkv.protocol.errors import RaftKVError as RaftKVError
 from raftkv.protocol.errors import ReplicaMustBeReplaced as ReplicaMustBeReplaced
 from raftkv.protocol.errors import ServerError as ServerError
 from raftkv.protocol.errors import ShuttingDown as ShuttingDown
+from raftkv.protocol.errors import SnapshotLost as SnapshotLost
 from raftkv.protocol.errors import StatusWithheld as StatusWithheld
 from raftkv.protocol.errors import Superseded as Superseded
 from raftkv.protocol.errors import Timeout as Timeout

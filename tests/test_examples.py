@@ -73,6 +73,16 @@ def test_racing_workers_book_each_payment_once(kv):
     assert stored == {b"balance:ann": -190, b"balance:shop0": 90, b"balance:shop1": 100}
 
 
+def test_racing_guests_never_overbook_a_room(kv):
+    book = runpy.run_path(str(EXAMPLES / "booking.py"))["book"]
+    with ThreadPoolExecutor(16) as threads:
+        for room in "abc":
+            assert sum(threads.map(book, [kv] * 16, [room] * 16, map(str, range(16)))) == 2
+            assert kv.count(f"room/{room}/") == 2
+    outputs = [subprocess.check_output(command("booking.py", room, "ann")) for room in "ad"]
+    assert outputs == [b"full\n", b"booked\n"]
+
+
 def test_config_file_follows_its_prefix(kv, tmp_path):
     file = tmp_path / "app.json"
     kv.put_many({"{app}/level": "info", "{app}/name": "Zoë", "other": "1"})

@@ -25,6 +25,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.client.members import look
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.collections.operations import TYPE_NAMES
+from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
@@ -214,7 +215,7 @@ async def check_target(client: BackupClient, kv: RaftKV) -> None:
     standing = await client.standing()
     check_level(standing)
     if not standing.restore.is_on and ShardMap.decode(standing.encoded_map).groups:
-        first = kv._scanner(b"", keys_only=True).batches(None, 1, None, None)  # `scan` skips collections
+        first = kv._scanner(KeyRange(b""), keys_only=True).batches(1)  # `scan` skips collections
         if [pair async for batch in first for pair in batch]:
             raise BackupError(NOT_EMPTY)
 

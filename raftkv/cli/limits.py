@@ -62,6 +62,23 @@ _TRANSACTIONS = (
         "the transaction is larger than",
     ),
     Limit(
+        "protocol.limits.TXN_RANGES_MAX",
+        "scanned ranges per transaction; each counts once per shard, or once if its prefix has a hash tag",
+        "the number of the transaction's ranges is larger than",
+        3,
+    ),
+    Limit(
+        "client.txn.scanned.VALUE_BYTES_MAX",
+        "values that one scan in a transaction returns",
+        "the result of a scan in a transaction is larger than",
+    ),
+    Limit("protocol.limits.PINS_MAX", "open snapshots per group", "*busy:* too many snapshots are open"),
+    Limit(
+        "protocol.limits.PINNED_BYTES_MAX",
+        "memory that open snapshots retain at a replica",
+        "*busy:* too many snapshots are open",
+    ),
+    Limit(
         "machines.group.locks.LOCKS_MAX",
         "explicitly locked keys per group",
         "*busy:* the group's limit of",

@@ -7,7 +7,8 @@ has one session with the servers, and `help` opens none. This module never print
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -141,9 +142,20 @@ class Session:
             self._kv[timeout_s] = self._connector.kv(self._addresses(), timeout_s)
         return self._kv[timeout_s]
 
-    def collections(self, options: Mapping[str, Any]) -> Collections:
-        """Return the client for keys of any type that belongs to `kv(options)`."""
-        return self._connector.collections(self.kv(options))
+    def collections(self, options: Mapping[str, Any], kv: RaftKV | None = None) -> Collections:
+        """Return the client for keys of any type that belongs to `kv`, by default `kv(options)`."""
+        return self._connector.collections(kv or self.kv(options))
+
+    @asynccontextmanager
+    async def reader(self, options: Mapping[str, Any]) -> AsyncIterator[RaftKV]:
+        """Provide `kv(options)`, or with --snapshot a client that reads from a new snapshot."""
+        if not options.get("snapshot"):
+            yield self.kv(options)
+        elif self.in_transaction:
+            raise UsageError("--snapshot is not allowed inside a transaction, whose Commit checks its reads")
+        else:
+            async with self.kv(options).snapshot() as snapshot:
+                yield snapshot._view
 
     async def look_up(self, options: Mapping[str, Any], key: bytes, txn: Any = None) -> Value | None:
         """Read a key of any type, in the transaction `txn` or else in the open one, if any."""

@@ -8,6 +8,7 @@ Public API (imported from `raftkv`; see docs/python.md):
     controllers        `Controllers`: the shard map, and the status of any daemon
     sync               blocking, thread-safe versions of both
     sync_transactions  blocking transactions
+    snapshots          reads at one instant; sync_snapshots is the blocking version
     watch              watches
     recipes            named locks, elections and kept keys
     sync_watch         blocking versions of both
@@ -27,6 +28,7 @@ Multiple keys:
     collections        internal requests on hashes, lists, sets, sorted sets and streams
     scan               fetches and merges the pages of all shards
     ranges             scans and counts whole groups, from cluster version 3
+    pins               takes a snapshot, and routes its reads
     deleting           deletes the keys with a prefix
     batches            groups writes by shard
 
@@ -41,6 +43,7 @@ Behind `sync`:
 
     runner             runs requests in a background thread
     isolated_loop      that thread's event loop
+    sync_scans         runs a scan batch by batch
     waiting            how threads and greenlets wait for it
 
 Also: forks (fork safety), tasks (concurrent coroutines), status (polls daemons, and finds the leaders), members (group

@@ -8,6 +8,9 @@
    and younger transactions yield to older ones, so no transaction starves. A lock needs the write permission: if one
    is denied, only the written keys are locked, and writers of the other keys can still make the attempt fail.
 
+Transactions that scan a range conflict even if they write different keys, so they also queue for, and lock, its prefix
+as if it were a key. One that scans and writes nothing reads from a snapshot instead of taking locks.
+
 An attempt whose outcome is unknown is never retried.
 """
 
@@ -21,7 +24,8 @@ from typing import TypeVar
 from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.rpc.deadlines import task_deadline
 from raftkv.client.transactions import ReadAt, Transaction, TxnPhase
-from raftkv.protocol.errors import Aborted, Conflict, Denied, TooOld
+from raftkv.protocol.errors import Aborted, Busy, Conflict, Denied, TooOld, Unavailable
+from raftkv.protocol.limits import TXN_KEYS_MAX
 from raftkv.protocol.messages import TELL_CONTENDED, UNCONFIRMED
 
 T = TypeVar("T")
@@ -49,8 +53,11 @@ class Attempts:
         self._ran = False
         self._written: list[bytes] = []
         """The keys that the last attempt wrote, ascending."""
+        self._prefixes: list[bytes] = []
+        """The prefixes of the ranges that the last attempt scanned."""
         self._can_queue = True
         self._can_lock_reads = True
+        self._can_take_snapshot = True
 
     @property
     def failures(self) -> int:
@@ -76,9 +83,11 @@ class Attempts:
 
         Raise Conflict or Aborted if the attempt fails at this stage.
         """
-        if self._failures >= OPTIMISTIC_MAX and self._keys:
+        if self._failures >= OPTIMISTIC_MAX and self._prefixes and not self._written and txn._always_validates:
+            await self._fall_back_to_snapshot(txn)
+        elif self._failures >= OPTIMISTIC_MAX and (self._keys or self._prefixes):
             await self._lock(txn)
-        elif self._will_queue(txn) and not await txn._queue_for(self._written):
+        elif self._will_queue(txn) and not await txn._queue_for(sorted({*self._written, *self._prefixes})):
             self._can_queue = False
             await self._pause()
         self._ran = True
@@ -90,6 +99,7 @@ class Attempts:
         self._age = txn.age
         if self._ran:  # else the attempt failed while taking its locks, and knows no more keys
             self._keys, self._written = txn.keys, sorted(txn._writes)
+            self._prefixes = txn._ranges.prefixes if txn._ranges else []
         self._failures += 1
         if isinstance(error, TooOld):
             if self._renewed:
@@ -105,9 +115,19 @@ class Attempts:
         if not (isinstance(error, Conflict) and self._will_queue(txn)):
             await self._pause()
 
+    async def _fall_back_to_snapshot(self, txn: Transaction) -> None:
+        try:
+            if self._can_take_snapshot:
+                await txn._read_from_snapshot()
+        except (Unavailable, Busy):  # the remaining attempts are optimistic
+            self._can_take_snapshot = False
+
     async def _lock(self, txn: Transaction) -> None:
+        if self._prefixes and len(self._keys) > TXN_KEYS_MAX // 2 - len(self._prefixes):
+            return None  # locked keys count towards the limit, and the next scan may find others
         if self._can_lock_reads:
             try:
+                await txn.lock(*self._prefixes)  # first, so that a waiting attempt holds no key in the winner's range
                 return await txn.lock(*self._keys)
             except Denied:
                 self._can_lock_reads = False

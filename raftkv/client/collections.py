@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgpack
 
 from raftkv.client.rpc.cluster import bad_reply
+from raftkv.client.scan import Pair, key_range
 from raftkv.client.values import Collection, Value, as_key, as_ttl_ms, decode_value
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks
@@ -27,7 +28,6 @@ from raftkv.protocol.watch_messages import WatchOp
 
 if TYPE_CHECKING:
     from raftkv.client.kv import RaftKV
-    from raftkv.client.scan import Pair
     from raftkv.client.transactions import Transaction
 
 CHUNK_ELEMENTS = 1_000
@@ -73,18 +73,9 @@ class Collections:
             await self._cluster.router.renew_map_time(self._cluster.call("cluster version"))
         return self._cluster.router.level >= COLLECTIONS_LEVEL
 
-    def scan(
-        self,
-        prefix: bytes,
-        *,
-        after: bytes | None = None,
-        limit: int | None = None,
-        start: bytes | None = None,
-        end: bytes | None = None,
-        keys_only: bool = False,
-    ) -> AsyncGenerator[list[Pair], None]:
-        """Like `RaftKV.scan`, but in batches, and with collections. They count towards `limit` with `keys_only`."""
-        return self._kv._scanner(prefix, keys_only, is_typed=True).batches(after, limit, start, end)
+    def scan(self, prefix: bytes, *, after: bytes | None = None) -> AsyncGenerator[list[Pair], None]:
+        """Like `RaftKV.scan`, but in batches, and with collections."""
+        return self._kv._scanner(key_range(prefix, after=after), is_typed=True).batches(None)
 
     async def get(self, key: bytes, txn: Transaction | None = None) -> Value | None:
         """Like `RaftKV.get` or `txn.get`, but return a `Collection` instead of raising WrongType."""

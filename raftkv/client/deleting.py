@@ -62,11 +62,13 @@ class PrefixDeletion:
 
     async def _delete_in_group(self, shards: list[int]) -> None:
         """Delete the keys of these shards. A read comes first, so that nothing is logged for the empty ones."""
-        pages = await self._scanner.first_pages(shards, None, FEW_KEYS)
+        scanner = self._scanner
+        pages = await scanner.first_pages(shards, scanner.after, FEW_KEYS)
         slots = asyncio.Semaphore(SLICES_PER_GROUP)
 
         async def delete(shard: int, page: Page | None) -> None:
-            pairs, last_key = page or await self._scanner.page(shard, None, FEW_KEYS, PAGE_BYTES_MAX)
+            page = page or await scanner.page(shard, scanner.after, FEW_KEYS, PAGE_BYTES_MAX)
+            pairs, last_key = scanner.within_bounds(page)
             low = next((key for key, _ in pairs), last_key)
             if low is not None and last_key is None:
                 low = await self._delete_slice(shard, low, FEW_KEYS)
@@ -79,14 +81,14 @@ class PrefixDeletion:
         self, shard: int, low: bytes, keys_max: int, slots: asyncio.Semaphore | None = None
     ) -> bytes | None:
         """Delete the shard's next keys from `low` on. Return where the next slice begins, or None at the end."""
-        cluster = self._cluster
+        cluster, high = self._cluster, self._scanner.keys.high
         locked: list[bytes] = []
         resume: bytes | None = None
 
         async def write() -> int:
             nonlocal locked, resume
             call = cluster.call(self._call.name, self._prefix or None, is_write=True)
-            result = await cluster.write(call, shard, DELETE_SLICE, [self._prefix, low, None, keys_max], list)
+            result = await cluster.write(call, shard, DELETE_SLICE, [self._prefix, low, high, keys_max], list)
             deleted, locked, resume = first_fields(result, 3)
             is_valid = type(deleted) is int and (resume is None or (type(resume) is bytes and resume > low))
             if not is_valid or type(locked) is not list or not all(self._is_in_range(key) for key in locked):
@@ -102,10 +104,10 @@ class PrefixDeletion:
             return None
         await self._tally.add(deleted)
         await self._delete_singly(locked)
-        return resume
+        return None if resume == high else resume
 
     def _is_in_range(self, key: object) -> bool:
-        return type(key) is bytes and key.startswith(self._prefix)
+        return type(key) is bytes and self._scanner.keys.holds(key)
 
     async def _delete_page(self, pairs: list[Pair]) -> None:
         async def delete_together() -> int:

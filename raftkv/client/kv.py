@@ -31,7 +31,7 @@ from raftkv.client.deleting import PrefixDeletion
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import split_by_group
-from raftkv.client.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Scanner, Tally, strings_in
+from raftkv.client.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Scanner, Tally, key_range, strings_in
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import (
     ExpiringValue,
@@ -47,6 +47,7 @@ from raftkv.client.values import (
     expiring,
 )
 from raftkv.machines.commands import APPEND, APPEND_IF, CAS, CLEAR, DELETE, PUT, PUT_EXPIRING
+from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.credentials import ClusterKey, credentials_of
@@ -63,6 +64,7 @@ if TYPE_CHECKING:
     from raftkv.client.recipes.kept_key import KeptKey
     from raftkv.client.recipes.lock import Lock
     from raftkv.client.recipes.observers import Leader
+    from raftkv.client.snapshots import Snapshot
     from raftkv.client.transactions import Transaction
     from raftkv.client.txn_status import TxnStatus
     from raftkv.client.watch.stream import Watch
@@ -271,40 +273,69 @@ class RaftKV:
         limit: int | None = None,
         start: bytes | str | None = None,
         end: bytes | str | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
         skipped: Callable[[bytes], object] | None = None,
     ) -> AsyncGenerator[tuple[bytes, Value], None]:
-        """Yield (key, value) for up to `limit` keys that begin with `prefix`, in byte order.
+        """Yield (key, value) for up to `limit` keys that begin with `prefix`, in byte order or in `reverse`.
 
-        `start` is an inclusive lower bound, `after` an exclusive one, and `end` an exclusive upper bound. Pages are
-        fetched lazily, and the client may make other requests during the scan. This is not atomic: each page is a
-        consistent snapshot of its shard, but the scan as a whole is not.
+        `start` is an inclusive lower bound, and `end` an exclusive upper bound. `after` continues an earlier scan after
+        that key, in either direction. Pages are fetched lazily, and the client may make other requests during the scan.
+        This is not atomic: for a consistent result, scan in a `snapshot` or a transaction. `reverse` requires cluster
+        version (level) 3.
 
         Keys that hold collections are left out, and don't count towards `limit`. `skipped` is called with each of them.
+        With `keys_only` they are included, and values may be empty.
         """
-        scanner = self._scanner(prefix, is_typed=skipped is not None)
-        async with contextlib.aclosing(scanner.batches(after, limit, start, end)) as batches:
+        scanner = self._scanner(key_range(prefix, start, end, after, reverse), keys_only, skipped is not None)
+        async with contextlib.aclosing(await scanner.begin(limit, reverse)) as batches:
             async for batch in batches:
-                for pair in strings_in(batch, skipped):
+                for pair in batch if skipped is None or keys_only else strings_in(batch, skipped):
                     yield pair
 
-    async def count(self, prefix: bytes | str = b"", *, progress: Callable[[int], object] | None = None) -> int:
+    async def count(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        progress: Callable[[int], object] | None = None,
+    ) -> int:
         """Return the number of keys that begin with `prefix`. The servers count them in slices, which is not atomic.
 
-        A collection counts as one key. `progress` is called periodically with the count so far. It must not use the
-        client.
+        A collection counts as one key. `start` and `end` are as in `scan`. `progress` is called periodically with the
+        count so far. It must not use the client.
         """
         tally = Tally(progress)
-        await self._scanner(prefix, keys_only=True).count(tally)
+        await self._scanner(key_range(prefix, start, end), keys_only=True).count(tally)
         return tally.total
 
-    async def delete_prefix(self, prefix: bytes | str, *, progress: Callable[[int], object] | None = None) -> int:
+    async def delete_prefix(
+        self,
+        prefix: bytes | str,
+        *,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        progress: Callable[[int], object] | None = None,
+    ) -> int:
         """Delete the keys that begin with `prefix`, and return their number. An empty prefix deletes ALL keys.
 
         This is not atomic: keys are deleted in batches, and a key created concurrently may remain. After OutcomeUnknown
-        some keys may have been deleted, and it is safe to repeat the call. `progress` is as in `count`.
+        some keys may have been deleted, and it is safe to repeat the call. The other arguments are as in `count`.
         """
-        scanner = self._scanner(prefix, keys_only=True)
+        scanner = self._scanner(key_range(prefix, start, end), keys_only=True)
         return await PrefixDeletion(self._cluster, scanner, self.transaction, self.delete, progress).run()
+
+    def snapshot(self) -> Snapshot:
+        """Return an atomic, read-only view of all keys, of any size. Use it as a context manager.
+
+        The snapshot is taken when the block is entered, and includes every write that was acknowledged before. With
+        several groups that briefly pauses writes, and needs coordinators. A read raises SnapshotLost if a replica that
+        holds the snapshot has restarted. Requires cluster version (level) 3.
+        """
+        from raftkv.client.snapshots import Snapshot
+
+        return Snapshot(self)
 
     # ---- watches, locks and elections
 
@@ -387,7 +418,7 @@ class RaftKV:
         Any page may be empty. This method is for callers that keep their own cursor. With `keys_only`, values may be
         returned empty, and the keys of collections are included.
         """
-        page = await self._scanner(prefix, keys_only).page(shard, after, limit, PAGE_BYTES_MAX)
+        page = await self._scanner(key_range(prefix), keys_only).page(shard, after, limit, PAGE_BYTES_MAX)
         return page.pairs, page.last_key
 
     async def scan_shards(
@@ -398,7 +429,7 @@ class RaftKV:
         One request fetches pages of many shards in a group. Any or all pages may be missing from the result; fetch
         those with `scan_shard`.
         """
-        pages = await self._scanner(prefix, keys_only).first_pages(shards, None, limit)
+        pages = await self._scanner(key_range(prefix), keys_only).first_pages(shards, None, limit)
         return {shard: (page.pairs, page.last_key) for shard, page in pages.items()}
 
     async def shard_count(self) -> int:
@@ -512,8 +543,8 @@ class RaftKV:
             any_replica=self._any_replica,
         )
 
-    def _scanner(self, prefix: bytes | str, keys_only: bool = False, is_typed: bool = False) -> Scanner:
-        return Scanner(self._cluster, self._read, prefix, keys_only=keys_only, is_typed=is_typed)
+    def _scanner(self, keys: KeyRange, keys_only: bool = False, is_typed: bool = False) -> Scanner:
+        return Scanner(self._cluster, self._read, keys, keys_only=keys_only, is_typed=is_typed)
 
     async def _read_many(
         self,

@@ -14,7 +14,7 @@ import math
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from itertools import repeat
-from operator import itemgetter, lt
+from operator import gt, itemgetter, lt
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.rpc.cluster import bad_reply
@@ -22,6 +22,7 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import Collection, Value, decode_value
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.limits import SCAN_BYTES_MAX
+from raftkv.protocol.messages import COUNT_ONLY, REVERSE
 
 T = TypeVar("T")
 Pair = tuple[bytes, Value]
@@ -44,10 +45,11 @@ _key_of = itemgetter(0)
 
 
 class Span(NamedTuple):
-    """The keys of some shards, from `low` on."""
+    """The keys of some shards, from `low` up to but excluding `high`."""
 
     shards: list[int]
     low: bytes
+    high: bytes | None = None
 
 
 class Reply(NamedTuple):
@@ -58,6 +60,7 @@ class Reply(NamedTuple):
     resume: bytes | None
     served: list[int]
     unserved: list[int]
+    origin: tuple[int, ...] = ()
 
 
 FetchRange = Callable[[Span, int, int], Coroutine[Any, Any, Reply]]
@@ -86,46 +89,74 @@ class _Window:
 
 
 class _Cursor:
-    """The `pairs` that a scan has fetched from `shards` and not yielded yet. More may follow from `resume` on."""
+    """The `pairs` that a scan has fetched and not yielded yet. More may follow in `rest`, which is None at the end."""
 
-    __slots__ = ("page_pairs", "pairs", "resume", "shards")
+    __slots__ = ("is_reverse", "page_pairs", "pairs", "rest")
 
-    def __init__(self, shards: list[int], resume: bytes | None) -> None:
-        self.shards = shards
-        self.resume = resume
+    def __init__(self, rest: Span, is_reverse: bool) -> None:
+        self.rest: Span | None = rest
+        self.is_reverse = is_reverse
         self.pairs: list[Pair] = []
         self.page_pairs = 0
         """The size of the latest page."""
 
     async def advance(self, fetch: FetchRange, pairs_max: int, bytes_max: int) -> list[_Cursor]:
         """Fetch the next page. Return the new cursor of the shards that it didn't cover, if there are any."""
-        assert self.resume is not None
-        span = Span(self.shards, self.resume)
+        span = self.rest
+        assert span is not None
         reply = await fetch(span, pairs_max, bytes_max)
         self.pairs += reply.pairs
-        self.shards, self.resume, self.page_pairs = reply.served, reply.resume, len(reply.pairs)
-        return [_Cursor(reply.unserved, span.low)] if reply.unserved else []
+        self.page_pairs = len(reply.pairs)
+        if reply.resume is None:
+            self.rest = None
+        elif self.is_reverse:
+            self.rest = Span(reply.served, span.low, reply.resume)
+        else:
+            self.rest = Span(reply.served, reply.resume, span.high)
+        return [_Cursor(span._replace(shards=reply.unserved), self.is_reverse)] if reply.unserved else []
 
     def split(self, parts: int) -> list[_Cursor]:
         """Keep the pairs and some of the shards, and return cursors for the other shards."""
-        parts = min(parts, len(self.shards))
-        self.shards, *others = (self.shards[at::parts] for at in range(parts))
-        return [_Cursor(shards, self.resume) for shards in others]
+        rest = self.rest
+        if rest is None:
+            return []
+        parts = min(parts, len(rest.shards))
+        self.rest, *others = (rest._replace(shards=rest.shards[at::parts]) for at in range(parts))
+        return [_Cursor(span, self.is_reverse) for span in others]
 
-    def take_below(self, bound: bytes | None) -> list[Pair]:
-        at = len(self.pairs) if bound is None else bisect_left(self.pairs, bound, key=_key_of)
-        taken, self.pairs = self.pairs[:at], self.pairs[at:]
+    def take(self, count: int) -> list[Pair]:
+        taken, self.pairs = self.pairs[:count], self.pairs[count:]
         return taken
 
 
+def _take_ready(cursors: list[_Cursor], is_reverse: bool) -> list[Pair]:
+    """Take the pairs that precede everything that is still to be fetched, and return them in order."""
+    spans = [cursor.rest for cursor in cursors if cursor.rest is not None]
+    highs = [span.high for span in spans if span.high is not None]
+    batch: list[Pair] = []
+    if not spans:
+        for cursor in cursors:
+            batch += cursor.take(len(cursor.pairs))
+    elif not is_reverse:
+        low = min(span.low for span in spans)
+        for cursor in cursors:
+            batch += cursor.take(bisect_left(cursor.pairs, low, key=_key_of))
+    elif len(highs) == len(spans):
+        high = max(highs)
+        for cursor in cursors:
+            batch += cursor.take(bisect_left(cursor.pairs, True, key=lambda pair: _key_of(pair) < high))
+    batch.sort(key=_key_of, reverse=is_reverse)
+    return batch
+
+
 async def scan_ranges(
-    fetch: FetchRange, spans: list[Span], limit: int | None, counts_collections: bool
+    fetch: FetchRange, spans: list[Span], limit: int | None, counts_collections: bool, is_reverse: bool = False
 ) -> AsyncGenerator[list[Pair], None]:
     """Yield up to `limit` pairs of the spans in key order, in batches. Each span should belong to one group.
 
     Without `counts_collections`, only strings count towards `limit`.
     """
-    cursors = [_Cursor(span.shards, span.low) for span in spans]
+    cursors = [_Cursor(span, is_reverse) for span in spans]
     shard_count = sum(len(span.shards) for span in spans)
     left = math.inf if limit is None else limit
     window, is_split, has_uncounted = _Window(), False, False
@@ -134,23 +165,20 @@ async def scan_ranges(
         if is_long and window.size > 1 and not is_split:  # a cursor advances one page per round
             cursors += [part for cursor in cursors for part in cursor.split(window.size)]
             is_split = True
-        unfinished = [cursor for cursor in cursors if cursor.resume is not None]
-        due = [cursor for cursor in unfinished if len(cursor.pairs) <= (cursor.page_pairs // 2 if is_long else 0)]
         bytes_max = max(PAGE_BYTES_MIN, min(PAGE_BYTES_MAX, HELD_BYTES_MAX // len(cursors)))
         requests = []
-        for cursor in due:
+        for cursor in cursors:
+            if cursor.rest is None or len(cursor.pairs) > (cursor.page_pairs // 2 if is_long else 0):
+                continue
             # Shares assume an even distribution. After the first round, a short scan has shown that it isn't.
-            wanted = _with_margin(left * len(cursor.shards) / shard_count) if is_long or not window.rounds else left
+            share = left * len(cursor.rest.shards) / shard_count
+            wanted = _with_margin(share) if is_long or not window.rounds else left
             pairs_max = RANGE_PAIRS_MAX if has_uncounted else int(min(wanted, left, RANGE_PAIRS_MAX))
             requests.append(cursor.advance(fetch, pairs_max, bytes_max))
         for added in await window.run(requests):
             cursors += added
-        bound = min((cursor.resume for cursor in cursors if cursor.resume is not None), default=None)
-        batch: list[Pair] = []
-        for cursor in cursors:
-            batch += cursor.take_below(bound)
-        batch.sort(key=_key_of)
-        cursors = [cursor for cursor in cursors if cursor.pairs or cursor.resume is not None]
+        batch = _take_ready(cursors, is_reverse)
+        cursors = [cursor for cursor in cursors if cursor.pairs or cursor.rest is not None]
         if limit is not None:
             counted = [at for at, (_, value) in enumerate(batch) if counts_collections or type(value) is not Collection]
             has_uncounted |= len(counted) < len(batch)
@@ -176,27 +204,34 @@ async def count_ranges(fetch: FetchRange, spans: list[Span], add: Callable[[int]
             replies = await window.run([fetch(each, COUNTED_KEYS_MAX, SCAN_BYTES_MAX) for each in now])
             for each, reply in zip(now, replies, strict=True):
                 if reply.resume is not None:
-                    pending.append(Span(reply.served[-1:], reply.resume))
+                    pending.append(Span(reply.served[-1:], reply.resume, each.high))
                 if reply.unserved:
-                    pending.append(Span(reply.unserved, each.low))
+                    pending.append(each._replace(shards=reply.unserved))
                 await add(reply.counted)
 
     await gather_ordered((count(span) for span in spans), REQUESTS_AT_ONCE)
 
 
-def decode_range(body: Any, prefix: bytes, span: Span, is_count: bool) -> Reply:
-    """Decode the reply to a RANGE. Raise an error unless it makes progress and its keys ascend: merges rely on that."""
-    resume, unserved, counted, keys, values, versions, details = first_fields(body, 7)
-    columns = ((unserved, int), (keys, bytes), (values, bytes), (versions, int), (details, list))
+def decode_range(body: Any, prefix: bytes, span: Span, range_flags: int) -> Reply:
+    """Decode the reply to a RANGE. Raise an error unless it makes progress and is in order: merges rely on that."""
+    resume, unserved, counted, keys, values, versions, details, origin = first_fields(body, 8)
+    columns = ((unserved, int), (keys, bytes), (values, bytes), (versions, int), (details, list), (origin, int))
     if not all(type(column) is list and set(map(type, column)) <= {kind} for column, kind in columns):
         raise bad_reply("a scan")
     left_out = set(unserved)
     served = [shard for shard in span.shards if shard not in left_out]
-    is_valid = type(counted) is int and len(keys) == len(values) == len(versions) and all(map(lt, keys, keys[1:]))
+    is_valid = type(counted) is int and len(keys) == len(values) == len(versions)
+    is_valid &= all(map(gt if range_flags & REVERSE else lt, keys, keys[1:]))
     is_valid &= served[:1] == span.shards[:1] and len(served) + len(unserved) == len(span.shards)
-    is_valid &= all(key >= span.low and key.startswith(prefix) for key in keys[:1] + keys[-1:])
-    if resume is not None and not (is_count and len(served) > 1 and resume == span.low):  # other shards are complete
-        is_valid &= type(resume) is bytes and resume > max([span.low, *keys[-1:]])
+    for key in keys[:1] + keys[-1:]:
+        is_valid &= key >= span.low and (span.high is None or key < span.high) and key.startswith(prefix)
+    if resume is not None and type(resume) is not bytes:
+        is_valid = False
+    elif resume is not None and range_flags & REVERSE:
+        is_valid &= (span.high is None or resume < span.high) and [resume] <= (keys[-1:] or [resume])
+    elif resume is not None:
+        has_counted_others = range_flags & COUNT_ONLY and len(served) > 1
+        is_valid &= resume > max([span.low, *keys[-1:]]) or bool(has_counted_others and resume == span.low)
     if not is_valid:
         raise bad_reply("a scan")
     found = list(map(tuple.__new__, repeat(Value), zip(values, versions, strict=True)))
@@ -207,4 +242,4 @@ def decode_range(body: Any, prefix: bytes, span: Span, is_count: bool) -> Reply:
         value, _ = decode_value([values[at], versions[at], *detail[1:]], "a scan")
         assert value is not None
         found[at] = value
-    return Reply(list(zip(keys, found, strict=True)), counted, resume, served, unserved)
+    return Reply(list(zip(keys, found, strict=True)), counted, resume, served, unserved, tuple(origin))

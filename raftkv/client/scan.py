@@ -21,13 +21,14 @@ from raftkv.client.rpc.cluster import Cluster, ReadAt, bad_reply
 from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import Collection, Value, as_key, decode_value
+from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, PAGES_SHARDS_MAX
-from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, TYPED, ReadOp
+from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, ReadOp
 
 PAGE_PAIRS_MAX = 512
 """The limit of one shard's page."""
@@ -159,66 +160,120 @@ class Tally:
             await report.wait()
 
 
+def key_range(
+    prefix: bytes | str,
+    start: bytes | str | None = None,
+    end: bytes | str | None = None,
+    after: bytes | str | None = None,
+    reverse: bool = False,
+) -> KeyRange:
+    """Return the keys that these arguments of `RaftKV.scan` select.
+
+    The prefix is extended by what `start` and `end` share, which may be a hash tag.
+    """
+    prefix = as_key(prefix)
+    after, start, end = (None if key is None else as_key(key) for key in (after, start, end))
+    if start is not None and start.startswith(prefix):
+        shared = next((at for at, (a, b) in enumerate(zip(start, end or b"", strict=False)) if a != b), 0)
+        prefix = start[: max(shared, len(prefix))]
+    if after is None:
+        return KeyRange(prefix, start or b"", end)
+    if reverse:
+        return KeyRange(prefix, start or b"", after if end is None else min(after, end))
+    return KeyRange(prefix, max(after + b"\0", start or b""), end)
+
+
+def check_limit(limit: int | None) -> None:
+    if limit is not None and not isinstance(limit, int):
+        raise TypeError(f"the limit must be an int, not {type(limit).__name__}")
+    if limit is not None and limit < 0:
+        raise BadRequest(f"the limit must not be negative, not {limit}")
+
+
+async def require_ranges(cluster: Cluster, what: str, timeout_s: float | None = None) -> None:
+    """Raise BadRequest below cluster version 3. `what` names the feature, in the plural."""
+    router = cluster.router
+    if router.level < RANGES_LEVEL:  # it may have been upgraded since
+        await router.renew_map_time(cluster.call("cluster version", timeout_s=timeout_s))
+    if router.level < RANGES_LEVEL:
+        raise BadRequest(
+            f"{what} require cluster version {RANGES_LEVEL}, and the cluster has version {router.level}; run "
+            "`raftkv-ctl upgrade` once all daemons run a release that supports it"
+        )
+
+
 class Scanner:
-    """Fetches the pages of the keys that begin with `prefix`. With `keys_only` their values may be empty.
+    """Fetches the pages of a range of `keys`. With `keys_only` their values may be empty.
 
     Collections are included with `keys_only` or `is_typed`. With the latter they don't count towards a limit.
+    `timeout_s` replaces the client's timeout. `on_reply` is called with each reply to a RANGE.
     """
 
     def __init__(
-        self, cluster: Cluster, read: ReadAt, prefix: bytes | str, *, keys_only: bool = False, is_typed: bool = False
+        self,
+        cluster: Cluster,
+        read: ReadAt,
+        keys: KeyRange,
+        *,
+        keys_only: bool = False,
+        is_typed: bool = False,
+        timeout_s: float | None = None,
+        on_reply: Callable[[Reply], None] | None = None,
     ) -> None:
         self._cluster = cluster
         self._read = read
-        self.prefix = as_key(prefix)
-        self._named = self.prefix or None
+        self.keys = keys
+        self.prefix = keys.prefix
+        self._call = partial(cluster.call, "scan", keys.prefix or None, timeout_s=timeout_s)
         self._flags = KEYS_ONLY if keys_only else TYPED if is_typed else 0
+        self._on_reply = on_reply
 
-    async def batches(
-        self, after: bytes | str | None, limit: int | None, start: bytes | str | None, end: bytes | str | None
-    ) -> AsyncGenerator[list[Pair], None]:
+    async def batches(self, limit: int | None, reverse: bool = False) -> AsyncGenerator[list[Pair], None]:
         """Yield the pairs of `RaftKV.scan` in batches."""
-        async with aclosing(await self.begin(after, limit, start, end)) as batches:
+        async with aclosing(await self.begin(limit, reverse)) as batches:
             async for batch in batches:
                 yield batch
 
-    async def begin(
-        self, after: bytes | str | None, limit: int | None, start: bytes | str | None, end: bytes | str | None
-    ) -> AsyncGenerator[list[Pair], None]:
+    async def begin(self, limit: int | None, reverse: bool = False) -> AsyncGenerator[list[Pair], None]:
         """Like `batches`, but the generator runs no code when it is closed."""
-        after, start, end = (None if key is None else as_key(key) for key in (after, start, end))
-        if limit is not None and not isinstance(limit, int):
-            raise TypeError(f"the limit must be an int, not {type(limit).__name__}")
-        if limit is not None and limit < 0:
-            raise BadRequest(f"the limit must not be negative, not {limit}")
-        low = max(b"" if after is None else after + b"\0", start or b"")
-        if start is not None and start > self.prefix:
-            if not start.startswith(self.prefix) or (end is not None and start >= end):
-                return merged(self.page, [], 0)
-            after = max(after or b"", _key_before(start))
-            shared = next((at for at, (a, b) in enumerate(zip(start, end or b"", strict=False)) if a != b), 0)
-            self.prefix = start[: max(shared, len(self.prefix))]  # servers then stop near `end`
+        check_limit(limit)
+        if self.keys.is_empty:
+            return merged(self.page, [], 0)
         shards = await self.shards()
+        if reverse:
+            await require_ranges(self._cluster, "reverse scans")
         if self.has_ranges:
-            spans = [Span(some, low) for some in await self.by_group(shards)]
-            return scan_ranges(partial(self._range, end, 0), spans, limit, self._flags != TYPED)
+            fetch = partial(self._range, REVERSE if reverse else 0)
+            return scan_ranges(fetch, await self._spans(shards), limit, self._flags != TYPED, reverse)
 
         async def first_pages(last: bytes | None, pairs_max: int) -> dict[int, Page]:
             return await self.first_pages(shards, last, pairs_max) if len(shards) > 1 else {}
 
-        return merged(self.page, shards, limit, after, first_pages, self._flags != TYPED, end)
+        return merged(self.page, shards, limit, self.after, first_pages, self._flags != TYPED, self.keys.high)
 
     @property
     def has_ranges(self) -> bool:
         """Whether the servers know RANGE. With authentication, older ones would answer it with Denied."""
         return self._cluster.router.level >= RANGES_LEVEL
 
+    @property
+    def after(self) -> bytes | None:
+        """The lower bound for requests that read one shard, which take an exclusive one."""
+        return _key_before(self.keys.low) if self.keys.low > self.prefix else None
+
+    def within_bounds(self, page: Page) -> Page:
+        """Cut one shard's page at the upper bound, which its request can't express."""
+        high = self.keys.high
+        if high is None:
+            return page
+        pairs = [(key, value) for key, value in page.pairs if key < high]
+        return Page(pairs, None if page.last_key is None or page.last_key >= high else page.last_key)
+
     async def count(self, tally: Tally) -> None:
         """Add the number of keys to `tally`."""
         shards = await self.shards()
         if self.has_ranges:
-            spans = [Span(some, b"") for some in await self.by_group(shards)]
-            await count_ranges(partial(self._range, None, COUNT_ONLY), spans, tally.add)
+            await count_ranges(partial(self._range, COUNT_ONLY), await self._spans(shards), tally.add)
         else:
             await self.visit(shards, lambda pairs: tally.add(len(pairs)))
 
@@ -226,30 +281,33 @@ class Scanner:
         """Pass each page of these shards to `visitor`, in no order."""
 
         async def walk(shard: int, page: Page | None) -> None:
-            after = None
+            after = self.after
             while True:
-                pairs, after = page or await self.page(shard, after, PAGE_PAIRS_MAX, PAGE_BYTES_MAX)
+                pairs, after = self.within_bounds(page or await self.page(shard, after, PAGE_PAIRS_MAX, PAGE_BYTES_MAX))
                 if pairs:
                     await visitor(pairs)
                 if after is None:
                     return
                 page = None
 
-        first = await self.first_pages(shards, None, PAGE_PAIRS_MAX) if len(shards) > 1 else {}
+        first = await self.first_pages(shards, self.after, PAGE_PAIRS_MAX) if len(shards) > 1 else {}
         await gather_ordered((walk(shard, first.pop(shard, None)) for shard in shards), FIRST_PAGES_AT_ONCE)
 
-    async def _range(self, high: bytes | None, flags: int, span: Span, pairs_max: int, bytes_max: int) -> Reply:
-        args = [self.prefix, span.low, high, span.shards, pairs_max, bytes_max, flags]
-        decode = partial(decode_range, prefix=self.prefix, span=span, is_count=flags == COUNT_ONLY)
-        call = self._cluster.call("scan", self._named)
-        reply: Reply = await self._read(call, span.shards[0], ReadOp.RANGE, args, decode, self._flags)
+    async def _spans(self, shards: Sequence[int]) -> list[Span]:
+        return [Span(some, self.keys.low, self.keys.high) for some in await self.by_group(shards)]
+
+    async def _range(self, range_flags: int, span: Span, pairs_max: int, bytes_max: int) -> Reply:
+        args = [self.prefix, span.low, span.high, span.shards, pairs_max, bytes_max, range_flags]
+        decode = partial(decode_range, prefix=self.prefix, span=span, range_flags=range_flags)
+        reply: Reply = await self._read(self._call(), span.shards[0], ReadOp.RANGE, args, decode, self._flags)
+        if self._on_reply is not None:
+            self._on_reply(reply)
         return reply
 
     async def page(self, shard: int, after: bytes | None, pairs_max: int, bytes_max: int) -> Page:
         args = [self.prefix, after, pairs_max, bytes_max]
-        call = self._cluster.call("scan", self._named)
         page: Page = await self._read(
-            call, shard, ReadOp.SCAN, args, lambda body: _page(body, self.prefix, after), self._flags
+            self._call(), shard, ReadOp.SCAN, args, lambda body: _page(body, self.prefix, after), self._flags
         )
         return page
 
@@ -259,13 +317,13 @@ class Scanner:
         Servers leave out pages that don't fit into the reply, or for which they would have to wait.
         """
         cluster, prefix = self._cluster, self.prefix
-        owners = (await cluster.router.shard_map(cluster.call("scan", self._named))).owners
+        owners = (await cluster.router.shard_map(self._call())).owners
         split = split_by_group(shards, lambda shard: owners[shard], PAGES_SHARDS_MAX)
         requests = [some for gid, some in split if gid != NO_GROUP]
         bytes_max = min(PAGE_BYTES_MAX, HELD_BYTES_MAX // max(1, len(requests)))
 
         async def ask(some: list[int]) -> dict[int, Page]:
-            call, args = cluster.call("scan", self._named), [prefix, after, pairs_max, bytes_max, some]
+            call, args = self._call(), [prefix, after, pairs_max, bytes_max, some]
             try:
                 got: dict[int, Page] = await self._read(
                     call, some[0], ReadOp.PAGES, args, lambda body: _pages(body, some, prefix, after), self._flags
@@ -281,12 +339,12 @@ class Scanner:
 
     async def by_group(self, shards: Sequence[int]) -> list[list[int]]:
         """Divide the shards into requests, by their owners in the cached shard map."""
-        owners = (await self._cluster.router.shard_map(self._cluster.call("scan", self._named))).owners
+        owners = (await self._cluster.router.shard_map(self._call())).owners
         return [some for _, some in split_by_group(shards, lambda shard: owners[shard], PAGES_SHARDS_MAX)]
 
     async def shards(self) -> Sequence[int]:
         """Return the shards that may have keys with the prefix."""
-        count = (await self._cluster.router.shard_map(self._cluster.call("scan", self._named))).shards
+        count = (await self._cluster.router.shard_map(self._call())).shards
         return [shard_of(self.prefix, count)] if has_tag(self.prefix) else range(count)
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import random
-from collections.abc import AsyncIterator, Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, TypeVar, overload
 
@@ -21,8 +21,9 @@ from raftkv.client.kv import RaftKV, Value
 from raftkv.client.members import MemberChange
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT
 from raftkv.client.runner import Runner
-from raftkv.client.scan import strings_in
+from raftkv.client.scan import key_range
 from raftkv.client.shortcut import Shortcut
+from raftkv.client.sync_scans import blocking_scan
 from raftkv.client.values import Values, as_key, as_keys, expiring
 from raftkv.protocol.errors import Interrupted, RaftKVError
 from raftkv.protocol.member_messages import MemberOp
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
     from raftkv.client.losses import Forecast
     from raftkv.client.recipes.observers import Leader
+    from raftkv.client.sync_snapshots import SyncSnapshot
     from raftkv.client.sync_transactions import SyncTransaction
     from raftkv.client.sync_watch import SyncKeptKey, SyncLock, SyncWatch
     from raftkv.client.txn_status import TxnStatus
@@ -190,43 +192,64 @@ class SyncRaftKV:
         limit: int | None = None,
         start: bytes | str | None = None,
         end: bytes | str | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
         skipped: Callable[[bytes], object] | None = None,
     ) -> Generator[tuple[bytes, Value], None, None]:
-        """Yield (key, value) for up to `limit` keys that begin with `prefix`, in byte order.
+        """Yield (key, value) for up to `limit` keys that begin with `prefix`, in byte order or in `reverse`.
 
-        `start` is an inclusive lower bound, `after` an exclusive one, and `end` an exclusive upper bound. Pages are
-        fetched lazily, and the client may make other requests during the scan. This is not atomic: each page is a
-        consistent snapshot of its shard, but the scan as a whole is not.
+        `start` is an inclusive lower bound, and `end` an exclusive upper bound. `after` continues an earlier scan after
+        that key, in either direction. Pages are fetched lazily, and the client may make other requests during the scan.
+        This is not atomic: for a consistent result, scan in a `snapshot` or a transaction. `reverse` requires cluster
+        version (level) 3.
 
         Keys that hold collections are left out, and don't count towards `limit`. `skipped` is called with each of them.
+        With `keys_only` they are included, and values may be empty.
         """
-        scanner = self._kv._scanner(prefix, is_typed=skipped is not None)
-        batches: AsyncIterator[list[tuple[bytes, Value]]] | None = None
+        keys = key_range(prefix, start, end, after, reverse)
+        yield from blocking_scan(self._runner, self._kv, keys, limit, reverse, keys_only, skipped)
 
-        async def following() -> list[tuple[bytes, Value]] | None:
-            nonlocal batches
-            batches = batches or await scanner.begin(after, limit, start, end)
-            return await anext(batches, None)
-
-        # No cleanup: it would run in a finalizer, where Python discards the exceptions of signal handlers.
-        while (batch := self._runner.run(following())) is not None:
-            yield from strings_in(batch, skipped)
-
-    def count(self, prefix: bytes | str = b"", *, progress: Callable[[int], object] | None = None) -> int:
+    def count(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        progress: Callable[[int], object] | None = None,
+    ) -> int:
         """Return the number of keys that begin with `prefix`. The servers count them in slices, which is not atomic.
 
-        A collection counts as one key. `progress` is called periodically with the count so far. It must not use the
-        client.
+        A collection counts as one key. `start` and `end` are as in `scan`. `progress` is called periodically with the
+        count so far. It must not use the client.
         """
-        return self._runner.run(self._kv.count(prefix, progress=self._runner.in_caller(progress)))
+        return self._runner.run(self._kv.count(prefix, start=start, end=end, progress=self._runner.in_caller(progress)))
 
-    def delete_prefix(self, prefix: bytes | str, *, progress: Callable[[int], object] | None = None) -> int:
+    def delete_prefix(
+        self,
+        prefix: bytes | str,
+        *,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        progress: Callable[[int], object] | None = None,
+    ) -> int:
         """Delete the keys that begin with `prefix`, and return their number. An empty prefix deletes ALL keys.
 
         This is not atomic: keys are deleted in batches, and a key created concurrently may remain. After OutcomeUnknown
-        some keys may have been deleted, and it is safe to repeat the call. `progress` is as in `count`.
+        some keys may have been deleted, and it is safe to repeat the call. The other arguments are as in `count`.
         """
-        return self._runner.run(self._kv.delete_prefix(prefix, progress=self._runner.in_caller(progress)))
+        progress = self._runner.in_caller(progress)
+        return self._runner.run(self._kv.delete_prefix(prefix, start=start, end=end, progress=progress))
+
+    def snapshot(self) -> SyncSnapshot:
+        """Return an atomic, read-only view of all keys, of any size. Use it as a context manager.
+
+        The snapshot is taken when the block is entered, and includes every write that was acknowledged before. With
+        several groups that briefly pauses writes, and needs coordinators. A read raises SnapshotLost if a replica that
+        holds the snapshot has restarted. Requires cluster version (level) 3.
+        """
+        from raftkv.client.sync_snapshots import SyncSnapshot
+
+        return SyncSnapshot(self._kv.snapshot(), self._runner)
 
     def watch(
         self,

@@ -10,7 +10,7 @@ import asyncio
 import inspect
 import sys
 import traceback
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
 from functools import partial
 from time import monotonic
 from types import TracebackType
@@ -18,8 +18,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.client.attempts import Attempts
 from raftkv.client.runner import CLOSED, Runner
+from raftkv.client.scan import key_range, strings_in
 from raftkv.client.shortcut import Shortcut
 from raftkv.client.transactions import Transaction, TxnPhase
+from raftkv.client.txn.scanned import ScanOptions
 from raftkv.client.values import Value, as_key, as_keys
 from raftkv.protocol.errors import Aborted, Conflict, Interrupted, RaftKVError, Unavailable
 from raftkv.protocol.messages import TYPED
@@ -99,6 +101,40 @@ class SyncTransaction:
         """Delete the key when the transaction commits, whether it exists or not."""
         self._locally(self._txn.delete(key))
 
+    def scan(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        after: bytes | str | None = None,
+        limit: int | None = None,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        skipped: Callable[[bytes], object] | None = None,
+    ) -> Generator[tuple[bytes, Value], None, None]:
+        """Like the client's `scan`, but with the transaction's own writes, and protected against phantoms.
+
+        The commit fails if another client has inserted, changed or deleted a key in the range; with `limit`, up to the
+        last key returned. All pairs are fetched at the start, and count towards the transaction's 10,000 keys; beyond
+        that, raise TooLarge. Requires cluster version (level) 3.
+        """
+        keys = key_range(prefix, start, end, after, reverse)
+        pairs = self._runner.run(self._txn._scan(keys, ScanOptions(limit, reverse, keys_only)))
+        yield from pairs if keys_only else strings_in(pairs, skipped or (lambda key: None))
+
+    def count(
+        self, prefix: bytes | str = b"", *, start: bytes | str | None = None, end: bytes | str | None = None
+    ) -> int:
+        """Return the number of keys in the range, including collections. The commit depends on them as in `scan`."""
+        return self._runner.run(self._txn.count(prefix, start=start, end=end))
+
+    def delete_prefix(
+        self, prefix: bytes | str, *, start: bytes | str | None = None, end: bytes | str | None = None
+    ) -> int:
+        """Delete the keys in the range at commit, and return their number. The commit depends on them as in `scan`."""
+        return self._runner.run(self._txn.delete_prefix(prefix, start=start, end=end))
+
     def lock(self, *keys: bytes | str) -> None:
         """Lock keys against writes by other clients until the transaction ends. Wait for keys that are already locked.
 
@@ -166,7 +202,7 @@ class SyncTransaction:
         txn._check_open()
         if txn.has_read(wanted):
             return wanted
-        if wanted in txn._versions:  # it is locked, and a conflict would release the locks
+        if wanted in txn._versions or txn._pins is not None:  # a conflict would release the locks
             self._runner.run(txn._read(wanted))
         elif txn._granted(wanted) is not None:
             self._locally(txn._read(wanted))
@@ -193,6 +229,8 @@ class SyncTransaction:
         finally:  # a failed step may have locked some keys
             if heartbeat := self._txn.heartbeat:
                 self._runner.keep_running(heartbeat, self, heartbeat.cancel)
+            if (pins := self._txn._pins) is not None:
+                self._runner.keep_running(pins.renewal, self, pins.renewal.cancel)
 
 
 def _is_interruption(error: BaseException | None, handled: int) -> bool:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from enum import Enum
 from functools import partial
 from types import TracebackType
@@ -26,10 +26,12 @@ from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.cluster import ReadAt as ReadAt
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import split_by_group
+from raftkv.client.scan import Pair, check_limit, key_range, strings_in
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.txn.advisory_locks import AdvisoryLocks, Found
 from raftkv.client.txn.commit import Commit
 from raftkv.client.txn.locking import Locks
+from raftkv.client.txn.scanned import ADVICE, ScannedRanges, ScanOptions, list_range
 from raftkv.client.values import (
     Collection,
     ExpiringValue,
@@ -43,6 +45,7 @@ from raftkv.client.values import (
     keeping_expiry,
 )
 from raftkv.machines.counters import incremented
+from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import PART_READS, PART_WRITES, has_operations, is_as_read, make_txid, value_of
@@ -57,6 +60,7 @@ from raftkv.protocol.errors import (
     NotAuthenticated,
     OutcomeUnknown,
     RaftKVError,
+    SnapshotLost,
     Timeout,
     TooLarge,
     TooOld,
@@ -67,6 +71,7 @@ from raftkv.protocol.limits import ID_BYTES, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_
 from raftkv.protocol.messages import TELL_CONTENDED, TYPED, UNCONFIRMED, ReadOp
 
 if TYPE_CHECKING:
+    from raftkv.client.pins import Pins
     from raftkv.client.recipes.kept_key import KeptKey
 
 CONFLICT_KEYS_MAX = 100
@@ -76,6 +81,7 @@ KEYS_AT_ONCE = 1_024
 AGE_STEP_S = 1.0
 """How exact ages are: a transaction that asked for its first lock this much earlier than another one surely counts as
 the older one."""
+_ALL_KEYS = ScanOptions(None, False, True)
 
 
 class TxnPhase(Enum):
@@ -119,6 +125,11 @@ class Transaction:
         """How many keys the first `read_ahead` has read at one instant; 0 if it took several requests. A transaction
         that only reads, and only these, is committed without a check."""
         self._values: dict[bytes, Value | None] = {}
+        self._ranges: ScannedRanges | None = None
+        self._has_one_atomic_scan = False
+        """Whether the only scan was the first read, and took one request. Like `_read_together`, it needs no check."""
+        self._pins: Pins | None = None
+        """The snapshot that all reads go to, if `run_transaction` has fallen back to one."""
         self._writes: dict[bytes, bytes | list[Any] | None] = {}
         self._bytes = 0
         self._keys = 0
@@ -210,17 +221,21 @@ class Transaction:
     async def _get(self, key: bytes) -> Value | None:
         """Read a key of any type. A collection joins the read set, so a WrongType is validated like any other read."""
         self._check_open()
-        if key in self._writes and not has_operations(written := self._writes[key]):
-            if isinstance(written, list):
-                value, ttl_ms, expires_ms = written
-                if ttl_ms:
-                    return ExpiringValue(value, 0, ttl_ms / 1000)
-                read = self._values.get(key)
-                return ExpiringValue(value, 0, None if read is None else read.ttl_s, expires_ms)
-            return None if written is None else Value(written, 0)
+        if key in self._writes and not has_operations(self._writes[key]):
+            return self._written(key)
         if key not in self._values:
             await self._read(key)
         return self._values[key]
+
+    def _written(self, key: bytes) -> Value | None:
+        written = self._writes[key]
+        if not isinstance(written, list):
+            return None if written is None else Value(written, 0)
+        value, ttl_ms, expires_ms = written
+        if ttl_ms:
+            return ExpiringValue(value, 0, ttl_ms / 1000)
+        read = self._values.get(key)
+        return ExpiringValue(value, 0, None if read is None else read.ttl_s, expires_ms)
 
     async def read_ahead(self, keys: Iterable[bytes | str]) -> None:
         """Prefetch keys for later `get` calls, using one request for many keys of a group.
@@ -251,7 +266,7 @@ class Transaction:
         requests = split_by_group(wanted, lambda key: owners[shard_of(key, self._shards)], KEYS_AT_ONCE)
         answers = await gather_ordered((ask(some) for gid, some in requests if gid != NO_GROUP), CHECKS_AT_ONCE)
         self._check_open()
-        is_first = not self._versions
+        is_first = not self._versions and not self._ranges
         for key, value, version in (one for answer in answers for one in answer):
             if key not in self._values:
                 await self._note_version(key, version)
@@ -260,13 +275,13 @@ class Transaction:
             self._read_together = len(self._versions)
 
     def forget(self, keys: Iterable[bytes | str]) -> None:
-        """Remove these keys from the read set, so that the commit doesn't depend on them. Locked keys are unaffected.
+        """Remove these keys from the read set, so that the commit doesn't depend on them.
 
-        Use this for prefetched keys whose values were never used.
+        Use this for prefetched keys whose values were never used. Locked keys and scanned ranges are unaffected.
         """
         were_together = len(self._versions) == self._read_together
         for key in as_keys(keys):
-            if key in self._versions and key not in self._locked:
+            if key in self._versions and key not in self._locked and not (self._ranges and self._ranges.holds(key)):
                 del self._versions[key], self._values[key]
                 self._keys -= key not in self._writes
                 self._bytes -= len(key)
@@ -310,6 +325,44 @@ class Transaction:
     async def delete(self, key: bytes | str) -> None:
         """Delete the key when the transaction commits, whether it exists or not."""
         self._write(as_key(key), None)
+
+    async def scan(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        after: bytes | str | None = None,
+        limit: int | None = None,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        skipped: Callable[[bytes], object] | None = None,
+    ) -> AsyncGenerator[tuple[bytes, Value], None]:
+        """Like the client's `scan`, but with the transaction's own writes, and protected against phantoms.
+
+        The commit fails if another client has inserted, changed or deleted a key in the range; with `limit`, up to the
+        last key returned. All pairs are fetched at the start, and count towards the transaction's 10,000 keys; beyond
+        that, raise TooLarge. Requires cluster version (level) 3.
+        """
+        pairs = await self._scan(key_range(prefix, start, end, after, reverse), ScanOptions(limit, reverse, keys_only))
+        for pair in pairs if keys_only else strings_in(pairs, skipped or (lambda key: None)):
+            yield pair
+
+    async def count(
+        self, prefix: bytes | str = b"", *, start: bytes | str | None = None, end: bytes | str | None = None
+    ) -> int:
+        """Return the number of keys in the range, including collections. The commit depends on them as in `scan`."""
+        return len(await self._scan(key_range(prefix, start, end), _ALL_KEYS))
+
+    async def delete_prefix(
+        self, prefix: bytes | str, *, start: bytes | str | None = None, end: bytes | str | None = None
+    ) -> int:
+        """Delete the keys in the range at commit, and return their number. The commit depends on them as in `scan`."""
+        keys = [key for key, _ in await self._scan(key_range(prefix, start, end), _ALL_KEYS)]
+        self._check_room(0, sum(len(key) for key in keys if key not in self._writes), ADVICE)
+        for key in keys:
+            self._write(key, None)
+        return len(keys)
 
     async def lock(self, *keys: bytes | str) -> None:
         """Lock keys against writes by other clients until the transaction ends. Wait for keys that are already locked.
@@ -392,12 +445,12 @@ class Transaction:
         try:
             if self._contended and not locks.shards and any(key in self._writes for key in self._contended):
                 raise Conflict(sorted(self._contended)[:CONFLICT_KEYS_MAX])
-            if self._writes or locks.shards:
+            if self._writes or locks.shards or (self._pins is not None and self._guards):
                 parts = self._parts()
                 ending = Commit(self._cluster, self._txid, parts, self.timeout_s)
                 await self._run(ending)
                 if self._advisory is not None:
-                    self._advisory.note_commit({shard for shard, _, _ in parts})
+                    self._advisory.note_commit({shard for shard, *_ in parts})
             elif self._needs_validation():
                 await self._check_reads()
         except CommitUnknown:
@@ -442,6 +495,8 @@ class Transaction:
         finally:
             if self._advisory is not None:
                 self._advisory.release()
+            if self._pins is not None:
+                await self._pins.release()
 
     # ---- inside
 
@@ -473,15 +528,15 @@ class Transaction:
             raise self._error
         raise BadRequest(f"the transaction is {self._phase.value}; it accepts no further operations")
 
-    def _check_room(self, keys: int, size_bytes: int) -> None:
+    def _check_room(self, keys: int, size_bytes: int, advice: str = "") -> None:
         """Raise TooLarge unless the transaction has room for so many more keys and bytes.
 
         A key that is read and written counts once, but its bytes count for the read and for the write.
         """
         if self._keys + keys > TXN_KEYS_MAX:
-            raise TooLarge("the number of the transaction's keys", TXN_KEYS_MAX)
+            raise TooLarge("the number of the transaction's keys", TXN_KEYS_MAX, advice=advice)
         if self._bytes + size_bytes > TXN_BYTES_MAX:
-            raise TooLarge("the transaction", TXN_BYTES_MAX)
+            raise TooLarge("the transaction", TXN_BYTES_MAX, advice=advice)
 
     def _write(self, key: bytes, item: bytes | list[Any] | None) -> None:
         self._check_open()
@@ -513,8 +568,59 @@ class Transaction:
             await self._note_version(key, version)
             self._values[key] = value
 
+    async def _scan(self, keys: KeyRange, options: ScanOptions) -> list[Pair]:
+        """Add a range and its keys to the read set. Return its pairs of all types, with this transaction's writes."""
+        self._check_open()
+        check_limit(options.limit)
+        if keys.is_empty or options.limit == 0:
+            return []
+        own = [key for key, item in self._writes.items() if keys.holds(key) and not has_operations(item)]
+        written = {key: self._written(key) for key in own}
+        listing = await list_range(self._cluster, self._read_at, self.timeout_s, keys, options, written)
+        self._check_open()
+        is_first = not self._versions and not self._ranges
+        before = self._ranges or ScannedRanges()
+        try:
+            ranges = before.plus(listing.scanned)
+        except Conflict as conflict:
+            await self._fail(conflict)
+            raise
+        range_bytes = ranges.size_bytes - before.size_bytes
+        new = [key for key, _ in listing.stored if key not in self._versions]
+        self._check_room(sum(key not in self._writes for key in new), sum(map(len, new)) + range_bytes, ADVICE)
+        self._ranges = ranges
+        self._bytes += range_bytes
+        for key, found in listing.stored:
+            await self._note_version(key, found.version)
+            if not options.keys_only:
+                self._values.setdefault(key, found)
+        self._has_one_atomic_scan = is_first and listing.is_atomic
+        if self._has_one_atomic_scan:
+            self._read_together = len(self._versions)
+        return listing.visible
+
+    async def _read_from_snapshot(self) -> None:
+        """Send all reads to a new snapshot. They then need validation only if the transaction writes."""
+        from raftkv.client.pins import pin
+
+        pins = self._pins = await pin(self._cluster, self.timeout_s)
+
+        async def read(call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0) -> Any:
+            try:
+                return await pins.read(call, shard, op, args, decode, flags)
+            except SnapshotLost as lost:
+                error = Aborted(f"its snapshot was lost: {lost.reason}")
+                await self._fail(error)
+                raise error from None
+
+        self._read_at = read
+
     def _needs_validation(self) -> bool:
         """Whether the reads may be stale, or not of one instant."""
+        if self._pins is not None:
+            return False
+        if self._ranges and (not self._has_one_atomic_scan or len(self._versions) > self._read_together):
+            return True
         return not self._is_confirmed or len(self._versions) > max(1, self._read_together)
 
     def _granted(self, key: bytes) -> Found | None:
@@ -605,6 +711,8 @@ class Transaction:
             for key, item in sorted(pairs.items()):
                 shard = shard_of(key, self._shards)
                 parts.setdefault(shard, [shard, [], []])[position].append([key, item])
+        for shard, ranges in self._ranges.by_shard().items() if self._ranges else ():
+            parts.setdefault(shard, [shard, [], []]).append(ranges)
         return [parts[shard] for shard in sorted(parts)]
 
     async def _check_reads(self) -> None:
@@ -625,6 +733,8 @@ class Transaction:
         conflicts = sorted(key for keys in found for key in keys)
         if conflicts:
             raise Conflict(conflicts[:CONFLICT_KEYS_MAX])
+        if self._ranges:
+            await self._ranges.check(self._cluster, self._read_at, self.timeout_s)
 
 
 def _may_reveal_reads(error: BaseException | None) -> bool:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
+from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeVar, overload
 
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.machines.counters import is_step
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
+
+read_time_s: ContextVar[float] = ContextVar("read time", default=0.0)
+"""If set, the Unix time from which the TTLs of new values count. In a snapshot they don't count from the read."""
 
 T = TypeVar("T")
 
@@ -51,7 +55,7 @@ class ExpiringValue(Value):
     ) -> ExpiringValue:
         """Require `value` and `version` only: `copy` and `pickle` pass no more, and set the other two afterwards."""
         made = super().__new__(cls, value, version)
-        made.ttl_s, made.expires_ms, made._read_s = ttl_s, expires_ms, time.time()
+        made.ttl_s, made.expires_ms, made._read_s = ttl_s, expires_ms, read_time_s.get() or time.time()
         return made
 
 
@@ -200,7 +204,7 @@ def decode_value(body: Any, of: str = "a get") -> tuple[Value | None, int]:
         return ExpiringValue(value, version, ttl_ms / 1000, expires_ms), version
     found = Collection(value, version)
     found.ttl_s, found.expires_ms, found.kind = ttl_ms / 1000 or None, expires_ms or None, kind
-    found._read_s = time.time()
+    found._read_s = read_time_s.get() or time.time()
     return found, version
 
 

@@ -47,7 +47,8 @@ The following fields need explanation. `_ms` stands for milliseconds, and a gid 
     parts              an array of [shard, reads, writes]; reads are [key, version], writes [key, value], each key once.
                        The value is nil to delete the key, and [value, ttl_ms, expires_ms] if it is to expire: the time
                        to live counts from the commit. From cluster version 2 on it may be [operations, the 16-byte
-                       digest of their replies] (`collection_writes.py`)
+                       digest of their replies] (`collection_writes.py`). From version 3 on, a part may have a fourth
+                       item: the scanned ranges, as [prefix, low, high or nil, number of keys found in this shard]
     coordinator        the gid of the coordinator group
     term               the term of that group's leader
     shards             in TXN_VOTE: all shards of the transaction, including those of other groups

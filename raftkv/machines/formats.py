@@ -92,6 +92,7 @@ FORMATS: Final = (
     Since("machines.sessions._ROW_FORMAT", 0),
     Since("machines.group.locks._FORMAT", 0),
     Since("machines.group.locks._VOTES_FORMAT", 1, 2),
+    Since("machines.group.locks._RANGES_FORMAT", 2, 3),
     Since("machines.coordinator._FORMAT", 0),
 )
 
@@ -105,6 +106,7 @@ LIMITS: Final = (
     Since("protocol.limits.ARRAY_LEN_MAX", 65536),
     Since("protocol.limits.TXN_KEYS_MAX", 10000),
     Since("protocol.limits.TXN_BYTES_MAX", 8388608),
+    Since("protocol.limits.TXN_RANGES_MAX", 1024, 3),
     Since("protocol.limits.USERS_MAX", 10000, 2),
     Since("protocol.limits.USER_TABLE_BYTES_MAX", 8388608, 2),
     Since("protocol.limits.USER_NAME_BYTES_MAX", 64, 2),
@@ -154,6 +156,7 @@ LIMITS: Final = (
     Since("machines.group.kv_writes.CAS_CURRENT_BYTES_MAX", 128),
     Since("machines.group.locks.LOCK_MS", 6000),
     Since("machines.group.locks.LOCKS_MAX", 100000, 1),
+    Since("machines.group.range_checks.EXPIRED_ROWS_MAX", 1000, 3),
     Since("machines.revisions.REVISIONS_PER_MS", 1024, 1),
     Since("machines.group.participants.OUTCOME_LIFETIME_MS", 3600000),
     Since("machines.group.participants.CONFLICT_KEYS_MAX", 100),
@@ -189,6 +192,7 @@ NOT_REPLICATED: Final = frozenset(
         "machines.group.keyspace.EXPIRED_MAX",
         "machines.group.keyspace.SKIPS_MAX",
         "machines.group.participants.SEARCHED_WRITES_MAX",
+        "machines.group.range_checks.RECORDS_MAX",
         "machines.group.range_reads.HEADS_BYTES_MAX",
         "machines.group.receipts.REPORTED_MAX",
         "machines.group.watch_reads.EXAMINED_MAX",

@@ -171,6 +171,13 @@ class KvMachine(SessionedMachine):
         self.shards.history.pack_run()
         return results
 
+    def frozen(self) -> KvMachine:
+        """Return a machine that answers reads from a pin of the present rows. No transaction may be prepared."""
+        copy = KvMachine(self.gid)
+        copy.set_level(self.level)
+        copy.shards.copy_served(self.shards)
+        return copy
+
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
         return self.shards.dead_ranges()
 

@@ -154,16 +154,17 @@ class Root(NamedTuple):
 
 
 class RangePage:
-    """The reply to a RANGE: `count` keys, ascending, with their `values` and `versions`. A count omits the lists.
+    """The reply to a RANGE: `count` keys, in order, with their `values` and `versions`. A count omits the lists.
 
     `details` has [index, ttl_ms, expires_ms] for each value that expires, and also the type for a collection. The next
-    page begins at `resume`, which is None at the end. The page says nothing about the shards in `unserved`.
+    page has `resume` as its `low`, or in reverse as its `high`; None means the end. The page says nothing about the
+    shards in `unserved`. `origin` is [gid, config_num, history position] of the state that was read.
 
     A count visits the shards in the order of the request. Its `resume` applies only to the last shard that it has
     served; the others are complete.
     """
 
-    __slots__ = ("count", "details", "keys", "resume", "unserved", "values", "versions")
+    __slots__ = ("count", "details", "keys", "origin", "resume", "unserved", "values", "versions")
 
     def __init__(self) -> None:
         self.resume: bytes | None = None
@@ -173,6 +174,8 @@ class RangePage:
         self.values: list[bytes] = []
         self.versions: list[int] = []
         self.details: list[list[int]] = []
+        self.origin: list[int] = []
 
     def to_wire(self) -> list[Any]:
-        return [self.resume, self.unserved, self.count, self.keys, self.values, self.versions, self.details]
+        pairs: list[Any] = [self.keys, self.values, self.versions, self.details]
+        return [self.resume, self.unserved, self.count, *pairs, self.origin]

@@ -20,10 +20,11 @@ from raftkv.machines.commands import TXN_RESOLVE as TXN_RESOLVE
 from raftkv.machines.commands import TXN_SWEEP as TXN_SWEEP
 from raftkv.machines.commands import TXN_VOTE as TXN_VOTE
 from raftkv.machines.header import NUMBER
+from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.results import BUSY, TOO_LARGE, Result, bad_request
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.item_count import check_item_count
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
+from raftkv.protocol.levels import COLLECTIONS_LEVEL, RANGES_LEVEL
 from raftkv.protocol.limits import (
     GID_MAX,
     ID_BYTES,
@@ -32,8 +33,10 @@ from raftkv.protocol.limits import (
     SHARDS_MAX,
     TXN_BYTES_MAX,
     TXN_KEYS_MAX,
+    TXN_RANGES_MAX,
     VALUE_BYTES_MAX,
 )
+from raftkv.protocol.messages import is_bound
 
 TXN_OPS: Final = frozenset(
     (TXN_COMMIT, TXN_PREPARE, TXN_DECIDE, TXN_RESOLVE, TXN_LOCK, TXN_BEAT, TXN_VOTE, TXN_PROBE, TXN_ABORT, TXN_SWEEP)
@@ -51,10 +54,11 @@ LOCK_KEYS: Final = 4
 PARTS: Final = -1  # TXN_COMMIT, TXN_PREPARE and TXN_VOTE
 SHARDS: Final = -1  # TXN_DECIDE, TXN_BEAT, TXN_PROBE, TXN_ABORT and TXN_SWEEP
 
-# Positions in a part: [shard, reads, writes]
+# Positions in a part: [shard, reads, writes], and optionally its ranges
 PART_SHARD: Final = 0
 PART_READS: Final = 1
 PART_WRITES: Final = 2
+PART_RANGES: Final = 3
 
 # Positions in a read, [key, version], and in a write, [key, item]
 PAIR_KEY: Final = 0
@@ -69,6 +73,8 @@ EXPIRED_MARK: Final = 1 << 61
 """Two bits that mark versions. `ABSENT_MARK` marks those of absent keys, once any key can expire in the group, and
 `EXPIRED_MARK` those of keys that have expired. Both are higher than any revision, and a marked version still fits into
 a message."""
+
+_MALFORMED_RANGE: Final = "the ranges are not an array of [prefix, low, high or nil, count]"
 
 
 def is_as_read(version: int, found: int) -> bool:
@@ -136,13 +142,17 @@ def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
 
     At level 0 a key that is both read and written counts twice towards `TXN_KEYS_MAX`.
     """
-    if type(parts) is not list or not parts or not all(type(part) is list and len(part) == 3 for part in parts):
+    if type(parts) is not list or not parts or not all(_is_part(part) for part in parts):
         return bad_request("malformed transaction: expected a list of [shard, reads, writes]")
     if not are_shards([part[PART_SHARD] for part in parts]):
         return bad_request("malformed transaction command: expected a list of distinct shard numbers")
     keys_left, bytes_left = TXN_KEYS_MAX, TXN_BYTES_MAX
-    for shard, reads, writes in parts:
-        read = _as_dict(reads)
+    scanned: list[Any] = []
+    for part in parts:
+        shard, writes = part[PART_SHARD], part[PART_WRITES]
+        if len(part) > PART_RANGES:
+            scanned += part[PART_RANGES]
+        read = _as_dict(part[PART_READS])
         if read is None or not all(is_number(version) for version in read.values()):
             return bad_request("the reads are not an array of [key, version] with distinct keys")
         written = _as_dict(writes)
@@ -165,7 +175,39 @@ def refuse_parts(parts: Any, shards: int, level: int) -> Result | None:
         return [TOO_LARGE, "the number of the transaction's keys", TXN_KEYS_MAX]
     if bytes_left < 0:
         return [TOO_LARGE, "the transaction", TXN_BYTES_MAX]
-    return None
+    return _refuse_ranges(scanned, bytes_left, level) if scanned else None
+
+
+def _is_part(part: Any) -> bool:
+    if type(part) is not list:
+        return False
+    return len(part) == 3 or (len(part) == 4 and type(part[PART_RANGES]) is list and len(part[PART_RANGES]) > 0)
+
+
+def _refuse_ranges(ranges: list[Any], bytes_left: int, level: int) -> Result | None:
+    if level < RANGES_LEVEL:  # the controllers have been upgraded first
+        return [BUSY, f"scans in transactions require cluster version {RANGES_LEVEL}; this group is at {level}"]
+    if len(ranges) > TXN_RANGES_MAX:
+        return [TOO_LARGE, "the number of the transaction's ranges", TXN_RANGES_MAX]
+    keys_left = TXN_KEYS_MAX
+    for each in ranges:
+        if type(each) is not list or len(each) != 4:
+            return bad_request(_MALFORMED_RANGE)
+        prefix, low, high, count = each
+        if not (is_bound(prefix) and is_bound(low) and (high is None or is_bound(high)) and is_number(count)):
+            return bad_request(_MALFORMED_RANGE)
+        keys_left -= count
+        bytes_left -= len(prefix) + len(low) + len(high or b"")
+    if keys_left < 0:
+        return [TOO_LARGE, "the number of the transaction's keys", TXN_KEYS_MAX]
+    return [TOO_LARGE, "the transaction", TXN_BYTES_MAX] if bytes_left < 0 else None
+
+
+def ranges_of(part: list[Any]) -> tuple[KeyRange, ...]:
+    """Return the ranges that a valid part has scanned."""
+    if len(part) <= PART_RANGES:
+        return ()
+    return tuple(KeyRange(prefix, low, high) for prefix, low, high, _ in part[PART_RANGES])
 
 
 def check_item_counts(parts: list[Any]) -> None:

@@ -10,6 +10,7 @@ Messages:
     move_messages     shard migration requests between groups
     member_messages   membership change requests
     txn_messages      transaction requests to groups and coordinators
+    pin_messages      requests that take and release snapshots
     backup_messages   backup requests: write barriers, and reading a group's copy
     watch_messages    polls for changes, and the queues of named locks
     users             users, permissions, and requests for the user table

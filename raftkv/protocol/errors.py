@@ -36,6 +36,7 @@
     ├── VersionMismatch           13   never      final: logged as this request's reply
     ├── BadCounter                32   never      final: the value is not an integer, or the sum would overflow
     ├── WrongType                 35   never      final: the key holds a collection, and the request needs a string
+    ├── SnapshotLost              36   never      no replica has the snapshot any more
     ├── Denied                    34   never      the user lacks a permission
     ├── HandshakeRefused           –   never      the two sides are incompatible
     │   ├── WrongCluster          14
@@ -248,15 +249,18 @@ class TooLarge(RaftKVError):
 
     code: ClassVar[int] = 7
     shape = (_STR, _INT)
+    advice = ""
 
-    def __init__(self, what: str, limit_bytes: int) -> None:
+    def __init__(self, what: str, limit_bytes: int, *, advice: str = "") -> None:
         super().__init__(what, limit_bytes)
+        self.advice = advice
         self.what = what
         self.limit_bytes = limit_bytes
 
     def __str__(self) -> str:
         unit = "" if self.what.startswith("the number of") else " bytes"
-        return f"{self.what} is larger than the limit of {self.limit_bytes}{unit}"
+        advice = self.advice and f"; {self.advice}"
+        return f"{self.what} is larger than the limit of {self.limit_bytes}{unit}{advice}"
 
 
 class BadRequest(RaftKVError):
@@ -552,6 +556,19 @@ class WrongType(RaftKVError):
     def __str__(self) -> str:
         key = "the key" if self.key is None else f"key {show(self.key)}"
         return f"{key} holds a {self.type_name}, not a string; use a Redis client for its elements"
+
+
+class SnapshotLost(RaftKVError):
+    """A replica that held the snapshot has restarted, is unreachable, or has dropped it. Take a new snapshot."""
+
+    code: ClassVar[int] = 36
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+    def __str__(self) -> str:
+        return f"the snapshot was lost: {self.reason}; take a new snapshot"
 
 
 class Denied(RaftKVError):

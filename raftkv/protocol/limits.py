@@ -21,6 +21,8 @@ TXN_BYTES_MAX = 8 * 1024 * 1024
 """The keys and values of one transaction. It is sent in one frame, and each group has its part in one log entry."""
 
 TXN_KEYS_MAX: Final = 10_000
+TXN_RANGES_MAX: Final = 1_024
+"""The ranges that one transaction has scanned. Each counts once for every shard that it covers."""
 
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024
 """The body of one frame. The largest transaction takes about half of it."""
@@ -73,6 +75,13 @@ SCAN_BYTES_MAX = 4 * 1024 * 1024
 SLICE_KEYS_MAX: Final = 512
 SLICE_BYTES_MAX: Final = 1024 * 1024
 """The keys and values that one DELETE_SLICE examines. It examines at least one key."""
+
+PINS_MAX = 256
+PINNED_BYTES_MAX = 256 * 1024 * 1024
+"""How many snapshots may be open at one replica, and the memory that they may retain there."""
+PIN_IDLE_S = 60.0
+"""A replica drops a snapshot that its client has neither read nor renewed for this long."""
+PIN_RENEWAL_S = 5.0
 
 PAGES_SHARDS_MAX = 256
 """Of how many shards one request may ask the first page of a scan. That takes a server a few milliseconds."""

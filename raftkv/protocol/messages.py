@@ -24,7 +24,10 @@ Bodies by verb (each decoder returns exactly this form, or raises Malformed):
                                                                      from release 0.1.0
     READ      [config_num, flags, RANGE, shard, prefix, low, high or nil, shards, max_pairs, max_bytes, range flags]
                                                                    → [resume key or nil, shards not served, count, keys,
-                                                                     values, versions, details]: `records.RangePage`
+                                                                     values, versions, details, origin]: `RangePage`
+    READ      [config_num, flags, CHECK_RANGE, shard, prefix, low, high or nil, shards, origin]
+                                                                   → the shards not served; Conflict if a key of the
+                                                                     range may have changed in the others since `origin`
     READ      [config_num, flags, OUTCOME, shard, txid]            → [state, revision] or nil: how the transaction ended
                                                                      in the shard; if it is prepared there, also the gid
                                                                      of its coordinators
@@ -59,6 +62,7 @@ Bodies by verb (each decoder returns exactly this form, or raises Malformed):
     BACKUP    write barriers and copies of a group: `backup_messages`
     RESTORE   [command]                                            → the command's result array
     WATCH     watches, and the queues of named locks: `watch_messages`
+    PIN       the states that snapshots read: `pin_messages`
     GATEWAY   between the Redis gateways: `daemons/redis/pubsub/bus.py`
 
 In a CONFIG reply, the first group list is the coordinators, and `level` is the controllers' cluster version.
@@ -119,17 +123,21 @@ __all__ = [
     "KIND_REFUSED",
     "KIND_REPLY",
     "KIND_REQUEST",
+    "PINNED",
     "PROTOCOL_VERSION",
     "QUEUE_KEYS",
     "RAFT_KINDS",
+    "READ_FLAGS",
     "READ_OP",
     "RELAY_VERB",
+    "REVERSE",
     "TELL_CONTENDED",
     "TRACED",
     "TYPED",
     "UNCONFIRMED",
     "WRITE_COMMAND",
     "CheckBody",
+    "CheckRangeBody",
     "ConfigBody",
     "ConfigReply",
     "ExistsBody",
@@ -169,6 +177,7 @@ __all__ = [
     "encode_reply",
     "encode_request",
     "hello_array",
+    "is_bound",
 ]
 
 KIND_HELLO = 1
@@ -183,6 +192,7 @@ _BODY: Final = 3
 """Field positions in a request."""
 
 WRITE_COMMAND: Final = 1
+READ_FLAGS: Final = 1
 READ_OP: Final = 2
 GET_KEY: Final = 4
 QUEUE_KEYS: Final = 5
@@ -214,10 +224,13 @@ TYPED = 32
 a GET fails with WrongType, and a scan leaves collections out unless it is KEYS_ONLY."""
 TRACED = 64
 """The flag of a GET whose third item for an absent key is to be a tight upper bound of the versions that it has had."""
+PINNED = 128
+"""The flag of a READ of a snapshot, whose token follows the other fields. Sent from cluster version 3."""
 
 COUNT_ONLY = 1
-"""The range flag of a RANGE that counts keys instead of returning them. Range flags change what a reply means, so a
-server rejects unknown ones, whereas it ignores unknown flags of a READ."""
+REVERSE = 2
+"""The range flags of a RANGE that counts keys instead of returning them, and of one that descends. Range flags change
+what a reply means, so a server rejects unknown ones, whereas it ignores unknown flags of a READ."""
 
 
 class Verb(IntEnum):
@@ -240,6 +253,7 @@ class Verb(IntEnum):
     HEALTH = 17
     USERS = 18
     WATCH = 19
+    PIN = 20
 
 
 class ReadOp(IntEnum):
@@ -262,6 +276,8 @@ class ReadOp(IntEnum):
     """Operations that read a collection, and pages of its trees. Since release 0.3.0."""
     RANGE = 12
     """A page of the merged keys of several shards of one group, or their number. Sent from cluster version 3."""
+    CHECK_RANGE = 13
+    """Validates a RANGE of a transaction that writes nothing. Sent from cluster version 3."""
 
 
 # Hello ---------------------------------------------------------------------------------------------
@@ -539,6 +555,21 @@ class RangeBody(NamedTuple):
     range_flags: int
 
 
+class CheckRangeBody(NamedTuple):
+    """Asks whether a range has changed since group `gid` read it, in its configuration `read_in`, at `position`."""
+
+    config_num: int
+    flags: int
+    shard: int
+    prefix: bytes
+    low: bytes
+    high: bytes | None
+    shards: list[int]
+    gid: int
+    read_in: int
+    position: int
+
+
 class OutcomeBody(NamedTuple):
     config_num: int
     flags: int
@@ -590,7 +621,7 @@ class NodesBody(NamedTuple):
 
 ReadBody = (
     GetBody | GetsBody | ExistsBody | ScanBody | PagesBody | OutcomeBody | CheckBody | ShardsBody | QueueBody
-    | QueryBody | NodesBody | RangeBody
+    | QueryBody | NodesBody | RangeBody | CheckRangeBody
 )  # fmt: skip
 
 
@@ -677,6 +708,8 @@ def decode_read_body(body: list[Any]) -> ReadBody:
         return PagesBody(config_num, flags, shard, prefix, after_key, *bounds, shards)
     if op == ReadOp.RANGE:
         return _decode_range(config_num, flags, shard, rest)
+    if op == ReadOp.CHECK_RANGE:
+        return _decode_range_check(config_num, flags, shard, rest)
     if op == ReadOp.OUTCOME:
         (txid,) = exact_fields(rest, 1)
         _require(type(txid) is bytes and len(txid) == ID_BYTES, "READ OUTCOME: bad id", rest)
@@ -708,17 +741,33 @@ def decode_read_body(body: list[Any]) -> ReadBody:
 
 def _decode_range(config_num: int, flags: int, shard: int, fields: list[Any]) -> RangeBody:
     prefix, low, high, shards, max_pairs, max_bytes, range_flags = exact_fields(fields, 7)
-    _require(_is_key(prefix) and (high is None or _is_key(high)), "READ RANGE: bad arguments", fields)
-    # The successor of the longest key is one byte longer.
-    _require(type(low) is bytes and len(low) <= KEY_BYTES_MAX + 1, "READ RANGE: bad lower bound", low)
+    _require_range(prefix, low, high, shard, shards)
+    good = _in_range(max_pairs, 1, NUMBER_MAX) and _in_range(max_bytes, 1, NUMBER_MAX)
+    _require(good, "READ RANGE: bad limit", fields)
+    _require(_in_range(range_flags, 0, REVERSE), "READ RANGE: unknown range flags", range_flags)
+    max_pairs, max_bytes = min(max_pairs, SCAN_PAIRS_MAX), min(max_bytes, SCAN_BYTES_MAX)
+    return RangeBody(config_num, flags, shard, prefix, low, high, shards, max_pairs, max_bytes, range_flags)
+
+
+def _decode_range_check(config_num: int, flags: int, shard: int, fields: list[Any]) -> CheckRangeBody:
+    prefix, low, high, shards, origin = exact_fields(fields, 5)
+    _require_range(prefix, low, high, shard, shards)
+    gid, read_in, position = exact_fields(origin, 3)
+    _require(all(_in_range(n, 0, NUMBER_MAX) for n in origin), "READ CHECK_RANGE: bad origin", origin)
+    return CheckRangeBody(config_num, flags, shard, prefix, low, high, shards, gid, read_in, position)
+
+
+def _require_range(prefix: Any, low: Any, high: Any, shard: int, shards: Any) -> None:
+    _require(_is_key(prefix), "READ RANGE: bad prefix", prefix)
+    _require(is_bound(low) and (high is None or is_bound(high)), "READ RANGE: bad bounds", low)
     good = type(shards) is list and shards[:1] == [shard] and len(shards) <= PAGES_SHARDS_MAX
     good = good and all(_in_range(n, 0, SHARDS_MAX - 1) for n in shards) and len(set(shards)) == len(shards)
     _require(good, "READ RANGE: bad shards", shards)
-    good = _in_range(max_pairs, 1, NUMBER_MAX) and _in_range(max_bytes, 1, NUMBER_MAX)
-    _require(good, "READ RANGE: bad limit", fields)
-    _require(_in_range(range_flags, 0, COUNT_ONLY), "READ RANGE: unknown range flags", range_flags)
-    max_pairs, max_bytes = min(max_pairs, SCAN_PAIRS_MAX), min(max_bytes, SCAN_BYTES_MAX)
-    return RangeBody(config_num, flags, shard, prefix, low, high, shards, max_pairs, max_bytes, range_flags)
+
+
+def is_bound(value: Any) -> bool:
+    """Whether the value can bound a range. The successor of the longest key is one byte longer."""
+    return type(value) is bytes and len(value) <= KEY_BYTES_MAX + 1
 
 
 def decode_config_body(body: list[Any]) -> ConfigBody:

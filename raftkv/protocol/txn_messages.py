@@ -6,6 +6,8 @@
                 [STATUS, txid]                 → [state]: also BEGUN (or fenced), UNKNOWN, EXPIRED; any replica answers
                 [DOUBT, [txid …]]              → [[txid, state] …]: BEGUN, COMMITTED or ABORTED
                 [RECOVER, [[txid, shards] …]]  → []: the coordinators probe these shards, and send them the outcome
+                [SNAPSHOT]                     → [token, the gid of each shard]: see `pin_messages`
+                [DEFER, ms]                    → [], once no commit is in progress; new ones wait for `ms`, or until 0
 
 COMMIT and RESOLVE report expiry as the error Expired, STATUS as the state EXPIRED. A COMMIT may be retried; a retry
 with different contents is a BadRequest. Groups send DOUBT. If the coordinators have no record of a listed transaction,
@@ -22,6 +24,7 @@ from typing import Any, Final, NamedTuple
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.frames import exact_fields, first_fields
 from raftkv.protocol.limits import ARRAY_LEN_MAX, ID_BYTES, NUMBER_MAX, SHARDS_MAX
+from raftkv.protocol.pin_messages import PAUSE_MS_MAX
 
 
 class CoordinateOp(IntEnum):
@@ -30,6 +33,8 @@ class CoordinateOp(IntEnum):
     STATUS = 3
     DOUBT = 4
     RECOVER = 5
+    SNAPSHOT = 6
+    DEFER = 7
 
 
 class State(IntEnum):
@@ -57,6 +62,7 @@ class CoordinateBody(NamedTuple):
     shards: tuple[int, ...] = ()
     txids: tuple[bytes, ...] = ()
     voters: dict[bytes, list[int]] | None = None
+    defer_ms: int = 0
 
 
 _ITEMS: Final[dict[int, int]] = {
@@ -65,6 +71,8 @@ _ITEMS: Final[dict[int, int]] = {
     CoordinateOp.STATUS: 2,
     CoordinateOp.DOUBT: 2,
     CoordinateOp.RECOVER: 2,
+    CoordinateOp.SNAPSHOT: 1,
+    CoordinateOp.DEFER: 2,
 }
 
 
@@ -81,6 +89,13 @@ def decode_coordinate_body(body: list[Any]) -> CoordinateBody:
     if op == CoordinateOp.RECOVER:
         _, voters = body
         return CoordinateBody(op, voters=_shards_by_txid(voters))
+    if op == CoordinateOp.SNAPSHOT:
+        return CoordinateBody(op)
+    if op == CoordinateOp.DEFER:
+        _, defer_ms = body
+        if type(defer_ms) is not int or not 0 <= defer_ms <= PAUSE_MS_MAX:
+            raise Malformed("COORDINATE: bad duration")
+        return CoordinateBody(op, defer_ms=defer_ms)
     if op == CoordinateOp.STATUS:
         _, txid = body
         return CoordinateBody(op, _txid(txid))

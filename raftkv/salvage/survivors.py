@@ -270,6 +270,7 @@ class Selection:
             if copy.holes.within(*metadata.USERS):
                 copy.damage.append("its copy of the user table is left out")
         machine = UncertainMachine(identity.gid, engine, copy.holes, self._workspace.allows_older)
+        machine.set_level(store.level.number)
         applied = store.applied.index
         machine.lose_votes(_commands([entry for entry in copy.last_entries() if entry.index <= applied]))
         is_replayed = await copy.replay(store, machine)

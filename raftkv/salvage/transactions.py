@@ -76,7 +76,7 @@ def logged_votes(commands: Iterable[list[Any]]) -> list[bytes]:
             continue
         named = command[4] if number == TXN_VOTE else [part[0] for part in parts] if number == TXN_COMMIT else []
         if len(named) != 1:
-            keys = [key for _, _, writes in parts for key, _ in writes]
+            keys = [key for _, _, writes, *_ in parts for key, _ in writes]
             packed.append(command[1] + msgpack.packb([named, keys]))
     return sorted(packed)
 

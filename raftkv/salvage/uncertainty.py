@@ -20,11 +20,13 @@ from raftkv.machines.group.clearing import ranges_to_clear
 from raftkv.machines.group.keyspace import locate
 from raftkv.machines.group.locks import outcome_key, pack_prepared, prepared_key
 from raftkv.machines.group.shards import Shard
+from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
 from raftkv.machines.records import Root
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import prefix_end
+from raftkv.machines.txn_commands import PART_SHARD, ranges_of
 from raftkv.protocol.errors import RaftKVError
 from raftkv.raft.entry import Entry
 from raftkv.salvage.holes import Holes, only
@@ -107,6 +109,8 @@ class UncertainMachine(KvMachine):
         self._shifted: set[int] = set()
         """The shards whose revision is uncertain."""
         self._sessions_lost: set[bytes] = set()
+        self._contested: dict[tuple[int, bytes], tuple[KeyRange, ...]] = {}
+        """The ranges that an uncertain vote may have locked, by shard and txid. Writes to them are uncertain."""
         self._is_work_uncertain = False
         self.load(engine)
         for dead in self.dead_ranges():  # a shard that arrives later comes from the log alone
@@ -124,9 +128,12 @@ class UncertainMachine(KvMachine):
             for txid, vote in shard.locks.prepared.items()
         }
         stored = set(votes)
+        scanned = {(number, txid): here[number].locks.prepared[txid].ranges for number, txid in stored}
         for command in applied:
             if command[0] in (op.TXN_PREPARE, op.TXN_VOTE) and self._refuse_shape(command) is None:
-                for number, reads, writes in command[-1]:
+                for part in command[-1]:
+                    number, reads, writes, *_ = part
+                    scanned[number, command[1]] = ranges_of(part)
                     votes[number, command[1]] = [key for key, _ in (*reads, *writes)]
             elif command[0] == op.TXN_DECIDE and self._refuse_shape(command) is None and command[2]:
                 for decided in {(number, command[1]) for number in command[-1]} - stored:
@@ -134,6 +141,7 @@ class UncertainMachine(KvMachine):
         for (number, txid), keys in votes.items():
             if (shard := here.get(number)) and self._is_unknown(view, prepared_key(shard, txid)):
                 self._lose(view, {}, [shard], {prepared_key(shard, txid), *(locate(shard, key) for key in keys)}, True)
+                self._contested[number, txid] = scanned[number, txid]
 
     def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
         self._is_work_uncertain = False
@@ -156,10 +164,11 @@ class UncertainMachine(KvMachine):
             named |= {key for shard in shards for key in watched.read if key.startswith(locate(shard))}
         sessions = {shard.session_prefix + fields["client_id"] for shard in shards if "client_id" in fields}
         self._sessions_lost |= {key for key in sessions & watched.read if self._is_unknown(view, key)}
-        compares = fields.get("if_version") or any(reads for _, reads, _ in fields.get("parts", ()))
+        compares = fields.get("if_version") or any(reads or ranges for _, reads, _, *ranges in fields.get("parts", ()))
         if (
             watched.is_uncertain
             or not self._executes
+            or self._depends_on_uncertain_range(fields, shards, named)
             or not self._lost.isdisjoint(named | watched.read)
             or not self._sessions_lost.isdisjoint(sessions)
             or (compares and any(shard.number in self._shifted for shard in shards))
@@ -168,7 +177,24 @@ class UncertainMachine(KvMachine):
             self._lose(view, fields, shards, named, was_executed or not self._keeps_older)
             self._is_work_uncertain |= has_worked
             self._executes &= command[0] not in _CLOSING
+            for part in fields["parts"] if command[0] in (op.TXN_PREPARE, op.TXN_VOTE) else ():
+                self._contested[part[PART_SHARD], fields["txid"]] = ranges_of(part)
+        if command[0] == op.TXN_ABORT or (command[0] == op.TXN_DECIDE and fields["commit"]):
+            for shard in shards:
+                self._contested.pop((shard.number, fields["txid"]), None)
         return [OK]
+
+    def _depends_on_uncertain_range(self, fields: dict[str, Any], shards: list[Shard], named: set[bytes]) -> bool:
+        """Whether the command names a key in a contested range, or has scanned a range with a hole."""
+        here = {shard.number: shard for shard in shards}
+        for (number, _), ranges in self._contested.items():
+            for start, end in [_rows_of(here[number], keys) for keys in ranges if number in here]:
+                if any(start <= row_key < end for row_key in named):
+                    return True
+        parts = [part for part in fields.get("parts", ()) if part[PART_SHARD] in here]
+        return any(
+            self._holes.within(*_rows_of(here[part[PART_SHARD]], keys)) for part in parts for keys in ranges_of(part)
+        )
 
     def _is_unknown(self, view: Overlay, key: bytes) -> bool:
         return key in self._holes and (self._keeps_older or view.get(key) is None)
@@ -176,7 +202,7 @@ class UncertainMachine(KvMachine):
     def _named(self, fields: dict[str, Any]) -> tuple[list[Shard], set[bytes]]:
         """Return the shards of a command, and the rows of the keys and the transaction that it names."""
         keys: dict[int, list[bytes]] = {number: [] for number in fields.get("shards", ()) if "txid" in fields}
-        for number, reads, writes in fields.get("parts", ()):
+        for number, reads, writes, *_ in fields.get("parts", ()):
             keys[number] = [key for key, _ in (*reads, *writes)]
         if "shard" in fields:
             keys[fields["shard"]] = [fields["key"]] if "key" in fields else list(fields.get("keys", ()))
@@ -240,6 +266,10 @@ class UncertainMachine(KvMachine):
         for key, row in self._engine.scan(*_under(shard.prefix + rows.KIND_RECEIPT)):
             if self._is_unknown(view, key) or self._is_unknown(view, locate(shard, msgpack.unpackb(row)[0])):
                 view.delete(key)
+
+
+def _rows_of(shard: Shard, keys: KeyRange) -> Range:
+    return locate(shard, keys.start), prefix_end(locate(shard)) if keys.end is None else locate(shard, keys.end)
 
 
 def _under(prefix: bytes) -> Range:

@@ -98,6 +98,8 @@ class TxnPlan:
     users: int = 0
     script_users: int = 0
     """How many more run theirs as scripts at the Redis gateway. The workload's `redis` must not be 0 then."""
+    range_users: int = 0
+    """How many more scan ranges, in transactions and snapshots (`workloads/range_workload.py`)."""
     lists: int = 8
     elements: int = 10_000
     accounts: int = 6

@@ -40,7 +40,9 @@ class Reach(NamedTuple):
     skips: int
 
 
-class StorageEngine(Protocol):
+class RowSource(Protocol):
+    """The reads of an engine, or of a state that it has pinned."""
+
     def get(self, key: bytes) -> bytes | None:
         """Return the value, or None if there is none. Raises EngineFailed if it can't be read."""
         ...
@@ -52,11 +54,35 @@ class StorageEngine(Protocol):
         """
         ...
 
-    def reach(self, start: bytes, end: bytes, skips_max: int) -> Reach:
+    def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Like `scan`, but descending. The iterator must not be used after a write."""
+        ...
+
+    def reach(self, start: bytes, end: bytes, skips_max: int, is_reverse: bool = False) -> Reach:
         """Estimate where a scan of [start, end) has skipped `skips_max` deleted rows. That is above `start`.
 
         The result differs between replicas, so applying a command must never depend on it.
         """
+        ...
+
+
+class Pin(RowSource, Protocol):
+    """An engine's rows at one instant. They occupy memory and disk space until the pin or its engine is closed."""
+
+    @property
+    def is_closed(self) -> bool: ...
+
+    def close(self) -> None: ...
+
+
+class StorageEngine(RowSource, Protocol):
+    def pin(self) -> Pin:
+        """Return the current rows, which later writes don't change. Raises the errors of `write`."""
+        ...
+
+    @property
+    def pinned_bytes(self) -> int:
+        """About how much memory is occupied only because of pins."""
         ...
 
     def write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = ()) -> None:
@@ -252,3 +278,17 @@ def _merged(
     for new_key, new_value in changed[position:]:
         if new_value is not None:
             yield new_key, new_value
+
+
+def merged_back(
+    below: Iterator[tuple[bytes, bytes]], changed: list[tuple[bytes, bytes | None]]
+) -> Iterator[tuple[bytes, bytes]]:
+    """Like `merged`, but `below` and the result descend."""
+    written = [(key, value) for key, value in changed if value is not None]
+    replaced = {key for key, _ in changed}
+    for key, value in below:
+        while written and written[-1][_KEY] > key:
+            yield written.pop()
+        if key not in replaced:
+            yield key, value
+    yield from reversed(written)

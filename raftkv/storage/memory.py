@@ -20,7 +20,7 @@ import msgpack
 from sortedcontainers import SortedDict
 
 from raftkv.storage.disk import Disk, join
-from raftkv.storage.engine import Range, Reach, Waste
+from raftkv.storage.engine import Pin, Range, Reach, Waste
 from raftkv.storage.errors import EngineFailed, EngineUnreadable
 from raftkv.storage.inspection import STATE_ROWS, Damage, Inspector, OnRead, Section, sections_of
 
@@ -51,6 +51,39 @@ class MemoryBacking:
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
         self.unflushed: dict[str, list[Write]] = {}
+
+
+class MemoryPin:
+    """A `Pin` of a `MemoryEngine`: a copy of its rows."""
+
+    def __init__(self, engine: MemoryEngine, rows: SortedDict) -> None:
+        self._engine = engine
+        self._rows = rows
+        self._is_closed = False
+
+    def get(self, key: bytes) -> bytes | None:
+        value: bytes | None = self._rows.get(key)
+        return value
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return iter(_between(self._rows, start, end))
+
+    def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return reversed(_between(self._rows, start, end))
+
+    def reach(self, start: bytes, end: bytes, skips_max: int, is_reverse: bool = False) -> Reach:
+        return Reach(None, 0)
+
+    @property
+    def is_closed(self) -> bool:
+        return self._is_closed or self._engine._closed
+
+    def close(self) -> None:
+        self._is_closed = True
+
+
+def _between(rows: SortedDict, start: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
+    return [(key, rows[key]) for key in rows.irange(start, end, inclusive=(True, False))]
 
 
 class MemoryEngine:
@@ -91,11 +124,21 @@ class MemoryEngine:
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         self._check_readable(start, end)
-        state = self._state
-        return iter([(key, state[key]) for key in state.irange(start, end, inclusive=(True, False))])
+        return iter(_between(self._state, start, end))
 
-    def reach(self, start: bytes, end: bytes, skips_max: int) -> Reach:
+    def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        self._check_readable(start, end)
+        return reversed(_between(self._state, start, end))
+
+    def reach(self, start: bytes, end: bytes, skips_max: int, is_reverse: bool = False) -> Reach:
         return Reach(None, 0)
+
+    def pin(self) -> Pin:
+        return MemoryPin(self, self._state.copy())
+
+    @property
+    def pinned_bytes(self) -> int:
+        return 0
 
     def _check_readable(self, start: bytes, end: bytes) -> None:
         if self.bad_block is not None and start < self.bad_block[1] and self.bad_block[0] < end:

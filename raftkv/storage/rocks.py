@@ -30,10 +30,22 @@ from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions,
 from raftkv.storage.children import lower_priority, threads_named
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table
 from raftkv.storage.disk import Worker
-from raftkv.storage.engine import STALL_PAUSE_S, TABLE_SUFFIX, Changes, Range, Reach, Waste, changes_in, merged
+from raftkv.storage.engine import (
+    STALL_PAUSE_S,
+    TABLE_SUFFIX,
+    Changes,
+    Pin,
+    Range,
+    Reach,
+    Waste,
+    changes_in,
+    merged,
+    merged_back,
+)
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
 from raftkv.storage.inspection import Inspector
 from raftkv.storage.rocks_inspector import RocksInspector
+from raftkv.storage.rocks_pins import RocksPin, seek_below, walk_down_to
 from raftkv.storage.rocks_sizes import sampled_sizes, small_size
 from raftkv.storage.tombstones import SAMPLE_STRIDE, Tombstones
 from raftkv.storage.writeback import Writeback
@@ -81,6 +93,7 @@ READ_ONLY_FILES_MAX: Final = 32
 """How many files a read-only engine, or a salvage's working copy, keeps open. A restore has one for each group."""
 READ_AHEAD_BYTES: Final = 256 << 10
 """The size of a scan's reads in a read-only engine, whose scans are long."""
+BACK_SKIPS_MAX: Final = 64
 RECENT_ROWS_MAX: Final = 256
 """How many changed rows this engine keeps before it gives them to RocksDB together, which takes about half a
 millisecond."""
@@ -131,6 +144,7 @@ class RocksEngine:
         self._level0_files_max = level0_files_max
         self._unpaced_bytes = 0
         self._tombstones = Tombstones()
+        self._pins: list[RocksPin] = []
         self._worker = Worker("rocksdb")
         self._cleaner = Worker("rocksdb-reclaim")
         self._inspector = RocksInspector()
@@ -187,12 +201,15 @@ class RocksEngine:
         self._read_bytes = 0
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        if start >= end:
-            return iter(())
         try:
             self._settle()
         except WriteStall:
-            pass
+            return merged(self._scan_stored(start, end), changes_in(self._recent, start, end))
+        return self._scan_stored(start, end)
+
+    def _scan_stored(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        if start >= end:
+            return iter(())
         options = ReadOptions()
         options.set_iterate_upper_bound(end)
         if self._is_read_only:
@@ -200,10 +217,54 @@ class RocksEngine:
             options.fill_cache(False)  # type: ignore[call-arg] # the stub lacks the argument
         cursor = self._db.iter(options)
         cursor.seek(start)
-        return merged(self._walk(cursor, options), changes_in(self._recent, start, end))
+        return self._walk(cursor, options)
 
-    def reach(self, start: bytes, end: bytes, skips_max: int) -> Reach:
-        return self._tombstones.reach(self._db, start, end, skips_max)
+    def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        try:
+            self._settle()
+        except WriteStall:
+            return merged_back(self._walk_back(start, end), changes_in(self._recent, start, end))
+        return self._walk_back(start, end)
+
+    def _walk_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Return the pairs in descending order, without a lower bound: rocksdict 0.3.29 would set the upper one.
+
+        The step from the first pair to the row before it could skip millions of tombstones. So the cursor gives up
+        after a few, and a second one continues, which stops at the first pair.
+        """
+        options = ReadOptions()
+        options.set_max_skippable_internal_keys(BACK_SKIPS_MAX)
+        cursor = self._db.iter(options)
+        seek_below(cursor, end)
+        key, value, step = cursor.key, cursor.value, cursor.prev
+        while (found := key()) is not None:
+            if found < start:
+                return
+            yield found, value()
+            end = found
+            step()
+        first = next(self._scan_stored(start, end), None)  # this also reports a damaged block
+        if first is not None:
+            first_key, _ = first
+            yield from walk_down_to(self._db.iter(), first_key, end, self._directory)
+
+    def reach(self, start: bytes, end: bytes, skips_max: int, is_reverse: bool = False) -> Reach:
+        return self._tombstones.reach(self._db, start, end, skips_max, is_reverse)
+
+    def pin(self) -> Pin:
+        self._settle()
+        pin = RocksPin(self._db, self._directory)
+        self._pins = [*(each for each in self._pins if not each.is_closed), pin]
+        return pin
+
+    @property
+    def pinned_bytes(self) -> int:
+        all_bytes = int(self._db.property_value("rocksdb.size-all-mem-tables") or 0)
+        return all_bytes - int(self._db.property_value("rocksdb.cur-size-all-mem-tables") or 0)
+
+    def _close_pins(self) -> None:
+        for pin in self._pins:
+            pin.close()
 
     def _walk(self, cursor: RdictIter, options: ReadOptions) -> Iterator[tuple[bytes, bytes]]:
         """Return the pairs from the cursor on. Raises EngineFailed at a block that can't be read.
@@ -406,12 +467,14 @@ class RocksEngine:
             self._settle()
         except (WriteStall, EngineFailed):
             pass  # it comes back from the log
+        self._close_pins()
         self._inspector.close()
         self._stop_cleaning()
         self._worker.close()
         self._close_db()
 
     async def abandon(self) -> None:
+        self._close_pins()
         self._inspector.close()
         await self._slow(self._stop_cleaning)
         await self._slow(self._close_db)  # RocksDB flushes when it closes

@@ -43,11 +43,11 @@ class Tombstones:
         self._by_age[key] = None
         self._memory_bytes += len(key) + KEY_OVERHEAD_BYTES
 
-    def reach(self, db: Rdict, start: bytes, end: bytes, skips_max: int) -> Reach:
-        """See `StorageEngine.reach`. Each sampled key is probed, and forgotten if a compaction has cleaned up there."""
+    def reach(self, db: Rdict, start: bytes, end: bytes, skips_max: int, is_reverse: bool) -> Reach:
+        """See `RowSource.reach`. Each sampled key is probed, and forgotten if a compaction has cleaned up there."""
         keys = self._sorted
-        at = bisect_right(keys, start)
-        if at == len(keys) or keys[at] >= end:
+        at = bisect_left(keys, end) - 1 if is_reverse else bisect_right(keys, start)
+        if not (0 <= at < len(keys) and start < keys[at] < end):
             return Reach(None, 0)
         options = ReadOptions()
         options.set_iterate_upper_bound(end)
@@ -55,18 +55,19 @@ class Tombstones:
         cursor = db.iter(options)
         stop: bytes | None = None
         skips = 0
-        while stop is None and at < len(keys) and keys[at] < end:
+        while stop is None and 0 <= at < len(keys) and start < keys[at] < end:
             key = keys[at]
             cursor.seek(key)
             try:
                 cursor.status()
             except Exception:  # too many tombstones, or a damaged block, which the scan will report
-                at += 1
+                at += -1 if is_reverse else 1
                 skips += SAMPLE_STRIDE
             else:
                 clean = bisect_right(keys, cursor.key()) if cursor.valid() else bisect_left(keys, end)
                 self._forget(keys[at:clean])
                 del keys[at:clean]
+                at -= is_reverse
                 skips += PROBE_COST
             if skips > skips_max:
                 stop = key

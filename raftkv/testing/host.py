@@ -22,7 +22,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from raftkv.client.collections import Collections
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.daemons import garbage
@@ -163,8 +162,7 @@ class Host:
             for daemon in self._daemons:
                 if daemon.gateway is not None:
                     daemon.gateway.reset()
-            batches = Collections(kv).scan(b"", limit=RESET_KEYS_MAX + 1, keys_only=True)
-            keys = [key async for batch in batches for key, _ in batch]
+            keys = [key async for key, _ in kv.scan(limit=RESET_KEYS_MAX + 1, keys_only=True)]
             if len(keys) <= RESET_KEYS_MAX:
                 await asyncio.gather(*map(kv.delete, keys))
                 return True

@@ -119,7 +119,7 @@ class FakeKv:
         return self._store(key, new)
 
     async def scan(
-        self, prefix=b"", *, after=None, limit=None, start=None, end=None, skipped=None
+        self, prefix=b"", *, after=None, limit=None, start=None, end=None, keys_only=False, skipped=None
     ) -> AsyncIterator[tuple[bytes, Any]]:
         await self._enter("scan", prefix)
         keys = sorted(key for key in self.data if key.startswith(prefix) and (after is None or key > after))
@@ -187,7 +187,7 @@ class FakeCollections:
     async def get(self, key: bytes, txn: FakeTransaction | None = None) -> FakeValue | None:
         return await (txn or self._kv).get(key)
 
-    async def scan(self, prefix: bytes, *, keys_only: bool = False, **bounds: Any) -> AsyncIterator[list[Any]]:
+    async def scan(self, prefix: bytes, **bounds: Any) -> AsyncIterator[list[Any]]:
         async for pair in self._kv.scan(prefix, **bounds):
             yield [pair]
 
@@ -241,6 +241,17 @@ class FakeTransaction:
         await self._enter("delete", key)
         self._written.add(key)
         self._data.pop(key, None)
+
+    async def scan(self, prefix: bytes, **options: Any) -> AsyncIterator[tuple[bytes, Any]]:
+        await self._enter("scan", prefix)
+        async for pair in FakeKv(self._data).scan(prefix, **options):
+            yield pair
+
+    async def count(self, prefix: bytes) -> int:
+        return len([key async for key, _ in self.scan(prefix)])
+
+    async def delete_prefix(self, prefix: bytes) -> int:
+        return len([await self.delete(key) async for key, _ in self.scan(prefix)])
 
     async def lock(self, *keys: bytes) -> None:
         await self._enter("lock", keys[0])

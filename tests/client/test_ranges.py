@@ -21,6 +21,7 @@ from raftkv.client.ranges import (
 )
 from raftkv.client.values import Value
 from raftkv.protocol.errors import ServerError
+from raftkv.protocol.messages import REVERSE
 from tests.virtual import run_virtual
 
 
@@ -30,6 +31,7 @@ class Groups:
     def __init__(self, keys: dict[bytes, int], pairs_max: int = RANGE_PAIRS_MAX, shards_max: int = 99) -> None:
         self.keys = sorted(keys.items())
         self.pairs_max, self.shards_max = pairs_max, shards_max
+        self.is_reverse = False
         self.rounds: dict[int, list[tuple[int, int]]] = {}
         """The limits of the requests, by the time at which they were sent."""
 
@@ -39,12 +41,14 @@ class Groups:
         served, unserved = span.shards[: self.shards_max], span.shards[self.shards_max :]
         keys = [key for key, shard in self.keys if shard in served and key >= span.low]
         at = min(pairs_max, self.pairs_max)
-        page = keys[:at]
-        return Reply([(key, Value(key, 1)) for key in page], len(page), next(iter(keys[at:]), None), served, unserved)
+        if self.is_reverse:
+            keys = [key for key in reversed(keys) if span.high is None or key < span.high]
+        page, resume = keys[:at], next((key + b"\0" * self.is_reverse for key in keys[at:]), None)
+        return Reply([(key, Value(key, 1)) for key in page], len(page), resume, served, unserved)
 
     def scan(self, groups: list[list[int]], limit: int | None = None) -> list[bytes]:
         async def run() -> list[bytes]:
-            batches = scan_ranges(self.fetch, [Span(shards, b"") for shards in groups], limit, True)
+            batches = scan_ranges(self.fetch, [Span(shards, b"") for shards in groups], limit, True, self.is_reverse)
             return [key async for batch in batches for key, _ in batch]
 
         return run_virtual(run())
@@ -60,7 +64,9 @@ KEYS = st.dictionaries(st.binary(max_size=3), st.integers(0, 6), max_size=40)
 @settings(deadline=None)
 @given(KEYS, st.integers(1, 5), st.integers(1, 5), st.none() | st.integers(0, 45))
 def test_scan_yields_each_key_once_in_order(keys: dict[bytes, int], pairs: int, shards: int, limit: int | None) -> None:
-    assert Groups(keys, pairs, shards).scan([[0, 1, 2, 3, 4], [5, 6]], limit) == sorted(keys)[:limit]
+    groups = Groups(keys, pairs, shards)
+    for groups.is_reverse in (False, True):
+        assert groups.scan([[0, 1, 2, 3, 4], [5, 6]], limit) == sorted(keys, reverse=groups.is_reverse)[:limit]
 
 
 @settings(deadline=None)
@@ -122,4 +128,10 @@ def test_the_pages_of_a_round_share_a_bound() -> None:
 )
 def test_reply_that_would_break_the_merge_is_rejected(body: Any) -> None:
     with pytest.raises(ServerError, match="invalid reply to a scan"):
-        decode_range(body, b"k", Span([0, 1], b"k1"), False)
+        decode_range(body and [*body, []], b"k", Span([0, 1], b"k1"), 0)
+
+
+@pytest.mark.parametrize(("resume", "keys"), [(b"k5", []), (b"k4", [b"k3"]), (None, [b"k5"]), (None, [b"k2", b"k3"])])
+def test_reverse_reply_that_would_break_the_merge_is_rejected(resume: bytes | None, keys: list[bytes]) -> None:
+    with pytest.raises(ServerError, match="invalid reply to a scan"):
+        decode_range([resume, [], 0, keys, keys, [1] * len(keys), [], []], b"k", Span([0], b"", b"k5"), REVERSE)

@@ -17,6 +17,7 @@ from tests.compatibility.python_uses import public_names
 ASYNCIO_ONLY = {
     "RaftKV": "attempts clear_shard retries scan_shard scan_shards shard_count trace unsettled_writes",
     "Controllers": "held_shards moved_away raise_level transfer unsettled_writes wait_beyond",
+    "Snapshot": "",
     "Transaction": "age forget has_read heartbeat keys writes",
 }
 """Low-level methods for the daemons and the command line. Any other one needs a blocking twin."""
@@ -46,6 +47,12 @@ def test_blocking_and_asyncio_classes_are_in_step(name):
         assert function.__doc__, method
         if method != "close":  # only the blocking one concerns other threads
             assert function.__doc__ == asynchronous[method].__doc__, method
+
+
+@pytest.mark.parametrize("method", ["get", "get_many", "scan", "count"])
+def test_snapshots_have_the_clients_signatures(method):
+    kinds = (raftkv.RaftKV, raftkv.Snapshot, raftkv.SyncSnapshot)
+    assert len({signature(getattr(kind, method)) for kind in kinds}) == 1
 
 
 @pytest.mark.parametrize("name", ["Watch", "KeptKey", "Lock"])

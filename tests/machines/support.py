@@ -32,7 +32,10 @@ class DictEngine:
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         return iter(sorted((key, row) for key, row in self.rows.items() if start <= key < end))
 
-    def reach(self, start: bytes, end: bytes, skips_max: int) -> Any:
+    def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return reversed(list(self.scan(start, end)))
+
+    def reach(self, start: bytes, end: bytes, skips_max: int, is_reverse: bool = False) -> Any:
         from raftkv.storage.engine import Reach  # this module also runs with earlier releases, which lack it
 
         return Reach(None, 0)

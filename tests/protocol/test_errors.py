@@ -53,6 +53,7 @@ EXAMPLES: list[tuple[int, RaftKVError]] = [
     (30, errors.DrainOver()),
     (31, errors.TlsRefused("speaks TLS")),
     (35, errors.WrongType("hash")),
+    (36, errors.SnapshotLost("group 1 no longer has it")),
     (32, errors.BadCounter(b"x" * 65, False)),
     (32, errors.BadCounter(b"9223372036854775807", True)),
     (33, errors.NotAuthenticated("wrong user name or secret")),
@@ -61,7 +62,7 @@ EXAMPLES: list[tuple[int, RaftKVError]] = [
 
 
 def test_every_class_with_a_code_has_an_example() -> None:
-    assert {code for code, _ in EXAMPLES} == set(BY_CODE) == set(range(1, 36)) - {21}
+    assert {code for code, _ in EXAMPLES} == set(BY_CODE) == set(range(1, 37)) - {21}
 
 
 @pytest.mark.parametrize(("code", "error"), EXAMPLES, ids=[type(e).__name__ for _, e in EXAMPLES])

@@ -85,6 +85,16 @@ def test_votes_decide_at_version_2(
     check(examined(2, one, two, None, stale), verdict, keys, bool(stale) or two is None)
 
 
+@pytest.mark.parametrize(("other_voted", "verdict", "keys"), [(True, "committed", {A}), (False, "aborted", set())])
+def test_vote_of_a_shard_with_only_a_range_counts(other_voted: bool, verdict: str, keys: set[bytes]) -> None:
+    def vote(shard: int, writes: list[Any]) -> list[Any]:
+        return [op.TXN_VOTE, TXID, 1, 1, [0, 1], [[shard, [], writes, [[b"", b"", None, 0]]]]]
+
+    one = Log(1, level=3).then(config(1, 1, 2), vote(0, [[A, b"new"]]))
+    two = Log(2, level=3).then(config(1, 1, 2), *[vote(1, [])] * other_voted)
+    check(salvage(one, two), verdict, keys, False)
+
+
 @pytest.mark.parametrize(
     ("one", "two", "decisions", "stale", "verdict", "keys"),
     [

@@ -49,7 +49,7 @@ def migrated_shards_not_reported(patch: pytest.MonkeyPatch) -> None:
 
 
 def prepared_writes_skipped(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(range_reads, "first_prepared_write", lambda *_: None)
+    patch.setattr(range_reads, "prepared_writes", lambda *_: [])
 
 
 def locked_keys_not_reported(patch: pytest.MonkeyPatch) -> None:

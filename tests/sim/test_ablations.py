@@ -17,6 +17,7 @@ from tests.sim.member_ablations import MEMBER_ABLATIONS
 from tests.sim.move_ablations import MOVE_ABLATIONS
 from tests.sim.prefix_ablations import PREFIX_ABLATIONS
 from tests.sim.queue_ablations import QUEUE_ABLATIONS
+from tests.sim.range_ablations import RANGE_ABLATIONS
 from tests.sim.readiness_ablations import READINESS_ABLATIONS
 from tests.sim.redis_ablations import REDIS_ABLATIONS
 from tests.sim.salvage_ablations import SALVAGE_ABLATIONS
@@ -35,6 +36,7 @@ ABLATIONS = (
     | READINESS_ABLATIONS
     | COUNTER_ABLATIONS
     | PREFIX_ABLATIONS
+    | RANGE_ABLATIONS
     | AUTH_ABLATIONS
     | WATCH_ABLATIONS
     | SALVAGE_ABLATIONS
@@ -84,6 +86,11 @@ LIKELY_SEEDS = {
     "doubt forgotten by a restart": 2,
     "log truncated before the doubt is durable": 13,
     "tables checked before their checksums are taken": 7,
+    "prepared range doesn't block writes": 2,
+    "read-only check ignores prepared inserts": 2,
+    "range validated by the read set": 2,
+    "vote ignores prepared inserts": 7,
+    "read-only check ignores the history": 7,
     "sessions not migrated": 10,
     "single-key script writes unconditionally": 2,
     "user table not reloaded after a snapshot": 2,

@@ -16,6 +16,7 @@ from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.pin_messages import PinOp
 from raftkv.protocol.txn_messages import CoordinateOp
 from raftkv.protocol.users import ADMIN, BACKUP, MONITOR, NODE, READ, USER, WRITE, Mode, UsersOp, name_problem, names_of
 from raftkv.protocol.watch_messages import WatchOp
@@ -62,9 +63,10 @@ def _each(keys: Any, permission: int) -> Iterator[Need]:
 
 
 def _parts(fields: list[Any]) -> Iterator[Need]:
-    """Need read on the keys that a transaction has read, and write on those that it writes."""
+    """Need read on the keys and ranges that a transaction has read, and write on those that it writes."""
     for part in _array(fields[PARTS]):
-        _, reads, writes = _array(part, 3)
+        _, reads, writes, ranges = _array(part if len(_array(part)) != 3 else [*part, []], 4)
+        yield from _each([prefix for prefix, *_ in (_array(scanned, 4) for scanned in _array(ranges))], READ)
         yield from _each([_array(pair, 2)[PAIR_KEY] for pair in _array(reads)], READ)
         yield from _each([_array(pair, 2)[PAIR_KEY] for pair in _array(writes)], WRITE)
 
@@ -147,6 +149,7 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     (Verb.READ, ReadOp.GETS): Operation("get", USER, _all_at(4, READ)),
     (Verb.READ, ReadOp.EXISTS): Operation("exists", USER, _all_at(4, READ)),
     (Verb.READ, ReadOp.CHECK): Operation("check", USER, _all_at(4, READ)),
+    (Verb.READ, ReadOp.CHECK_RANGE): Operation("check", USER, _at(4, READ)),
     (Verb.READ, ReadOp.QUERY): Operation("read", USER, _at(4, READ)),
     (Verb.READ, ReadOp.NODES): Operation("read", USER, _at(4, READ)),
     (Verb.READ, ReadOp.SHARDS): Operation("shards", USER),
@@ -176,6 +179,15 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     (Verb.COORDINATE, CoordinateOp.STATUS): Operation("txn_status", USER),
     (Verb.COORDINATE, CoordinateOp.DOUBT): Operation("txn_doubt", NODE),
     (Verb.COORDINATE, CoordinateOp.RECOVER): Operation("txn_recover", NODE),
+    # snapshots; each of their reads needs its own permission
+    (Verb.COORDINATE, CoordinateOp.SNAPSHOT): Operation("snapshot", USER),
+    (Verb.COORDINATE, CoordinateOp.DEFER): Operation("snapshot_defer", NODE),
+    **{
+        (Verb.PIN, each): Operation(
+            f"snapshot_{each.name.lower()}", USER if each in (PinOp.OPEN, PinOp.RELEASE) else NODE
+        )
+        for each in PinOp
+    },
     # the cluster
     (Verb.HEALTH, WHOLE_VERB): Operation("health", ANYONE),
     (Verb.CONFIG, WHOLE_VERB): Operation("query", USER),
@@ -230,7 +242,7 @@ Relayed requests also occupy a limited number of slots, which anonymous clients 
 
 COMMAND_AT: Final[dict[int, int]] = {Verb.WRITE: 1, Verb.TXN: 1, Verb.CONTROL: 0}
 """Where the body has the encoded command, for verbs whose operation is the command's number."""
-_NUMBER_AT: Final[dict[int, int]] = {Verb.READ: 2}
+_NUMBER_AT: Final[dict[int, int]] = {Verb.READ: 2, Verb.PIN: 1}
 
 
 def operation_of(verb: int, fields: list[Any]) -> Operation:

@@ -11,6 +11,7 @@
     open_transactions  transactions in progress, and the requests that wait for them
     broadcasts         sends a command to shards until each has responded
     safe_point         tells the groups which outcomes they may discard
+    cuts               takes snapshots across groups; commit_gate defers new commits meanwhile
     locations          maps shards to groups
 
 The state machine in `machines/coordinator.py` stores the records of fences and logged decisions.

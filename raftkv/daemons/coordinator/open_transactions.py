@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection
@@ -69,6 +69,7 @@ class OpenTransactions:
     def __init__(self, ended: Counter[TxnState]) -> None:
         self.by_txid: dict[bytes, OpenTransaction] = {}
         self.size_bytes = 0
+        self.on_close: Callable[[], None] = lambda: None
         self._ended = ended
 
     def admit(self, txn: OpenTransaction) -> OpenTransaction:
@@ -94,6 +95,7 @@ class OpenTransactions:
         if self.by_txid.get(txn.txid) is txn:
             del self.by_txid[txn.txid]
             self.size_bytes -= txn.size_bytes
+            self.on_close()
 
     def fail(self, txn: OpenTransaction, error: RaftKVError) -> None:
         """Close an undecided transaction, and refuse the requests that wait for it."""

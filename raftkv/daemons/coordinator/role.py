@@ -16,6 +16,7 @@ from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.coordinator.broadcasts import Groups
+from raftkv.daemons.coordinator.cuts import Cuts
 from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.locations import ShardLocations
 from raftkv.daemons.coordinator.open_transactions import wire_state
@@ -65,6 +66,8 @@ class CoordinatorFollower(ControllerPolls):
         self._machine = machine
         self._locations = locations
         self.transactions: TwoPhaseCommit | None = None
+        self.others: dict[int, tuple[str, ...]] = {}
+        """The addresses of the other coordinator groups, by gid."""
 
     async def _poll(self, channel: Channel) -> None:
         locations, machine, transactions = self._locations, self._machine, self.transactions
@@ -75,6 +78,7 @@ class CoordinatorFollower(ControllerPolls):
         locations.coordinators_lost = reply.losses.coordinators
         locations.take(config)
         locations.moved = reply.locations
+        self.others = {gid: at for gid, at in reply.coordinators.items() if at and gid != self._options.gid}
         transactions.map_changed()
         for num in locations.missing():
             earlier, _ = await self._query(channel, num, -1, 0)
@@ -132,6 +136,7 @@ class CoordinatorRole:
         self._tasks = tasks
         self._locations = ShardLocations()
         self._transactions: TwoPhaseCommit | None = None
+        self._cuts: Cuts | None = None
         self._follower = CoordinatorFollower(options, store, self.machine, self._locations, rng)
         self.controller_is_at = self._follower.controller_is_at
         self._following: asyncio.Task[None] | None = None
@@ -190,6 +195,8 @@ class CoordinatorRole:
             calls = GroupCalls(named_client(options, self._store), ssl=options.client_ssl)
             groups = Groups(calls, self._locations, self._tasks, self._rng, self._failpoints)
             self._transactions = TwoPhaseCommit(Leader(options, self._ready(), self.machine, groups, term, self.ended))
+            peers = GroupCalls(named_client(options, self._store), "coordinator", ssl=options.client_ssl)
+            self._cuts = Cuts(groups, self._transactions.gate, peers, lambda: self._follower.others, self._rng)
             self._follower.transactions = self._transactions
             self._following = self._tasks.start(self._follower.follow(), "map-follower")
 
@@ -197,11 +204,12 @@ class CoordinatorRole:
         """Do nothing: this role learns from the results of its own commands what is applied."""
 
     def _stop_leading(self) -> None:
-        if self._following is not None and self._transactions is not None:
+        if self._following is not None and self._transactions is not None and self._cuts is not None:
             self._following.cancel()
             self._follower.stop()
             self._transactions.stop()
-            self._following = self._transactions = self._follower.transactions = None
+            self._cuts.stop()
+            self._following = self._cuts = self._transactions = self._follower.transactions = None
 
     # ---- verbs
 
@@ -210,13 +218,18 @@ class CoordinatorRole:
         replica = self._ready()
         if request.op == CoordinateOp.STATUS:
             replica.read(self._answer_status, (client, request_id, request.txid), follower_ok=True)
-        elif self._transactions is None or not replica.is_leader:
+        elif self._transactions is None or self._cuts is None or not replica.is_leader:
             raise replica.not_leader()
         elif request.op == CoordinateOp.COMMIT:
             assert request.parts is not None
             self._transactions.commit(client, request_id, request.txid, request.parts)
         elif request.op == CoordinateOp.RESOLVE:
             self._transactions.resolve(client, request_id, request.txid, request.shards)
+        elif request.op == CoordinateOp.SNAPSHOT:
+            self._transactions.check_ready()
+            self._cuts.request(client, request_id)
+        elif request.op == CoordinateOp.DEFER:
+            self._cuts.defer(client, request_id, request.defer_ms)
         elif request.op == CoordinateOp.RECOVER:
             self._transactions.recover(request.voters or {})
             client.reply(request_id, [])

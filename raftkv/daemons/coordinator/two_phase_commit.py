@@ -11,6 +11,7 @@ from hashlib import blake2b
 from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.coordinator.commit_gate import CommitGate
 from raftkv.daemons.coordinator.fences import Fences
 from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.logged_commits import LoggedCommits
@@ -46,6 +47,8 @@ class TwoPhaseCommit:
         self._commits = LoggedCommits(leader, self._fences, self._lost)
         self._takeover = Takeover(leader, self._commits, self._fences, self.recover)
         self._doubt_requests = 0
+        self.gate = CommitGate(lambda: len(self._voted.by_txid))
+        self._voted.on_close = self.gate.note_end
         self._groups.start(self._lead(), "take-over")
 
     async def _lead(self) -> None:
@@ -55,6 +58,7 @@ class TwoPhaseCommit:
     def stop(self) -> None:
         """Cancel all work, because this replica no longer leads. Answer waiting requests with OutcomeUnknown."""
         self._groups.close()
+        self.gate.stop()
         self._logged.abandon()
         self._voted.abandon()
 
@@ -76,7 +80,7 @@ class TwoPhaseCommit:
 
     def commit(self, client: ClientConnection, request_id: int, txid: bytes, parts: list[Any]) -> None:
         """Commit a transaction, and reply with its outcome. A client may retry with the same parts."""
-        shard_map = self._check_ready()
+        shard_map = self.check_ready()
         _check_txid(txid)
         raise_if_refused(refuse_parts(parts, shard_map.shards, self._leader.machine.level))
         check_item_counts(parts)
@@ -88,14 +92,14 @@ class TwoPhaseCommit:
         if txn is None:
             txn = OpenTransaction(txid, digest, shards, parts, len(packed))
             if self._is_decided_by_votes(txid):
-                self._ballot(txn).ask_for_votes()
+                self.gate.admit(self._ballot(txn).ask_for_votes)
             else:
                 self._groups.start(self._commits.commit(self._logged.admit(txn)), "commit")
         txn.wait((client, request_id, True), digest)
 
     def resolve(self, client: ClientConnection, request_id: int, txid: bytes, shards: Sequence[int]) -> None:
         """Reply whether a transaction over these shards is committed. If the answer is no, it never will be."""
-        shard_map = self._check_ready()
+        shard_map = self.check_ready()
         _check_txid(txid)
         _check_shards(shards, shard_map)
         txn = self._voted.by_txid.get(txid) or self._logged.by_txid.get(txid)
@@ -106,7 +110,7 @@ class TwoPhaseCommit:
 
     def doubt(self, client: ClientConnection, request_id: int, txids: Sequence[bytes]) -> None:
         """Reply with the state of each transaction, to a group that has prepared them and received no decision."""
-        self._check_ready()
+        self.check_ready()
         for txid in txids:
             _check_txid(txid)
         if self._doubt_requests >= DOUBT_REQUESTS_MAX:
@@ -125,14 +129,14 @@ class TwoPhaseCommit:
 
     def recover(self, voters: Mapping[bytes, list[int]]) -> None:
         """Start the recovery of transactions for which a group holds votes. `voters` has all their shards, by txid."""
-        shard_map = self._check_ready()
+        shard_map = self.check_ready()
         for txid, shards in voters.items():
             _check_txid(txid)
             _check_shards(shards, shard_map)
             if txid not in self._voted.by_txid:
                 self._ballot(OpenTransaction(txid, b"", shards, [], 0)).probe()
 
-    def _check_ready(self) -> ShardMap:
+    def check_ready(self) -> ShardMap:
         shard_map = self._leader.locations.latest
         if not self._takeover.has_resumed or shard_map is None:
             raise Busy("a new coordinator leader is taking over")

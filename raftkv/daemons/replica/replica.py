@@ -275,7 +275,7 @@ class Replica:
 
     def propose_tick(self) -> None:
         """Log an entry without commands, which only advances replicated time. Do nothing if this replica can't."""
-        if self.writes.is_held:
+        if self.writes.is_holding:
             return
         try:
             self.raft.propose(b"", self.now_ms(), kind=EntryKind.TICK, reserved=True)

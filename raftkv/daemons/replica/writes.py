@@ -74,6 +74,7 @@ class WriteQueue:
         results."""
         self._proposed_ms = 0
         self._held_ms = 0
+        self._held_until_ms = 0
         self._paused_until_ms = 0
         self._is_paced = False
         self._last_count = 0  # how many commands the latest entry has
@@ -122,6 +123,16 @@ class WriteQueue:
         self.is_held = True
         self._held_ms = self._now_ms()
 
+    def hold_until(self, until_ms: int) -> None:
+        """Keep commands out of the log until this time, for a snapshot. 0 ends that."""
+        self._held_until_ms = until_ms
+        self._held_ms = self._now_ms()
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether a backup or a snapshot needs the log to stay as it is."""
+        return self.is_held or (self._held_until_ms > 0 and self._now_ms() < self._held_until_ms)
+
     def pause(self, pause_s: float) -> None:
         """Keep commands out of the log for this much longer, because the engine is behind with its compactions."""
         now_ms = self._now_ms()
@@ -130,7 +141,7 @@ class WriteQueue:
 
     def may_propose(self) -> bool:
         """Whether the queued commands may go to the log now. If not, they wait to share an entry."""
-        if self.is_held:
+        if self.is_holding:
             return False
         if self._is_paced:
             self._is_paced = self._now_ms() < self._paused_until_ms + PACED_MS
@@ -208,7 +219,8 @@ class WriteQueue:
     def deadline_ms(self, latest_ms: int) -> int:
         """When to call `propose` again: at `latest_ms`, or earlier if queued commands may then go to the log."""
         if self._encoded and not self.is_held and len(self._logged) < (1 if self._is_paced else ENTRIES_IN_FLIGHT_MAX):
-            return min(latest_ms, max(self._paused_until_ms, self._proposed_ms + _share_ms(self._uncommitted())))
+            shared_ms = self._proposed_ms + _share_ms(self._uncommitted())
+            return min(latest_ms, max(self._paused_until_ms, self._held_until_ms, shared_ms))
         return latest_ms
 
     @property

@@ -6,6 +6,7 @@
     slice_queue     paces the slices of prefix deletions
     reads           answers reads after a read barrier
     lookups         answers scans and other reads from the applied state
+    pins            keeps states of the group for snapshot reads
     moves           migrates shards to this group
     move_state      the unlogged state of one migration, and when it requests the handoff
     move_pages      copies one pass over a shard, with several pages in flight

@@ -8,7 +8,7 @@ may retry.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
@@ -17,14 +17,17 @@ WAITING_MAX = 4_096
 """How many requests may wait at one replica; further ones are refused at once."""
 
 Step = Callable[[], None]
+Written = Sequence[tuple[int, bytes]]
+"""The (shard, key) of each key that a request is going to write."""
 
 
 class WaitingRequest:
     """A request in a queue: `is_blocked` says whether it must wait on, `go_on` tries it again, `give_up` refuses it."""
 
-    __slots__ = ("give_up", "go_on", "is_blocked", "timer")
+    __slots__ = ("give_up", "go_on", "is_blocked", "timer", "written")
 
-    def __init__(self, is_blocked: Callable[[], bool], go_on: Step, give_up: Step) -> None:
+    def __init__(self, is_blocked: Callable[[], bool], go_on: Step, give_up: Step, written: Written) -> None:
+        self.written = written
         self.is_blocked = is_blocked
         self.go_on = go_on
         self.give_up = give_up
@@ -55,8 +58,18 @@ class LockWaits:
     def has_queue(self, awaited: Hashable) -> bool:
         return awaited in self._queues
 
+    def written(self) -> list[tuple[int, bytes]]:
+        """Return the (shard, key) that the first request of each queue is going to write."""
+        return [each for queue in self._queues.values() for each in next(iter(queue)).written]
+
     def wait(
-        self, awaited: Hashable, deadline_s: float, is_blocked: Callable[[], bool], go_on: Step, give_up: Step
+        self,
+        awaited: Hashable,
+        deadline_s: float,
+        is_blocked: Callable[[], bool],
+        go_on: Step,
+        give_up: Step,
+        written: Written = (),
     ) -> None:
         """Queue a request, and call either `go_on()` or `give_up()` later, once.
 
@@ -66,7 +79,7 @@ class LockWaits:
         if self._count >= WAITING_MAX or deadline_s <= self._loop.time():
             give_up()
             return
-        request = WaitingRequest(is_blocked, go_on, give_up)
+        request = WaitingRequest(is_blocked, go_on, give_up, written)
         request.timer = self._loop.call_at(deadline_s, self._waited_enough, awaited, request)
         self._queues.setdefault(awaited, {})[request] = None
         self._count += 1

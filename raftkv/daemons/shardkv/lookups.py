@@ -6,32 +6,39 @@ The caller has passed the read barrier. A lookup returns the body of the reply, 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import msgpack
 
 from raftkv.machines.collections.operations import decode_operations
-from raftkv.machines.group.keyspace import SKIPS_MAX
+from raftkv.machines.group.keyspace import SKIPS_MAX, as_string
 from raftkv.machines.kv import KvMachine
+from raftkv.machines.records import Found
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import BadRequest, Locked, WrongGroup
+from raftkv.protocol.errors import BadRequest, Locked, WrongGroup, WrongType
+from raftkv.protocol.limits import SCAN_BYTES_MAX
 from raftkv.protocol.messages import (
     KEYS_ONLY,
     TYPED,
     CheckBody,
+    CheckRangeBody,
+    GetBody,
+    GetsBody,
     NodesBody,
     OutcomeBody,
     PagesBody,
     QueryBody,
     RangeBody,
+    ReadBody,
     ScanBody,
     ShardsBody,
 )
 from raftkv.protocol.txn_messages import State
-from raftkv.storage.engine import StorageEngine
+from raftkv.storage.engine import RowSource
 
 
-def _scan(machine: KvMachine, engine: StorageEngine, request: ScanBody) -> Any:
+def _scan(machine: KvMachine, engine: RowSource, request: ScanBody) -> Any:
     page, more = machine.reads.scan(
         engine,
         request.shard,
@@ -54,7 +61,7 @@ def _as_asked(page: list[list[Any]], more: bool | bytes, flags: int) -> list[Any
     return [strings, more]
 
 
-def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any:
+def _pages(machine: KvMachine, engine: RowSource, request: PagesBody) -> Any:
     """Scan several shards, as many as fit into one reply, and return a page of each: [shard, pairs, more].
 
     A shard is left out if this group doesn't serve it, or if a prepared transaction has locked one of the page's keys.
@@ -77,11 +84,11 @@ def _pages(machine: KvMachine, engine: StorageEngine, request: PagesBody) -> Any
     return pages
 
 
-def _range(machine: KvMachine, engine: StorageEngine, request: RangeBody) -> Any:
+def _range(machine: KvMachine, engine: RowSource, request: RangeBody) -> Any:
     return machine.range_reads.read(engine, request).to_wire()
 
 
-def _outcome(machine: KvMachine, engine: StorageEngine, request: OutcomeBody) -> Any:
+def _outcome(machine: KvMachine, engine: RowSource, request: OutcomeBody) -> Any:
     """Return how far a transaction is in the shard, as [state, revision, coordinators' gid if they have prepared it].
 
     Return None if nothing is known of it. Raise Locked while the shard has voted yes, and the votes may be the commit.
@@ -98,32 +105,64 @@ def _outcome(machine: KvMachine, engine: StorageEngine, request: OutcomeBody) ->
     return [int(State.COMMITTED if outcome.committed else State.ABORTED), outcome.revision]
 
 
-def _check(machine: KvMachine, engine: StorageEngine, request: CheckBody) -> Any:
+def _check(machine: KvMachine, engine: RowSource, request: CheckBody) -> Any:
     return machine.reads.versions(engine, request.shard, request.keys)
 
 
-def _query(machine: KvMachine, engine: StorageEngine, request: QueryBody) -> Any:
+def _check_range(machine: KvMachine, engine: RowSource, request: CheckRangeBody) -> Any:
+    return machine.participants.ranges.check(request)
+
+
+def _query(machine: KvMachine, engine: RowSource, request: QueryBody) -> Any:
     if request.shard != shard_of(request.key, machine.shard_count or 1):
         raise BadRequest("the key does not belong to this shard")
     found, replies = machine.reads.query(engine, request.shard, request.key, decode_operations(request.operations))
     return [found.version, msgpack.packb(replies)]
 
 
-def _nodes(machine: KvMachine, engine: StorageEngine, request: NodesBody) -> Any:
+def _nodes(machine: KvMachine, engine: RowSource, request: NodesBody) -> Any:
     return machine.reads.pages(engine, request.shard, request.key, request.version, request.numbers)
 
 
-def _shards(machine: KvMachine, engine: StorageEngine, request: ShardsBody) -> Any:
+def _shards(machine: KvMachine, engine: RowSource, request: ShardsBody) -> Any:
     return [machine.config_num, machine.placement.held_shards()]
 
 
-LOOKUPS: dict[type, Callable[[KvMachine, StorageEngine, Any], Any]] = {
+LOOKUPS: dict[type, Callable[[KvMachine, RowSource, Any], Any]] = {
     ScanBody: _scan,
     PagesBody: _pages,
     RangeBody: _range,
     OutcomeBody: _outcome,
     CheckBody: _check,
+    CheckRangeBody: _check_range,
     ShardsBody: _shards,
     QueryBody: _query,
     NodesBody: _nodes,
 }
+
+
+def read_pinned(machine: KvMachine, rows: RowSource, request: ReadBody) -> Any:
+    """Return the reply to a READ of a snapshot. As in a live read, a GETS stops at the first key that would fail."""
+    if type(request) is GetBody:
+        return _get(machine, rows, request.key, request.flags).to_wire()
+    if type(request) is GetsBody:
+        replies: list[list[Any]] = []
+        bytes_left = SCAN_BYTES_MAX
+        with suppress(WrongGroup, WrongType):
+            for key in request.keys:
+                found = _get(machine, rows, key, request.flags)
+                replies.append(found.to_wire())
+                bytes_left -= len(found.value or b"")
+                if bytes_left < 0:
+                    break
+        return replies
+    if type(request) is ShardsBody:  # a renewal
+        return []
+    if type(request) not in (RangeBody, QueryBody, NodesBody):
+        raise BadRequest("a snapshot does not support this read")
+    return LOOKUPS[type(request)](machine, rows, request)
+
+
+def _get(machine: KvMachine, rows: RowSource, key: bytes, flags: int) -> Found:
+    found = machine.reads.get(rows, shard_of(key, machine.shard_count), key)
+    return found if flags & TYPED else as_string(found)

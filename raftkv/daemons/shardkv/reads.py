@@ -14,7 +14,8 @@ from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.lock_waits import LockWaits
-from raftkv.daemons.shardkv.lookups import LOOKUPS
+from raftkv.daemons.shardkv.lookups import LOOKUPS, read_pinned
+from raftkv.daemons.shardkv.pins import Pins
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.machines.group.keyspace import as_string
 from raftkv.machines.kv import KvMachine
@@ -25,10 +26,13 @@ from raftkv.protocol.errors import BadRequest, Locked, RaftKVError, Unavailable,
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 from raftkv.protocol.messages import (
     FOLLOWER_OK,
+    PINNED,
+    READ_FLAGS,
     TELL_CONTENDED,
     TRACED,
     TYPED,
     UNCONFIRMED,
+    CheckRangeBody,
     ExistsBody,
     GetBody,
     GetsBody,
@@ -50,16 +54,21 @@ class ReadRequests:
     """The READ handler of one replica."""
 
     def __init__(
-        self, machine: KvMachine, store: Store, serving: Serving, decisions: Decisions, waits: LockWaits
+        self, machine: KvMachine, store: Store, serving: Serving, decisions: Decisions, waits: LockWaits, pins: Pins
     ) -> None:
         self._machine = machine
         self._store = store
         self._serving = serving
         self._decisions = decisions
         self._waits = waits
+        self._pins = pins
         self.advisory = AdvisoryLocks(machine, decisions, self._grant_advisory)
 
     def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+        if len(body) > READ_FLAGS and type(body[READ_FLAGS]) is int and body[READ_FLAGS] & PINNED:
+            *fields, token = body
+            client.when_writable(self._answer_pinned, (client, request_id, decode_read_body(fields), token))
+            return
         request = decode_read_body(body)
         replica = self._serving.require_replica()
         if type(request) is QueueBody:
@@ -106,13 +115,24 @@ class ReadRequests:
         else:
             client.reply(request_id, answer)
 
+    def _answer_pinned(self, reading: tuple[ClientConnection, int, ReadBody, Any]) -> None:
+        """Reply from a snapshot's state, which needs no barrier and has no locks."""
+        client, request_id, request, token = reading
+        try:
+            state = self._pins.state_of(token)
+            answer = read_pinned(state.machine, state.rows, request)
+        except RaftKVError as problem:
+            client.refuse(request_id, problem)
+        else:
+            client.reply(request_id, answer)
+
     def _wait_for_lock(self, reading: Reading, refusal: Locked) -> None:
         """Retry the READ once the transaction that holds the lock has ended here. The retry may find another lock."""
         client, request_id, request, deadline_s = reading
         deadline_s = deadline_s or self._waits.deadline_s()
         is_prepared = self._machine.participants.is_prepared
         shard = request.shard
-        if type(request) is RangeBody:
+        if isinstance(request, (RangeBody, CheckRangeBody)):
             shard = next((number for number in request.shards if is_prepared(number, refusal.txn)), shard)
         is_blocked = partial(is_prepared, shard, refusal.txn)
         retry = partial(client.when_writable, self._answer, (client, request_id, request, deadline_s))

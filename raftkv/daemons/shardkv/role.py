@@ -26,6 +26,7 @@ from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.moves import Moves
 from raftkv.daemons.shardkv.outgoing_sizes import OutgoingSizes
+from raftkv.daemons.shardkv.pins import Pins
 from raftkv.daemons.shardkv.purges import Purges
 from raftkv.daemons.shardkv.reads import ReadRequests
 from raftkv.daemons.shardkv.reaper import reap_orphans
@@ -105,7 +106,8 @@ class ShardKvRole:
 
         self._decisions = decisions = Decisions(machine, serving)
         self._waits = waits = LockWaits(machine, decisions.flush)
-        self.reads = ReadRequests(machine, store, serving, decisions, waits)
+        self.pins = Pins(machine, store, serving)
+        self.reads = ReadRequests(machine, store, serving, decisions, waits, self.pins)
         self._advisory = advisory = self.reads.advisory
         self._throttle = throttle = WriteThrottle(machine)
         self._transactions = Transactions(
@@ -123,6 +125,7 @@ class ShardKvRole:
             messages.Verb.TXN: self._txn,
             messages.Verb.RESTORE: self._restore,
             messages.Verb.WATCH: self.watches.handle,
+            messages.Verb.PIN: self.pins.handle,
         }
 
     def attach(self, replica: Replica) -> None:
@@ -140,6 +143,7 @@ class ShardKvRole:
     def stop(self) -> None:
         self._transactions.clear()
         self.watches.stop()
+        self.pins.stop()
         self._stop_leading()
 
     def status(self, shows_secrets: bool) -> ShardKvStatus:
@@ -223,10 +227,12 @@ class ShardKvRole:
         elif self._follower_task is not None:
             self._stop_leading()
         self._transactions.clear()
+        self.pins.role_changed()
         self.watches.role_changed(role == "leader")
 
     def applied(self) -> None:
         self.watches.applied()
+        self.pins.applied()
         self._moves.applied()
         self.outgoing.applied()
         self._transactions.applied()

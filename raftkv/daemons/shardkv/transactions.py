@@ -16,6 +16,7 @@ from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.throttle import WriteThrottle
 from raftkv.machines.header import NUMBER
+from raftkv.machines.key_ranges import RangeSet
 from raftkv.machines.kv import MAP_TIME, KvMachine
 from raftkv.machines.machine import Command
 from raftkv.machines.results import ABORTED, CODE, CONFLICT, HOLDER, LOCKED, OK, REASON, raise_if_refused
@@ -23,7 +24,9 @@ from raftkv.machines.txn_commands import (
     IS_COMMIT,
     LOCK_KEYS,
     LOCK_SHARD,
+    PART_RANGES,
     PART_SHARD,
+    PART_WRITES,
     PARTS,
     SHARDS,
     TXID,
@@ -39,6 +42,7 @@ from raftkv.machines.txn_commands import (
     TXN_SWEEP,
     TXN_VOTE,
     check_item_counts,
+    ranges_of,
     refuse_txn_shape,
 )
 from raftkv.protocol.errors import BadRequest, Busy, Locked, RaftKVError, Unavailable
@@ -179,6 +183,8 @@ class Transactions:
     def _submit(self, request: Request) -> None:
         steps = _FAILPOINTS.get(request.command[NUMBER]) if self._failpoints.armed else None
         assert self.replica is not None
+        if self._waits and request.command[NUMBER] == TXN_VOTE:
+            self._yield_to_writes(request.command)
         self._decisions.txn_commands_in_flight += request.command[NUMBER] != TXN_COMMIT
         if steps is None:
             self.replica.submit(request.raw, request.command, self._answer, request)
@@ -186,6 +192,20 @@ class Transactions:
             before, after = steps
             deliver = partial(self._failpoints.pass_by, after, self._answer)
             self._failpoints.pass_by(before, self.replica.submit, request.raw, request.command, deliver, request)
+
+    def _yield_to_writes(self, vote: Command) -> None:
+        """Abort a transaction before its vote if a write already waits for another lock on a range that it scanned.
+
+        Overlapping range locks would otherwise starve that write. The abort has no effect on an earlier yes.
+        """
+        assert self.replica is not None
+        scanned = {part[PART_SHARD]: RangeSet(ranges_of(part)) for part in vote[PARTS] if len(part) > PART_RANGES}
+        is_locked = self._machine.participants.is_in_locked_range
+        for shard, key in self._waits.written() if scanned else []:
+            if shard in scanned and scanned[shard].holds(key) and is_locked(shard, key):
+                abort = [TXN_DECIDE, vote[TXID], False, [shard]]
+                self.replica.submit(encode_body(abort), abort, lambda token, result: None, None)
+                return
 
     def _answer(self, request: Request, result: Any) -> None:
         command = request.command
@@ -232,7 +252,8 @@ class Transactions:
         request.deadline_s = request.deadline_s or self._waits.deadline_s()
         is_blocked = partial(self._machine.participants.is_prepared, *holder)
         again, submit = partial(self._commit, request), partial(self._submit, request)
-        self._waits.wait((*holder, "commit"), request.deadline_s, is_blocked, again, submit)
+        written = [(part[PART_SHARD], key) for part in request.command[PARTS] for key, _ in part[PART_WRITES]]
+        self._waits.wait((*holder, "commit"), request.deadline_s, is_blocked, again, submit, written)
 
     def _lock(self, request: Request) -> None:
         assert self.replica is not None
@@ -251,7 +272,8 @@ class Transactions:
         request.deadline_s = request.deadline_s or self._waits.deadline_s()
         is_blocked = partial(self._machine.participants.holds_locks, shard, holder)
         give_up = partial(request.client.refuse, request.request_id, Locked(holder))
-        self._waits.wait((shard, holder), request.deadline_s, is_blocked, partial(self._lock, request), give_up)
+        again, written = partial(self._lock, request), [(shard, key) for key in request.command[LOCK_KEYS]]
+        self._waits.wait((shard, holder), request.deadline_s, is_blocked, again, give_up, written)
 
 
 def _shards_of(command: Command) -> list[int]:

@@ -102,4 +102,4 @@ class WriteRequests:
 
         deadline_s = deadline_s or self._waits.deadline_s()
         blocked_by = partial(self._machine.participants.writer_blocked_by, shard, key)
-        self._waits.wait((shard, key), deadline_s, lambda: blocked_by() is not None, retry, refuse)
+        self._waits.wait((shard, key), deadline_s, lambda: blocked_by() is not None, retry, refuse, [(shard, key)])

@@ -25,5 +25,6 @@ Shards:
 Transactions:
 
     participants   votes, commits and outcomes
+    range_checks   validates the ranges that transactions have scanned
     locks          the locks of a shard, and their rows
 """

@@ -26,7 +26,7 @@ from raftkv.protocol.limits import SCAN_BYTES_MAX
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
     from raftkv.machines.group.shards import Shard, Shards
-    from raftkv.storage.engine import Overlay, StorageEngine
+    from raftkv.storage.engine import Overlay, RowSource
 
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 REAPED_PAGES_MAX: Final = 256
@@ -65,7 +65,7 @@ class CollectionRows:
 
     def run(
         self,
-        rows: Overlay | StorageEngine,
+        rows: Overlay | RowSource,
         shard: Shard,
         key: bytes,
         found: Found,
@@ -123,14 +123,14 @@ class CollectionRows:
     # ---- reads
 
     def query(
-        self, engine: Overlay | StorageEngine, shard: Shard, key: bytes, found: Found, operations: list[Operation]
+        self, engine: Overlay | RowSource, shard: Shard, key: bytes, found: Found, operations: list[Operation]
     ) -> list[Any]:
         """Return the replies to operations that only read. Raise TooLarge or BadRequest."""
         if any(OPERATIONS[operation[NUMBER]].writes for operation in operations):
             raise errors.BadRequest("a read has an operation that writes")
         return self.run(engine, shard, key, found, operations, Budget()).replies
 
-    def pages(self, engine: StorageEngine, shard: Shard, key: bytes, value: bytes, numbers: list[int]) -> list[bytes]:
+    def pages(self, engine: RowSource, shard: Shard, key: bytes, value: bytes, numbers: list[int]) -> list[bytes]:
         """Return as many of these pages of the collection `value`, in order, as fit into a reply. Raise BadRequest.
 
         Only the first must exist. The others are empty if they don't: the reader's own writes may have added them.
@@ -151,7 +151,7 @@ class CollectionRows:
 
     # ---- orphans
 
-    def orphans(self, engine: StorageEngine, shard: Shard, after: bytes, count: int) -> tuple[list[bytes], bytes]:
+    def orphans(self, engine: RowSource, shard: Shard, after: bytes, count: int) -> tuple[list[bytes], bytes]:
         """Examine `count` owner IDs above `after`. Return the orphaned ones, and the last one; empty at the end."""
         prefix = shard.prefix + KIND_OWNER
         found: list[bytes] = []
@@ -181,13 +181,13 @@ class CollectionRows:
         view.delete(shard.prefix + KIND_OWNER + owner)
         return [OK, False]
 
-    def _is_orphan(self, rows: Overlay | StorageEngine, shard: Shard, owner: bytes, row: bytes) -> bool:
+    def _is_orphan(self, rows: Overlay | RowSource, shard: Shard, owner: bytes, row: bytes) -> bool:
         key = row[_CURSOR:]
         found = self._keyspace.unpurged(rows, shard, key)
         return found.value is None or found.kind == STRING or owner_id(key, generation_of(found.value)) != owner
 
 
-def stored_pages(rows: Overlay | StorageEngine, shard: Shard, root: Root, start: int) -> Iterator[tuple[int, bytes]]:
+def stored_pages(rows: Overlay | RowSource, shard: Shard, root: Root, start: int) -> Iterator[tuple[int, bytes]]:
     """Yield (number, page) of a collection in a backup, ascending from number `start`."""
     prefix = shard.prefix + KIND_PAGE + owner_id(root.key, generation_of(root.value))
     for row_key, page in rows.scan(prefix + pack_u64(start), prefix_end(prefix)):
@@ -210,7 +210,7 @@ def drop_pages(view: Overlay, shard: Shard) -> None:
             view.delete_range(shard.prefix + kind, prefix_end(shard.prefix + kind))
 
 
-def _fetch(rows: Overlay | StorageEngine, shard: Shard, key: bytes, value: bytes, number: int, _: list[int]) -> bytes:
+def _fetch(rows: Overlay | RowSource, shard: Shard, key: bytes, value: bytes, number: int, _: list[int]) -> bytes:
     page = rows.get(shard.prefix + KIND_PAGE + owner_id(key, generation_of(value)) + number.to_bytes(8))
     if page is None:
         raise KeyError(number)

@@ -17,7 +17,7 @@ from raftkv.machines.rows import KIND_MARKS, pack_u64, unpack_u64
 
 if TYPE_CHECKING:
     from raftkv.machines.group.shards import Shard
-    from raftkv.storage.engine import Overlay, StorageEngine
+    from raftkv.storage.engine import Overlay, RowSource
 
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 BUCKETS_MAX: Final = 32_768
@@ -61,7 +61,7 @@ def forget_marks(view: Overlay, shard: Shard) -> None:
     shard.has_marks = False
 
 
-def last_deleted_version(engine: StorageEngine, shard: Shard, shards: int, key: bytes) -> int:
+def last_deleted_version(engine: RowSource, shard: Shard, shards: int, key: bytes) -> int:
     """Return an upper bound of the versions that an absent key has had."""
     floor = engine.get(shard.prefix + KIND_MARKS)
     if floor is None:

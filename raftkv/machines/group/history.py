@@ -193,6 +193,11 @@ class History:
 
     # ---- reading
 
+    @property
+    def end(self) -> int:
+        """A position that is above all records so far, and not above any later one."""
+        return max(self._next, self.floor)
+
     def since(self, position: int) -> list[Record]:
         """Return the next records from `position` on, at most a chunk of them. An empty list means the end."""
         if self._chunks and position <= self._chunk_ends[-1]:

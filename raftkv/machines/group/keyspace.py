@@ -57,7 +57,7 @@ from raftkv.storage.engine import Reach
 
 if TYPE_CHECKING:
     from raftkv.machines.group.shards import Shard, Shards
-    from raftkv.storage.engine import Overlay, StorageEngine
+    from raftkv.storage.engine import Overlay, RowSource
 
 TRACE_BUCKETS: Final = 1_024
 """A shard's keys are hashed into this many buckets. For each, a replica remembers the revision of its last delete."""
@@ -83,7 +83,7 @@ class Keyspace:
 
     # ---- reads for clients
 
-    def read(self, engine: StorageEngine, shard: Shard, key: bytes) -> Found:
+    def read(self, engine: RowSource, shard: Shard, key: bytes) -> Found:
         """Read a key. Its remaining time is as of the last applied entry.
 
         Raise Locked if the key has expired while a prepared transaction holds it.
@@ -98,7 +98,7 @@ class Keyspace:
         # `unpack_value`, inlined
         return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
 
-    def value(self, engine: StorageEngine, shard: Shard, key: bytes) -> bytes | None:
+    def value(self, engine: RowSource, shard: Shard, key: bytes) -> bytes | None:
         """Return `read(...).value`, without the cost of the record. Raise WrongType for a collection."""
         row = engine.get(shard.value_prefix + key)
         if row is None:
@@ -107,7 +107,7 @@ class Keyspace:
             return as_string(self._read_flagged(shard, key, row)).value
         return row[VALUE_HEADER_BYTES:]
 
-    def last_version(self, engine: StorageEngine, shard: Shard, key: bytes, absent: Found) -> int:
+    def last_version(self, engine: RowSource, shard: Shard, key: bytes, absent: Found) -> int:
         """Return an upper bound of the versions that an absent key has had. `absent` is the result of `read`."""
         if absent.trace & EXPIRED_MARK:
             return absent.trace ^ EXPIRED_MARK
@@ -115,7 +115,7 @@ class Keyspace:
 
     def page(
         self,
-        engine: StorageEngine,
+        engine: RowSource,
         shard: Shard,
         prefix: bytes,
         after_key: bytes | None,
@@ -162,7 +162,7 @@ class Keyspace:
         stop_key = key_of(shard, stop)
         return page, any(key == stop_key for key, *_ in page[-1:]) or stop_key
 
-    def pairs(self, rows: Overlay | StorageEngine, shard: Shard, start: bytes, clock_ms: int) -> Iterator[Pair | Root]:
+    def pairs(self, rows: Overlay | RowSource, shard: Shard, start: bytes, clock_ms: int) -> Iterator[Pair | Root]:
         """Yield the pairs from key `start` on that haven't expired at `clock_ms`, ascending. Locks are ignored."""
         base = shard.value_prefix
         for row_key, row in rows.scan(base + start, prefix_end(base)):
@@ -177,7 +177,7 @@ class Keyspace:
                     yield Pair(key, value, left_ms)
 
     def stored(
-        self, engine: StorageEngine, shard: Shard, prefix: bytes, low: bytes, high: bytes | None
+        self, engine: RowSource, shard: Shard, prefix: bytes, low: bytes, high: bytes | None
     ) -> Iterator[tuple[bytes, bytes, int, int]]:
         """Yield (key, value, version, type) of the keys in [low, high) that begin with `prefix`, ascending.
 
@@ -188,7 +188,7 @@ class Keyspace:
             yield key_of(shard, row_key), b"" if kind_of(row) else value, version, kind_of(row)
 
     def rows(
-        self, source: Overlay | StorageEngine, shard: Shard, prefix: bytes, low: bytes, high: bytes | None
+        self, source: Overlay | RowSource, shard: Shard, prefix: bytes, low: bytes, high: bytes | None
     ) -> Iterator[tuple[bytes, bytes]]:
         """Return the rows of the keys in [low, high) that begin with `prefix`, ascending, including expired ones.
 
@@ -197,15 +197,29 @@ class Keyspace:
         start, end = _row_range(shard, prefix, low, high)
         return source.scan(start, end)
 
+    def rows_back(
+        self, engine: RowSource, shard: Shard, prefix: bytes, low: bytes, high: bytes | None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Like `rows`, but descending."""
+        start, end = _row_range(shard, prefix, low, high)
+        return engine.scan_back(start, end)
+
     def reach(
-        self, engine: StorageEngine, shard: Shard, prefix: bytes, low: bytes, high: bytes | None, skips_max: int
+        self,
+        engine: RowSource,
+        shard: Shard,
+        prefix: bytes,
+        low: bytes,
+        high: bytes | None,
+        skips_max: int,
+        is_reverse: bool = False,
     ) -> Reach:
         """Return the key, above `low`, at which `rows` should stop so that it skips about `skips_max` deleted rows.
 
         The result differs between replicas, so applying a command must never depend on it.
         """
         start, end = _row_range(shard, prefix, low, high)
-        stop, skips = engine.reach(start, end, skips_max)
+        stop, skips = engine.reach(start, end, skips_max, is_reverse)
         return Reach(None if stop is None else key_of(shard, stop), skips)
 
     def decode(self, shard: Shard, key: bytes, row: bytes) -> Found:
@@ -239,7 +253,7 @@ class Keyspace:
             return self._read_flagged(shard, key, row)
         return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
 
-    def unpurged(self, rows: Overlay | StorageEngine, shard: Shard, key: bytes) -> Found:
+    def unpurged(self, rows: Overlay | RowSource, shard: Shard, key: bytes) -> Found:
         """Like `live`, but an expired key remains until its purge. The result has no remaining time."""
         row = rows.get(shard.value_prefix + key)
         if row is None:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
     from raftkv.machines.group.placement import Placement
     from raftkv.machines.group.shards import Shard, Shards
-    from raftkv.storage.engine import StorageEngine
+    from raftkv.storage.engine import RowSource
 
 _PAIR_KEY: Final = 0
 """The position of the key in each item of a scan's page."""
@@ -34,15 +34,15 @@ class Reads:
         self._placement = placement
         self._keyspace = keyspace
 
-    def get(self, engine: StorageEngine, number: int, key: bytes, may_be_stale: bool = False) -> Found:
+    def get(self, engine: RowSource, number: int, key: bytes, may_be_stale: bool = False) -> Found:
         """Read a key. With `may_be_stale`, a prepared write is ignored, and the previous value is returned."""
         return self._keyspace.read(engine, self._readable(number, key, may_be_stale), key)
 
-    def value(self, engine: StorageEngine, number: int, key: bytes) -> bytes | None:
+    def value(self, engine: RowSource, number: int, key: bytes) -> bytes | None:
         """Return `get(...).value`, without the cost of the record."""
         return self._keyspace.value(engine, self._readable(number, key, False), key)
 
-    def traced(self, engine: StorageEngine, number: int, key: bytes) -> Found:
+    def traced(self, engine: RowSource, number: int, key: bytes) -> Found:
         """Like `get`, but the trace of an absent key is an upper bound of the versions that it has had."""
         found = self.get(engine, number, key)
         if found.value is None:
@@ -50,20 +50,20 @@ class Reads:
         return found
 
     def query(
-        self, engine: StorageEngine, number: int, key: bytes, operations: list[Operation]
+        self, engine: RowSource, number: int, key: bytes, operations: list[Operation]
     ) -> tuple[Found, list[Any]]:
         """Return the key, and the replies to operations that only read it. Raise TooLarge or BadRequest."""
         found = self.get(engine, number, key)
         return found, self._collections.query(engine, self._shards.serving[number], key, found, operations)
 
-    def pages(self, engine: StorageEngine, number: int, key: bytes, version: int, numbers: list[int]) -> list[bytes]:
+    def pages(self, engine: RowSource, number: int, key: bytes, version: int, numbers: list[int]) -> list[bytes]:
         """Return the first of these pages of a collection. Raise Conflict unless the key is still at `version`."""
         found = self.get(engine, number, key)
         if found.value is None or found.version != version or not found.kind:
             raise errors.Conflict([key])
         return self._collections.pages(engine, self._shards.serving[number], key, found.value, numbers)
 
-    def versions(self, engine: StorageEngine, number: int, keys: Sequence[bytes]) -> list[int]:
+    def versions(self, engine: RowSource, number: int, keys: Sequence[bytes]) -> list[int]:
         """Return the keys' versions in one applied state, with which a transaction validates its reads."""
         return [self.get(engine, number, key).version for key in keys]
 
@@ -78,7 +78,7 @@ class Reads:
 
     def scan(
         self,
-        engine: StorageEngine,
+        engine: RowSource,
         number: int,
         prefix: bytes,
         after_key: bytes | None,

@@ -2,8 +2,8 @@
 
 There are two kinds:
 
-- A *prepared* transaction locks its write set against all other access, and its read set against writers, until it is
-  decided.
+- A *prepared* transaction locks its write set against all other access, and its read set and the ranges that it has
+  scanned against writers, until it is decided.
 - An *explicit* lock is requested by a client. It blocks writers and other transactions, but not plain reads. It is
   released when its transaction ends, or `LOCK_MS` of cluster time after the client's last heartbeat.
 
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgpack
 
+from raftkv.machines.key_ranges import KeyRange, RangeSet
 from raftkv.machines.rows import (
     FORMAT_OFFSET,
     KIND_FENCE,
@@ -51,6 +52,8 @@ SEALED: Final = 0
 _FORMAT: Final = 0
 _VOTES_FORMAT: Final = 1
 """The format of the prepared row and of the outcome of a transaction that commits by votes (TXN_VOTE)."""
+_RANGES_FORMAT: Final = 2
+"""The format of a prepared row that has ranges."""
 _OUTCOME = struct.Struct(">BBQQ")
 _EXPLICIT = struct.Struct(">B16s16sQ")
 
@@ -69,6 +72,7 @@ class Prepared(NamedTuple):
     reads: list[bytes]
     writes: list[list[Any]]
     shards: list[int]
+    ranges: tuple[KeyRange, ...] = ()
 
 
 class Explicit(NamedTuple):
@@ -100,19 +104,21 @@ class ShardLocks:
 
     - `prepared` has the prepared transactions.
     - `writers` has, for each key, the prepared transaction that writes it; `readers` has those that have read it.
+    - `scanned` has the ranges of each prepared transaction that has any.
     - `explicit` has the explicit locks by key; `held` has the keys on which each transaction holds one.
     - `deadlines` has the cluster time until which each transaction holds its explicit locks. It is None at cluster
       version 0, where each lock has its own deadline.
     - `fences` has the term of each fence, by the coordinators' gid.
     """
 
-    __slots__ = ("deadlines", "explicit", "fences", "held", "prepared", "readers", "writers")
+    __slots__ = ("deadlines", "explicit", "fences", "held", "prepared", "readers", "scanned", "writers")
 
     def __init__(self, level: int) -> None:
         self.deadlines: dict[bytes, int] | None = None if level == 0 else {}
         self.prepared: dict[bytes, Prepared] = {}
         self.writers: dict[bytes, bytes] = {}
         self.readers: dict[bytes, set[bytes]] = {}
+        self.scanned: dict[bytes, RangeSet] = {}
         self.explicit: dict[bytes, Explicit] = {}
         self.held: dict[bytes, set[bytes]] = {}
         self.fences: dict[int, int] = {}
@@ -126,7 +132,7 @@ class ShardLocks:
 
     def of_write(self, key: bytes, map_time_ms: int, txid: bytes = b"") -> bytes | None:
         """Return a transaction, other than `txid`, whose lock blocks writes to the key; None if there is none."""
-        return self.of_prepared(key, txid) or self.of_explicit(key, map_time_ms, txid)
+        return self.of_prepared(key, txid) or self.of_range(key, txid) or self.of_explicit(key, map_time_ms, txid)
 
     def of_read(self, key: bytes, txid: bytes = b"") -> bytes | None:
         """Return the prepared transaction, other than `txid`, that writes the key; None if there is none.
@@ -142,6 +148,13 @@ class ShardLocks:
         if writer is None and key in self.readers:
             return min((reader for reader in self.readers[key] if reader != txid), default=None)
         return writer
+
+    def of_range(self, key: bytes, txid: bytes) -> bytes | None:
+        """Return a prepared transaction, other than `txid`, that has scanned a range with the key; None if none has."""
+        if not self.scanned:
+            return None
+        holders = [other for other, ranges in self.scanned.items() if other != txid and ranges.holds(key)]
+        return min(holders) if holders else None
 
     def of_explicit(self, key: bytes, map_time_ms: int, txid: bytes) -> bytes | None:
         """Return the transaction, other than `txid`, that has an explicit lock on the key; None if there is none.
@@ -180,10 +193,14 @@ class ShardLocks:
             self.writers[key] = txid
         for key in prepared.reads:
             self.readers.setdefault(key, set()).add(txid)
+        if prepared.ranges:
+            self.scanned[txid] = RangeSet(prepared.ranges)
 
     def unprepare(self, txid: bytes) -> Prepared | None:
         prepared = self.prepared.pop(txid, None)
         if prepared is not None:
+            if prepared.ranges:
+                del self.scanned[txid]
             for key, _ in prepared.writes:
                 del self.writers[key]
             for key in prepared.reads:
@@ -264,15 +281,19 @@ def pack_fence(term: int) -> bytes:
 
 
 def pack_prepared(prepared: Prepared) -> bytes:
+    if prepared.ranges:
+        return bytes((_RANGES_FORMAT,)) + encode_body([*prepared[:-1], [each.to_wire() for each in prepared.ranges]])
     if prepared.shards:
-        return bytes((_VOTES_FORMAT,)) + encode_body(prepared)
-    return bytes((_FORMAT,)) + encode_body(prepared[:-1])
+        return bytes((_VOTES_FORMAT,)) + encode_body(prepared[:-1])
+    return bytes((_FORMAT,)) + encode_body(prepared[:-2])
 
 
 def unpack_prepared(row: bytes) -> Prepared:
-    _check_format(row, "prepared", _VOTES_FORMAT)
-    coordinator, term, since_ms, reads, writes, *shards = msgpack.unpackb(row[1:])
-    return Prepared(coordinator, term, since_ms, reads, writes, shards[0] if shards else [])
+    _check_format(row, "prepared", _RANGES_FORMAT)
+    fields: list[Any] = [*msgpack.unpackb(row[1:]), [], []]
+    coordinator, term, since_ms, reads, writes, shards, ranges, *_ = fields
+    scanned = tuple(KeyRange(prefix, low, high) for prefix, low, high in ranges)
+    return Prepared(coordinator, term, since_ms, reads, writes, shards, scanned)
 
 
 def pack_explicit(lock: Explicit) -> bytes:

@@ -1,8 +1,9 @@
 """The transaction participant in a shard group: votes, decisions, single-group commits, explicit locks and outcomes.
 
 A vote checks each shard when its command is applied: the group must serve the shard, the keys must still have the
-versions that were read, and no other transaction may have locked them. Each shard stores how a transaction ended as its
-*outcome*, which migrates with the shard. A txid that has an outcome never acquires a lock again.
+versions that were read, the scanned ranges must have no new keys, and no other transaction may have locked any. Each
+shard stores how a transaction ended as its *outcome*, which migrates with the shard. A txid that has an outcome never
+acquires a lock again.
 
 A cross-group transaction follows one of two commit rules (docs/decisions/0021-votes-are-the-commit.md):
 
@@ -39,6 +40,8 @@ from raftkv.machines.group.locks import (
     prepared_key,
     unpack_outcome,
 )
+from raftkv.machines.group.range_checks import RangeChecks
+from raftkv.machines.group.range_reads import prepared_writes
 from raftkv.machines.machine import Command
 from raftkv.machines.records import Found, Item, item_from_wire
 from raftkv.machines.results import (
@@ -67,7 +70,9 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.machines.sweeps import sweep
 from raftkv.machines.txn_commands import (
     EXPIRED_MARK,
+    PART_READS,
     PART_SHARD,
+    PART_WRITES,
     TXN_ABORT,
     TXN_BEAT,
     TXN_COMMIT,
@@ -80,6 +85,7 @@ from raftkv.machines.txn_commands import (
     TXN_VOTE,
     has_operations,
     is_as_read,
+    ranges_of,
     txid_ms,
 )
 from raftkv.protocol.levels import VOTES_LEVEL
@@ -89,7 +95,7 @@ if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
     from raftkv.machines.group.placement import Placement
     from raftkv.machines.group.shards import Shard, Shards
-    from raftkv.storage.engine import Overlay, StorageEngine
+    from raftkv.storage.engine import Overlay, RowSource, StorageEngine
 
 OUTCOME_LIFETIME_MS: Final = 3_600_000
 """The minimum cluster time for which an outcome is kept. An older transaction without an outcome is rejected."""
@@ -146,6 +152,7 @@ class Participants:
         self._shards = shards
         self._keyspace = keyspace
         self._placement = placement
+        self.ranges = RangeChecks(shards, placement, keyspace)
         self.handlers: dict[int, Callable[..., Result]] = {
             TXN_COMMIT: self._commit,
             TXN_PREPARE: self._prepare,
@@ -212,7 +219,7 @@ class Participants:
         """
         return txid_ms(txid) < max(self._horizon_ms, shard.min_timestamp_ms)
 
-    def outcome(self, view: Overlay | StorageEngine, shard: Shard, txid: bytes) -> Outcome | None:
+    def outcome(self, view: Overlay | RowSource, shard: Shard, txid: bytes) -> Outcome | None:
         row = view.get(outcome_key(shard, txid))
         return None if row is None else unpack_outcome(row)
 
@@ -240,6 +247,7 @@ class Participants:
         for number, shard in sorted(self._shards.serving.items()):
             for txid, prepared in shard.locks.prepared.items():
                 keys = sorted({*prepared.reads, *(key for key, _ in prepared.writes)})
+                keys += [scanned.prefix for scanned in prepared.ranges]
                 found.append(HeldLock(txid, number, "prepared", keys[:at_most], max(prepared.since_ms, txid_ms(txid))))
             for txid, held in shard.locks.held.items():
                 keys = sorted(held)
@@ -284,16 +292,24 @@ class Participants:
     def commit_blocked_by(self, command: Command) -> tuple[int, bytes] | None:
         """Return (shard, txid) of a prepared transaction with which this TXN_COMMIT would conflict, or None."""
         _, txid, parts = command
-        for number, reads, writes in parts:
-            shard = self._shards.serving.get(number)
+        for part in parts:
+            shard = self._shards.serving.get(part[PART_SHARD])
             if shard is None or not shard.locks.prepared:
                 continue
-            holders = [shard.locks.of_read(key, txid) for key, _ in reads]
-            holders += [shard.locks.of_prepared(key, txid) for key, _ in writes]
+            locks = shard.locks
+            holders = [locks.of_read(key, txid) for key, _ in part[PART_READS]]
+            holders += [locks.of_prepared(key, txid) or locks.of_range(key, txid) for key, _ in part[PART_WRITES]]
+            for keys in ranges_of(part):
+                written = prepared_writes(shard, keys.prefix, keys.low, keys.high)
+                holders += [locks.of_read(key, txid) for key in written]
             for holder in holders:
                 if holder is not None:
-                    return number, holder
+                    return shard.number, holder
         return None
+
+    def is_in_locked_range(self, number: int, key: bytes) -> bool:
+        shard = self._shards.serving.get(number)
+        return shard is not None and shard.locks.of_range(key, b"") is not None
 
     @property
     def explicit_locks(self) -> int:
@@ -322,7 +338,7 @@ class Participants:
 
         Return [0, [[shard, revision] …]], or the conflict. All its shards record the outcome.
         """
-        shards = self._served(number for number, _, _ in parts)
+        shards = self._served([part[PART_SHARD] for part in parts])
         if isinstance(shards, list):
             return shards
         known = self._known(view, txid, shards)
@@ -335,14 +351,18 @@ class Participants:
             for shard in shards.values():
                 self._finish(view, shard, txid, None)
             return [CONFLICT, conflicts]
-        return [OK, [[number, self._finish(view, shards[number], txid, writes)] for number, _, writes in parts]]
+        revisions: list[list[int]] = []
+        for part in parts:
+            number: int = part[PART_SHARD]
+            revisions.append([number, self._finish(view, shards[number], txid, part[PART_WRITES])])
+        return [OK, revisions]
 
     def _prepare(self, view: Overlay, txid: bytes, coordinator: int, term: int, parts: Parts) -> Result:
         """Vote on a transaction. If it can commit, lock its keys, and return [0, YES].
 
         The result is [0, COMMITTED] if it is committed already. Any other result is a no, and takes no locks.
         """
-        shards = self._served(number for number, _, _ in parts)
+        shards = self._served([part[PART_SHARD] for part in parts])
         if isinstance(shards, list):
             return shards
         known = self._known(view, txid, shards)
@@ -352,19 +372,16 @@ class Participants:
             return [ABORTED, _REPLACED]
         fresh = []
         for part in parts:
-            number, reads, writes = part
-            before = shards[number].locks.prepared.get(txid)
+            before = shards[part[PART_SHARD]].locks.prepared.get(txid)
             if before is None:
                 fresh.append(part)
-            elif before.shards or not _is_same(before, reads, writes):
+            elif before.shards or not _is_same(before, part):
                 return bad_request(_OTHER_CONTENT)
         conflicts = self._conflicts(view, txid, fresh)
         if conflicts:
             return [CONFLICT, conflicts]
-        for number, reads, writes in fresh:
-            shard = shards[number]
-            prepared = Prepared(coordinator, term, self._shards.map_time_ms, [key for key, _ in reads], writes, [])
-            self._save_prepared(view, shard, txid, prepared)
+        for part in fresh:
+            self._save_prepared(view, shards[part[PART_SHARD]], txid, self._yes(part, coordinator, term, []))
         return [OK, YES]
 
     def _vote(self, view: Overlay, txid: bytes, coordinator: int, term: int, voters: list[int], parts: Parts) -> Result:
@@ -381,8 +398,7 @@ class Participants:
             return [OK, COMMITTED] if known[CODE] == OK else known
         fresh = []
         for part in parts:
-            number, reads, writes = part
-            shard = shards[number]
+            shard = shards[part[PART_SHARD]]
             before = shard.locks.prepared.get(txid)
             if before is None:
                 if self.is_expired(shard, txid):
@@ -392,14 +408,13 @@ class Participants:
                 fresh.append(part)
             elif not before.shards:  # a leader prepared it at an earlier cluster version, and left no record
                 return self._vote_no(view, txid, shards, [ABORTED, _REPLACED])
-            elif before.shards != voters or not _is_same(before, reads, writes):
+            elif before.shards != voters or not _is_same(before, part):
                 return bad_request(_OTHER_CONTENT)
         conflicts = self._conflicts(view, txid, fresh)
         if conflicts:
             return self._vote_no(view, txid, shards, [CONFLICT, conflicts])
-        for number, reads, writes in fresh:
-            prepared = Prepared(coordinator, term, self._shards.map_time_ms, [key for key, _ in reads], writes, voters)
-            self._save_prepared(view, shards[number], txid, prepared)
+        for part in fresh:
+            self._save_prepared(view, shards[part[PART_SHARD]], txid, self._yes(part, coordinator, term, voters))
         vote = VOTED
         for shard in shards.values():
             if _is_owned(shard.locks.prepared[txid], coordinator, term):
@@ -407,6 +422,10 @@ class Participants:
             else:
                 self._seal(view, shard, txid)
         return [OK, vote]
+
+    def _yes(self, part: list[Any], coordinator: int, term: int, voters: list[int]) -> Prepared:
+        read = [key for key, _ in part[PART_READS]]
+        return Prepared(coordinator, term, self._shards.map_time_ms, read, part[PART_WRITES], voters, ranges_of(part))
 
     def _vote_no(self, view: Overlay, txid: bytes, shards: dict[int, Shard], refusal: Result) -> Result:
         for shard in shards.values():
@@ -513,7 +532,7 @@ class Participants:
             return refusal
         victims: set[bytes] = set()
         for key in keys:
-            holder = locks.of_prepared(key, txid)
+            holder = locks.of_prepared(key, txid) or locks.of_range(key, txid)
             if holder is None and locks.of_explicit(key, self._shards.map_time_ms, txid) is not None:
                 lock = locks.explicit[key]
                 if lock.txid in locks.prepared or lock.age <= age:
@@ -637,24 +656,27 @@ class Participants:
     def _conflicts(self, view: Overlay, txid: bytes, parts: Parts) -> list[bytes]:
         """Return the keys that other transactions have locked, or that have changed since `parts` were read."""
         conflicts: list[bytes] = []
-        for number, reads, writes in parts:
-            shard = self._shards.serving[number]
+        for part in parts:
+            shard = self._shards.serving[part[PART_SHARD]]
             locks, now = shard.locks, self._shards.map_time_ms
-            for key, version in reads:
+            for key, version in part[PART_READS]:
                 held = locks.of_read(key, txid) or locks.of_explicit(key, now, txid)
                 found = self._keyspace.version(view, shard, key)
                 if found & EXPIRED_MARK:  # a prepared transaction may have read the value before it expired
                     held = held or locks.of_prepared(key, txid)
                 if held is not None or not is_as_read(version, found):
                     conflicts.append(key)
-            conflicts += [key for key, _ in writes if locks.of_write(key, now, txid) is not None]
-        return sorted(set(conflicts))[:CONFLICT_KEYS_MAX] or self._digest_conflicts(view, parts)
+            conflicts += [key for key, _ in part[PART_WRITES] if locks.of_write(key, now, txid) is not None]
+        if conflicts:
+            return sorted(set(conflicts))[:CONFLICT_KEYS_MAX]
+        return self.ranges.conflicts(view, txid, parts) or self._digest_conflicts(view, parts)
 
     def _digest_conflicts(self, view: Overlay, parts: Parts) -> list[bytes]:
         """Return the first key whose operations don't give the replies that the transaction expects, if any."""
         budget: Budget | None = None
-        for number, _, writes in parts:
-            for key, wire in writes:
+        for part in parts:
+            number: int = part[PART_SHARD]
+            for key, wire in part[PART_WRITES]:
                 if has_operations(wire):
                     operations, digest = wire
                     budget, item = budget or Budget(), Item(operations, 0, 0, digest)
@@ -690,8 +712,9 @@ class Participants:
         view.delete(explicit_key(shard, key))
 
 
-def _is_same(prepared: Prepared, reads: list[list[Any]], writes: list[list[Any]]) -> bool:
-    return prepared.writes == writes and prepared.reads == [key for key, _ in reads]
+def _is_same(prepared: Prepared, part: list[Any]) -> bool:
+    read = [key for key, _ in part[PART_READS]]
+    return prepared.writes == part[PART_WRITES] and prepared.reads == read and prepared.ranges == ranges_of(part)
 
 
 def _is_owned(prepared: Prepared, coordinator: int, term: int) -> bool:

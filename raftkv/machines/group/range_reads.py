@@ -7,19 +7,19 @@ ends, even if it is empty, where the engine would have to skip too many deleted 
 
 from __future__ import annotations
 
-from heapq import heapify, heappop, heapreplace
+from bisect import insort
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.machines.group.keyspace import EXPIRED_MAX, SKIPS_MAX, key_of
 from raftkv.machines.records import RangePage
 from raftkv.protocol.errors import Locked
-from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, TYPED, RangeBody
+from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, RangeBody
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
     from raftkv.machines.group.placement import Placement
     from raftkv.machines.group.shards import Shard, Shards
-    from raftkv.storage.engine import StorageEngine
+    from raftkv.storage.engine import RowSource
 
 HEADS_BYTES_MAX: Final = 512 * 1024
 """A merge reads the first row of each shard again for every page. Beyond this total it leaves the other shards
@@ -33,72 +33,87 @@ class RangeReads:
     """Serves the RANGE requests of one replica."""
 
     def __init__(self, shards: Shards, placement: Placement, keyspace: Keyspace) -> None:
+        self._shards = shards
         self._serving = shards.serving
         self._placement = placement
         self._keyspace = keyspace
 
-    def read(self, engine: StorageEngine, request: RangeBody) -> RangePage:
+    def read(self, engine: RowSource, request: RangeBody) -> RangePage:
         """Return the reply. Raise WrongGroup unless the first shard is served here, or Locked."""
         self._placement.served(request.shard)
-        return self._count(engine, request) if request.range_flags & COUNT_ONLY else self._scan(engine, request)
+        page = self._count(engine, request) if request.range_flags & COUNT_ONLY else self._scan(engine, request)
+        page.origin = [self._shards.gid, self._shards.config_num, self._shards.history.end]
+        return page
 
-    def _scan(self, engine: StorageEngine, request: RangeBody) -> RangePage:
+    def _scan(self, engine: RowSource, request: RangeBody) -> RangePage:
         page = RangePage()
         heads: list[Head] = []
         heads_bytes = 0
-        page.resume = self._merge_stop(engine, request)
-        high, writer = request.high if page.resume is None else page.resume, b""
+        prefix, is_reverse = request.prefix, request.range_flags & REVERSE != 0
+        self._stop_at_deleted_rows(page, engine, request)
+        low, high = _bounds(page, request)
+        locked_at, writer = None, b""
         for number in request.shards:
             shard = self._serving.get(number)
             if shard is None or heads_bytes > HEADS_BYTES_MAX:
                 page.unserved.append(number)
                 continue
-            locked = first_prepared_write(shard, request.prefix, request.low, high)
-            if locked is not None:
-                page.resume, high, writer = locked, locked, shard.locks.writers[locked]
-            rows = self._keyspace.rows(engine, shard, request.prefix, request.low, high)
+            locked = prepared_writes(shard, prefix, low, high)
+            if locked:
+                key = max(locked) if is_reverse else min(locked)
+                page.resume = locked_at = _resume_at(key, is_reverse)
+                writer = shard.locks.writers[key]
+                low, high = _bounds(page, request)
+            if is_reverse:
+                rows = self._keyspace.rows_back(engine, shard, prefix, low, high)
+            else:
+                rows = self._keyspace.rows(engine, shard, prefix, low, high)
             first = next(rows, None)
             if first is not None:
                 row_key, row = first
                 heads.append((key_of(shard, row_key), row, rows, shard))
                 heads_bytes += len(row)
         self._merge(page, heads, request)
-        if writer and not page.keys and page.resume == high:
+        if writer and not page.keys and page.resume == locked_at:
             raise Locked(writer)
         page.count = len(page.keys)
         return page
 
-    def _merge_stop(self, engine: StorageEngine, request: RangeBody) -> bytes | None:
-        """Return the lowest key at which a shard has used its share of SKIPS_MAX, or None."""
-        high, skips_max = request.high, SKIPS_MAX // len(request.shards)
+    def _stop_at_deleted_rows(self, page: RangePage, engine: RowSource, request: RangeBody) -> None:
+        """Set `page.resume` to where the first shard has used its share of SKIPS_MAX, if any does."""
+        skips_max, is_reverse = SKIPS_MAX // len(request.shards), request.range_flags & REVERSE != 0
+        low, high = request.low, request.high
         for number in request.shards:
             shard = self._serving.get(number)
             if shard is not None:
-                high = self._keyspace.reach(engine, shard, request.prefix, request.low, high, skips_max).stop or high
-        return None if high == request.high else high
+                stop = self._keyspace.reach(engine, shard, request.prefix, low, high, skips_max, is_reverse).stop
+                if stop is not None:
+                    page.resume = stop
+                    low, high = _bounds(page, request)
 
     def _merge(self, page: RangePage, heads: list[Head], request: RangeBody) -> None:
-        """Fill the page with the keys below `page.resume`, and lower that if the page is full earlier."""
-        heapify(heads)
+        """Fill the page with the keys before `page.resume`, and move that if the page is full earlier."""
+        heads.sort()
+        is_reverse = request.range_flags & REVERSE != 0
         has_values, has_collections = not request.flags & KEYS_ONLY, request.flags & (KEYS_ONLY | TYPED) != 0
         pairs_left, bytes_left, skips_left = request.max_pairs, request.max_bytes, EXPIRED_MAX
-        locked = page.resume
+        stop = page.resume
         key: bytes
         row: bytes
         shard: Shard
         while heads:
-            key, row, rows, shard = heads[0]
-            if locked is not None and key >= locked:
+            key, row, rows, shard = heads.pop(-1 if is_reverse else 0)
+            if stop is not None and (key < stop) == is_reverse:
                 return
             if not pairs_left or not skips_left or bytes_left <= 0:
-                page.resume = key
+                page.resume = _resume_at(key, is_reverse)
                 return
             try:
                 found = self._keyspace.decode(shard, key, row)
             except Locked:  # it has expired, and a prepared transaction has read it
                 if not page.keys:
                     raise
-                page.resume = key
+                page.resume = _resume_at(key, is_reverse)
                 return
             bytes_left -= len(key) + len(row)
             if found.value is None or (found.kind and not has_collections):
@@ -111,13 +126,11 @@ class RangeReads:
                 page.versions.append(found.version)
                 pairs_left -= 1
             following = next(rows, None)
-            if following is None:
-                heappop(heads)
-            else:
+            if following is not None:
                 row_key, row = following
-                heapreplace(heads, (key_of(shard, row_key), row, rows, shard))
+                insort(heads, (key_of(shard, row_key), row, rows, shard))
 
-    def _count(self, engine: StorageEngine, request: RangeBody) -> RangePage:
+    def _count(self, engine: RowSource, request: RangeBody) -> RangePage:
         """Count one shard after another, which needs no merge. Expired keys count towards the limits only."""
         page = RangePage()
         keyspace = self._keyspace
@@ -129,7 +142,7 @@ class RangeReads:
                 continue
             stop, skips = keyspace.reach(engine, shard, request.prefix, request.low, request.high, skips_left)
             skips_left -= skips
-            locked = first_prepared_write(shard, request.prefix, request.low, stop or request.high)
+            locked = min(prepared_writes(shard, request.prefix, request.low, stop or request.high), default=None)
             page.resume, writer = (stop, None) if locked is None else (locked, shard.locks.writers[locked])
             high = request.high if page.resume is None else page.resume
             for row_key, row in keyspace.rows(engine, shard, request.prefix, request.low, high):
@@ -148,8 +161,19 @@ class RangeReads:
         return page
 
 
-def first_prepared_write(shard: Shard, prefix: bytes, low: bytes, high: bytes | None) -> bytes | None:
-    """Return the lowest key in [low, high) with this prefix that a prepared transaction writes. It may have no row."""
+def prepared_writes(shard: Shard, prefix: bytes, low: bytes, high: bytes | None) -> list[bytes]:
+    """Return the keys in [low, high) with this prefix that prepared transactions write. They may have no rows."""
     writers = shard.locks.writers
-    keys = [key for key in writers if key.startswith(prefix) and key >= low and (high is None or key < high)]
-    return min(keys) if keys else None
+    return [key for key in writers if key.startswith(prefix) and key >= low and (high is None or key < high)]
+
+
+def _resume_at(key: bytes, is_reverse: bool) -> bytes:
+    """Return the bound of a page that begins with `key`."""
+    return key + b"\0" if is_reverse else key
+
+
+def _bounds(page: RangePage, request: RangeBody) -> tuple[bytes, bytes | None]:
+    """Return the request's bounds, cut at `page.resume`."""
+    if page.resume is None:
+        return request.low, request.high
+    return (page.resume, request.high) if request.range_flags & REVERSE else (request.low, page.resume)

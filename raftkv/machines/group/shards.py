@@ -202,6 +202,13 @@ class Shards:
             if len(key) == META_KEY_BYTES:
                 self._register(engine, Shard(shard_of_meta_key(key), unpack_meta(meta_row), self.level))
 
+    def copy_served(self, live: Shards) -> None:
+        """Take what reads need from `live`: its served shards without their locks, and its clocks, which then stop."""
+        self.config, self.owners = live.config, live.owners
+        self.time_ms, self.absent_mark = live.time_ms, live.absent_mark
+        for number, shard in live.serving.items():
+            self.here[number] = self.serving[number] = Shard(number, unpack_meta(shard.meta_row()), self.level)
+
     def set_level(self, level: int) -> None:
         self.level = level
         if level >= COLLECTIONS_LEVEL:

@@ -95,11 +95,16 @@ class Step:
     """One step of a transaction: it appended `element` to the list at `key`, or read that list.
 
     `elements` is what a read returned, () for an absent or empty list; None if its answer is unknown.
+
+    A scan has read all lists from `key` up to but excluding `end`, which is None for no bound. `lists` has those that
+    weren't empty.
     """
 
     key: bytes
     element: Element | None = None
     elements: tuple[Element, ...] | None = None
+    end: bytes | None = None
+    lists: tuple[tuple[bytes, tuple[Element, ...]], ...] | None = None
 
     @property
     def is_append(self) -> bool:
@@ -112,6 +117,10 @@ class Step:
     @classmethod
     def read(cls, key: bytes, elements: Iterable[Element] | None) -> Step:
         return cls(key, elements=None if elements is None else tuple(elements))
+
+    @classmethod
+    def scan(cls, start: bytes, end: bytes | None, lists: Iterable[tuple[bytes, Iterable[Element]]]) -> Step:
+        return cls(start, end=end, lists=tuple((key, tuple(elements)) for key, elements in lists))
 
 
 @dataclass(frozen=True, slots=True)
@@ -363,6 +372,9 @@ def _decode_output(out: Any) -> Output:
 def _encode_step(step: Step) -> list[Any]:
     if step.element is not None:
         return ["append", _encode_bytes(step.key), _encode_element(step.element)]
+    if step.lists is not None:
+        lists = [[_encode_bytes(key), list(map(_encode_element, elements))] for key, elements in step.lists]
+        return ["scan", _encode_bytes(step.key), None if step.end is None else _encode_bytes(step.end), lists]
     elements = None if step.elements is None else [_encode_element(element) for element in step.elements]
     return ["r", _encode_bytes(step.key), elements]
 
@@ -381,7 +393,20 @@ def _decode_step(step: Any) -> Step:
             return Step.read(_bytes_of(key, "a step's key"), None)
         case ["r", key, [*elements]]:
             return Step.read(_bytes_of(key, "a step's key"), [_element_of(element) for element in elements])
-    raise HistoryError('a step must be ["append", KEY, ELEMENT] or ["r", KEY, [ELEMENT, …] or null]')
+        case ["scan", start, end, [*lists]]:
+            end = None if end is None else _bytes_of(end, "a scan's end")
+            return Step.scan(_bytes_of(start, "a scan's start"), end, map(_decode_list, lists))
+    raise HistoryError(
+        'a step must be ["append", KEY, ELEMENT] or ["r", KEY, [ELEMENT, …] or null] or '
+        '["scan", START, END or null, [[KEY, [ELEMENT, …]], …]]'
+    )
+
+
+def _decode_list(item: Any) -> tuple[bytes, list[Element]]:
+    match item:
+        case [key, [*elements]]:
+            return _bytes_of(key, "a scan's key"), [_element_of(element) for element in elements]
+    raise HistoryError("each list of a scan must be [KEY, [ELEMENT, …]]")
 
 
 def _encode_element(element: Element) -> Any:

@@ -5,16 +5,20 @@ dependencies between transactions: ww (made the next append), wr (read the other
 other then changed), and real time. The committed transactions are strictly serializable if and only if the reads are
 consistent with each other and there is no cycle. A transaction with an unknown outcome counts as committed if any of
 its appends was read; otherwise nothing depends on it.
+
+A scan counts as a read of every key in its range that the history ever appends to. So a missed insert (a phantom) is an
+rw dependency like any other.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
 from raftkv.sim.check.graph import Edge, Graph, Label
-from raftkv.sim.check.history import Element, History, Kind, Operation, Status
+from raftkv.sim.check.history import Element, History, Kind, Operation, Status, Step
 from raftkv.sim.check.tokens import plain, show
 from raftkv.sim.check.verdict import Anomaly, Verdict
 
@@ -107,13 +111,14 @@ class _Check:
 
         It is an anomaly if the reads of a transaction contradict each other or its own appends.
         """
+        appended = sorted({key for key, _ in self.writers})
         for index, txn in enumerate(self.transactions):
             found: dict[bytes, List] = {}
             mine: dict[bytes, List] = {}
             self.found.append(found)
             if txn.status is not Status.OK:
                 continue
-            for step in txn.steps:
+            for step in self._with_scans_as_reads(index, appended):
                 key, own = step.key, mine.get(step.key, ())
                 if step.element is not None:
                     mine[key] = (*own, step.element)
@@ -129,6 +134,18 @@ class _Check:
                     if key not in self.longest or len(step.elements) > len(self.longest[key]):
                         self.longest[key] = step.elements
                         self.longest_by[key] = index
+
+    def _with_scans_as_reads(self, index: int, appended: list[bytes]) -> Iterator[Step]:
+        for step in self.transactions[index].steps:
+            if step.lists is None:
+                yield step
+                continue
+            lists = dict(step.lists)
+            if any(key < step.key or (step.end is not None and key >= step.end) for key in lists):
+                self._add("internal", f"a scan from {show(step.key)} returned a key outside its range", [index])
+            end = len(appended) if step.end is None else bisect_left(appended, step.end)
+            for key in sorted({*lists, *appended[bisect_left(appended, step.key) : end]}):
+                yield Step.read(key, lists.get(key, ()))
 
     def _check_order(self, key: bytes) -> None:
         """Check that all reads of `key` are beginnings of one list, and that no aborted transaction appended to it."""
@@ -306,11 +323,15 @@ def _show(item: Element | List | None, limit: int = 8) -> str:
 
 def _describe(txn: Operation) -> str:
     """Return a line for people with a transaction's steps, client, times and end."""
-    steps = [
-        f"append {show(step.key)} {_show(step.element)}"
-        if step.element is not None
-        else f"read {show(step.key)} {'?' if step.elements is None else _show(step.elements)}"
-        for step in txn.steps
-    ]
+    steps = map(_describe_step, txn.steps)
     until = "…" if txn.return_ns is None else f"{txn.return_ns / 1e6:.3f}"
     return f"{{{', '.join(steps)}}} by {plain(txn.client)} at {txn.call_ns / 1e6:.3f}–{until} ms, {txn.status}"
+
+
+def _describe_step(step: Step) -> str:
+    if step.element is not None:
+        return f"append {show(step.key)} {_show(step.element)}"
+    if step.lists is not None:
+        found = " ".join(f"{show(key)}={_show(elements)}" for key, elements in step.lists) or "nothing"
+        return f"scan {show(step.key)}–{'' if step.end is None else show(step.end)} {found}"
+    return f"read {show(step.key)} {'?' if step.elements is None else _show(step.elements)}"

@@ -9,6 +9,7 @@ txn_workload      transactions
 expiry_workload   keys that expire
 counter_workload  increments
 prefix_workload   scans, counts and deletions of prefixes
+range_workload    scans in transactions and snapshots
 backup_workload   a client that takes backups, each checked as a read of every key
 restore_workload  an interrupted restore, and a client that checks its atomicity
 """

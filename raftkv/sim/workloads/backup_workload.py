@@ -25,6 +25,7 @@ from raftkv.sim.check.history import Operation, Output, Status, Step
 from raftkv.sim.disk import Media, SimDisk
 from raftkv.sim.process import ClientProcess
 from raftkv.sim.scenario import BackupPlan, draw
+from raftkv.sim.workloads.range_workload import check_ranges
 from raftkv.sim.workloads.txn_workload import START_BALANCE, Recorder, TxnRecorder, elements_of
 from raftkv.sim.workloads.workload import Workload
 from raftkv.storage.disk import join
@@ -128,9 +129,11 @@ def read_transactions(
 ) -> list[Operation]:
     """Check the bank and the ring in a backup's pairs, and return a transaction that reads all lists, if any."""
     plan = transactions.plan
-    if not plan.users:
+    if not plan.users and not plan.range_users:
         return []
     transactions.check_bank([int(found.get(b"b%d" % number, START_BALANCE)) for number in range(plan.accounts)])
     transactions.check_ring([int(found.get(b"r%d" % i, (i + 1) % plan.ring)) for i in range(plan.ring)])
     steps = [Step.read(key, elements_of(found.get(key, b""))) for key in [*transactions.full, *transactions.lists]]
+    if plan.range_users:
+        steps.append(check_ranges(transactions, found))
     return [Operation.txn(transactions.recorder.name(host), steps, began_ns, ended_ns, Status.OK)]

@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Any
 from raftkv.client.deleting import PrefixDeletion
 from raftkv.client.kv import RaftKV
 from raftkv.client.ranges import Reply, Span
-from raftkv.client.scan import Scanner, Tally
+from raftkv.client.scan import Scanner, Tally, key_range
 from raftkv.client.tasks import gather_ordered
+from raftkv.machines.key_ranges import KeyRange
 from raftkv.protocol.errors import Aborted, Busy, Conflict, Locked, OutcomeUnknown, Unavailable, WrongPeer
 from raftkv.sim.scenario import draw
 
@@ -29,8 +30,8 @@ class _SmallPages(Scanner):
 
     keys_max = 1
 
-    async def _range(self, high: bytes | None, flags: int, span: Span, pairs_max: int, bytes_max: int) -> Reply:
-        return await super()._range(high, flags, span, min(pairs_max, self.keys_max), bytes_max)
+    async def _range(self, range_flags: int, span: Span, pairs_max: int, bytes_max: int) -> Reply:
+        return await super()._range(range_flags, span, min(pairs_max, self.keys_max), bytes_max)
 
 
 class _SmallSlices(PrefixDeletion):
@@ -83,7 +84,7 @@ class PrefixUser:
                 async with kv.transaction() as txn:
                     for key in self._new_keys(3):
                         await txn.put(key, key)
-            scanner = _SmallPages(kv._cluster, kv._read, self._prefix, keys_only=step != self._scan)
+            scanner = _SmallPages(kv._cluster, kv._read, KeyRange(self._prefix), keys_only=step != self._scan)
             scanner.keys_max = round(draw(rng, self._plan.page_keys))
             await step(scanner)
             self._cluster.recorder.completed += 1
@@ -97,9 +98,10 @@ class PrefixUser:
     async def _scan(self, scanner: Scanner) -> None:
         rng = self._rng
         after, limit = rng.choice([None, None, rng.choice(self._keys)]), rng.choice([None, None, rng.randint(1, 20)])
-        batches = scanner.batches(after, limit, None, None)
-        found = [(key, value.value) async for batch in batches for key, value in batch]
-        expected = [(key, key) for key in self._keys if key > (after or b"")][:limit]
+        reverse = scanner.has_ranges and rng.random() < 0.5
+        scanner.keys = key_range(self._prefix, after=after, reverse=reverse)
+        found = [(key, value.value) async for batch in scanner.batches(limit, reverse) for key, value in batch]
+        expected = sorted([(key, key) for key in self._keys if scanner.keys.holds(key)], reverse=reverse)[:limit]
         self._expect("a scan", self._prefix, found, expected)
 
     async def _count(self, scanner: Scanner) -> None:

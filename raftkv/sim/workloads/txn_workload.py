@@ -97,6 +97,8 @@ class TxnRecorder:
         self.outcomes: Counter[tuple[str, Status]] = Counter()
         self.lists = [b"l%d" % number for number in range(plan.lists)]
         self.full: list[bytes] = []
+        self.room = 0
+        """The number of the range in which `range_workload.py` inserts lists."""
         self._open: dict[int, Open] = {}
 
     def begin(self, client: str, kind: str) -> Open:
@@ -184,7 +186,7 @@ class TxnUser:
         elif kind == "read":
             await self._read_lists()
         elif kind == "plain":
-            await self._plain()
+            await self._plain(self._rng.choice(self._txns.lists))
         elif kind == "transfer":
             await self._run(kind, self._transfer)
         elif kind == "swap":
@@ -296,12 +298,11 @@ class TxnUser:
         opened.steps.append(Step.read(key, elements))
         self._txns.has_grown(key, len(elements))
 
-    async def _plain(self) -> None:
-        """Do a plain read or append, which counts as a transaction of one step."""
-        key = self._rng.choice(self._txns.lists)
+    async def _plain(self, key: bytes, appends: bool | None = None) -> None:
+        """Do a plain read or append, which counts as a transaction of one step. By default, chance decides which."""
         opened = self._txns.begin(self._name, "plain")
         try:
-            if self._rng.random() < 0.5:
+            if self._rng.random() < 0.5 if appends is None else not appends:
                 self._note(opened, key, await self._kv.get(key))
             else:
                 token = self._recorder.token()

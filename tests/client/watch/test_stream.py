@@ -189,7 +189,7 @@ def test_a_lost_group_causes_a_reset() -> None:
 
 
 def test_listing_continues_after_pages_that_end_among_deleted_rows(monkeypatch: pytest.MonkeyPatch) -> None:
-    def reach(self: MemoryEngine, start: bytes, end: bytes, skips_max: int) -> Reach:
+    def reach(self: MemoryEngine, start: bytes, end: bytes, skips_max: int, is_reverse: bool = False) -> Reach:
         base = start[: start.find(TAG)] + TAG
         stops = [base + suffix for suffix in (b"!", b"#", b"0001", b"0001x", b"z")]
         found.extend(stop for stop in stops if start < stop < end)

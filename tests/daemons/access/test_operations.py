@@ -27,6 +27,7 @@ from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import ReadOp, Verb, decode_read_body, decode_write_body
+from raftkv.protocol.pin_messages import PinOp
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.txn_messages import CoordinateOp, decode_coordinate_body, decode_txn_body
 from raftkv.protocol.users import ADMIN, CHANNEL, READ, WRITE, Permissions, User, UsersOp
@@ -89,6 +90,13 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (READERS, read(ReadOp.SCAN, b"k/", None, 9, 99)),
         (READERS, read(ReadOp.PAGES, b"k/", None, 9, 99, [0])),
         (READERS, read(ReadOp.RANGE, b"k/", b"", None, [0], 9, 99, 0)),
+        (READERS, read(ReadOp.CHECK_RANGE, b"k/", b"", None, [0], [1, 1, 1])),
+        *[(USERS, (Verb.PIN, [1, each, txid()])) for each in (PinOp.OPEN, PinOp.RELEASE)],
+        *[(NODES, (Verb.PIN, [1, each, txid()])) for each in (PinOp.SERVED, PinOp.CANCEL)],
+        (NODES, (Verb.PIN, [1, PinOp.CONFIRM, txid(), 0, 0])),
+        (NODES, (Verb.PIN, [1, PinOp.HOLD, txid(), 0, []])),
+        (USERS, (Verb.COORDINATE, [CoordinateOp.SNAPSHOT])),
+        (NODES, (Verb.COORDINATE, [CoordinateOp.DEFER, 0])),
         (READERS, read(ReadOp.GETS, [b"k/x/1", K])),
         (READERS, read(ReadOp.EXISTS, [b"k/x/1", K])),
         (READERS, read(ReadOp.CHECK, [b"k/x/1", K])),
@@ -157,7 +165,7 @@ def row_of(verb: int, body: list[Any]) -> tuple[int, int]:
         return verb, WHOLE_VERB
     if verb in COMMAND_AT:
         return verb, decode_command(body[COMMAND_AT[verb]])[0]
-    return verb, body[2 if verb == Verb.READ else 0]
+    return verb, body[{Verb.READ: 2, Verb.PIN: 1}.get(verb, 0)]
 
 
 def test_every_operation_has_a_row() -> None:
@@ -174,6 +182,7 @@ def test_every_operation_has_a_row() -> None:
         Verb.MEMBERS: MemberOp,
         Verb.USERS: UsersOp,
         Verb.WATCH: WatchOp,
+        Verb.PIN: PinOp,
         Verb.RELAY: (),
     }
     assert set(OPERATIONS) == {(verb, number) for verb in Verb for number in numbers.get(verb, [WHOLE_VERB])}

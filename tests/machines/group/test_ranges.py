@@ -14,7 +14,7 @@ from raftkv.machines.records import RangePage
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txn_commands import make_txid
 from raftkv.protocol import errors
-from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, TYPED, RangeBody, ReadOp, decode_read_body
+from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, RangeBody, ReadOp, decode_read_body
 from raftkv.protocol.watch_messages import DELETE
 from raftkv.storage.engine import Reach
 from tests.machines.group import test_moves
@@ -74,6 +74,26 @@ def test_frozen_shard_is_reported_as_unserved(flags: int) -> None:
         group.read(shards=[SHARD, 0], range_flags=flags)
 
 
+def test_reverse_page_resumes_below_its_last_key() -> None:
+    group = Filled()
+    page = group.read(ALL[5], ALL[50], max_pairs=30, range_flags=REVERSE)
+    assert (page.keys, page.resume) == (ALL[20:50][::-1], ALL[19] + b"\0")
+    page = group.read(ALL[5], page.resume, range_flags=REVERSE)
+    assert (page.keys, page.resume) == (ALL[5:20][::-1], None)
+
+
+def test_reverse_page_ends_at_a_prepared_insert_or_deleted_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = Filled([key for key in ALL if key != KEYS[4]])
+    group.prepare([], [KEYS[2], KEYS[4]])
+    page = group.read(range_flags=REVERSE)
+    assert (page.keys, page.resume) == (ALL[: ALL.index(KEYS[4]) : -1], KEYS[4] + b"\0")
+    with pytest.raises(errors.Locked):
+        group.read(high=page.resume, range_flags=REVERSE)
+    stop_at(group, KEYS[6], monkeypatch)
+    page = group.read(range_flags=REVERSE)
+    assert (page.keys, page.resume) == (ALL[ALL.index(KEYS[6]) :][::-1], KEYS[6])
+
+
 def test_shards_with_large_rows_are_left_to_another_request(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(range_reads, "HEADS_BYTES_MAX", 0)
     page = Filled().read(shards=[SHARD, 0, 1])
@@ -126,7 +146,7 @@ def test_expired_keys_and_collections(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize(
-    ("at", "field"), [(0, "k"), (1, None), (2, 1), (3, []), (3, [1]), (3, [0, 0]), (3, [0, []]), (4, 0), (6, 2)]
+    ("at", "field"), [(0, "k"), (1, None), (2, 1), (3, []), (3, [1]), (3, [0, 0]), (3, [0, []]), (4, 0), (6, 3)]
 )
 def test_malformed_range_is_rejected(at: int, field: Any) -> None:
     fields: list[Any] = [b"k", b"", None, [0, 1], 1, 1, COUNT_ONLY]
@@ -212,7 +232,7 @@ def test_malformed_slice_deletes_nothing(fields: Any) -> None:
 def stop_at(group: Filled, key: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the engine report too many deleted rows before this key of SHARD."""
     stop = keyspace.locate(group.machine.shards.serving[SHARD], key)
-    monkeypatch.setattr(group.engine, "reach", lambda start, end, _: Reach(stop if start < stop < end else None, 0))
+    monkeypatch.setattr(group.engine, "reach", lambda start, end, *_: Reach(stop if start < stop < end else None, 0))
 
 
 def test_range_ends_where_the_engine_stops_without_waiting_for_later_locks(monkeypatch: pytest.MonkeyPatch) -> None:

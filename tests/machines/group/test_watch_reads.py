@@ -183,7 +183,7 @@ def test_pages_show_the_stored_rows_and_have_a_bounded_size() -> None:
 def test_page_ends_among_deleted_rows_only_if_the_client_can_resume(monkeypatch: pytest.MonkeyPatch) -> None:
     group = Group(2)
     group.run(*(put(key, shards=2) for key in (A0, B0, A1)))
-    monkeypatch.setattr(group.engine, "reach", lambda start, end, skips_max: Reach(start + b"b", skips_max + 1))
+    monkeypatch.setattr(group.engine, "reach", lambda start, end, skips_max, _: Reach(start + b"b", skips_max + 1))
     cursor, unlisted = now(group, 0b11), [(0, None), (1, None)]
     batch = read(group, cursor, flags=RESUMES, unlisted=unlisted)
     assert batch.pages == [[0, [[A0, b"v", 1]], b"b"]] and batch.cost >= EXAMINED_MAX

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import random
 from collections import Counter
 
 import pytest
 
 from raftkv.sim.check.graph import Edge, Graph, Label
-from raftkv.sim.check.history import Operation, Status, Step
+from raftkv.sim.check.history import Operation, Status, Step, decode, encode
 from raftkv.sim.check.transactions import check_transactions
 from raftkv.sim.check.verdict import Result
 from tests.seeds import some
@@ -177,3 +178,11 @@ def test_components_and_cycles_of_a_graph() -> None:
         Edge(2, 3, Label.WR),
         Edge(3, 4, Label.WW),
     ]
+
+
+@pytest.mark.parametrize(("end", "anomalies"), [(None, ["G2"]), (b"c", ["G2"]), (b"b", [])])
+def test_scan_reads_the_absent_keys_of_its_range(end: bytes | None, anomalies: list[str]) -> None:
+    history = [Operation.txn("c", [Step.scan(b"a", end, []), Step.append(key, 1)], 1, 9) for key in (b"a", b"b")]
+    history.append(Operation.txn("c", [Step.scan(b"", None, [(b"a", [1]), (b"b", [1])])], 10, 11))
+    assert [decode(json.loads(encode(operation))) for operation in history] == history
+    assert [anomaly.name for anomaly in check_transactions(history).anomalies] == anomalies

@@ -7,7 +7,7 @@ import os
 import stat
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import ExitStack, aclosing, suppress
 from functools import partial
 from typing import IO, TYPE_CHECKING, TextIO
@@ -29,6 +29,7 @@ from raftkv.protocol.errors import Conflict, RaftKVError
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
     from raftkv.client.collections import Collections
+    from raftkv.client.kv import RaftKV
 
 ENCODERS = {"tsv": encode_tsv, "text": encode_text, "jsonl": encode_jsonl}
 _DEFAULT_FORMATS = {"plain": "tsv", "json": "jsonl", "table": "tsv"}
@@ -46,10 +47,16 @@ async def export(session: Session, call: Call) -> Result:
     prefix = call.words[0] if call.words else b""
     output = call.options.get("output", session.settings.output)
     form = call.options.get("format") or _DEFAULT_FORMATS[output]
-    return Lines(_exported(session, call, prefix, form))
+    return Lines(_from_reader(session, call, prefix, form))
 
 
-async def _exported(session: Session, call: Call, prefix: bytes, form: str) -> AsyncIterator[bytes]:
+async def _from_reader(session: Session, call: Call, prefix: bytes, form: str) -> AsyncIterator[bytes]:
+    async with session.reader(call.options) as kv, aclosing(_exported(session, call, kv, prefix, form)) as lines:
+        async for line in lines:
+            yield line
+
+
+async def _exported(session: Session, call: Call, kv: RaftKV, prefix: bytes, form: str) -> AsyncGenerator[bytes, None]:
     encode = ENCODERS[form]
     last: bytes | None = call.options.get("after")
     number = size_bytes = expiring = skipped = 0
@@ -58,7 +65,8 @@ async def _exported(session: Session, call: Call, prefix: bytes, form: str) -> A
         yield TEXT_HEADER
     with progress(str(call), None, counted=False, wanted=_is_file(sys.stdout)) as show:
         try:
-            async for key, found, spool in _read(session.collections(call.options), prefix, last, form, skips):
+            client = session.collections(call.options, kv)
+            async for key, found, spool in _read(client, prefix, last, form, skips):
                 if spool is not None:
                     for line in spool:
                         yield line[:-1]
@@ -79,20 +87,20 @@ async def _exported(session: Session, call: Call, prefix: bytes, form: str) -> A
                 if number % PROGRESS_EVERY == 0:
                     show(size_bytes, f"{count(number, 'pair')}, {size_bytes / 1e6:.1f} MB")
         except asyncio.CancelledError:
-            session.interrupt_advice = _resume_advice(last)
+            session.interrupt_advice = _resume_advice(call, last)
             raise
         except Conflict as error:
             raise LocalFailure(
                 f"{call}: key {show_word(error.keys[0])} is too large for one read, and changed during each of "
-                f"{ATTEMPTS_MAX} attempts; pause its writers, or use `raftkv-ctl Backup`; {_resume_advice(last)}",
+                f"{ATTEMPTS_MAX} attempts; pause its writers, or use `raftkv-ctl Backup`; {_resume_advice(call, last)}",
                 ExitCode.CONFLICT,
             ) from None
         except RaftKVError as error:
             text = describe(error, controllers=session.settings.controllers)
-            raise LocalFailure(f"{call}: {text}; {_resume_advice(last)}", exit_code_of(error)) from None
+            raise LocalFailure(f"{call}: {text}; {_resume_advice(call, last)}", exit_code_of(error)) from None
         except OSError as error:
             problem = f"can't buffer a collection: {error.strerror}; set TMPDIR"
-            raise LocalFailure(f"{call}: {problem}; {_resume_advice(last)}") from None
+            raise LocalFailure(f"{call}: {problem}; {_resume_advice(call, last)}") from None
     if skipped:
         note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}")
     if expiring and form == "tsv":
@@ -165,18 +173,22 @@ def _is_file(stream: TextIO | None) -> bool:
         return False
 
 
-def _resume_advice(last: bytes | None) -> str:
+def _resume_advice(call: Call, last: bytes | None) -> str:
     import shlex
 
+    if call.options.get("snapshot"):
+        return "the output is incomplete, and a snapshot can't be resumed: start again"
     if last is None:
         return "no key was read: start again"
     after = shlex.quote(escape_exactly(last).decode("ascii").replace("'", "\\x27"))
     return f"to resume, run the same command with --after {after} and append its output (>>)"
 
 
-def _parse_key(text: str) -> bytes:
+def parse_key(text: str) -> bytes:
     return unescape(text.encode("utf-8", "surrogateescape"))
 
+
+SNAPSHOT = Option(("--snapshot",), "read all keys at one instant; needs cluster version 3", variable=False)
 
 EXPORT = Command(
     "Export",
@@ -192,18 +204,19 @@ EXPORT = Command(
             variable=False,
             choices=tuple(ENCODERS),
         ),
-        Option(("--after",), "export only keys after KEY, which uses tsv escapes", _parse_key, "KEY", variable=False),
+        Option(("--after",), "export only keys after KEY, which uses tsv escapes", parse_key, "KEY", variable=False),
         Option(("--skip-collections",), "export only strings, and report how many keys were skipped", variable=False),
+        SNAPSHOT,
     ),
     "All formats are lossless for binary data:\n"
     "tsv is KEY<TAB>VALUE in ASCII, with the escapes \\\\ \\n \\r \\t \\0 \\xHH for other bytes.\n"
     "text is like tsv, but leaves non-ASCII letters unescaped and includes expiry times.\n"
     'jsonl is {"key": …, "value": …}, with {"b64": "…"} for non-UTF-8 data, and includes expiry times.\n'
     "Only jsonl can store hashes, lists, sets, sorted sets and streams; the other formats fail at such a key.\n"
-    "Output is streamed in key order across all shards. Each shard is read linearizably, but the export is not a\n"
-    "consistent snapshot (use `raftkv-ctl Backup` for that).\n"
+    "Output is streamed in key order across all shards. Each key is read linearizably, but the export is consistent\n"
+    "as a whole only with --snapshot.\n"
     "From a shell: raftkv-kv export --format text > all.txt",
-    ("Export", "Export user: --format text", "Export --after user:4711"),
+    ("Export", "Export user: --format text --snapshot", "Export --after user:4711"),
     forms=LINES,
     in_transaction=InTransaction.REFUSED,
     topic="Files",

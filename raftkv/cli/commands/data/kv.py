@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count, parse_lifetime
 from raftkv.cli.commands.data.expiry import EXPIRY_COMMANDS, expiry_of, in_one_transaction
-from raftkv.cli.commands.data.exporting import EXPORT
+from raftkv.cli.commands.data.exporting import EXPORT, SNAPSHOT
 from raftkv.cli.commands.data.importing import IMPORT
 from raftkv.cli.commands.data.key_hints import hint_at_absent_key
 from raftkv.cli.commands.data.locks_table import LOCK_COMMANDS
@@ -23,6 +23,7 @@ from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
+    from raftkv.client.kv import RaftKV
     from raftkv.client.transactions import Transaction
 
 KEYS_IN_FLIGHT = 64
@@ -78,22 +79,24 @@ async def get(session: Session, call: Call) -> Result:
         await txn.lock(*call.words)
     if len(call.words) > 1:
         return Values(_values(session, call))
-    return await _value(session, call, call.words[0])
+    async with session.reader(call.options) as kv:
+        return await _value(txn or kv, call.words[0])
 
 
-async def _value(session: Session, call: Call, key: bytes) -> Found | Missing:
-    txn = session.open_transaction(call.options)
-    found = await (session.kv(call.options) if txn is None else txn).get(key)
+async def _value(reader: RaftKV | Transaction, key: bytes) -> Found | Missing:
+    found = await reader.get(key)
     return Missing(key) if found is None else Found(key, found.value, found.version)
 
 
 async def _values(session: Session, call: Call) -> AsyncIterator[Found | Missing]:
     from raftkv.client.tasks import gather_ordered
 
-    for keys in _batches(call.words):
-        for value in await gather_ordered((_value(session, call, key) for key in keys), KEYS_IN_FLIGHT):
-            _hint_if_absent(session, value.key, isinstance(value, Found))
-            yield value
+    async with session.reader(call.options) as kv:
+        reader = session.open_transaction(call.options) or kv
+        for keys in _batches(call.words):
+            for value in await gather_ordered((_value(reader, key) for key in keys), KEYS_IN_FLIGHT):
+                _hint_if_absent(session, value.key, isinstance(value, Found))
+                yield value
 
 
 def _batches(keys: Sequence[bytes]) -> list[Sequence[bytes]]:
@@ -126,6 +129,8 @@ async def delete(session: Session, call: Call) -> Result:
     """Remove keys."""
     if "prefix" in call.options:
         return await delete_prefix(session, call)
+    if "from" in call.options or "to" in call.options:
+        raise UsageError("Delete takes --from and --to only with --prefix, which may be empty")
     if not call.words:
         raise UsageError(f"Delete needs more arguments: usage: {call.command.usage}")
     if_version = call.options.get("if_version")
@@ -233,10 +238,10 @@ COMMANDS = (
         "print the value of KEY",
         get,
         (_KEYS,),
-        (Option(("--for-update",), "in a transaction: lock the key first, as Lock does", variable=False),),
+        (Option(("--for-update",), "in a transaction: lock the key first, as Lock does", variable=False), SNAPSHOT),
         "For a missing key, prints nothing and exits with code 4. `-o json` also shows the version (0 if the open\n"
         "transaction wrote the value). With several keys, prints one KEY<TAB>VALUE line per existing key, as Scan\n"
-        "does. Outside a transaction, reading several keys is not atomic. For a collection, use Show.",
+        "does. That is atomic only with --snapshot, or in a transaction. For a collection, use Show.",
         ("Get greeting", "Get greeting -o json", "Get user:1 user:2", "Get account --for-update"),
         pipelines=True,
         forms=VALUE,

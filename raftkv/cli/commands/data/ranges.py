@@ -18,7 +18,7 @@ from raftkv.cli.command_table import (
     parse_choice,
     parse_count,
 )
-from raftkv.cli.commands.data.exporting import expiry_in_files
+from raftkv.cli.commands.data.exporting import SNAPSHOT, expiry_in_files, parse_key
 from raftkv.cli.commands.data.key_hints import hint_at_escapes
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.denials import for_command
@@ -42,7 +42,8 @@ async def scan(session: Session, call: Call) -> Result:
     option = call.options.get
     if option("null") and option("format"):
         raise UsageError("Scan takes --null or --format, not both")
-    bounds: dict[str, Any] = {"limit": option("limit"), "start": option("from"), "end": option("to")}
+    bounds = {"limit": option("limit"), **_bounds(call), **_given(call, after="after", reverse="reverse")}
+    keys_only = bool(option("keys") or option("null"))
     skipped = 0
 
     def skip(key: bytes) -> None:
@@ -59,19 +60,28 @@ async def scan(session: Session, call: Call) -> Result:
             note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}; {advice}")
         elif is_empty and prefix == b"-0":
             note(f"{session.settings.program}: -0 was taken as the prefix; for `xargs -0`, use --null")
-        elif (
-            is_empty and "from" not in call.options and "to" not in call.options
-        ):  # a bound may explain the empty result
+        elif is_empty and call.options.keys().isdisjoint(("from", "to", "after")):  # else a bound may explain it
             hint_at_glob(session, prefix)
 
-    if option("keys") or option("null"):
-        batches = session.collections(call.options).scan(prefix, keys_only=True, **bounds)
-        pairs = with_notes(pair async for batch in batches for pair in batch)
-    else:
-        pairs = with_notes(session.kv(call.options).scan(prefix, skipped=skip, **bounds))
+    async def read() -> AsyncIterator[Pair]:
+        async with session.reader(call.options) as kv:
+            async for pair in (txn or kv).scan(prefix, keys_only=keys_only, skipped=skip, **bounds):
+                yield pair
+
+    txn = session.open_transaction(call.options)
+    pairs = with_notes(read())
     if call.options.get("format"):
         return Lines(_as_text(pairs, only_keys=call.options.get("keys", False)))
     return Pairs((key, found.value) async for key, found in (_without_nul(pairs) if option("null") else pairs))
+
+
+def _given(call: Call, **names: str) -> dict[str, Any]:
+    """Return the options that the call has, as keyword arguments. `names` has the option for each argument."""
+    return {argument: call.options[name] for argument, name in names.items() if name in call.options}
+
+
+def _bounds(call: Call) -> dict[str, Any]:
+    return _given(call, start="from", end="to")
 
 
 async def _without_nul(pairs: AsyncIterator[Pair]) -> AsyncIterator[Pair]:
@@ -115,14 +125,18 @@ async def count_keys(session: Session, call: Call) -> Result:
     """Return how many keys begin with PREFIX."""
     prefix = call.words[0] if call.words else b""
     number = await _count(session, call, prefix)
-    if number == 0:
+    if number == 0 and not _bounds(call):
         hint_at_glob(session, prefix)
     return Done({"count": number})
 
 
 async def _count(session: Session, call: Call, prefix: bytes) -> int:
-    with progress(str(call), None) as show:
-        return await session.kv(call.options).count(prefix, progress=lambda number: show(number, ""))
+    txn = session.open_transaction(call.options)
+    async with session.reader(call.options) as kv:
+        if txn is not None:
+            return await txn.count(prefix, **_bounds(call))
+        with progress(str(call), None) as show:
+            return await kv.count(prefix, progress=lambda number: show(number, ""), **_bounds(call))
 
 
 async def preview_prefix_deletion(session: Session, call: Call) -> Result:
@@ -130,7 +144,7 @@ async def preview_prefix_deletion(session: Session, call: Call) -> Result:
 
     If there are none, return the final result. The deletion must not run then: it would find keys created since.
     """
-    _check_prefix(session, call)
+    _check_prefix(call)
     prefix = call.options["prefix"]
     number = await _count(session, call, prefix)
     keys = (
@@ -138,7 +152,7 @@ async def preview_prefix_deletion(session: Session, call: Call) -> Result:
         if prefix
         else (f"there {'is' if number == 1 else 'are'} {count(number, 'key')}, and the prefix is empty")
     )
-    note(f"{session.settings.program}: {keys}")
+    note(f"{session.settings.program}: {keys}{' (within the bounds)' if _bounds(call) else ''}")
     if number == 0:
         hint_at_glob(session, prefix, suggest=False)
         return Done({"deleted": 0})
@@ -149,7 +163,10 @@ async def delete_prefix(session: Session, call: Call) -> Result:
     """Delete all keys that begin with --prefix, in batches. Return how many there were."""
     from raftkv.protocol.errors import CommitUnknown, Denied, NotAuthenticated, RaftKVError
 
-    _check_prefix(session, call)
+    _check_prefix(call)
+    txn = session.open_transaction(call.options)
+    if txn is not None:
+        return Done({"deleted": await txn.delete_prefix(call.options["prefix"], **_bounds(call))})
     client, deleted = session.kv(call.options), 0
 
     def resume_advice() -> str:
@@ -163,7 +180,7 @@ async def delete_prefix(session: Session, call: Call) -> Result:
             show(number, "")
 
         try:
-            deleted = await client.delete_prefix(call.options["prefix"], progress=note_deleted)
+            deleted = await client.delete_prefix(call.options["prefix"], progress=note_deleted, **_bounds(call))
         except asyncio.CancelledError:
             session.interrupt_advice = resume_advice()
             raise
@@ -181,17 +198,19 @@ async def delete_prefix(session: Session, call: Call) -> Result:
     return Done({"deleted": deleted})
 
 
-def _check_prefix(session: Session, call: Call) -> None:
-    """Raise UsageError if a Delete with --prefix also names keys, or is inside a transaction."""
+def _check_prefix(call: Call) -> None:
+    """Raise UsageError if a Delete with --prefix also names keys or a version."""
     if call.words:
         raise UsageError("Delete takes keys or --prefix, not both")
     if "if_version" in call.options:
         raise UsageError("Delete takes --if-version or --prefix, not both")
-    if session.in_transaction:
-        raise UsageError("Delete --prefix is not allowed inside a transaction; Commit or Abort it first")
 
 
 _PREFIX = Argument("PREFIX", required=False, completes="keys")
+_BOUNDS = (
+    Option(("--from",), "start of the key range (inclusive)", parse_bytes, "KEY", variable=False),
+    Option(("--to",), "end of the key range (exclusive)", parse_bytes, "KEY", variable=False),
+)
 
 PREFIX_OPTIONS = (
     Option(
@@ -204,6 +223,7 @@ PREFIX_OPTIONS = (
         preview=preview_prefix_deletion,
     ),
     Option(("--yes",), "skip the confirmation prompt of --prefix", variable=False),
+    *_BOUNDS,
 )
 
 RANGE_COMMANDS = (
@@ -230,16 +250,25 @@ RANGE_COMMANDS = (
                 forms=NUL_TERMINATED_KEYS,
             ),
             Option(("--keys",), "print only the keys, including those of collections", variable=False, forms=KEYS),
-            Option(("--from",), "start of the key range (inclusive)", parse_bytes, "KEY", variable=False),
-            Option(("--to",), "end of the key range (exclusive)", parse_bytes, "KEY", variable=False),
+            *_BOUNDS,
+            Option(("--after",), "continue after KEY, escaped as Scan prints it", parse_key, "KEY", variable=False),
+            Option(("--reverse",), "in descending key order; needs cluster version 3", variable=False),
+            SNAPSHOT,
         ),
         "Streams one KEY<TAB>VALUE line per key, in key order across all shards. Bytes outside printable ASCII are\n"
         "escaped as \\xHH; `--format text` and `-o json` are lossless. Collections are skipped, and counted on\n"
         "standard error.\n"
-        "Each shard is read linearizably, but the scan is not a consistent snapshot.",
-        ("Scan user: --limit 10", "Scan --keys --from user:100 --to user:200", "Scan -o json"),
+        "Each key is read linearizably, but the scan is consistent as a whole only with --snapshot, or in a\n"
+        "transaction. There Commit fails if another client has inserted, changed or deleted a key in the range.",
+        (
+            "Scan user: --limit 10",
+            "Scan user: --limit 10 --after user:10",
+            "Scan log: --reverse --limit 20",
+            "Scan --keys --from user:100 --to user:200",
+            "Scan --snapshot -o json",
+        ),
         forms=PAIRS,
-        in_transaction=InTransaction.REFUSED,
+        in_transaction=InTransaction.PART,
         topic="Ranges",
     ),
     Command(
@@ -247,10 +276,11 @@ RANGE_COMMANDS = (
         "print how many keys begin with PREFIX",
         count_keys,
         (_PREFIX,),
-        details="Scans the keys without their values. A collection is one key. The count is not atomic.",
-        examples=("Count", "Count user:"),
+        (*_BOUNDS, SNAPSHOT),
+        details="A collection is one key. The count is atomic only with --snapshot, or in a transaction.",
+        examples=("Count", "Count user:", "Count user: --snapshot"),
         forms=one_line_of("{count}"),
-        in_transaction=InTransaction.REFUSED,
+        in_transaction=InTransaction.PART,
         topic="Ranges",
     ),
 )

@@ -94,7 +94,7 @@ TRANSACTION_COMMANDS = (
         "start a transaction",
         begin,
         details=(
-            "Put, Get, Append and Delete are part of the transaction until Commit or Abort.\n"
+            "Put, Get, Append, Delete, Scan and Count are part of the transaction until Commit or Abort.\n"
             "Prints OK TXID. Writes are buffered until Commit, but Get sees them (read-your-writes).\n"
             "A failed command aborts the transaction: later commands are refused, and Commit writes nothing.\n"
             "Available only in the shell and in scripts."

@@ -152,8 +152,8 @@ def test_the_shell_tracks_the_transaction_and_confirms_before_exiting(store: Sto
     assert ask("commit", plain) == ["Commit: no transaction is open; Begin opens one"]
     ask("begin", inside(0))
     assert ask(f"lock {key}", inside(1)) == ["OK"]
-    assert ask("scan", f"{plain[:-1]} (txn aborted)>") == [
-        "Scan is not allowed inside a transaction; Commit or Abort it first",
+    assert ask("export", f"{plain[:-1]} (txn aborted)>") == [
+        "Export is not allowed inside a transaction; Commit or Abort it first",
         "the transaction is aborted; end it with Abort or Rollback",
     ]
     assert store.cluster.locks() == 0

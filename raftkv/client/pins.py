@@ -1,0 +1,190 @@
+"""`Pins`: the client's side of one snapshot. It has the groups pin a state, sends reads there, and keeps it alive.
+
+A pin stays at the replica that made it, which usually still leads. If the leader doesn't have it, the others are asked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from raftkv.client.rpc.calls import Route
+from raftkv.client.rpc.cluster import Cluster, bad_reply
+from raftkv.client.rpc.deadlines import set_task_deadline
+from raftkv.client.rpc.pool import check_server
+from raftkv.client.rpc.retry import Call
+from raftkv.client.scan import require_ranges
+from raftkv.client.tasks import gather_ordered
+from raftkv.client.values import read_time_s
+from raftkv.protocol.errors import (
+    BadRequest,
+    Busy,
+    ConnectFailed,
+    ConnectionLost,
+    HandshakeRefused,
+    NoAnswer,
+    NotLeader,
+    RaftKVError,
+    SnapshotLost,
+    Timeout,
+    Unavailable,
+)
+from raftkv.protocol.limits import CONNECT_TIMEOUT_S, ID_BYTES, PIN_RENEWAL_S
+from raftkv.protocol.messages import PINNED, ReadOp, Verb
+from raftkv.protocol.pin_messages import Cut, PinOp, decode_cut, decode_shards
+from raftkv.protocol.txn_messages import CoordinateOp
+
+CUT_WAIT_S = 3.0
+"""How much longer than other reads the coordinators may take to answer."""
+RELEASE_S = 1.0
+GROUPS_AT_ONCE = 64
+
+
+class Pins:
+    """The pinned state of all groups. `renewal` is the task that keeps it from expiring."""
+
+    def __init__(self, cluster: Cluster, cut: Cut) -> None:
+        self._cluster = cluster
+        self._cut = cut
+        self._taken_s = time.time()
+        self._shard_of = {gid: shard for shard, gid in enumerate(cut.owners)}
+        """One pinned shard of each group."""
+        self._holders: dict[int, str] = {}
+        """The address of each group's pin, if it was found at a replica that no longer leads."""
+        self.renewal = asyncio.get_running_loop().create_task(self._renew(), name="renewal of a snapshot")
+        cluster.on_close[self._stop] = None
+
+    async def read(self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0) -> Any:
+        """A `ReadAt` for the pinned state."""
+        if self._stop not in self._cluster.on_close:
+            raise BadRequest("the snapshot is closed, or belongs to the parent of this process")
+        gid, body = self._cut.owners[shard], [-1, flags | PINNED, op, shard, *args, self._cut.token]
+        route_of = partial(self._cluster.router.group_route, gid=gid)
+
+        def decode_as_of_cut(reply: Any) -> Any:
+            previous = read_time_s.set(self._taken_s)
+            try:
+                return decode(reply)
+            finally:
+                read_time_s.reset(previous)
+
+        if gid not in self._holders:
+            with suppress(SnapshotLost):
+                return await self._cluster.caller.ask(call, route_of, Verb.READ, body, decode_as_of_cut)
+        return decode_as_of_cut(await self._ask_each(call, await route_of(call), body))
+
+    async def _ask_each(self, call: Call, route: Route, body: list[Any]) -> Any:
+        """Find the pin at a replica that no longer leads. One that doesn't answer is retried, unless it has exited."""
+        gid, loop = route.replicas.gid, asyncio.get_running_loop()
+        candidates = [self._holders[gid]] if gid in self._holders else list(route.replicas.addresses)
+        while candidates and loop.time() < call.deadline:
+            address = candidates.pop(0)
+            try:
+                channel = await self._cluster.pool.get(address, timeout_s=CONNECT_TIMEOUT_S)
+                check_server(channel, route.replicas.role, gid)
+                reply = await channel.request(Verb.READ, body, timeout_s=max(call.attempt_s(loop.time()), 0.001))
+            except (NotLeader, SnapshotLost, HandshakeRefused):
+                pass
+            except (Unavailable, ConnectionLost, Busy) as error:
+                if not (isinstance(error, ConnectFailed) and error.is_refused):
+                    candidates.append(address)
+                    await asyncio.sleep(call.next_backoff_s())
+            else:
+                self._holders[gid] = address
+                return reply
+        raise SnapshotLost(f"the replica of group {gid} that held it has restarted, is unreachable, or has dropped it")
+
+    async def _renew(self) -> None:
+        set_task_deadline(None)
+
+        async def renew(shard: int) -> None:
+            with suppress(RaftKVError):  # the next read reports it
+                call = self._cluster.call("renewal of a snapshot", timeout_s=PIN_RENEWAL_S)
+                await self.read(call, shard, ReadOp.SHARDS, [], list)
+
+        while True:
+            await asyncio.sleep(PIN_RENEWAL_S)
+            await gather_ordered(map(renew, self._shard_of.values()), GROUPS_AT_ONCE)
+
+    def _stop(self) -> None:
+        self._cluster.on_close.pop(self._stop, None)
+        self.renewal.cancel()
+
+    async def release(self) -> None:
+        """Drop the pins. Those of a group that doesn't answer soon expire."""
+        cluster = self._cluster
+        cluster.reset_after_fork()
+        if self._stop not in cluster.on_close:
+            return
+        self._stop()
+
+        async def release(gid: int) -> None:
+            call = cluster.call("release of a snapshot", timeout_s=RELEASE_S)
+            body = [-1, PinOp.RELEASE, self._cut.token]
+            with suppress(RaftKVError):
+                if gid in self._holders:
+                    channel = await cluster.pool.get(self._holders[gid], timeout_s=RELEASE_S)
+                    await channel.request(Verb.PIN, body, timeout_s=RELEASE_S)
+                else:
+                    await cluster.caller.ask(call, partial(cluster.router.group_route, gid=gid), Verb.PIN, body, list)
+
+        await gather_ordered(map(release, self._shard_of), GROUPS_AT_ONCE)
+
+
+async def pin(cluster: Cluster, timeout_s: float | None = None) -> Pins:
+    """Take a snapshot. One group that serves all shards can do that alone, unless a transaction is prepared there."""
+    await require_ranges(cluster, "snapshots", timeout_s)
+    call, router = cluster.call("snapshot", timeout_s=timeout_s), cluster.router
+    shard_map = await router.shard_map(call)
+    if not router.coordinator_gids:
+        await router.renew_map_time(call)  # groups or coordinators may have come or gone
+    while await router.common_route(call, range(shard_map.shards)) is not None:
+        token = await _open(cluster, call)
+        if token is not None:
+            return Pins(cluster, Cut(token, [call.asked_gid] * shard_map.shards))
+        if await router.find_coordinators(call):
+            break
+        await call.before_deadline(asyncio.sleep(call.next_backoff_s()), "no group served all shards")
+    gids = await router.find_coordinators(call)
+    if not gids:
+        raise call.unavailable(
+            "the shards are in several groups, and no coordinator is registered; start coordinators with "
+            "`raftkv coordinator`"
+        )
+    cut = await _ask_coordinators(cluster, call, gids[0])  # one group makes all cuts, so that it can space them
+    if len(cut.owners) != shard_map.shards:
+        raise bad_reply("a snapshot")
+    return Pins(cluster, cut)
+
+
+async def _open(cluster: Cluster, call: Call) -> bytes | None:
+    """Ask the group of shard 0 for a snapshot of its own. Return the token, or None if the group can't give one."""
+    token = b""
+
+    def body(route: Route) -> list[Any]:
+        nonlocal token
+        token = cluster.rng.randbytes(ID_BYTES)
+        return [route.config_num, PinOp.OPEN, token]
+
+    shards = await cluster.caller.ask(call, partial(cluster.router.route, shard=0), Verb.PIN, body, decode_shards)
+    return token if shards else None
+
+
+async def _ask_coordinators(cluster: Cluster, call: Call, gid: int) -> Cut:
+    """If the deadline interrupts a cut, raise the reason for which the previous one failed."""
+    refusal: Busy | None = None
+
+    async def route_of(call: Call) -> Route:
+        nonlocal refusal
+        if not isinstance(call.last_error, NoAnswer):
+            refusal = call.last_error if isinstance(call.last_error, Busy) else None
+        return await cluster.router.coordinators_route(call, gid)
+
+    call.wait_s = CUT_WAIT_S
+    try:
+        return await cluster.caller.ask(call, route_of, Verb.COORDINATE, [CoordinateOp.SNAPSHOT], decode_cut)
+    except Timeout as timeout:
+        raise refusal or timeout from None

@@ -1,0 +1,96 @@
+"""`Snapshot`: reads of the whole store at one instant.
+
+    async with kv.snapshot() as snap:
+        total = sum([int(found.value) async for _, found in snap.scan("account/")])
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
+from functools import partial
+from types import TracebackType
+from typing import Any
+
+from raftkv.client.kv import RaftKV
+from raftkv.client.pins import Pins, pin
+from raftkv.client.rpc.retry import Call
+from raftkv.client.values import Value, Values
+from raftkv.protocol.errors import BadRequest
+
+
+class _PinnedKV(RaftKV):
+    """A client whose reads go to `pins`. It shares the connections of `kv`, and must not write."""
+
+    def __init__(self, kv: RaftKV, pins: Pins) -> None:
+        self._cluster = kv._cluster
+        self.pins = pins
+
+    def _read(
+        self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0
+    ) -> Coroutine[Any, Any, Any]:
+        return self.pins.read(call, shard, op, args, decode, flags)
+
+
+class Snapshot:
+    """A read-only view of all keys, created by `RaftKV.snapshot`. A `with` block takes it and closes it."""
+
+    def __init__(self, kv: RaftKV) -> None:
+        self._kv = kv
+        self._pinned: _PinnedKV | None = None
+
+    @property
+    def _view(self) -> _PinnedKV:
+        if self._pinned is None:
+            raise BadRequest("the snapshot has not been taken; use it in a `with` statement")
+        return self._pinned
+
+    async def get(self, key: bytes | str) -> Value | None:
+        """Like the client's `get`. A remaining time to live is that at the instant of the snapshot."""
+        return await self._view.get(key)
+
+    async def get_many(self, keys: Iterable[bytes | str]) -> Values:
+        """Like the client's `get_many`, but atomic."""
+        return await self._view.get_many(keys)
+
+    def scan(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        after: bytes | str | None = None,
+        limit: int | None = None,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        skipped: Callable[[bytes], object] | None = None,
+    ) -> AsyncGenerator[tuple[bytes, Value], None]:
+        """Like the client's `scan`, but atomic. Consume it before the snapshot is closed."""
+        scan = partial(self._view.scan, prefix, after=after, limit=limit, start=start, end=end)
+        return scan(reverse=reverse, keys_only=keys_only, skipped=skipped)
+
+    async def count(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        progress: Callable[[int], object] | None = None,
+    ) -> int:
+        """Like the client's `count`, but atomic."""
+        return await self._view.count(prefix, start=start, end=end, progress=progress)
+
+    async def close(self) -> None:
+        """Free the servers' resources. The end of the `with` block does this."""
+        if self._pinned is not None:
+            await self._pinned.pins.release()
+
+    async def __aenter__(self) -> Snapshot:
+        if self._pinned is not None:
+            raise BadRequest("the snapshot has already been taken; call `snapshot()` for a new one")
+        self._pinned = _PinnedKV(self._kv, await pin(self._kv._cluster))
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
+    ) -> None:
+        await self.close()

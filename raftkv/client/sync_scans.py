@@ -1,0 +1,32 @@
+"""The scan of the blocking client and of its snapshots: runs the event loop once for each batch."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Generator
+
+from raftkv.client.kv import RaftKV
+from raftkv.client.runner import Runner
+from raftkv.client.scan import Pair, strings_in
+from raftkv.machines.key_ranges import KeyRange
+
+
+def blocking_scan(
+    runner: Runner,
+    kv: RaftKV,
+    keys: KeyRange,
+    limit: int | None,
+    reverse: bool,
+    keys_only: bool,
+    skipped: Callable[[bytes], object] | None,
+) -> Generator[Pair, None, None]:
+    scanner = kv._scanner(keys, keys_only, is_typed=skipped is not None)
+    batches: AsyncIterator[list[Pair]] | None = None
+
+    async def following() -> list[Pair] | None:
+        nonlocal batches
+        batches = batches or await scanner.begin(limit, reverse)
+        return await anext(batches, None)
+
+    # No cleanup: it would run in a finalizer, where Python discards the exceptions of signal handlers.
+    while (batch := runner.run(following())) is not None:
+        yield from batch if keys_only else strings_in(batch, skipped)

@@ -1,0 +1,50 @@
+"""The replay of transactions with ranges over an engine with holes."""
+
+import pytest
+
+from raftkv.machines import commands as op
+from raftkv.machines.group.keyspace import locate
+from raftkv.machines.group.locks import prepared_key
+from raftkv.salvage.holes import Holes, only
+from raftkv.salvage.uncertainty import UncertainMachine
+from tests.machines.group.test_moves import SHARD
+from tests.machines.group.test_range_checks import NEW, OTHER, OUTSIDE, Scanning
+from tests.machines.group.test_ranges import KEYS
+
+INSIDE = KEYS[4]
+
+
+def damage(group, row_key):
+    """Lose a row, and continue with the machine that a salvage uses. Return a test for keys that are reported lost."""
+    holes, shard = Holes(), group.machine.shards.serving[SHARD]
+    holes.add(*only(row_key(shard)))
+    group.engine.write({row_key(shard): None})
+    group.machine = UncertainMachine(1, group.engine, holes, False)
+    group.machine.set_level(3)
+    return lambda key: locate(shard, key) in holes
+
+
+def test_intact_range_is_replayed_exactly():
+    group = Scanning()
+    is_lost = damage(group, lambda shard: locate(shard, KEYS[9]))
+    group.part[2] = [[NEW, b"committed"]]
+    group.vote()
+    group.put(INSIDE)
+    group.run_one([op.TXN_DECIDE, OTHER, True, [SHARD]])
+    assert group.read().keys == KEYS[:4] and not any(map(is_lost, KEYS[:9]))
+
+
+@pytest.mark.parametrize("is_vote_applied", [False, True])
+def test_writes_behind_an_uncertain_range_lock_are_reported(is_vote_applied):
+    group = Scanning()
+    if is_vote_applied:
+        group.vote()
+        is_lost = damage(group, lambda shard: prepared_key(shard, OTHER))
+        group.machine.lose_votes([[op.TXN_VOTE, OTHER, 9, 1, [SHARD, 0], [group.part]]])
+    else:
+        group.put(NEW)
+        is_lost = damage(group, lambda shard: locate(shard, NEW))
+        group.vote()
+    group.put(INSIDE)
+    group.put(OUTSIDE)
+    assert is_lost(INSIDE) and not is_lost(OUTSIDE)
