@@ -56,6 +56,11 @@ SCRIPTS = {
         r"^rebalance .* put p99 ([\d.]+) ms, normally ([\d.]+)",
         1,
     ),
+    "ranges": (
+        ["--only", "rates,rooms,snapshots", "--rooms", "5", "--snapshots", "10", "--seconds", "0.3"],
+        r"^(?:rates: (\d+) transfers|rooms: .*'booked': (\d+)|snapshots: .*'right': (\d+))",
+        3,
+    ),
     "recovery": (["--megabytes", "1"], r"^1 MB (?:salvage|restore): ([\d.]+) s, .* peak (\d+) MB", 2),
     "resharding": (
         ["--seconds", "1", "--replicas", "1", "--megabytes", "1"],
