@@ -17,6 +17,9 @@ from raftkv.machines.shard_map import ShardMap
 KV, CTL = command_table("raftkv-kv"), command_table("raftkv-ctl")
 MAP = ShardMap(3, (1, 1, 2, 12), {1: ("g1:1",), 2: ("g2:1", "g2:2"), 12: ("g12:1",)})
 
+SCAN_OPTIONS = [f"--{name}" for name in ("format", "null", "keys", "from", "to", "after", "reverse", "snapshot")]
+SCAN_OPTIONS += ["--output", "--timeout"]
+
 
 def known() -> Known:
     made = Known()
@@ -52,8 +55,8 @@ def texts(line: str, program: str = "kv", *, asked: bool = True) -> list[str]:
         ("lock greeting gree", ["greeting"]),
         ("scan --limit", ["--limit"]),
         ("scan --LIM", ["--limit"]),
-        ("scan -", ["--limit", "--format", "--null", "--keys", "--from", "--to", "--output", "--timeout"]),
-        ("scan --limit 5 -", ["--format", "--null", "--keys", "--from", "--to", "--output", "--timeout"]),
+        ("scan -", ["--limit", *SCAN_OPTIONS]),
+        ("scan --limit 5 -", SCAN_OPTIONS),
         ("get k -o ", ["plain", "json", "table"]),
         ("get k -o J", ["json"]),
         ("get k --output=t", ["table"]),

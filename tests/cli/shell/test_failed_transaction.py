@@ -39,9 +39,8 @@ async def check_nothing_commits(rig: Rig) -> None:
         "put b",
         'put b "\\q"',
         "put b @/no/such/file",
-        "scan",
+        "export",
         "begin",
-        "delete --prefix a",
         "\\watch 1 incr a",
         "\\watch 1 put b",
         f"{PASTE_BEGIN}incr a\nput b 1\ncommit\nput c 1{PASTE_END}",
@@ -112,5 +111,16 @@ def test_input_after_a_mistyped_begin_is_discarded(tmp_path: Path, line: str) ->
         await rig.until(lambda: "was discarded" in rig.screen.raw)
         await rig.until_last(PROMPT)
         assert await rig.ask("get a") == ["(nil)"]
+
+    play(tmp_path, dialogue)
+
+
+def test_declining_a_prefix_deletion_aborts(tmp_path: Path) -> None:
+    async def dialogue(rig: Rig) -> None:
+        await begin(rig)
+        rig.type("delete --prefix a" + ENTER)
+        await rig.until(lambda: "(y/N)" in rig.screen.lines()[-1])
+        rig.type("n" + ENTER)
+        await check_nothing_commits(rig)
 
     play(tmp_path, dialogue)

@@ -196,7 +196,7 @@ def test_non_transactional_commands_are_refused_inside_a_transaction(
 @pytest.mark.parametrize("window", [1, 16])
 @pytest.mark.parametrize(
     "bad",
-    [b"put bad 1", b"frobnicate", b'put "a"b', b"scan", b"lock bad"],
+    [b"put bad 1", b"frobnicate", b'put "a"b', b"scan bad", b"lock bad"],
     ids=["put", "unknown", "quote", "scan", "lock"],
 )
 def test_keep_going_never_executes_half_a_transaction(
