@@ -7,8 +7,8 @@ has one session with the servers, and `help` opens none. This module never print
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
     from raftkv.client.kv import RaftKV
     from raftkv.client.losses import Forecast
+    from raftkv.client.snapshots import Snapshot
     from raftkv.client.transactions import Transaction
     from raftkv.client.values import Value
     from raftkv.protocol.pem_files import PemSource
@@ -97,6 +98,19 @@ class Settings:
     tls_ca: PemSource | None = None
 
 
+class _SnapshotReader:
+    """Not an `asynccontextmanager`: after a broken pipe, the loop would close its generator before the caller's."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self._snapshot = snapshot
+
+    async def __aenter__(self) -> RaftKV:
+        return (await self._snapshot.__aenter__())._view
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._snapshot.close()
+
+
 class Session:
     """What the commands of one program share: the settings, the open transaction, and the clients created so far.
 
@@ -146,16 +160,13 @@ class Session:
         """Return the client for keys of any type that belongs to `kv`, by default `kv(options)`."""
         return self._connector.collections(kv or self.kv(options))
 
-    @asynccontextmanager
-    async def reader(self, options: Mapping[str, Any]) -> AsyncIterator[RaftKV]:
+    def reader(self, options: Mapping[str, Any]) -> AbstractAsyncContextManager[RaftKV]:
         """Provide `kv(options)`, or with --snapshot a client that reads from a new snapshot."""
         if not options.get("snapshot"):
-            yield self.kv(options)
-        elif self.in_transaction:
+            return nullcontext(self.kv(options))
+        if self.in_transaction:
             raise UsageError("--snapshot is not allowed inside a transaction, whose Commit checks its reads")
-        else:
-            async with self.kv(options).snapshot() as snapshot:
-                yield snapshot._view
+        return _SnapshotReader(self.kv(options).snapshot())
 
     async def look_up(self, options: Mapping[str, Any], key: bytes, txn: Any = None) -> Value | None:
         """Read a key of any type, in the transaction `txn` or else in the open one, if any."""

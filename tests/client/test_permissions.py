@@ -95,7 +95,7 @@ ROWS = {
         "observe": row("read", "{a}election"),
         "lock": row("write", "{a}lock"),
         **dict.fromkeys(("campaign", "keep"), row("write", "{a}lock", "1")),
-        "shard_count": row("login"),
+        **dict.fromkeys(("shard_count", "snapshot"), row("login")),
         "txn_status": row("login", NO_TXN),
         "resolve_txn": row("login", NO_TXN),
     },
@@ -103,6 +103,8 @@ ROWS = {
         "begin": row("login"),
         "get": row("read", KEY),
         "read_ahead": row("read", [KEY]),
+        **dict.fromkeys(("scan", "count"), row("read", "{a}")),
+        "delete_prefix": row("write", "{a}"),
         **dict.fromkeys(("put", "append"), row("write", KEY, "1")),
         **dict.fromkeys(("incr", "delete", "lock"), row("write", KEY)),
     },
@@ -145,6 +147,15 @@ CASES = [
 def test_every_public_method_has_a_row(kind):
     public = {name for prefix in ("", "Sync") for name in dir(getattr(raftkv, prefix + kind)) if name[0] != "_"}
     assert public == {*ROWS[kind], *NO_PERMISSION[kind].split()}
+
+
+def test_reads_of_a_snapshot_need_their_permission(world):
+    world.kv.put(KEY, VALUE)
+    with raftkv.connect(world.controllers, **world.logins["read"]) as kv, kv.snapshot() as snap:
+        assert snap.get(KEY).text == VALUE
+        for read in (lambda: snap.get("{b}k"), lambda: snap.get_many([KEY, "{b}k"]), snap.count):
+            with pytest.raises(Denied):
+                read()
 
 
 def start_and_stop(result, name):

@@ -82,10 +82,11 @@ def test_export_after_starts_at_the_next_key(shared_cluster: Cluster) -> None:
     assert shared_cluster.kv("export", "z:", "--after", "z:1").out == b"z:2\tb\nz:3\tc\n"
 
 
-def test_a_closed_pipe_ends_an_export_silently(shared_cluster: Cluster) -> None:
+@pytest.mark.parametrize("command", ["export", "export --snapshot", "scan --snapshot"])
+def test_a_closed_pipe_ends_an_export_silently(shared_cluster: Cluster, command: str) -> None:
     assert shared_cluster.kv(stdin=b"".join(b"put long:%d %s\n" % (n, b"x" * 5000) for n in range(100))).code == 0
     with subprocess.Popen(
-        [str(BIN / "raftkv-kv"), "export", "long:"],
+        [str(BIN / "raftkv-kv"), *command.split(), "long:"],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         env=clean_environment(RAFTKV_CONTROLLERS=shared_cluster.addresses),
