@@ -8,7 +8,7 @@ Public API (imported from `raftkv`; see docs/python.md):
     controllers        `Controllers`: the shard map, and the status of any daemon
     sync               blocking, thread-safe versions of both
     sync_transactions  blocking transactions
-    snapshots          reads at one instant; sync_snapshots is the blocking version
+    snapshots          consistent reads; sync_snapshots is the blocking version
     watch              watches
     recipes            named locks, elections and kept keys
     sync_watch         blocking versions of both

@@ -1,4 +1,4 @@
-"""`Snapshot`: reads of the whole store at one instant.
+"""`Snapshot`: consistent reads of the whole store.
 
     async with kv.snapshot() as snap:
         total = sum([int(found.value) async for _, found in snap.scan("account/")])
@@ -45,7 +45,7 @@ class Snapshot:
         return self._pinned
 
     async def get(self, key: bytes | str) -> Value | None:
-        """Like the client's `get`. A remaining time to live is that at the instant of the snapshot."""
+        """Like the client's `get`. A remaining time to live counts from when the snapshot was taken."""
         return await self._view.get(key)
 
     async def get_many(self, keys: Iterable[bytes | str]) -> Values:

@@ -20,7 +20,7 @@ class SyncSnapshot:
         self._runner = runner
 
     def get(self, key: bytes | str) -> Value | None:
-        """Like the client's `get`. A remaining time to live is that at the instant of the snapshot."""
+        """Like the client's `get`. A remaining time to live counts from when the snapshot was taken."""
         return self._runner.run(self._snapshot.get(key))
 
     def get_many(self, keys: Iterable[bytes | str]) -> Values:

@@ -47,9 +47,6 @@ class KeyRange:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, KeyRange) and self.to_wire() == other.to_wire()
 
-    def __hash__(self) -> int:
-        return hash((self.prefix, self.low, self.high))
-
     def __repr__(self) -> str:
         return f"KeyRange({self.prefix!r}, {self.low!r}, {self.high!r})"
 

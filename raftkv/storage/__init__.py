@@ -9,7 +9,7 @@
     rocks, memory  the two engines, which pass the same tests
     rocks_manifest lists RocksDB's tables without opening it
     rocks_table    reads the intact blocks of a damaged table; rocks_codecs has their checksum and compression
-    rocks_pins     RocksDB's rows at one instant, for snapshot reads
+    rocks_pins     a frozen view of RocksDB's rows, for snapshot reads
     rocks_sizes    estimates the size of key ranges, from the rows that rocks_samples draws
     deleted_rows   tracks large deleted rows to trigger RocksDB compactions
     tombstones     samples deleted keys, so that a scan can stop before it skips too many

@@ -67,7 +67,7 @@ class RowSource(Protocol):
 
 
 class Pin(RowSource, Protocol):
-    """An engine's rows at one instant. They occupy memory and disk space until the pin or its engine is closed."""
+    """A frozen view of an engine's rows. It retains memory and disk space until it or its engine is closed."""
 
     @property
     def is_closed(self) -> bool: ...

@@ -1,4 +1,4 @@
-"""`RocksPin`: RocksDB's rows at one instant, for snapshot reads.
+"""`RocksPin`: a frozen view of RocksDB's rows, for snapshot reads.
 
 In rocksdict 0.3.29 the iterator of a snapshot returns later writes. A pin therefore keeps an ordinary iterator, which
 all its scans share, and uses the snapshot only for lookups. The iterator retains its memtables and table files. It

@@ -170,7 +170,7 @@ def _tokens(pairs: Iterable[Pair]) -> list[bytes]:
 
 
 def check_ranges(transactions: TxnRecorder, found: Mapping[bytes, bytes]) -> Step:
-    """Check the token and the seats among pairs of one instant. Return the scan that has read their rooms."""
+    """Check the token and the seats in a consistent read. Return the scan that has read their rooms."""
     tokens = [key for key, value in found.items() if key.startswith(b"t/") and value == TOKEN]
     if len(tokens) != (TOKEN_EXISTS in found):
         transactions.violate(f"OneTokenMoves: the token is at {tokens}")
