@@ -1,6 +1,6 @@
 """Compare the rate and server CPU of put and get between releases, or between installations.
 
-    python -m bench.releases [--bursts 10] [--seconds 2] [--limit 5] [VENV ...]
+    python -m bench.releases [--bursts 10] [--seconds 2] [--limit 5] [--transactions] [VENV ...]
 
 Each candidate gets a cluster on loopback, and the clusters take turns under short bursts of load. Without arguments,
 the candidates are this source and release 0.1.0 from git's history. Otherwise they are the installations in the given
@@ -8,11 +8,13 @@ virtual environments, for example one for each Python version. The first candida
 its two clusters is the noise. Ratios are medians of the per-round ratios to the first candidate. The last
 column counts the rounds whose CPU per operation exceeds the first candidate's by more than `--limit` percent.
 
-`put` and `get` use the native protocol. `SET` and `GET` use the Redis gateway, and need redis-benchmark.
+`put` and `get` use the native protocol. `SET` and `GET` use the Redis gateway, and need redis-benchmark. With
+`--transactions`, the clusters have two groups and coordinators, and the load is `raftkv bench --scenario txn`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import statistics
 import tempfile
@@ -23,6 +25,8 @@ from unittest.mock import patch
 
 from bench.common import cpu_s, parser_of
 from bench.compare.loads import redis_test
+from bench.compare.measurements import Cell
+from bench.compare.sdk_loads import GROUPS, raftkv_bench
 from bench.native import Workload
 from tests.compatibility.old_release import old_environment
 from tests.system.cluster import Cluster, running
@@ -34,7 +38,12 @@ REDIS_RATES = {"SET": 15_000, "GET": 30_000}
 
 
 def burst(cluster: Cluster, operation: str, seconds: float) -> tuple[float, float]:
-    """Return the operations per second, and the CPU of all three replicas per operation in µs."""
+    """Return the operations per second, and the CPU of all replicas and coordinators per operation in µs."""
+    if operation == "txn":
+        servers = [each.pid for group in (cluster.coordinators, *cluster.groups.values()) for each in group]
+        cell = Cell("txn", CONNECTIONS, 0)
+        figures, servers_s, _ = asyncio.run(raftkv_bench(tuple(cluster.controller_addresses), servers, cell, 0, seconds))
+        return figures.rate, servers_s / (figures.rate * seconds) * 1e6
     if operation in REDIS_RATES:
         port, requests = cluster.leader(1).redis_port, int(seconds * REDIS_RATES[operation])
         before_s = cpu_s(cluster.groups[1])
@@ -45,9 +54,10 @@ def burst(cluster: Cluster, operation: str, seconds: float) -> tuple[float, floa
     return result.rate, result.cpu_us
 
 
-def start(stack: ExitStack, candidate: str | Path, data_dir: str | None) -> Cluster:
+def start(stack: ExitStack, candidate: str | Path, data_dir: str | None, has_coordinators: bool) -> Cluster:
     """Start a cluster of a virtual environment, of "this" source or of "0.1.0"."""
-    cluster = Cluster(Path(stack.enter_context(tempfile.TemporaryDirectory(dir=data_dir))), redis="plain")
+    folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=data_dir)))
+    cluster = Cluster(folder, groups=GROUPS, coordinators=3) if has_coordinators else Cluster(folder, redis="plain")
     if isinstance(candidate, Path):
         with patch("tests.system.cluster._DAEMON", [str(candidate / "bin/python"), "-P"]):
             return stack.enter_context(running(cluster))
@@ -65,14 +75,16 @@ def main() -> None:
     parser.add_argument("--bursts", type=int, default=10)
     parser.add_argument("--seconds", type=float, default=2.0)
     parser.add_argument("--limit", type=float, default=5.0, metavar="PERCENT")
+    parser.add_argument("--transactions", action="store_true")
     parser.add_argument("venvs", metavar="VENV", type=Path, nargs="*")
     arguments = parser.parse_args()
     candidates = arguments.venvs or ["this", "0.1.0"]
     named = [*((str(candidate), candidate) for candidate in candidates), (f"{candidates[0]} again", candidates[0])]
     width = max(len(name) for name, _ in named)
+    single_key = ("put", "get", *(REDIS_RATES if shutil.which("redis-benchmark") else ()))
     with ExitStack() as stack:
-        clusters = {name: start(stack, candidate, arguments.data_dir) for name, candidate in named}
-        for operation in ("put", "get", *(REDIS_RATES if shutil.which("redis-benchmark") else ())):
+        clusters = {name: start(stack, each, arguments.data_dir, arguments.transactions) for name, each in named}
+        for operation in ("txn",) if arguments.transactions else single_key:
             found: dict[str, list[tuple[float, float]]] = {name: [] for name in clusters}
             for number in range(arguments.bursts + 1):
                 for name, cluster in list(clusters.items())[:: 1 if number % 2 else -1]:

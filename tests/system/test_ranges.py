@@ -1,5 +1,6 @@
 """Ranges in the blocking client and on the command line, against real daemons with RocksDB."""
 
+import itertools
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -10,6 +11,7 @@ from raftkv import TooLarge
 from tests.ports import free_port
 from tests.system.cluster import Cluster, Process, running
 from tests.system.resp import Resp
+from tests.system.undelivered import UNDELIVERED_DECISIONS
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
@@ -122,3 +124,23 @@ def test_snapshots_wait_for_the_commits_of_all_coordinator_groups(folder):
                 is_done = True
                 for writer in writers:
                     writer.result()
+
+
+def test_restore_completes_a_prepared_transaction_and_drops_its_range_lock(folder):
+    source = Cluster(folder / "source", groups=2, replicas=1, controllers=1, coordinators=1)
+    attempts = itertools.count()
+
+    def replace(txn):
+        prefix = f"{next(attempts)}/"  # an attempt that times out keeps its locks
+        kv.put_many({f"{prefix}{{old}}{number}": "" for number in range(3)})
+        txn.put(prefix + "deleted", str(txn.delete_prefix(prefix)))
+        return prefix
+
+    with running(source, environment=UNDELIVERED_DECISIONS), source.client() as kv:
+        prefix = kv.run_transaction(replace)
+        assert source.kv("--timeout", "1", "put", prefix + "new", "").code != 0
+        assert source.ctl("backup", str(folder / "backups")).code == 0
+    with running(Cluster(folder / "target", replicas=1, controllers=1)) as target, target.client() as kv:
+        assert target.ctl("restore", str(folder / "backups")).code == 0
+        kv.put(prefix + "new", "1")
+        assert [found.value for _, found in kv.scan(prefix)] == [b"3", b"1"]

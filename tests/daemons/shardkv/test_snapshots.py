@@ -8,11 +8,13 @@ import pytest
 from raftkv.cli.commands.data.exporting import expiry_in_files
 from raftkv.client.attempts import OPTIMISTIC_MAX
 from raftkv.daemons.shardkv import pins
+from raftkv.daemons.shardkv.transactions import Transactions
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import Aborted, BadRequest, Busy, Conflict, SnapshotLost, Unavailable
+from raftkv.protocol.errors import Aborted, BadRequest, Busy, Conflict, Locked, SnapshotLost, Unavailable
 from raftkv.protocol.limits import PIN_IDLE_S
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.pin_messages import PinOp
+from raftkv.storage.memory import MemoryEngine
 from tests.acceptance.kv_rig import Rig
 
 PAIRS = {b"k%02d" % number: b"%d" % number for number in range(40)}
@@ -122,6 +124,17 @@ def test_low_disk_space_ends_snapshots(rig, monkeypatch):
         clerk.do(contents(snap))
     with pytest.raises(Busy, match="free disk space"):
         take(clerk)
+
+
+def test_memory_limit_refuses_new_snapshots_but_keeps_open_ones(rig, monkeypatch):
+    clerk = rig.clerk(timeout_s=2)
+    snap = take(clerk)
+    with monkeypatch.context() as patch:
+        patch.setattr(MemoryEngine, "pinned_bytes", pins.PINNED_BYTES_MAX + 1)
+        with pytest.raises(Busy, match="too many snapshots"):
+            take(clerk)
+        assert clerk.do(contents(snap)) == PAIRS
+    assert clerk.do(contents(take(clerk))) == PAIRS
 
 
 def test_dead_group_fails_snapshots_without_pausing_the_other(rig):
@@ -259,7 +272,8 @@ def test_reader_falls_back_to_a_snapshot(rig):
     assert readers_at(rig) == 0
 
 
-def test_overlapping_range_locks_do_not_starve_an_insert(rig):
+@pytest.mark.parametrize("yields", [True, False])
+def test_overlapping_range_locks_starve_an_insert_unless_votes_yield(rig, monkeypatch, yields):
     async def scan(kv, key):
         while not is_done:
             with suppress(Conflict, Aborted):
@@ -267,12 +281,15 @@ def test_overlapping_range_locks_do_not_starve_an_insert(rig):
                     await txn.count(b"empty/")
                     await txn.put(key, b"")
 
+    if not yields:
+        monkeypatch.setattr(Transactions, "_yield_to_writes", lambda *_: None)
     is_done, tasks = False, []
     for clerk in rig.clerks_of(6):
         tasks.append(clerk.spawn(scan(clerk.kv, clerk.host)))
         rig.sleep(0.003)
     rig.sleep(0.1)
     clerk = rig.clerk(timeout_s=1)
-    clerk.do(clerk.kv.put(b"empty/key", b""))
+    with nullcontext() if yields else pytest.raises(Locked):
+        clerk.do(clerk.kv.put(b"empty/key", b""))
     is_done = True
     rig.finish_all(tasks, 5)
