@@ -182,6 +182,8 @@ class Channel:
         self._timer_s = math.inf
         """When the timer that all requests share fires. Rescheduling it after each reply would cost more."""
         self._next_id = 0
+        self._was_alone = False
+        """Whether no other request was in flight when `request` sent the last one."""
         self._lost: RaftKVError | None = None
         self._ended: asyncio.Future[None] = self._loop.create_future()
         self.on_closed: Callable[[Channel], None] | None = None
@@ -257,13 +259,17 @@ class Channel:
         if connection is None or connection.closing:
             raise ConnectFailed(self.address, str(self._lost) if self._lost is not None else "closed")
         reply: asyncio.Future[Any] = self._loop.create_future()
-        request_id = self.send(verb, body, timeout_s, partial(settle, reply))
+        # A channel with one request at a time has nothing to batch, and the server can work while other tasks run.
+        was_alone, self._was_alone = self._was_alone, not self._pending
+        request_id = self.send(verb, body, timeout_s, partial(settle, reply), was_alone and self._was_alone)
         try:
             return await reply
         finally:
             self._pending.pop(request_id, None)
 
-    def send(self, verb: int, body: list[Any], timeout_s: float, deliver: Callable[[Any], None]) -> int:
+    def send(
+        self, verb: int, body: list[Any], timeout_s: float, deliver: Callable[[Any], None], unbatched: bool = False
+    ) -> int:
         """Send a request, and return its id. `deliver` is called later with what `request` would return or raise."""
         assert self._connection is not None
         request_id = self._next_id
@@ -273,7 +279,10 @@ class Channel:
         self._pending[request_id] = (deliver, deadline_s, timeout_s)
         if deadline_s < self._timer_s:
             self._set_timer(deadline_s)
-        self._connection.send(frame)
+        if unbatched:
+            self._connection.send_now(frame)
+        else:
+            self._connection.send(frame)
         return request_id
 
     def close(self) -> None:
