@@ -53,11 +53,11 @@ class PrefixDeletion:
     async def run(self) -> int:
         scanner = self._scanner
         with self._bulk, self._cluster.unsettled(self._call):
-            shards = await scanner.shards()
+            groups = await scanner.by_group()
             if scanner.has_ranges:
-                await gather_ordered(map(self._delete_in_group, await scanner.by_group(shards)), REQUESTS_AT_ONCE)
+                await gather_ordered(map(self._delete_in_group, groups), REQUESTS_AT_ONCE)
             else:
-                await scanner.visit(shards, self._delete_page)
+                await scanner.visit(await scanner.shards(), self._delete_page)
         return self._tally.total
 
     async def _delete_in_group(self, shards: list[int]) -> None:

@@ -12,9 +12,9 @@ from __future__ import annotations
 import asyncio
 import math
 from bisect import bisect_left
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from itertools import repeat
-from operator import gt, itemgetter, lt
+from operator import countOf, gt, itemgetter, lt
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.rpc.cluster import bad_reply
@@ -53,9 +53,13 @@ class Span(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """A decoded `RangePage`. A count has no `pairs`."""
+    """A decoded `RangePage`. A count has no `pairs`.
 
-    pairs: list[Pair]
+    `pairs` can be iterated once. They are created only then, so that the garbage collector needn't traverse them while
+    the scan waits for other groups.
+    """
+
+    pairs: Iterable[Pair]
     counted: int
     resume: bytes | None
     served: list[int]
@@ -100,13 +104,13 @@ class _Cursor:
         self.page_pairs = 0
         """The size of the latest page."""
 
-    async def advance(self, fetch: FetchRange, pairs_max: int, bytes_max: int) -> list[_Cursor]:
-        """Fetch the next page. Return the new cursor of the shards that it didn't cover, if there are any."""
+    def advance(self, reply: Reply) -> list[_Cursor]:
+        """Add the next page. Return the new cursor of the shards that it didn't cover, if there are any."""
         span = self.rest
         assert span is not None
-        reply = await fetch(span, pairs_max, bytes_max)
+        held = len(self.pairs)
         self.pairs += reply.pairs
-        self.page_pairs = len(reply.pairs)
+        self.page_pairs = len(self.pairs) - held
         if reply.resume is None:
             self.rest = None
         elif self.is_reverse:
@@ -166,7 +170,7 @@ async def scan_ranges(
             cursors += [part for cursor in cursors for part in cursor.split(window.size)]
             is_split = True
         bytes_max = max(PAGE_BYTES_MIN, min(PAGE_BYTES_MAX, HELD_BYTES_MAX // len(cursors)))
-        requests = []
+        asking, requests = [], []
         for cursor in cursors:
             if cursor.rest is None or len(cursor.pairs) > (cursor.page_pairs // 2 if is_long else 0):
                 continue
@@ -174,13 +178,16 @@ async def scan_ranges(
             share = left * len(cursor.rest.shards) / shard_count
             wanted = _with_margin(share) if is_long or not window.rounds else left
             pairs_max = RANGE_PAIRS_MAX if has_uncounted else int(min(wanted, left, RANGE_PAIRS_MAX))
-            requests.append(cursor.advance(fetch, pairs_max, bytes_max))
-        for added in await window.run(requests):
-            cursors += added
+            asking.append(cursor)
+            requests.append(fetch(cursor.rest, pairs_max, bytes_max))
+        for cursor, reply in zip(asking, await window.run(requests), strict=True):
+            cursors += cursor.advance(reply)
         batch = _take_ready(cursors, is_reverse)
         cursors = [cursor for cursor in cursors if cursor.pairs or cursor.rest is not None]
         if limit is not None:
-            counted = [at for at, (_, value) in enumerate(batch) if counts_collections or type(value) is not Collection]
+            counted: Sequence[int] = range(len(batch))
+            if not counts_collections:
+                counted = [at for at, (_, value) in enumerate(batch) if type(value) is not Collection]
             has_uncounted |= len(counted) < len(batch)
             if len(counted) >= left:
                 del batch[counted[int(left) - 1] + 1 :]
@@ -216,10 +223,11 @@ def decode_range(body: Any, prefix: bytes, span: Span, range_flags: int) -> Repl
     """Decode the reply to a RANGE. Raise an error unless it makes progress and is in order: merges rely on that."""
     resume, unserved, counted, keys, values, versions, details, origin = first_fields(body, 8)
     columns = ((unserved, int), (keys, bytes), (values, bytes), (versions, int), (details, list), (origin, int))
-    if not all(type(column) is list and set(map(type, column)) <= {kind} for column, kind in columns):
-        raise bad_reply("a scan")
+    for column, kind in columns:
+        if type(column) is not list or countOf(map(type, column), kind) < len(column):
+            raise bad_reply("a scan")
     left_out = set(unserved)
-    served = [shard for shard in span.shards if shard not in left_out]
+    served = [shard for shard in span.shards if shard not in left_out] if unserved else span.shards
     is_valid = type(counted) is int and len(keys) == len(values) == len(versions)
     is_valid &= all(map(gt if range_flags & REVERSE else lt, keys, keys[1:]))
     is_valid &= served[:1] == span.shards[:1] and len(served) + len(unserved) == len(span.shards)
@@ -234,12 +242,19 @@ def decode_range(body: Any, prefix: bytes, span: Span, range_flags: int) -> Repl
         is_valid &= resume > max([span.low, *keys[-1:]]) or bool(has_counted_others and resume == span.low)
     if not is_valid:
         raise bad_reply("a scan")
-    found = list(map(tuple.__new__, repeat(Value), zip(values, versions, strict=True)))
+    found: Iterable[Value] = map(tuple.__new__, repeat(Value), zip(values, versions, strict=True))
+    if details:
+        found = _with_details(list(found), details)
+    return Reply(zip(keys, found, strict=True), counted, resume, served, unserved, tuple(origin))
+
+
+def _with_details(found: list[Value], details: list[list[Any]]) -> list[Value]:
+    """Replace the values that expire or are collections."""
     for detail in details:
         (at,) = first_fields(detail, 1)
-        if type(at) is not int or not 0 <= at < len(keys):
+        if type(at) is not int or not 0 <= at < len(found):
             raise bad_reply("a scan")
-        value, _ = decode_value([values[at], versions[at], *detail[1:]], "a scan")
+        value, _ = decode_value([found[at].value, found[at].version, *detail[1:]], "a scan")
         assert value is not None
         found[at] = value
-    return Reply(list(zip(keys, found, strict=True)), counted, resume, served, unserved, tuple(origin))
+    return found

@@ -10,7 +10,7 @@ import asyncio
 import heapq
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 from raftkv.client.ranges import HELD_BYTES_MAX as HELD_BYTES_MAX
@@ -239,12 +239,13 @@ class Scanner:
         check_limit(limit)
         if self.keys.is_empty:
             return merged(self.page, [], 0)
-        shards = await self.shards()
+        spans = await self._spans()
         if reverse:
             await require_ranges(self._cluster, "reverse scans")
         if self.has_ranges:
             fetch = partial(self._range, REVERSE if reverse else 0)
-            return scan_ranges(fetch, await self._spans(shards), limit, self._flags != TYPED, reverse)
+            return scan_ranges(fetch, spans, limit, self._flags != TYPED, reverse)
+        shards = await self.shards()
 
         async def first_pages(last: bytes | None, pairs_max: int) -> dict[int, Page]:
             return await self.first_pages(shards, last, pairs_max) if len(shards) > 1 else {}
@@ -271,11 +272,11 @@ class Scanner:
 
     async def count(self, tally: Tally) -> None:
         """Add the number of keys to `tally`."""
-        shards = await self.shards()
+        spans = await self._spans()
         if self.has_ranges:
-            await count_ranges(partial(self._range, COUNT_ONLY), await self._spans(shards), tally.add)
+            await count_ranges(partial(self._range, COUNT_ONLY), spans, tally.add)
         else:
-            await self.visit(shards, lambda pairs: tally.add(len(pairs)))
+            await self.visit(await self.shards(), lambda pairs: tally.add(len(pairs)))
 
     async def visit(self, shards: Sequence[int], visitor: Callable[[list[Pair]], Awaitable[None]]) -> None:
         """Pass each page of these shards to `visitor`, in no order."""
@@ -293,8 +294,8 @@ class Scanner:
         first = await self.first_pages(shards, self.after, PAGE_PAIRS_MAX) if len(shards) > 1 else {}
         await gather_ordered((walk(shard, first.pop(shard, None)) for shard in shards), FIRST_PAGES_AT_ONCE)
 
-    async def _spans(self, shards: Sequence[int]) -> list[Span]:
-        return [Span(some, self.keys.low, self.keys.high) for some in await self.by_group(shards)]
+    async def _spans(self) -> list[Span]:
+        return [Span(some, self.keys.low, self.keys.high) for some in await self.by_group()]
 
     async def _range(self, range_flags: int, span: Span, pairs_max: int, bytes_max: int) -> Reply:
         args = [self.prefix, span.low, span.high, span.shards, pairs_max, bytes_max, range_flags]
@@ -337,15 +338,21 @@ class Scanner:
             found |= pages
         return found
 
-    async def by_group(self, shards: Sequence[int]) -> list[list[int]]:
-        """Divide the shards into requests, by their owners in the cached shard map."""
-        owners = (await self._cluster.router.shard_map(self._call())).owners
-        return [some for _, some in split_by_group(shards, lambda shard: owners[shard], PAGES_SHARDS_MAX)]
+    async def by_group(self) -> list[list[int]]:
+        """Divide `shards` into requests, by their owners in the cached shard map. The lists must not be modified."""
+        router = self._cluster.router
+        owners = (router.cached_map or await router.shard_map(self._call())).owners
+        return [[shard_of(self.prefix, len(owners))]] if has_tag(self.prefix) else _all_by_group(owners)
 
     async def shards(self) -> Sequence[int]:
         """Return the shards that may have keys with the prefix."""
         count = (await self._cluster.router.shard_map(self._call())).shards
         return [shard_of(self.prefix, count)] if has_tag(self.prefix) else range(count)
+
+
+@lru_cache(maxsize=4)
+def _all_by_group(owners: tuple[int, ...]) -> list[list[int]]:
+    return [some for _, some in split_by_group(range(len(owners)), owners.__getitem__, PAGES_SHARDS_MAX)]
 
 
 def _key_before(key: bytes) -> bytes:

@@ -20,23 +20,32 @@ async def gather_ordered(coroutines: Iterable[Coroutine[Any, Any, T]], at_once: 
     """
     results: dict[int, T] = {}
     waiting = enumerate(coroutines)
+    first = list(islice(waiting, at_once))
+    if not first:
+        return []
+    loop = asyncio.get_running_loop()
+    ended, running = loop.create_future(), len(first)
 
     async def work(position: int, coroutine: Coroutine[Any, Any, T]) -> None:
         results[position] = await coroutine
         for position, coroutine in waiting:
             results[position] = await coroutine
 
-    loop = asyncio.get_running_loop()
-    first = list(islice(waiting, at_once))
+    def on_done(task: asyncio.Task[None]) -> None:
+        nonlocal running
+        running -= 1
+        if not ended.done() and (not running or (not task.cancelled() and task.exception() is not None)):
+            ended.set_result(None)
+
     tasks = [loop.create_task(work(*job)) for job in first]
+    for task in tasks:
+        task.add_done_callback(on_done)
     try:
-        if tasks:
-            await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+        await ended  # cheaper than asyncio.wait, which short scans would notice
         for task in tasks:
             if task.done():
                 task.result()  # raises the failure
-        return [results[position] for position in range(len(results))]
-    finally:
+    except BaseException:
         for task in tasks:
             task.cancel()
         while any(not task.done() for task in tasks):
@@ -53,3 +62,5 @@ async def gather_ordered(coroutines: Iterable[Coroutine[Any, Any, T]], at_once: 
                 coroutine.close()
         tasks.clear()  # a failure knows this frame: with the tasks it would be kept until the next full collection
         task = None  # type: ignore[assignment]
+        raise
+    return [results[position] for position in range(len(results))]

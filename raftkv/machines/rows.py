@@ -252,6 +252,9 @@ def shard_prefix(shard: int, incarnation: Incarnation) -> bytes:
     return _SHARD_PREFIX.pack(DATA_PREFIX, shard, incarnation.config_num, incarnation.attempt)
 
 
+_NEXT_BYTE: Final = [bytes((byte + 1,)) for byte in range(255)]
+
+
 def prefix_end(prefix: bytes) -> bytes:
     """Return where a scan of all keys with this prefix ends: the least key that is greater than each of them.
 
@@ -259,7 +262,7 @@ def prefix_end(prefix: bytes) -> bytes:
     """
     trimmed = prefix.rstrip(b"\xff")
     assert trimmed, prefix
-    return trimmed[:-1] + bytes((trimmed[-1] + 1,))
+    return trimmed[:-1] + _NEXT_BYTE[trimmed[-1]]
 
 
 def meta_key(shard: int) -> bytes:

@@ -40,6 +40,9 @@ class Reach(NamedTuple):
     skips: int
 
 
+UNOBSTRUCTED: Final = Reach(None, 0)
+
+
 class RowSource(Protocol):
     """The reads of an engine, or of a state that it has pinned."""
 

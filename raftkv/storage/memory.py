@@ -20,7 +20,7 @@ import msgpack
 from sortedcontainers import SortedDict
 
 from raftkv.storage.disk import Disk, join
-from raftkv.storage.engine import Pin, Range, Reach, Waste
+from raftkv.storage.engine import UNOBSTRUCTED, Pin, Range, Reach, Waste
 from raftkv.storage.errors import EngineFailed, EngineUnreadable
 from raftkv.storage.inspection import STATE_ROWS, Damage, Inspector, OnRead, Section, sections_of
 
@@ -72,7 +72,7 @@ class MemoryPin:
         return reversed(_between(self._rows, start, end))
 
     def reach(self, start: bytes, end: bytes, skips_max: int, is_reverse: bool = False) -> Reach:
-        return Reach(None, 0)
+        return UNOBSTRUCTED
 
     @property
     def is_closed(self) -> bool:
@@ -131,7 +131,7 @@ class MemoryEngine:
         return reversed(_between(self._state, start, end))
 
     def reach(self, start: bytes, end: bytes, skips_max: int, is_reverse: bool = False) -> Reach:
-        return Reach(None, 0)
+        return UNOBSTRUCTED
 
     def pin(self) -> Pin:
         return MemoryPin(self, self._state.copy())

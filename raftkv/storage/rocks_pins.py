@@ -12,7 +12,7 @@ from typing import Final
 
 from rocksdict import Rdict, RdictIter
 
-from raftkv.storage.engine import Reach
+from raftkv.storage.engine import UNOBSTRUCTED, Reach
 from raftkv.storage.errors import EngineFailed
 
 CHUNK_ROWS_MIN: Final = 4
@@ -90,7 +90,7 @@ class RocksPin:
         self._gaps[scan] = start, end
 
     def reach(self, start: bytes, end: bytes, skips_max: int, is_reverse: bool = False) -> Reach:
-        return Reach(None, 0)
+        return UNOBSTRUCTED
 
     def close(self) -> None:
         if not self.is_closed:

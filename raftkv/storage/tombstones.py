@@ -12,7 +12,7 @@ from typing import Final
 
 from rocksdict import Rdict, ReadOptions
 
-from raftkv.storage.engine import Reach
+from raftkv.storage.engine import UNOBSTRUCTED, Reach
 
 SAMPLE_STRIDE: Final = 512
 """One in this many deleted keys is sampled. They are chosen by hash, so that no order of deletions escapes."""
@@ -48,7 +48,7 @@ class Tombstones:
         keys = self._sorted
         at = bisect_left(keys, end) - 1 if is_reverse else bisect_right(keys, start)
         if not (0 <= at < len(keys) and start < keys[at] < end):
-            return Reach(None, 0)
+            return UNOBSTRUCTED
         options = ReadOptions()
         options.set_iterate_upper_bound(end)
         options.set_max_skippable_internal_keys(RUN_MIN)

@@ -117,6 +117,10 @@ class Router:
         """The cached map, if neither it nor the cluster time has to be fetched before a transaction begins."""
         return self._map if now < self._fetched_at + MAP_TIME_OLD_S else None
 
+    @property
+    def cached_map(self) -> ShardMap | None:
+        return self._map
+
     async def shard_map(self, call: Call) -> ShardMap:
         """Return the map that was fetched last. Fetch one if there is none yet; raise when `call`'s deadline passes."""
         if self._map is None:

@@ -219,8 +219,8 @@ class Keyspace:
         The result differs between replicas, so applying a command must never depend on it.
         """
         start, end = _row_range(shard, prefix, low, high)
-        stop, skips = engine.reach(start, end, skips_max, is_reverse)
-        return Reach(None if stop is None else key_of(shard, stop), skips)
+        reach = engine.reach(start, end, skips_max, is_reverse)
+        return reach if reach.stop is None else Reach(key_of(shard, reach.stop), reach.skips)
 
     def decode(self, shard: Shard, key: bytes, row: bytes) -> Found:
         """Like `read`, for one of `rows`."""
