@@ -41,8 +41,8 @@ def burst(cluster: Cluster, operation: str, seconds: float) -> tuple[float, floa
     """Return the operations per second, and the CPU of all replicas and coordinators per operation in µs."""
     if operation == "txn":
         servers = [each.pid for group in (cluster.coordinators, *cluster.groups.values()) for each in group]
-        cell = Cell("txn", CONNECTIONS, 0)
-        figures, servers_s, _ = asyncio.run(raftkv_bench(tuple(cluster.controller_addresses), servers, cell, 0, seconds))
+        load = raftkv_bench(tuple(cluster.controller_addresses), servers, Cell("txn", CONNECTIONS, 0), 0, seconds)
+        figures, servers_s, _ = asyncio.run(load)
         return figures.rate, servers_s / (figures.rate * seconds) * 1e6
     if operation in REDIS_RATES:
         port, requests = cluster.leader(1).redis_port, int(seconds * REDIS_RATES[operation])
