@@ -31,7 +31,8 @@ async def execute(session: Session, printer: Printer, call: Call) -> ExitCode:
 async def show(session: Session, printer: Printer, call: Call, result: Result) -> ExitCode:
     """Print the result of a call. Raises OutputClosed, LocalFailure, and Unreported after a write."""
     try:
-        return await printer.show(result, call.forms, call.options.get("output"))
+        option = call.options.get
+        return await printer.show(result, call.forms, option("output"), may_block=not option("snapshot"))
     except (OutputClosed, OutputFailed) as error:
         if not isinstance(result, Done) or not call.command.writes or session.in_transaction:
             raise

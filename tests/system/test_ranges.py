@@ -2,6 +2,8 @@
 
 import itertools
 import json
+import os
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 
@@ -98,6 +100,22 @@ def test_command_line(kv, shared_cluster):
     assert kv.count() == 2
     refused = shared_cluster.kv(stdin=b"begin\nscan --snapshot\n")
     assert refused.code == 2 and "not allowed inside a transaction" in refused.err
+
+
+@pytest.mark.parametrize("form", [(), ("--format", "text"), ("--null",)])
+def test_paging_from_a_script(kv, shared_cluster, form):
+    keys = [b"p/C:\\new", b"p/C:\\users", b"p/a\tb", "p/é".encode(), b"p/\xff", *[b"p/\\xff"] * bool(form)]
+    kv.put_many(dict.fromkeys(keys, b""))
+
+    def scan(*options):
+        ran = shared_cluster.kv("scan", "p/", "--keys", *form, *options)
+        assert ran.code == 0, ran
+        return [os.fsdecode(key) for key in re.split(rb"[\n\0]", ran.out) if key.startswith(b"p/")]
+
+    printed = scan()
+    assert len(printed) == len(keys)
+    for at, key in enumerate(printed):
+        assert scan("--after", key, "--limit", "1") == printed[at + 1 : at + 2]
 
 
 def test_snapshots_wait_for_the_commits_of_all_coordinator_groups(folder):

@@ -75,8 +75,9 @@ def test_watch_survives_unrelated_deletes(cluster: Cluster) -> None:
         for key, is_touched in ((cluster.key_of(gid, "w"), gid == 2) for gid in (1, 2)):
             assert resp.ask("WATCH", key) == b"OK"
             keys = [b"{%s}%d" % (key, number) for number in range(5_000)] + [key] * is_touched
-            assert other.ask("MSET", *[word for each in keys for word in (each, "v")]) == b"OK"
-            assert other.ask("DEL", *keys) == len(keys)
+            for some in (keys[at : at + 250] for at in range(0, len(keys), 250)):  # each far within the deadline
+                assert other.ask("MSET", *[word for each in some for word in (each, "v")]) == b"OK"
+                assert other.ask("DEL", *some) == len(some)
             assert [resp.ask("MULTI"), resp.ask("ZADD", key, 1, "job")] == [b"OK", b"QUEUED"]
             assert resp.ask("EXEC") == (None if is_touched else [1])
 

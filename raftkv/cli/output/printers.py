@@ -42,24 +42,35 @@ class Printer:
         self._stream = stream
         self._colours = colours_wanted(stream, os.environ)
 
-    async def show(self, result: Result, forms: Forms, output: str | None = None) -> ExitCode:
+    async def show(
+        self, result: Result, forms: Forms, output: str | None = None, *, may_block: bool = True
+    ) -> ExitCode:
         """Print and flush one result, and return its exit code. Raises OutputClosed, LocalFailure.
 
         `forms` has the functions that format the command's results. `output`, such as json, overrides the printer's
-        own format.
+        own format. Unless `may_block`, the event loop keeps running while a streamed result waits for its reader.
         """
         form = output or self.output
         columns = shutil.get_terminal_size().columns if form == "table" and self._stream.isatty() else None
+        pending = bytearray()
         try:
             if isinstance(result, Values):
                 code = ExitCode.DONE
                 async for value in result.values:
-                    self._write(forms.lines(value, form, columns=columns))
+                    lines = forms.lines(value, form, columns=columns)
+                    if may_block:
+                        self._write(lines)
+                    else:
+                        await self._write_when_ready(lines, b"\n", pending)
                     code = max(code, value.exit_code)
                 return code
             if isinstance(result, Pairs | Lines):
                 async for part in result.pairs if isinstance(result, Pairs) else result.lines:
-                    self._write(forms.lines(part, form, columns=columns), forms.terminator)
+                    lines = forms.lines(part, form, columns=columns)
+                    if may_block:
+                        self._write(lines, forms.terminator)
+                    else:
+                        await self._write_when_ready(lines, forms.terminator, pending)
             elif isinstance(result, Feed):
                 await result.run(partial(self._emit, forms, form))
             elif isinstance(result, Missing) and self.nil and form != "json":
@@ -68,6 +79,7 @@ class Printer:
                 lines = forms.lines(result, form, colours=self._colours, columns=columns)
                 self._write(_folded(lines, columns) if isinstance(result, Text) and columns else lines)
         finally:  # also after an error, whose message may say how to resume after the printed output
+            self._write([bytes(pending)], b"")
             self._flush()
         if isinstance(result, DoneSoFar):
             await result.rest()
@@ -93,6 +105,19 @@ class Printer:
             self._stream.write(data)
         except OSError as error:
             raise _write_error(error) from None
+
+    async def _write_when_ready(self, lines: Iterable[bytes], terminator: bytes, pending: bytearray) -> None:
+        """Like `_write`, but leave the last few bytes in `pending`. An error or a cancellation discards them."""
+        for line in lines:
+            pending += line + terminator
+        if len(pending) >= select.PIPE_BUF:
+            from raftkv.cli.output.backpressure import drain
+
+            try:
+                await drain(pending, self._stream)
+            except BaseException as error:
+                pending.clear()
+                raise _write_error(error) if isinstance(error, OSError) else error from None
 
     @property
     def stream(self) -> BinaryIO:

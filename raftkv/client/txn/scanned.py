@@ -27,7 +27,7 @@ from raftkv.protocol.messages import ReadOp
 VALUE_BYTES_MAX = 64 * 1024 * 1024
 """The values that one scan in a transaction may hold."""
 CHECKS_AT_ONCE = 16
-ADVICE = "narrow the range or give a limit; to read any number of keys consistently, use a snapshot"
+ADVICE = "narrow the range; if you only read, use a snapshot, which has no size limit"
 
 Origin = tuple[int, ...]
 

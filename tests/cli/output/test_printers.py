@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
+import os
 from collections.abc import AsyncIterator
 from io import BytesIO
 from typing import Any
@@ -17,6 +18,7 @@ from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.output.forms import (
     CONFIGURATION,
     HEALTH,
+    LINES,
     OK,
     PAIRS,
     TEXT,
@@ -33,6 +35,7 @@ from raftkv.cli.output.results import (
     Configuration,
     Done,
     Found,
+    Lines,
     Missing,
     MoveHealth,
     Pairs,
@@ -286,3 +289,27 @@ def test_ranges_are_merged_and_table_columns_are_aligned() -> None:
 def test_a_note_masks_secrets(capsys: pytest.CaptureFixture[str]) -> None:
     note(f"unknown command rkv_{'a1' * 28}… (68 bytes), '--timeout rkv_{'b2' * 32}', rkv_abc")
     assert capsys.readouterr().err == "unknown command rkv_***… (68 bytes), '--timeout rkv_***', rkv_abc\n"
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_stalled_reader_does_not_block_the_loop(is_cancelled: bool) -> None:
+    expected = [b"%d" % number * 5_000 for number in range(100)]
+
+    async def lines() -> AsyncIterator[bytes]:
+        for line in expected:
+            yield line
+
+    async def main() -> None:
+        reading, writing = os.pipe()
+        with open(reading, "rb") as reader, open(writing, "wb") as stream:
+            showing = asyncio.create_task(Printer("plain", stream).show(Lines(lines()), LINES, may_block=False))
+            await asyncio.sleep(0)
+            assert not showing.done()
+            if is_cancelled:
+                showing.cancel()
+                await asyncio.wait([showing])
+                return
+            whole = b"".join(line + b"\n" for line in expected)
+            assert await asyncio.gather(asyncio.to_thread(reader.read, len(whole)), showing) == [whole, ExitCode.DONE]
+
+    asyncio.run(main())

@@ -12,6 +12,11 @@ _ESCAPE = re.compile(rb"\\x(?:[0189a-f][0-9a-f]|7f)")
 """The escapes in Scan's plain output. `quick.py` must leave every key that may get a hint to the general path."""
 
 
+def unescape_plain(key: bytes) -> bytes:
+    """Undo the escapes of Scan's plain output. The result is wrong for a key whose own text looks like one."""
+    return _ESCAPE.sub(lambda escape: bytes.fromhex(escape[0][2:].decode()), key)
+
+
 def hint_at_absent_key(program: str, key: bytes) -> None:
     """Print a hint if `key` looks escaped, or like a glob pattern."""
     hint_at_escapes(program, key)

@@ -18,8 +18,8 @@ from raftkv.cli.command_table import (
     parse_choice,
     parse_count,
 )
-from raftkv.cli.commands.data.exporting import SNAPSHOT, expiry_in_files, parse_key
-from raftkv.cli.commands.data.key_hints import hint_at_escapes
+from raftkv.cli.commands.data.exporting import SNAPSHOT, expiry_in_files
+from raftkv.cli.commands.data.key_hints import hint_at_escapes, unescape_plain
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.denials import for_command
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
@@ -27,7 +27,7 @@ from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, readable
 from raftkv.cli.output.forms import KEYS, LINES, NUL_TERMINATED_KEYS, PAIRS, one_line_of
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Lines, Nothing, Pairs, Result, count
-from raftkv.cli.words import show_word
+from raftkv.cli.words import WordError, show_word, unescape
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -42,7 +42,9 @@ async def scan(session: Session, call: Call) -> Result:
     option = call.options.get
     if option("null") and option("format"):
         raise UsageError("Scan takes --null or --format, not both")
-    bounds = {"limit": option("limit"), **_bounds(call), **_given(call, after="after", reverse="reverse")}
+    bounds = {"limit": option("limit"), **_bounds(call), **_given(call, reverse="reverse")}
+    if "after" in call.options:
+        bounds["after"] = _as_printed(call, call.options["after"])
     keys_only = bool(option("keys") or option("null"))
     skipped = 0
 
@@ -73,6 +75,16 @@ async def scan(session: Session, call: Call) -> Result:
     if call.options.get("format"):
         return Lines(_as_text(pairs, only_keys=call.options.get("keys", False)))
     return Pairs((key, found.value) async for key, found in (_without_nul(pairs) if option("null") else pairs))
+
+
+def _as_printed(call: Call, key: bytes) -> bytes:
+    """Return the key that this call would print as `key`."""
+    if call.options.get("format"):
+        try:
+            return unescape(key)
+        except WordError as error:
+            raise UsageError(f"--after: {error}") from None
+    return key if call.options.get("null") else unescape_plain(key)
 
 
 def _given(call: Call, **names: str) -> dict[str, Any]:
@@ -251,7 +263,7 @@ RANGE_COMMANDS = (
             ),
             Option(("--keys",), "print only the keys, including those of collections", variable=False, forms=KEYS),
             *_BOUNDS,
-            Option(("--after",), "continue after KEY, escaped as Scan prints it", parse_key, "KEY", variable=False),
+            Option(("--after",), "continue after KEY, as this command prints it", parse_bytes, "KEY", variable=False),
             Option(("--reverse",), "in descending key order; needs cluster version 3", variable=False),
             SNAPSHOT,
         ),
