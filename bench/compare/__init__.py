@@ -55,8 +55,8 @@ Differences in these two workloads:
 * RaftKV's client is Python on one core; etcd's is Go and may use all cores.
 * RaftKV commits across two Raft groups. etcd has one; its "groups" are the even and the odd keys.
 * etcd's STM retries immediately, with the values that the failed commit returned. RaftKV uses its SDK's retry policy.
-* An etcd scan is one request and a consistent snapshot. RaftKV's client merges pages of ten shards from two groups, and
-  each page is a snapshot of its shard only.
+* An etcd scan is one request and a consistent snapshot. RaftKV's client merges the pages of two groups, with five
+  shards each, and a page is a snapshot of its group only.
 * etcd keeps old revisions and is never compacted here. In both, inserts overwrite the keys that earlier loads inserted.
 
 The workloads `watch`, `lock` and `idle` compare one group of three RaftKV replicas (with three controllers) with three
