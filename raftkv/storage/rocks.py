@@ -229,7 +229,7 @@ class RocksEngine:
     def _walk_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Return the pairs in descending order, without a lower bound: rocksdict 0.3.29 would set the upper one.
 
-        The step from the first pair to the row before it could skip millions of tombstones. So the cursor stops
+        The step from the first pair to the row before it could skip millions of tombstones. So the cursor aborts
         after a few, and a second one continues, which stops at the first pair.
         """
         options = ReadOptions()

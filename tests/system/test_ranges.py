@@ -112,6 +112,8 @@ def test_paging_from_a_script(kv, shared_cluster, form):
         assert ran.code == 0, ran
         return [os.fsdecode(key) for key in re.split(rb"[\n\0]", ran.out) if key.startswith(b"p/")]
 
+    in_json = shared_cluster.kv("scan", "p/", "-o", "json", "--after", "p/\\xff", "--limit", "1")
+    assert json.loads(in_json.out)["key"] == "p/a\tb"
     printed = scan()
     assert len(printed) == len(keys)
     for at, key in enumerate(printed):

@@ -4,5 +4,6 @@ results             the result types of commands
 forms               formats a result as plain text, JSON or a table
 migration_progress  the bytes, rate and time left of migrations
 printers            writes results to standard output, and notices and errors to standard error
+backpressure        waits for the reader of standard output without blocking the event loop
 folding             wraps lines to the terminal width
 """

@@ -44,7 +44,7 @@ async def scan(session: Session, call: Call) -> Result:
         raise UsageError("Scan takes --null or --format, not both")
     bounds = {"limit": option("limit"), **_bounds(call), **_given(call, reverse="reverse")}
     if "after" in call.options:
-        bounds["after"] = _as_printed(call, call.options["after"])
+        bounds["after"] = _as_printed(call, call.options["after"], option("output") or session.settings.output)
     keys_only = bool(option("keys") or option("null"))
     skipped = 0
 
@@ -77,14 +77,14 @@ async def scan(session: Session, call: Call) -> Result:
     return Pairs((key, found.value) async for key, found in (_without_nul(pairs) if option("null") else pairs))
 
 
-def _as_printed(call: Call, key: bytes) -> bytes:
+def _as_printed(call: Call, key: bytes, output: str) -> bytes:
     """Return the key that this call would print as `key`."""
     if call.options.get("format"):
         try:
             return unescape(key)
         except WordError as error:
             raise UsageError(f"--after: {error}") from None
-    return key if call.options.get("null") else unescape_plain(key)
+    return key if call.options.get("null") or output == "json" else unescape_plain(key)
 
 
 def _given(call: Call, **names: str) -> dict[str, Any]:
