@@ -73,7 +73,7 @@ def delta_without_deletes(patch: pytest.MonkeyPatch) -> None:
 
 def delta_from_a_later_base(patch: pytest.MonkeyPatch) -> None:
     """The next pass begins where the last page of this one was read, not where the first one was."""
-    small_pages(patch)
+    pages_of_one_row(patch)
     chunk = Imports.chunk
 
     def chunk_forgetting(self: Imports, view: Any, number: int, *fields: Any) -> Result:
@@ -91,6 +91,10 @@ def delta_from_a_later_base(patch: pytest.MonkeyPatch) -> None:
 def small_pages(patch: pytest.MonkeyPatch) -> None:
     """The copy of a shard of a few rows takes several pages, as that of a large one does."""
     patch.setattr(exports, "PAGE_ROWS_MAX", 3)
+
+
+def pages_of_one_row(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(exports, "PAGE_ROWS_MAX", 1)
 
 
 def touched_keys_not_noted(patch: pytest.MonkeyPatch) -> None:
@@ -116,7 +120,7 @@ def pages_lost(patch: pytest.MonkeyPatch) -> None:
 
 def pages_reordered(patch: pytest.MonkeyPatch) -> None:
     """Some pages are overtaken by those behind them."""
-    patch.setattr(exports, "PAGE_ROWS_MAX", 1)
+    pages_of_one_row(patch)
     submit = Replica.submit
 
     def late(self: Replica, raw: bytes, command: list[Any], deliver: Any, token: Any) -> None:
@@ -443,7 +447,7 @@ MOVE_ABLATIONS: dict[str, Ablation] = {
     "delta without deletes": Ablation(
         delta_without_deletes, moving("moves and deletes", {}, workload={"mix": DELETING}), NOT_LINEARIZABLE
     ),
-    "delta from a later base": Ablation(delta_from_a_later_base, MOVES, NOT_LINEARIZABLE, beside=small_pages),
+    "delta from a later base": Ablation(delta_from_a_later_base, BUSY, NOT_LINEARIZABLE, beside=pages_of_one_row),
     "lost page in the window": Ablation(lost_page_not_noticed, MOVES, NOT_LINEARIZABLE, beside=pages_lost),
     "reordered page in the window": Ablation(reordered_page_accepted, BUSY, NOT_LINEARIZABLE, beside=pages_reordered),
     "pass resumed while pages are in flight": Ablation(window_not_drained, SLOW, NOT_LINEARIZABLE, beside=small_pages),

@@ -56,7 +56,6 @@ LIKELY_SEEDS = {
     "abort answered without logging it": 7,
     "abort reported before its tombstone": 5,
     "acks of an earlier round confirm a read": 2,
-    "delta from a later base": 45,
     "delta without deletes": 3,
     "expired transaction treated as new": 23,
     "incr falls back after an unknown outcome": 11,
