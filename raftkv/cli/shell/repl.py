@@ -135,15 +135,8 @@ class Shell:
                     await _stop(watching)  # it has the old secret, and may have been refused already
                     self._notices = [notice for notice in self._notices if not notice.is_refusal]
                     watching, secret_changes = self._start_watcher(), self.session.secret_changes
-                self._print_notices()
                 try:
-                    text = await self._prompt.prompt_async(self._prompt_text, set_exception_handler=False)
-                except KeyboardInterrupt:
-                    continue  # Ctrl-C at the prompt clears the line
-                except EOFError:
-                    text = "exit"
-                try:
-                    await self._run_text(text)
+                    await self._run_text(await self._read_text())
                 except LeaveShell:
                     if await self._confirm_exit():
                         return ExitCode.DONE
@@ -153,6 +146,18 @@ class Shell:
             await self.session.close()
 
     # ---- the prompt
+
+    async def _read_text(self) -> str:
+        """Return what the user enters. Ctrl-C clears the line, and Ctrl-D means `exit`."""
+        with self._prompt.input.raw_mode():  # also between two prompts, or the terminal would consume a Ctrl-D
+            while True:
+                self._print_notices()
+                try:
+                    return await self._prompt.prompt_async(self._prompt_text, set_exception_handler=False)
+                except KeyboardInterrupt:
+                    continue
+                except EOFError:
+                    return "exit"
 
     def _prompt_text(self) -> StyleAndTextTuples:
         rows = self._prompt.output.get_size().rows

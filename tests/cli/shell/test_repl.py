@@ -9,10 +9,12 @@ import re
 import signal
 import tempfile
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from prompt_toolkit.input.posix_pipe import PosixPipeInput
 
 from raftkv.cli.shell.output import ShellPipe
 from raftkv.cli.shell.watcher import Notice
@@ -552,3 +554,27 @@ def test_the_watcher_restarts_with_a_new_secret(tmp_path: Path) -> None:
         assert rig.shell._watcher is not old and "stopped monitoring" not in rig.screen.raw
 
     play(tmp_path, dialogue, "raftkv-ctl")
+
+
+def test_the_terminal_stays_raw_while_ctrl_c_clears_the_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In canonical mode the terminal would consume a Ctrl-D that follows immediately."""
+    entered: list[None] = []
+    depths: list[int] = []
+
+    @contextmanager
+    def raw_mode(_: object) -> Iterator[None]:
+        entered.append(None)
+        try:
+            yield
+        finally:
+            entered.pop()
+            depths.append(len(entered))
+
+    async def main() -> None:
+        async with at_the_prompt(tmp_path) as rig:
+            rig.type("get" + CTRL_C)
+            await rig.until(lambda: depths)
+            assert 0 not in depths
+
+    monkeypatch.setattr(PosixPipeInput, "raw_mode", raw_mode)
+    asyncio.run(main())
