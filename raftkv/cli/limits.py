@@ -105,6 +105,11 @@ _TRANSACTIONS = (
         "*busy:* too many transactions are in progress",
     ),
     Limit(
+        "daemons.coordinator.two_phase_commit.WAITING_MAX",
+        "further cross-group transactions that wait for unavailable groups; they get half of the next limit",
+        "*busy:* is unavailable, and too many transactions are waiting for it",
+    ),
+    Limit(
         "daemons.coordinator.open_transactions.OPEN_BYTES_MAX",
         "total size of the keys and values of cross-group transactions in progress",
         "*busy:* too many transactions are in progress",

@@ -92,6 +92,8 @@ class GroupCalls:
         self._ssl = ssl
         self._channels: dict[str, Channel] = {}
         self._dialling: dict[str, asyncio.Lock] = {}
+        self._dial_errors: dict[str, RaftKVError] = {}
+        """The error of the last dial of each address, for the requests that waited for that dial."""
         self._leaders: dict[int, str] = {}
         self._silent: dict[int, str] = {}
         """The former leader of each group that last left a `send` unanswered. It is asked last."""
@@ -232,10 +234,19 @@ class GroupCalls:
 
         Raise WrongPeer if the daemon there isn't a replica of group `gid`.
         """
+        earlier_error = self._dial_errors.get(address)
         async with self._dialling.setdefault(address, asyncio.Lock()):
             channel = self._channels.get(address)
             if channel is None or channel.closed:
-                channel = await Channel.open(address, self._hello(), ssl=self._ssl)
+                error = self._dial_errors.get(address)
+                if error is not None and error is not earlier_error:
+                    raise error.with_traceback(None)
+                try:
+                    channel = await Channel.open(address, self._hello(), ssl=self._ssl)
+                except RaftKVError as failure:
+                    self._dial_errors[address] = failure
+                    raise
+                self._dial_errors.pop(address, None)
                 self._channels[address] = channel
         hello = channel.server_hello
         if hello.role != self._role or hello.gid != gid:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from raftkv.daemons.group_calls import GroupCalls
-from raftkv.protocol.errors import TlsRefused, Unavailable
+from raftkv.protocol.errors import ConnectFailed, TlsRefused, Unavailable
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.connection import Connection, Server
 from tests.virtual import run_virtual
 
@@ -26,4 +29,23 @@ def test_tls_that_only_one_end_speaks_is_named() -> None:
         assert str(refusal.value) == f"group 2 can't be asked: {address} requires TLS; specify some"
         server.abort()
 
+    run_virtual(main())
+
+
+def test_concurrent_requests_share_a_failed_dial(monkeypatch: pytest.MonkeyPatch) -> None:
+    dials = []
+
+    async def time_out(address: str, *args: object, **options: object) -> Channel:
+        dials.append(address)
+        await asyncio.sleep(2)
+        raise ConnectFailed(address, "timed out")
+
+    async def main() -> None:
+        calls = GroupCalls(Hello.of_client)
+        for attempt in (1, 2):
+            asks = [calls.ask(2, ["127.0.0.1:1"], Verb.STATUS, []) for _ in range(50)]
+            assert all(isinstance(each, Unavailable) for each in await asyncio.gather(*asks, return_exceptions=True))
+            assert len(dials) == attempt
+
+    monkeypatch.setattr(Channel, "open", time_out)
     run_virtual(main())

@@ -10,6 +10,7 @@
     leader             the state and the steps that these share during one term
     open_transactions  transactions in progress, and the requests that wait for them
     broadcasts         sends a command to shards until each has responded
+    outages            parks the requests to a group that is down
     safe_point         tells the groups which outcomes they may discard
     cuts               takes snapshots across groups; commit_gate defers new commits meanwhile
     locations          maps shards to groups

@@ -10,28 +10,18 @@ import asyncio
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from raftkv.daemons.coordinator.locations import ShardLocations
+from raftkv.daemons.coordinator.outages import REFUSALS, Outages
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.group.participants import FORGOTTEN, NOT_HERE, VOTED
 from raftkv.machines.header import NUMBER
 from raftkv.machines.shard_map import NO_GROUP
-from raftkv.machines.txn_commands import PART_SHARD, TXN_DECIDE, txid_ms
-from raftkv.protocol.errors import (
-    Aborted,
-    BadRequest,
-    Busy,
-    Conflict,
-    Expired,
-    Malformed,
-    RaftKVError,
-    TooLarge,
-    Unavailable,
-    WrongGroup,
-)
+from raftkv.machines.txn_commands import PART_SHARD, TXN_DECIDE, TXN_RESOLVE, txid_ms
+from raftkv.protocol.errors import Aborted, Busy, Malformed, RaftKVError, Unavailable, WrongGroup
 from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.txn_messages import decode_decide_reply, decode_vote_reply
@@ -41,15 +31,22 @@ ASKS_AT_ONCE = 128
 BACKOFF_S_MIN = 0.02
 BACKOFF_S_MAX = 1.0
 
-REFUSALS: Final = (Conflict, Aborted, Expired, BadRequest, TooLarge)
-"""The errors with which a group refuses a vote. A retry would get the same answer."""
-
 
 class Groups:
-    """How the coordinators' leader reaches the groups, for one term. After `close` nothing is sent or delivered."""
+    """How the coordinators' leader reaches the groups, for one term. After `close` nothing is sent or delivered.
+
+    `gid` is that of the coordinators, and `term` the leader's.
+    """
 
     def __init__(
-        self, calls: GroupCalls, locations: ShardLocations, tasks: Tasks, rng: random.Random, failpoints: Failpoints
+        self,
+        calls: GroupCalls,
+        locations: ShardLocations,
+        tasks: Tasks,
+        rng: random.Random,
+        failpoints: Failpoints,
+        gid: int,
+        term: int,
     ) -> None:
         self.locations = locations
         self.failpoints = failpoints
@@ -59,9 +56,25 @@ class Groups:
         self._rng = rng
         self._running: dict[asyncio.Task[None], None] = {}
         self._asks: dict[int, asyncio.Semaphore] = {}
+        self._gid = gid
+        self._term = term
+        self.outages = Outages(locations, self.request, self.start, self.announce)
+
+    @property
+    def term(self) -> int:
+        """The term that this leader presents to groups. It is above all terms of lost coordinators with the same gid.
+
+        Terms are counted from the cluster time at which those were declared lost: no group has an election every ms.
+        """
+        return self._term + self.locations.coordinators_lost.get(self._gid, 0)
+
+    async def announce(self, gid: int) -> Any:
+        """Make a group reject prepares from earlier leaders, and return its reply, which lists those that it holds."""
+        return await self.request(gid, Verb.TXN, [encode_body([TXN_RESOLVE, self._gid, self.term])])
 
     def close(self) -> None:
         self.closed = True
+        self.outages.parked.clear()
         for task in list(self._running):
             task.cancel()
         self._calls.close()
@@ -89,11 +102,9 @@ class Groups:
 
     async def _deliver_answer(self, gid: int, body: list[Any], deliver: Callable[[Any], None]) -> None:
         try:
-            answer = await self._ask(gid, Verb.TXN, body)
+            answer = await self._ask(gid, Verb.TXN, body, can_park=True)
         except RaftKVError as error:
             answer = error.with_traceback(None)
-        except OSError as problem:
-            answer = Unavailable(str(problem))
         except asyncio.CancelledError:
             return  # a cancelled task would keep the traceback, and with it the command, in a reference cycle
         deliver(answer)
@@ -102,11 +113,16 @@ class Groups:
         """Send a request to a group's leader, and return the answer. `body` lacks the configuration's number."""
         return await self._ask(gid, verb, [self.locations.config_num, *body])
 
-    async def _ask(self, gid: int, verb: int, body: list[Any]) -> Any:
+    async def _ask(self, gid: int, verb: int, body: list[Any], can_park: bool = False) -> Any:
         if gid == NO_GROUP:
             raise Busy("no group serves the shard")
         async with self._asks.setdefault(gid, asyncio.Semaphore(ASKS_AT_ONCE)):
-            return await self._calls.ask(gid, self.locations.addresses_of(gid), verb, body)
+            if can_park and gid in self.outages.down:
+                raise Unavailable(f"group {gid} is unavailable")
+            try:
+                return await self._calls.ask(gid, self.locations.addresses_of(gid), verb, body)
+            except OSError as problem:
+                raise Unavailable(str(problem)) from None
 
 
 class Broadcast:
@@ -127,6 +143,7 @@ class Broadcast:
     def cancel(self) -> None:
         """Stop retrying, and ignore the answers that are in flight."""
         self._is_cancelled = True
+        self._groups.outages.parked.pop(self, None)
         for task in self._tasks:
             task.cancel()
         self._tasks = []
@@ -138,7 +155,11 @@ class Broadcast:
     def send(self, shards: Sequence[int], backoff_s: float = BACKOFF_S_MIN) -> None:
         if self.is_over:
             return
+        outages = self._groups.outages
         for gid, theirs in self._groups.locations.by_group(shards).items():
+            if gid in outages.down:
+                outages.park(self, theirs)
+                continue
             command = [*self._head, self._last_field(theirs)]
             task = self._groups.send(gid, command, partial(self._answered, gid, theirs, backoff_s))
             if task is not None:
@@ -146,6 +167,8 @@ class Broadcast:
                 self._tasks = [other for other in self._tasks if not other.done()] + [task]
 
     def _answered(self, gid: int, shards: list[int], backoff_s: float, answer: Any) -> None:
+        if not self._groups.closed:
+            self._groups.outages.note(gid, answer)
         if self.is_over:
             return
         if isinstance(answer, RaftKVError) and not answer.definite:
@@ -179,8 +202,16 @@ class VoteRequests(Broadcast):
         self.unvoted: dict[int, Any] = {part[PART_SHARD]: part for part in parts}
         self._on_vote = on_vote
 
+    def send(self, shards: Sequence[int], backoff_s: float = BACKOFF_S_MIN) -> None:
+        """Request no vote while one of the groups is down: a yes would lock keys in the others until the timeout."""
+        outages = self._groups.outages
+        if outages.down_among(self.unvoted) and not self.is_over:
+            outages.park(self, shards)
+        else:
+            super().send(shards, backoff_s)
+
     def timed_out(self, timeout_s: float) -> Aborted:
-        gids = sorted(self._groups.locations.by_group(self.unvoted))
+        gids = self._groups.outages.down_among(self.unvoted) or sorted(self._groups.locations.by_group(self.unvoted))
         which = f"group {gids[0]} has" if len(gids) == 1 else f"groups {', '.join(map(str, gids))} have"
         return Aborted(f"{which} not voted within {timeout_s:g} s")
 

@@ -45,18 +45,10 @@ class Leader:
         self.groups = groups
         self.locations = groups.locations
         self.failpoints = groups.failpoints
-        self.logged = OpenTransactions(ended)
+        self.logged = OpenTransactions(ended, groups.outages)
         """The transactions that the coordinators' log decides, and fences."""
-        self.voted = OpenTransactions(ended)
+        self.voted = OpenTransactions(ended, groups.outages)
         """The transactions that their votes decide. A fence for one of them waits for that decision."""
-
-    @property
-    def group_term(self) -> int:
-        """The term that this leader presents to groups. It is above all terms of lost coordinators with the same gid.
-
-        Terms are counted from the cluster time at which those were declared lost: no group has an election every ms.
-        """
-        return self.term + self.locations.coordinators_lost.get(self.gid, 0)
 
     # ---- the coordinators' log
 

@@ -6,7 +6,7 @@ This module must never do I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 
@@ -26,6 +26,8 @@ class ShardLocations:
         """The present addresses of groups that have left the latest map and live elsewhere since then, by gid."""
         self.coordinators_lost: Mapping[int, int] = {}
         """When groups of coordinators were given up as lost, by gid, in map time."""
+        self.on_change: Callable[[], None] = lambda: None
+        """Called when `group_of` may have changed for some shard."""
         self._maps: dict[int, ShardMap] = {}
         self._elsewhere: dict[int, int] = {}
         """For shards that aren't at their owner by the latest map: the gid of the group to ask instead, by shard."""
@@ -42,6 +44,7 @@ class ShardLocations:
         if self.latest is None or shard_map.num > self.latest.num:
             self.latest = shard_map
             self._elsewhere.clear()
+            self.on_change()
             for num in [num for num in self._maps if num <= shard_map.num - MAPS_MAX]:
                 del self._maps[num]
 
@@ -93,13 +96,22 @@ class ShardLocations:
         if self.group_of(shard) != gid:
             return  # another group has been chosen since
         if holder > NO_GROUP and holder != gid and self.addresses_of(holder):
-            self._elsewhere[shard] = holder
+            self.redirect(shard, holder)
             return
-        owners = self._owners(shard)
+        owners = self.owners(shard)
         if owners:
-            self._elsewhere[shard] = owners[(owners.index(gid) + 1) % len(owners)] if gid in owners else owners[0]
+            self.redirect(shard, owners[(owners.index(gid) + 1) % len(owners)] if gid in owners else owners[0])
 
-    def _owners(self, shard: int) -> Sequence[int]:
+    def redirect(self, shard: int, gid: int) -> None:
+        """Ask this group for the shard from now on."""
+        self._elsewhere[shard] = gid
+        self.on_change()
+
+    def detours(self) -> Iterable[int]:
+        """Return the groups that are asked for some shard instead of its owner."""
+        return self._elsewhere.values()
+
+    def owners(self, shard: int) -> Sequence[int]:
         """Return the gids of all groups that own the shard in one of the known maps, the latest owner first."""
         by_age = sorted(self._maps.values(), key=lambda shard_map: -shard_map.num)
         owners = dict.fromkeys(shard_map.owner(shard) for shard_map in by_age if shard < shard_map.shards)

@@ -146,7 +146,7 @@ class LoggedCommits:
             if not verdict.done() and (isinstance(vote, RaftKVError) or not requests.unvoted):
                 verdict.set_result(vote if isinstance(vote, RaftKVError) else None)
 
-        head = [TXN_PREPARE, txn.txid, leader.gid, leader.group_term]
+        head = [TXN_PREPARE, txn.txid, leader.gid, leader.groups.term]
         requests = VoteRequests(leader.groups, head, txn.parts, on_vote)
         if txn.parts:
             requests.send(list(requests.unvoted))

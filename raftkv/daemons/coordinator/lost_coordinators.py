@@ -76,7 +76,7 @@ class LostCoordinators:
                     return State(state)
             except WrongGroup as error:
                 self._locations.not_here(shard, gid, error.holder_gid)
-            except (RaftKVError, OSError):
+            except RaftKVError:
                 pass
             backoff_s = await self._leader.back_off(backoff_s, BACKOFF_S_MAX)
         return State.UNKNOWN

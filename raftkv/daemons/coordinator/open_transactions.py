@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.coordinator.outages import Outages
 from raftkv.machines.coordinator import TxnState
 from raftkv.protocol.errors import Aborted, BadRequest, Busy, OutcomeUnknown, RaftKVError
 from raftkv.protocol.txn_messages import State
@@ -14,10 +15,10 @@ from raftkv.protocol.txn_messages import State
 PREPARE_TIMEOUT_S = 5.0
 """If not all votes have come after this time, the leader aborts the transaction."""
 OPEN_MAX = 4_096
-"""How many transactions may be in progress at once; further ones are refused with Busy."""
+"""How many transactions may be in progress at once, not counting those that wait for a group that is down."""
 OPEN_BYTES_MAX = 64 * 1024 * 1024
 """How many bytes the keys and values of the open transactions may have; further transactions are refused with Busy. The
-bytes of a transaction are kept until it is decided."""
+bytes of a transaction are kept while its votes are requested."""
 WAITERS_MAX = 64
 """How many requests may wait for the same transaction."""
 
@@ -66,15 +67,17 @@ class OpenTransaction:
 class OpenTransactions:
     """A bounded set of open transactions, `by_txid`. Decisions are counted in `ended`."""
 
-    def __init__(self, ended: Counter[TxnState]) -> None:
+    def __init__(self, ended: Counter[TxnState], outages: Outages) -> None:
         self.by_txid: dict[bytes, OpenTransaction] = {}
         self.size_bytes = 0
         self.on_close: Callable[[], None] = lambda: None
         self._ended = ended
+        self._outages = outages
 
     def admit(self, txn: OpenTransaction) -> OpenTransaction:
         """Add a transaction. Raise Busy if there is no room for it."""
-        if len(self.by_txid) >= OPEN_MAX or self.size_bytes + txn.size_bytes > OPEN_BYTES_MAX:
+        active = len(self.by_txid) - len(self._outages.parked)
+        if active >= OPEN_MAX or self.size_bytes + txn.size_bytes > OPEN_BYTES_MAX:
             raise Busy("too many transactions are in progress")
         self.by_txid[txn.txid] = txn
         self.size_bytes += txn.size_bytes
@@ -84,12 +87,16 @@ class OpenTransactions:
         """Note that a transaction is decided, and answer the requests that wait for it."""
         txn.state = state
         self._ended[state] += 1
-        txn.parts = []
-        self.size_bytes -= txn.size_bytes
-        txn.size_bytes = 0
+        self.drop_parts(txn)
         waiters, txn.waiters = txn.waiters, []
         for waiter in waiters:
             answer(waiter, state, refusal)
+
+    def drop_parts(self, txn: OpenTransaction) -> None:
+        """Free a transaction's keys and values, because no further votes are requested."""
+        txn.parts = []
+        self.size_bytes -= txn.size_bytes
+        txn.size_bytes = 0
 
     def close(self, txn: OpenTransaction) -> None:
         if self.by_txid.get(txn.txid) is txn:

@@ -193,7 +193,7 @@ class CoordinatorRole:
         if role == "leader":
             options = self._options
             calls = GroupCalls(named_client(options, self._store), ssl=options.client_ssl)
-            groups = Groups(calls, self._locations, self._tasks, self._rng, self._failpoints)
+            groups = Groups(calls, self._locations, self._tasks, self._rng, self._failpoints, options.gid, term)
             self._transactions = TwoPhaseCommit(Leader(options, self._ready(), self.machine, groups, term, self.ended))
             peers = GroupCalls(named_client(options, self._store), "coordinator", ssl=options.client_ssl)
             self._cuts = Cuts(groups, self._transactions.gate, peers, lambda: self._follower.others, self._rng)

@@ -15,10 +15,7 @@ from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.logged_commits import LoggedCommits
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.machines import coordinator as op
-from raftkv.machines.txn_commands import TXN_RESOLVE
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.frames import encode_body
-from raftkv.protocol.messages import Verb
 from raftkv.protocol.txn_messages import State, decode_resolve_reply
 
 log = logging.getLogger("raftkv.daemons.transactions")
@@ -75,11 +72,10 @@ class Takeover:
         backoff_s = BACKOFF_S_MIN
         while True:
             try:
-                command = encode_body([TXN_RESOLVE, leader.gid, leader.group_term])
-                prepared, voters = decode_resolve_reply(await leader.groups.request(gid, Verb.TXN, [command]))
+                prepared, voters = decode_resolve_reply(await leader.groups.announce(gid))
                 self._recover_votes(voters)
                 break
-            except (RaftKVError, OSError):
+            except RaftKVError:
                 longest_s = BACKOFF_S_MAX / 4 if leader.locations.is_member(gid) else DEPARTED_BACKOFF_S_MAX
                 backoff_s = await leader.back_off(backoff_s, longest_s)
         await leader.failpoints.reach("coordinator resolved a group")

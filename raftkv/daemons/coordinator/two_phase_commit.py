@@ -16,7 +16,7 @@ from raftkv.daemons.coordinator.fences import Fences
 from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.logged_commits import LoggedCommits
 from raftkv.daemons.coordinator.lost_coordinators import LostCoordinators
-from raftkv.daemons.coordinator.open_transactions import OpenTransaction
+from raftkv.daemons.coordinator.open_transactions import OPEN_BYTES_MAX, OpenTransaction
 from raftkv.daemons.coordinator.safe_point import SafePoint
 from raftkv.daemons.coordinator.takeover import Takeover
 from raftkv.daemons.coordinator.voting import Ballot
@@ -28,6 +28,8 @@ from raftkv.protocol.frames import encode_body
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 
+WAITING_MAX = 1_024
+"""How many transactions may wait for groups that are down. Recovery may exceed this, because it releases locks."""
 DOUBT_REQUESTS_MAX = 256
 """How many DOUBT requests may be in progress. Groups send them to learn the outcomes of prepared transactions."""
 
@@ -91,6 +93,7 @@ class TwoPhaseCommit:
         txn = self._voted.by_txid.get(txid) or self._logged.by_txid.get(txid)
         if txn is None:
             txn = OpenTransaction(txid, digest, shards, parts, len(packed))
+            self._check_can_wait(shards, len(packed))
             if self._is_decided_by_votes(txid):
                 self.gate.admit(self._ballot(txn).ask_for_votes)
             else:
@@ -104,6 +107,7 @@ class TwoPhaseCommit:
         _check_shards(shards, shard_map)
         txn = self._voted.by_txid.get(txid) or self._logged.by_txid.get(txid)
         if txn is None:
+            self._check_can_wait(shards, 0)
             txn = self._logged.admit(OpenTransaction(txid, b"", shards, [], 0))
             self._groups.start(self._commits.resolve(txn), "fence")
         txn.wait((client, request_id, False))
@@ -142,6 +146,15 @@ class TwoPhaseCommit:
             raise Busy("a new coordinator leader is taking over")
         return shard_map
 
+    def _check_can_wait(self, shards: Sequence[int], size_bytes: int) -> None:
+        """Raise Busy if a new transaction would have to wait for a group that is down, but there is no room."""
+        down = self._groups.outages.down_among(shards)
+        if not down:
+            return
+        size_bytes += self._voted.size_bytes + self._logged.size_bytes
+        if len(self._groups.outages.parked) >= WAITING_MAX or size_bytes > OPEN_BYTES_MAX // 2:
+            raise Busy(f"group {down[0]} is unavailable, and too many transactions are waiting for it")
+
     # ---- the choice of the protocol
 
     def _is_decided_by_votes(self, txid: bytes) -> bool:
@@ -156,7 +169,7 @@ class TwoPhaseCommit:
         return machine.record(leader.store.engine, txid) is None and not self._lost.may_have_decided(txid)
 
     def _ballot(self, txn: OpenTransaction) -> Ballot:
-        return Ballot(self._voted.admit(txn), self._voted, self._groups, self._leader.gid, self._leader.group_term)
+        return Ballot(self._voted.admit(txn), self._voted, self._groups, self._leader.gid, self._groups.term)
 
 
 def _check_txid(txid: bytes) -> None:

@@ -76,6 +76,7 @@ class Ballot:
         """Make the votes of all shards final, and decide by them. Shards that haven't voted can't vote yes any more."""
         txn = self._txn
         self._stop_requests()
+        self._txns.drop_parts(txn)
         self._requests = StateRequests(self._groups, [TXN_PROBE, txn.txid, *self._leader], txn.txid, self._probed)
         self._requests.send(txn.shards)
 

@@ -49,13 +49,17 @@ class ListClient(TxnClient):
 
     async def _transaction(self) -> None:
         rng = self.rng
-        began_ns = int(self.rig.now * 1e9)
         keys = sorted(rng.sample(self.keys, rng.randint(1, 3)))
         if rng.random() < 0.4:  # all of one shard
             keys = [key for key in keys if shard_of(key, self.rig.shards) == shard_of(keys[0], self.rig.shards)]
         txid = self.txid()
         if rng.random() < 0.1:
             await self._lock(txid, keys)
+        await self.append(txid, keys, [key for key in keys if rng.random() < 0.7])
+
+    async def append(self, txid: bytes, keys: list[bytes], writes: list[bytes]) -> None:
+        """Read `keys`, and append the txid to those in `writes`."""
+        began_ns = int(self.rig.now * 1e9)
         try:
             found = {key: await self.clerk.kv.get(key) for key in keys}
         except RaftKVError:
@@ -65,7 +69,6 @@ class ListClient(TxnClient):
         for key, value in found.items():
             assert value is not None
             lists[key] = (msgpack.unpackb(value.value), value.version)
-        writes = [key for key in keys if rng.random() < 0.7]
         parts = self.rig.part(
             {key: msgpack.packb([*lists[key][0], txid]) for key in writes}, {key: lists[key][1] for key in keys}
         )
