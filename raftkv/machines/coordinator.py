@@ -130,6 +130,9 @@ class CoordinatorMachine(Leveled):
     def decode(self, data: bytes | memoryview) -> list[Command]:
         return decode_commands(data)
 
+    def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
+        return []
+
     def is_loading(self) -> bool:
         return False
 

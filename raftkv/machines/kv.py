@@ -27,6 +27,7 @@ from raftkv.machines.group.collection_writes import CollectionWrites
 from raftkv.machines.group.configs import Configs
 from raftkv.machines.group.drains import Drain
 from raftkv.machines.group.exports import Exports
+from raftkv.machines.group.header_reads import rows_of_commands
 from raftkv.machines.group.imports import Counters, Imports, Rows
 from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.group.kv_reads import Reads
@@ -170,6 +171,9 @@ class KvMachine(SessionedMachine):
         self.exports.note_changes(view, entry.index)
         self.shards.history.pack_run()
         return results
+
+    def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
+        return rows_of_commands(self.shards, commands)
 
     def frozen(self) -> KvMachine:
         """Return a machine that answers reads from a pin of the present rows. No transaction may be prepared."""

@@ -54,6 +54,9 @@ class Machine(Protocol):
     def decode(self, data: bytes | memoryview) -> list[Command]:
         """Return the commands in the data of a COMMANDS entry. Data that is no array has none, and no effect."""
 
+    def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
+        """Return the engine keys for which `apply` will probably call `head`, so that they can be prefetched."""
+
     def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
         """Apply one entry of any kind, put every change of the state into `view`, and return one result per command.
 
@@ -143,6 +146,9 @@ class SessionedMachine(Leveled, ABC):
 
     def decode(self, data: bytes | memoryview) -> list[Command]:
         return decode_commands(data)
+
+    def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
+        return []
 
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
         return []

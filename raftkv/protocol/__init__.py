@@ -31,6 +31,7 @@ Connections:
     tls               TLS contexts; pem_files reads the TLS files, which may be pipes
     certificates      certificate expiry dates
     unpatched         threads, locks and `poll` that gevent and eventlet haven't replaced
+    long_work         lets blocking work report progress, so that a replica can send heartbeats
     native_thread     the SDK's threads, which exit before the program may fork
 
 This package never interprets commands.

@@ -16,7 +16,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftkv.raft.actions import Action, Commit, HardState, Persist
+from raftkv.raft.actions import Action, Commit, HardState, Persist, Send
 from raftkv.raft.catch_up import CatchUp
 from raftkv.raft.changes import Change, Changes
 from raftkv.raft.config import RaftConfig
@@ -104,12 +104,14 @@ class Raft:
 
     # ---- events
 
-    def tick(self, now_ms: int) -> None:
+    def tick(self, now_ms: int, is_late: bool = False) -> None:
         """Do what is due at `now_ms`, for instance send heartbeats or begin an election.
 
-        The shell calls this at or after `next_deadline_ms`.
+        The shell calls this at or after `next_deadline_ms`. `is_late` means that the replica was blocked until now, so
+        that messages may be unread.
         """
         node = self._at(now_ms)
+        node.election.is_late = is_late
         if node.role == LEADER:
             node.replication.tick()
             node.transfer.tick()
@@ -127,6 +129,28 @@ class Raft:
             return min(reads_ms, node.election.deadline_ms)
         transfers_ms = min(node.transfer.deadline_ms, node.snapshots.next_deadline_ms())
         return min(min(reads_ms, node.replication.heartbeat_ms), transfers_ms)  # mypyc inlines only a two-argument min
+
+    @property
+    def heartbeat_due_ms(self) -> int:
+        """When this replica would next send a heartbeat, or reply to one, unless it is blocked."""
+        node = self.node
+        if node.role == LEADER:
+            return node.replication.heartbeat_ms
+        return node.election.contact_ms + node.config.heartbeat_ms
+
+    def pulses(self) -> list[Send]:
+        """Return messages that only show that this replica is alive. This call changes no state.
+
+        They carry no index and no quorum round, so they can't commit an entry, confirm a read or extend a lease.
+        """
+        node = self.node
+        if node.role == LEADER:
+            heartbeat = AppendEntries(node.term, node.replica, 0, 0, (), 0, 0)
+            return [Send(peer, heartbeat, node.after()) for peer in node.progress]
+        if node.leader is None:
+            return []
+        reply = AppendReply(node.term, node.replica, True, 0, 0, 0, node.log.last_index, node.commit_index, 0)
+        return [Send(node.leader, reply, node.after())]
 
     def step(self, message: Message, now_ms: int) -> None:
         """Handle a message from another replica. The shell has made sure that `source` is who it says.

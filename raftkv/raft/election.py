@@ -24,6 +24,8 @@ class Election:
         "counted",
         "deadline_ms",
         "doubtful",
+        "excused_ms",
+        "is_late",
         "node",
         "own_counts",
         "own_vote_seq",
@@ -50,6 +52,9 @@ class Election:
         so that it never helps to reach a majority."""
         self.contact_ms = -NEVER_MS
         """When this follower last heard its leader."""
+        self.is_late = False
+        """Whether the current tick is late; see `Raft.tick`."""
+        self.excused_ms = -NEVER_MS
         # Before a restart this replica may have acknowledged a round on which its leader's lease still rests.
         may_have_acknowledged = node.config.lease_reads or node.term > 0
         self.sticky_until_ms = node.now_ms + node.config.election_timeout_ms_min if may_have_acknowledged else 0
@@ -76,10 +81,19 @@ class Election:
         """Campaign if no leader was heard for a whole election timeout."""
         if self.node.now_ms < self.deadline_ms:
             return
-        if self.may_campaign():
+        if self._excuses_silence(self.contact_ms):
+            self.deadline_ms = self.node.now_ms + self.node.config.heartbeat_ms
+        elif self.may_campaign():
             self.campaign(pre=self.node.config.pre_vote, transfer=False)
         else:
             self.restart_timer()
+
+    def _excuses_silence(self, heard_ms: int) -> bool:
+        """Whether to read pending messages before acting on the silence since `heard_ms`: once, after a late tick."""
+        if not self.is_late or heard_ms == self.excused_ms:
+            return False
+        self.excused_ms = heard_ms
+        return True
 
     def may_campaign(self) -> bool:
         """Whether this replica may stand for election: it has a vote, no snapshot to install, and no hanging disk."""
@@ -92,7 +106,7 @@ class Election:
         if not node.config.check_quorum:
             return
         heard_ms = self.quorum_of([p.last_heard_ms for p in self.counted], node.now_ms)
-        if node.now_ms - heard_ms >= node.config.election_timeout_ms_max:
+        if node.now_ms - heard_ms >= node.config.election_timeout_ms_max and not self._excuses_silence(heard_ms):
             node.become_follower(node.term, None)
 
     def check_disk(self) -> None:

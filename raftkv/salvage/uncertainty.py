@@ -87,6 +87,9 @@ class _Watched(Overlay):
             self.is_uncertain |= key in self._holes
         return row
 
+    def head(self, key: bytes) -> bytes | None:
+        return self.get(key)
+
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         self.is_uncertain |= bool(self._holes.within(start, end))
         return super().scan(start, end)

@@ -164,6 +164,11 @@ class SimLoop(asyncio.AbstractEventLoop):
         """Add to the CPU time that the present turn takes."""
         self._spent_s += cpu_s
 
+    def block(self, cpu_s: float) -> None:
+        """Like `spend`, but what the process sends afterwards also leaves later."""
+        self._spent_s += cpu_s
+        self.scheduler.blocked_s += cpu_s * self.slowness
+
     def dispose(self) -> None:
         """Close all unfinished tasks in order, and without asyncio's complaints. Call this when the run is over."""
         assert not self.alive
@@ -248,6 +253,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         finally:
             _set_running_loop(None)
             self._running = False
+            self.scheduler.blocked_s = 0.0
         self._free_at = now + self._spent_s * self.slowness
         if self.after_turn is not None:
             self.after_turn()

@@ -537,7 +537,7 @@ class Network:
         self._transmit(pipe, data)
 
     def _transmit(self, pipe: Pipe, data: bytes | None) -> None:
-        arrival = self.scheduler.now + self._latency_s(pipe.sender_link)
+        arrival = self.scheduler.now + self.scheduler.blocked_s + self._latency_s(pipe.sender_link)
         if arrival < pipe.arrives_at:
             arrival = pipe.arrives_at
         pipe.arrives_at = arrival

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -23,6 +24,7 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
 from raftkv.machines.results import Result
 from raftkv.machines.rows import DATA_END, DATA_PREFIX, prefix_end
+from raftkv.protocol import long_work
 from raftkv.protocol.levels import PRESENT
 from raftkv.raft.entry import Entry
 from raftkv.sim.disk import DiskProfile, Media, SimDisk
@@ -192,8 +194,12 @@ class BlindInspector(MemoryInspector):
         return []
 
 
+PROGRESS_S = 0.02
+"""How often a long entry reports progress."""
+
+
 class SimEngine(MemoryEngine):
-    """The storage engine in memory, with two additions.
+    """The storage engine in memory, with additions for faults and upgrades.
 
     It can be made to stall as RocksDB may: then it takes no writes of the state machine. In a daemon of the present
     release it refuses rows that only the next release can read.
@@ -214,6 +220,10 @@ class SimEngine(MemoryEngine):
     def write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = ()) -> None:
         if self._process.engine_stalls and APPLIED_KEY in changes:
             raise WriteStall(self._where)
+        if self._process.long_entries and APPLIED_KEY in changes and self._process.loop is not None:
+            for _ in range(round(self._process.long_entries.popleft() / PROGRESS_S)):
+                self._process.loop.block(PROGRESS_S)
+                long_work.note_progress()
         if self._process.may_meet_later_rows:
             for key in changes:
                 refuse_later_row(key)
@@ -310,6 +320,8 @@ class DaemonProcess(Process):
         self.power_lasts_steps: int | None = None
         """Fault: after its next start, the machine loses its power when it has changed its disk so many times."""
         self.engine_stalls = False
+        self.long_entries: deque[float] = deque()
+        """Fault: the next entries that the daemon applies block its event loop for so many seconds each."""
         self.checks_tables = True
         self.release = PRESENT
         """The release that the daemon runs unless it `is_next`."""

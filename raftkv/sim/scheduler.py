@@ -30,6 +30,8 @@ class Scheduler:
 
     def __init__(self) -> None:
         self.now = 0.0
+        self.blocked_s = 0.0
+        """For how long the running process has been blocked by long work since `now`. Its sends leave that late."""
         self.events = 0
         self._heap: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._sequence = 0

@@ -19,6 +19,8 @@ Changes = dict[bytes, bytes | None]
 Range = tuple[bytes, bytes]
 """The keys from the first one up to, but without, the second one: [start, end)."""
 
+HEAD_BYTES: Final = 17
+"""The size of the longest header of a value row."""
 TABLE_SUFFIX = ".sst"
 """An engine's directory with such a file holds data, even if the engine can't be opened."""
 STALL_PAUSE_S = 0.002
@@ -79,6 +81,10 @@ class Pin(RowSource, Protocol):
 
 
 class StorageEngine(RowSource, Protocol):
+    def head(self, key: bytes) -> bytes | None:
+        """Like `get`, but the result may end after HEAD_BYTES. This is fast for a large row that was read recently."""
+        ...
+
     def pin(self) -> Pin:
         """Return the current rows, which later writes don't change. Raises the errors of `write`."""
         ...
@@ -216,6 +222,10 @@ class Overlay:
             if self.range_deletes and self._is_deleted(key):
                 return None
             return self._engine.get(key)
+
+    def head(self, key: bytes) -> bytes | None:
+        """See `StorageEngine.head`."""
+        return self.get(key) if key in self.changes or self.range_deletes else self._engine.head(key)
 
     def put(self, key: bytes, value: bytes) -> None:
         self.changes[key] = value

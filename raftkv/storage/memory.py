@@ -20,7 +20,7 @@ import msgpack
 from sortedcontainers import SortedDict
 
 from raftkv.storage.disk import Disk, join
-from raftkv.storage.engine import UNOBSTRUCTED, Pin, Range, Reach, Waste
+from raftkv.storage.engine import HEAD_BYTES, UNOBSTRUCTED, Pin, Range, Reach, Waste
 from raftkv.storage.errors import EngineFailed, EngineUnreadable
 from raftkv.storage.inspection import STATE_ROWS, Damage, Inspector, OnRead, Section, sections_of
 
@@ -121,6 +121,10 @@ class MemoryEngine:
             self._check_readable(key, key + b"\0")
         value: bytes | None = self._state.get(key)
         return value
+
+    def head(self, key: bytes) -> bytes | None:
+        value = self.get(key)
+        return None if value is None else value[:HEAD_BYTES]
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         self._check_readable(start, end)

@@ -22,15 +22,17 @@ import asyncio
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import rocksdict
 from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions, WriteBatch
 
+from raftkv.protocol.long_work import PROGRESS_BYTES, note_progress
 from raftkv.storage.children import lower_priority, threads_named
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table
 from raftkv.storage.disk import Worker
 from raftkv.storage.engine import (
+    HEAD_BYTES,
     STALL_PAUSE_S,
     TABLE_SUFFIX,
     Changes,
@@ -104,12 +106,19 @@ READ_ROW_BYTES_MAX: Final = 4096
 """Longer rows aren't kept: what is saved is the call of RocksDB, which costs about as much for every row."""
 ROW_OVERHEAD_BYTES: Final = 200
 """What Python takes for a row that is kept, beside its bytes."""
+ROW_WORK_BYTES: Final = 1024
+"""What reading or writing a row counts towards PROGRESS_BYTES, beside its bytes."""
 _TRIGGER: Final = "level0_file_num_compaction_trigger"
 _AUTOMATIC: Final = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
 _COMPACTING: Final = {**_AUTOMATIC, _TRIGGER: str(TRIGGER_FILES)}
 _CATCHING_UP: Final = {**_AUTOMATIC, _TRIGGER: str(BEHIND_FILES)}
 _DEFERRING: Final = {"disable_auto_compactions": "true", "compression": "kNoCompression"}
 _DEFERRING_COMPRESSED: Final = {"disable_auto_compactions": "true", "compression": "kSnappyCompression"}
+
+
+class _LargeRow(NamedTuple):
+    head: bytes
+    size_bytes: int
 
 
 class RocksEngine:
@@ -137,8 +146,9 @@ class RocksEngine:
         self._read: dict[bytes, bytes] = {}
         """Rows as they were last read from RocksDB, which has none that is newer."""
         self._read_bytes = 0
-        self._sizes: dict[bytes, int] = {}
-        """The sizes of the large rows that were read last. State machines read a pair before they delete it."""
+        self._large: dict[bytes, _LargeRow] = {}
+        """Like `_read`, for the rows that are too large for it. State machines read a pair before they delete it."""
+        self._work_bytes = 0
         self._deleted = DeletedRows()
         self._deletions = 0
         self._level0_files_max = level0_files_max
@@ -182,6 +192,7 @@ class RocksEngine:
             value: bytes | None = self._db.get(key)
         except Exception as error:  # a damaged block, for one
             raise EngineFailed(self._directory, _one_line(error)) from error
+        self._note_work(0 if value is None else len(value))
         if value is None:
             return None
         if self._read_bytes > READ_BYTES_MAX:
@@ -189,15 +200,24 @@ class RocksEngine:
         if len(value) <= READ_ROW_BYTES_MAX:
             self._read[key] = value
             self._read_bytes += len(key) + len(value) + ROW_OVERHEAD_BYTES
-        else:
-            if key not in self._sizes:
-                self._read_bytes += len(key) + ROW_OVERHEAD_BYTES
-            self._sizes[key] = len(value)
+        elif key not in self._large:
+            self._large[key] = _LargeRow(value[:HEAD_BYTES], len(value))
+            self._read_bytes += len(key) + ROW_OVERHEAD_BYTES
         return value
+
+    def head(self, key: bytes) -> bytes | None:
+        large = self._large.get(key) if self._large and key not in self._recent else None
+        return self.get(key) if large is None else large.head
+
+    def _note_work(self, size_bytes: int) -> None:
+        self._work_bytes += size_bytes + ROW_WORK_BYTES
+        if self._work_bytes >= PROGRESS_BYTES:
+            self._work_bytes = 0
+            note_progress()
 
     def _forget_reads(self) -> None:
         self._read = {}
-        self._sizes = {}
+        self._large = {}
         self._read_bytes = 0
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -274,7 +294,9 @@ class RocksEngine:
         """
         key, value, step = cursor.key, cursor.value, cursor.next
         while (found := key()) is not None:
-            yield found, value()
+            row: bytes = value()
+            self._note_work(len(row))
+            yield found, row
             step()
         try:
             cursor.status()
@@ -319,7 +341,8 @@ class RocksEngine:
                 self._deletions += 1
                 if not hash(key) % SAMPLE_STRIDE:
                     self._tombstones.note(key)
-                size_bytes = (self._sizes.pop(key, 0) if self._sizes else 0) or len(self._read.get(key, b""))
+                large = self._large.pop(key, None) if self._large else None
+                size_bytes = len(self._read.get(key, b"")) if large is None else large.size_bytes
                 if size_bytes >= ROW_BYTES_MIN:
                     self._deleted.note(key, size_bytes)
 
@@ -353,11 +376,15 @@ class RocksEngine:
         if read:
             for key in read.keys() & changes.keys():
                 self._read_bytes -= len(key) + len(read.pop(key)) + ROW_OVERHEAD_BYTES
+        if self._large:
+            for key in self._large.keys() & changes.keys():
+                del self._large[key]
         for key, value in changes.items():
             if value is None:
                 del batch[key]
             else:
                 batch[key] = value
+            self._note_work(0 if value is None else len(value))
         try:
             self._db.write(batch)
         except Exception as error:

@@ -29,6 +29,10 @@ class DictEngine:
     def get(self, key: bytes) -> bytes | None:
         return self.rows.get(key)
 
+    def head(self, key: bytes) -> bytes | None:
+        row = self.get(key)
+        return None if row is None else row[:17]
+
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         return iter(sorted((key, row) for key, row in self.rows.items() if start <= key < end))
 

@@ -310,3 +310,43 @@ def test_leadership_lost_during_a_transfer_ends_it_quietly() -> None:
     assert raft.transferring is None and not of(actions, TransferEnded)
     assert of(actions, RoleChanged)[-1].role == "follower"
     assert not sent(actions, AppendEntries)
+
+
+# ---- a blocked replica
+
+
+def test_a_late_follower_reads_its_messages_once_before_it_campaigns() -> None:
+    raft = follower()
+    for now_ms in (0, 5_000):
+        raft.step(AppendEntries(1, 2, 0, 0, (), 0, 0), now_ms)
+        raft.tick(now_ms + 3_000, True)
+        assert (raft.role, raft.leader, raft.next_deadline_ms) == ("follower", 2, now_ms + 3_100)
+    raft.tick(9_000, True)
+    assert raft.role == "precandidate"
+
+
+def test_a_late_leader_reads_its_messages_once_before_it_steps_down() -> None:
+    raft = follower()
+    now_ms = leader(raft)
+    raft.tick(now_ms + 3_000, True)
+    ack(raft, 2, raft.last_index, now_ms + 3_000)
+    raft.tick(now_ms + 6_000, True)
+    assert raft.role == "leader"
+    raft.tick(now_ms + 6_500, True)
+    assert raft.role == "follower"
+
+
+def test_pulses_commit_nothing_and_confirm_no_read() -> None:
+    leading, following = follower(1), follower(2)
+    now_ms = leader(leading, matched=False)
+    leading.read(now_ms)
+    drain(leading)
+    assert [pulse.to for pulse in leading.pulses()] == [2, 3] and not following.pulses()
+    following.step(leading.pulses()[0].message, now_ms)
+    replies = sent(drain(following), AppendReply) + [pulse.message for pulse in following.pulses()]
+    assert following.leader == 1 and len(replies) == 2
+    for reply in replies:
+        leading.step(reply, now_ms + 900)
+    assert (leading.commit_index, leading.node.progress[2].acked_round) == (0, 0)
+    leading.tick(now_ms + 1_500)
+    assert leading.role == "leader"

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
 from raftkv.storage import rocks
-from raftkv.storage.engine import Overlay, Range, StorageEngine, write_through_stalls
+from raftkv.storage.engine import HEAD_BYTES, Overlay, Range, StorageEngine, write_through_stalls
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
 from raftkv.storage.memory import MemoryBacking, MemoryEngine
 from raftkv.storage.rocks import RECENT_BYTES_MAX, RECENT_ROWS_MAX, RocksEngine
@@ -99,6 +99,11 @@ class EngineContract(RuleBasedStateMachine):
     @rule(key=keys)
     def get(self, key: bytes) -> None:
         assert self.engine.get(key) == self.state.get(key)
+
+    @rule(key=keys)
+    def head(self, key: bytes) -> None:
+        head, value = self.engine.head(key), self.state.get(key)
+        assert head == value or (value is not None and head == value[:HEAD_BYTES])
 
     @rule(start=keys, end=keys)
     def scan(self, start: bytes, end: bytes) -> None:
@@ -757,4 +762,33 @@ def test_scans_of_rocksdb_that_are_open_at_the_same_time_keep_to_their_ends(tmp_
             found.append(key)
             engine.get(key)
         assert found == [prefix + b"%d" % row for row in range(5)]
+    engine.close()
+
+
+@pytest.mark.parametrize("filler_rows", [0, RECENT_ROWS_MAX + 1])
+def test_the_cached_head_of_a_large_row_follows_every_write(tmp_path: Path, filler_rows: int) -> None:
+    engine = RocksEngine(str(tmp_path))
+    filler = {b"filler%d" % number: b"" for number in range(filler_rows)}
+    large = rocks.READ_ROW_BYTES_MAX + 1
+    for changes, ranges in [({b"k": b"b" * large}, []), ({b"k": b"c"}, []), ({b"k": None}, []), ({}, [(b"k", b"l")])]:
+        engine.write({b"k": b"a" * large})
+        engine._settle()
+        assert engine.get(b"k") == b"a" * large
+        with patch.object(engine, "_db", Mock()):
+            assert engine.head(b"k") == b"a" * HEAD_BYTES, "RocksDB isn't asked again"
+        engine.write({**changes, **filler}, ranges)
+        for _ in range(2):
+            head, expected = engine.head(b"k"), changes.get(b"k")
+            assert (head and head[:HEAD_BYTES]) == (expected and expected[:HEAD_BYTES])
+            engine._settle()
+    engine.close()
+
+
+def test_reads_scans_and_writes_report_progress(tmp_path: Path) -> None:
+    engine = RocksEngine(str(tmp_path))
+    rows = {b"%d" % number: bytes(rocks.PROGRESS_BYTES) for number in range(3)}
+    for work in (lambda: engine.write(rows), lambda: list(map(engine.get, rows)), lambda: content(engine)):
+        with patch.object(rocks, "note_progress") as note_progress:
+            work()
+        assert note_progress.call_count == len(rows)
     engine.close()

@@ -7,6 +7,8 @@
     delays        measures how long clients' requests queue, so that migrations can yield to them
     waiting       callbacks that deliver the result of a command or read
     applying      applies committed entries to the state machine and the engine
+    prefetch      reads the headers of many rows in slices, before a request needs them
+    pulse         sends heartbeats while long work blocks the event loop
     proposals     coroutines with which a role proposes its own commands and awaits their results
     peers/        the connections to the other replicas: transport, identity checks and address discovery
     formation     bootstrap: how a new group agrees on its initial membership

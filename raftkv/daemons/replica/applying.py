@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from raftkv.daemons.last_words import ForGood
+from raftkv.daemons.replica.prefetch import ROWS_MIN, prefetch
 from raftkv.machines.leveled import UnknownCommand
 from raftkv.machines.machine import Machine
 from raftkv.machines.results import BUSY, OK, Result
@@ -72,6 +73,9 @@ class Applier:
         self._loop = asyncio.get_running_loop()
         self._queue: deque[Entry] = deque()
         self._stalled: tuple[Entry, Overlay, list[list[Any]]] | None = None
+        self._prefetching = 0
+        """The index of the entry whose rows are in `_rows`."""
+        self._rows: list[bytes] = []
         self._applied_s = self._loop.time()
         self.index = store.applied.index
         self.queued_bytes = 0
@@ -133,6 +137,9 @@ class Applier:
         if self._stalled is not None and not self._write(*self._stalled):
             return
         while queue and not (self.stays_at and self.is_staying):
+            if not self._prefetch(queue[0], slice_end_s):
+                self.schedule()
+                break
             entry = queue.popleft()
             self.queued_bytes -= len(entry.encoded)
             if not self._apply(entry):
@@ -146,6 +153,19 @@ class Applier:
             self.behind_since_s = slice_end_s
         self._applied()
 
+    def _prefetch(self, entry: Entry, slice_end_s: float) -> bool:
+        """Decode the entry into its `memo`, and prefetch its rows. Return False if that needs another slice."""
+        if entry.kind != EntryKind.COMMANDS or entry.index <= self.index:
+            return True
+        if entry.index != self._prefetching:
+            commands: Any = self._machine.decode(entry.data_view) if entry.memo is None else entry.memo
+            entry.memo = commands
+            rows = self._machine.header_reads(commands)
+            if len(rows) < ROWS_MIN:
+                return True
+            self._prefetching, self._rows = entry.index, rows
+        return prefetch(self._store, self._rows, slice_end_s)
+
     def _apply(self, entry: Entry) -> bool:
         """Compute the entry's effects and write them. Return False when the engine has stalled."""
         if entry.index <= self.index:
@@ -156,8 +176,7 @@ class Applier:
         membership = level = halt = None
         is_halted = self.is_halted
         if entry.kind == EntryKind.COMMANDS:
-            memo = entry.memo
-            commands = self._machine.decode(entry.data_view) if memo is None else memo
+            commands = entry.memo
         elif entry.kind == EntryKind.MEMBERSHIP:
             membership = Membership.decode(entry.data)
         elif entry.kind == EntryKind.LEVEL:

@@ -26,6 +26,7 @@ from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.catch_up import CatchUp
 from raftkv.daemons.replica.compaction import Compaction
 from raftkv.daemons.replica.halts import Halts
+from raftkv.daemons.replica.pulse import Pulse
 from raftkv.daemons.replica.reads import ReadQueue
 from raftkv.daemons.replica.snapshots import SnapshotTransfers
 from raftkv.daemons.replica.waiting import Deliver
@@ -50,6 +51,8 @@ log = logging.getLogger("raftkv.daemons.replica")
 BACKLOG_BYTES_MAX: Final = 256 << 20
 """A follower with more committed entries to apply stops acknowledging new ones, so that they don't fill its memory.
 To its leader that looks like a slow disk."""
+LATE_MS: Final = 10
+"""If the timer fires this much after its deadline, the event loop was blocked."""
 
 
 class Replica:
@@ -145,6 +148,7 @@ class Replica:
             go_on=self._go_on_applying,
             fatal=fatal,
         )
+        self._pulse = Pulse(raft, self.now_ms, self._send_pulse)
         self.halts = Halts(self, self.writes, self.applier)
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
             act.Persist: self._persist,
@@ -362,7 +366,8 @@ class Replica:
         self._timer = None
         if self._stopped:
             return
-        self.raft.tick(self.now_ms())
+        now_ms = self.now_ms()
+        self.raft.tick(now_ms, now_ms - self._timer_deadline_ms >= LATE_MS)
         self._turn()
 
     def _turn(self, *, later: bool = False) -> None:
@@ -469,6 +474,10 @@ class Replica:
             self._held_sends = deque(sorted([*self._held_sends, action], key=lambda send: send.after))
         else:
             self._held_sends.append(action)
+
+    def _send_pulse(self, action: act.Send) -> None:
+        if action.after <= self._durable_seq and not self._stopped:
+            self._send_now(action)
 
     def _send_now(self, action: act.Send) -> None:
         message = action.message

@@ -21,7 +21,6 @@ from raftkv.protocol.limits import SCAN_BYTES_MAX
 from raftkv.protocol.messages import (
     KEYS_ONLY,
     TYPED,
-    CheckBody,
     CheckRangeBody,
     GetBody,
     GetsBody,
@@ -105,10 +104,6 @@ def _outcome(machine: KvMachine, engine: RowSource, request: OutcomeBody) -> Any
     return [int(State.COMMITTED if outcome.committed else State.ABORTED), outcome.revision]
 
 
-def _check(machine: KvMachine, engine: RowSource, request: CheckBody) -> Any:
-    return machine.reads.versions(engine, request.shard, request.keys)
-
-
 def _check_range(machine: KvMachine, engine: RowSource, request: CheckRangeBody) -> Any:
     return machine.participants.ranges.check(request)
 
@@ -133,7 +128,6 @@ LOOKUPS: dict[type, Callable[[KvMachine, RowSource, Any], Any]] = {
     PagesBody: _pages,
     RangeBody: _range,
     OutcomeBody: _outcome,
-    CheckBody: _check,
     CheckRangeBody: _check_range,
     ShardsBody: _shards,
     QueryBody: _query,

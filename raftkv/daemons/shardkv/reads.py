@@ -6,17 +6,19 @@ the same verb, because the reply to them contains the keys' values.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.replica.prefetch import PrefetchQueue
 from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.lookups import LOOKUPS, read_pinned
 from raftkv.daemons.shardkv.pins import Pins
 from raftkv.daemons.shardkv.serving import Serving
+from raftkv.machines.group.header_reads import rows_of_keys
 from raftkv.machines.group.keyspace import as_string
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
@@ -32,6 +34,7 @@ from raftkv.protocol.messages import (
     TRACED,
     TYPED,
     UNCONFIRMED,
+    CheckBody,
     CheckRangeBody,
     ExistsBody,
     GetBody,
@@ -54,7 +57,14 @@ class ReadRequests:
     """The READ handler of one replica."""
 
     def __init__(
-        self, machine: KvMachine, store: Store, serving: Serving, decisions: Decisions, waits: LockWaits, pins: Pins
+        self,
+        machine: KvMachine,
+        store: Store,
+        serving: Serving,
+        decisions: Decisions,
+        waits: LockWaits,
+        pins: Pins,
+        prefetch: PrefetchQueue,
     ) -> None:
         self._machine = machine
         self._store = store
@@ -62,6 +72,7 @@ class ReadRequests:
         self._decisions = decisions
         self._waits = waits
         self._pins = pins
+        self._prefetch = prefetch
         self.advisory = AdvisoryLocks(machine, decisions, self._grant_advisory)
 
     def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
@@ -70,12 +81,20 @@ class ReadRequests:
             client.when_writable(self._answer_pinned, (client, request_id, decode_read_body(fields), token))
             return
         request = decode_read_body(body)
-        replica = self._serving.require_replica()
         if type(request) is QueueBody:
             self._handle_advisory(client, request_id, request)
             return
-        flags: int = request.flags
         reading = (client, request_id, request, 0.0)
+        if type(request) is ExistsBody or type(request) is CheckBody:
+            rows = rows_of_keys(self._machine.shards, request.keys)
+            self._prefetch.add(rows, 2 * sum(map(len, request.keys)), partial(self._pass_barrier, reading))
+        else:
+            self._pass_barrier(reading)
+
+    def _pass_barrier(self, reading: Reading) -> None:
+        _, _, request, _ = reading
+        flags: int = request.flags
+        replica = self._serving.require_replica()
         if flags & UNCONFIRMED and replica.is_leader:
             self._after_barrier(reading, None)
         else:
@@ -103,7 +122,9 @@ class ReadRequests:
             elif type(request) is GetsBody:
                 answer = self._values_of(request.keys, request.flags)
             elif type(request) is ExistsBody:
-                answer = [each.value is not None for each, _ in self._get_all(request.keys, TYPED)]
+                answer = [each.value is not None for each, _ in self._get_all(request.keys, TYPED, self._header)]
+            elif type(request) is CheckBody:
+                answer = self._machine.reads.versions(self._store.engine, request.shard, request.keys)
             else:
                 answer = LOOKUPS[type(request)](self._machine, self._store.engine, request)
         except Locked as refusal:
@@ -160,7 +181,12 @@ class ReadRequests:
             found = self.look_up(shard, key, is_contended)
         return as_string(found) if found.kind and not flags & TYPED else found, is_contended
 
-    def _get_all(self, keys: Sequence[bytes], flags: int) -> Iterator[tuple[Found, bool]]:
+    def _header(self, shard: int, key: bytes, flags: int) -> tuple[Found, bool]:
+        return self._machine.reads.header(self._store.engine, shard, key), False
+
+    def _get_all(
+        self, keys: Sequence[bytes], flags: int, get: Callable[[int, bytes, int], tuple[Found, bool]]
+    ) -> Iterator[tuple[Found, bool]]:
         """Read the keys in order, and stop at the first that is locked, is not served here, or has the wrong type.
 
         Raise WrongGroup if the first key isn't served here.
@@ -168,7 +194,7 @@ class ReadRequests:
         shards = self._machine.shard_count or 1
         for number, key in enumerate(keys):
             try:
-                result = self._get(shard_of(key, shards), key, flags)
+                result = get(shard_of(key, shards), key, flags)
             except (Locked, WrongType):
                 return
             except WrongGroup:
@@ -181,7 +207,7 @@ class ReadRequests:
         """Return a GET reply for each key, until the reply's size limit is reached."""
         replies: list[list[Any]] = []
         bytes_left = SCAN_BYTES_MAX
-        for found, is_contended in self._get_all(keys, flags):
+        for found, is_contended in self._get_all(keys, flags, self._get):
             replies.append(_get_reply(found, is_contended))
             bytes_left -= len(found.value or b"")
             if bytes_left < 0:

@@ -19,6 +19,7 @@ from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.replica.prefetch import PrefetchQueue
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.exports import ExportRequests
@@ -107,11 +108,12 @@ class ShardKvRole:
         self._decisions = decisions = Decisions(machine, serving)
         self._waits = waits = LockWaits(machine, decisions.flush)
         self.pins = Pins(machine, store, serving)
-        self.reads = ReadRequests(machine, store, serving, decisions, waits, self.pins)
+        self._prefetch = prefetch = PrefetchQueue(store)
+        self.reads = ReadRequests(machine, store, serving, decisions, waits, self.pins, prefetch)
         self._advisory = advisory = self.reads.advisory
         self._throttle = throttle = WriteThrottle(machine)
         self._transactions = Transactions(
-            machine, serving, self._follower, failpoints, decisions, waits, advisory, throttle
+            machine, serving, self._follower, failpoints, decisions, waits, advisory, throttle, prefetch
         )
         self.commits = self._transactions.commits
         machine.shards.history.bytes_max = options.watch_history_bytes
@@ -144,6 +146,7 @@ class ShardKvRole:
         self._transactions.clear()
         self.watches.stop()
         self.pins.stop()
+        self._prefetch.stop()
         self._stop_leading()
 
     def status(self, shows_secrets: bool) -> ShardKvStatus:

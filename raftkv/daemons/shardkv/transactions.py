@@ -9,6 +9,7 @@ from typing import Any, Final
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.map_follower import MapFollower
+from raftkv.daemons.replica.prefetch import ROWS_MIN, PrefetchQueue
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
 from raftkv.daemons.shardkv.decisions import Decisions
@@ -87,6 +88,7 @@ class Transactions:
         waits: LockWaits,
         advisory: AdvisoryLocks,
         throttle: WriteThrottle,
+        prefetch: PrefetchQueue,
     ) -> None:
         self.replica: Replica | None = None
         self.commits: Counter[str] = Counter()
@@ -100,6 +102,7 @@ class Transactions:
         self._waits = waits
         self._advisory = advisory
         self._throttle = throttle
+        self._prefetch = prefetch
         self._map_time_sent_ms = 0
         """The last map time that this leader has proposed to the log; see `_log_map_time`."""
 
@@ -138,8 +141,11 @@ class Transactions:
         if number in machine.above:  # a new group serves for a moment before it has the cluster's level
             raise Busy(machine.too_early(number)[REASON])
         request = Request(client, request_id, raw, command)
-        if self._throttle.budgets and number in (TXN_COMMIT, TXN_PREPARE, TXN_VOTE):
-            self._throttle.submit(_shards_of(command), client, request_id, len(raw), partial(self._write, request))
+        if number in (TXN_COMMIT, TXN_PREPARE, TXN_VOTE):
+            if len(raw) > 3 * ROWS_MIN:  # each key takes at least three bytes
+                self._prefetch.add(machine.header_reads([command]), len(raw), partial(self._admit, request))
+            else:
+                self._admit(request)
             return
         if number == TXN_ABORT or (number == TXN_DECIDE and command[IS_COMMIT]):
             self._decisions.hold(command, partial(self._submit, request))
@@ -155,10 +161,16 @@ class Transactions:
         if number == TXN_LOCK:
             raise_if_refused(machine.participants.refuse_locks(command[LOCK_SHARD], command[LOCK_KEYS]))
             self._lock(request)
-        elif number == TXN_COMMIT:
-            self._commit(request)
         else:
             self._submit(request)
+
+    def _admit(self, request: Request) -> None:
+        """Continue with a commit, prepare or vote whose rows are prefetched."""
+        if self._throttle.budgets:
+            shards, write = _shards_of(request.command), partial(self._write, request)
+            self._throttle.submit(shards, request.client, request.request_id, len(request.raw), write)
+        else:
+            self._write(request)
 
     def _write(self, request: Request) -> None:
         """Continue with a commit, prepare or vote that the throttle has let through."""

@@ -12,6 +12,7 @@ from typing import Any, Final, final
 import msgpack
 
 from raftkv.protocol.errors import TooLarge
+from raftkv.protocol.long_work import PROGRESS_BYTES, note_progress
 
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 WORK_BYTES_MAX: Final = 32 * 1024 * 1024
@@ -47,6 +48,8 @@ class Budget:
         self.sent_bytes = 0
 
     def spend(self, work_bytes: int) -> None:
+        if self.work_bytes % PROGRESS_BYTES + work_bytes >= PROGRESS_BYTES:
+            note_progress()
         self.work_bytes += work_bytes
         if self.work_bytes > WORK_BYTES_MAX * self.scale:
             raise TooLarge("the work on collections, in bytes of pages,", WORK_BYTES_MAX * self.scale)

@@ -9,6 +9,7 @@ Keys:
     collection_rows, collection_writes
                    store collections in rows, and execute writes to them
     receipts       the elements that blocking pops have taken, and large replies
+    header_reads   predicts which rows a request reads only for their headers
     delete_marks   the versions of recently deleted keys, for Redis' WATCH
     history        the recent changes, in memory; watch_reads answers watchers' polls from them
 

@@ -57,7 +57,7 @@ from raftkv.storage.engine import Reach
 
 if TYPE_CHECKING:
     from raftkv.machines.group.shards import Shard, Shards
-    from raftkv.storage.engine import Overlay, RowSource
+    from raftkv.storage.engine import Overlay, RowSource, StorageEngine
 
 TRACE_BUCKETS: Final = 1_024
 """A shard's keys are hashed into this many buckets. For each, a replica remembers the revision of its last delete."""
@@ -106,6 +106,11 @@ class Keyspace:
         if row[VALUE_FLAGS_OFFSET]:
             return as_string(self._read_flagged(shard, key, row)).value
         return row[VALUE_HEADER_BYTES:]
+
+    def read_header(self, engine: StorageEngine, shard: Shard, key: bytes) -> Found:
+        """Like `read`, but the value may be truncated, and an absent key has no trace."""
+        row = engine.head(shard.value_prefix + key)
+        return Found(None, self._absent_version(shard)) if row is None else self.decode(shard, key, row)
 
     def last_version(self, engine: RowSource, shard: Shard, key: bytes, absent: Found) -> int:
         """Return an upper bound of the versions that an absent key has had. `absent` is the result of `read`."""
@@ -253,6 +258,13 @@ class Keyspace:
             return self._read_flagged(shard, key, row)
         return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
 
+    def live_version(self, view: Overlay, shard: Shard, key: bytes) -> int:
+        """Return `live(...).version`, which needs only the row's header."""
+        row = view.head(shard.value_prefix + key)
+        if row is None or not self.is_live(shard, row):
+            return 0
+        return int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES])
+
     def unpurged(self, rows: Overlay | RowSource, shard: Shard, key: bytes) -> Found:
         """Like `live`, but an expired key remains until its purge. The result has no remaining time."""
         row = rows.get(shard.value_prefix + key)
@@ -263,7 +275,7 @@ class Keyspace:
 
     def version(self, view: Overlay, shard: Shard, key: bytes) -> int:
         """Return the key's version, by which a transaction detects whether the key has changed since it was read."""
-        row = view.get(shard.value_prefix + key)
+        row = view.head(shard.value_prefix + key)
         if row is None:
             return self._absent_version(shard)
         _, version = unpack_value(row)
@@ -306,7 +318,7 @@ class Keyspace:
 
     def remove(self, view: Overlay, shard: Shard, key: bytes) -> None:
         """Delete a key at the shard's current revision, if it has a row."""
-        row = view.get(shard.value_prefix + key)
+        row = view.head(shard.value_prefix + key)
         if row is not None:
             self._remove(view, shard, DELETE, key, row)
 
@@ -327,7 +339,7 @@ class Keyspace:
 
     def delete(self, view: Overlay, shard: Shard, key: bytes) -> bool:
         """Delete a key at the shard's next revision. Return False, and change nothing, if it is absent or expired."""
-        row = view.get(shard.value_prefix + key)
+        row = view.head(shard.value_prefix + key)
         if row is None or (row[VALUE_FLAGS_OFFSET] and self._has_expired(shard, row)):
             return False
         self.next_revision(shard)
@@ -337,7 +349,7 @@ class Keyspace:
     def commit(self, view: Overlay, shard: Shard, writes: list[tuple[bytes, Item | None]]) -> int:
         """Apply a transaction's writes at one new revision, and return it; the current one if nothing changes."""
         changes = [
-            (key, item) for key, item in writes if item is not None or view.get(shard.value_prefix + key) is not None
+            (key, item) for key, item in writes if item is not None or view.head(shard.value_prefix + key) is not None
         ]
         if changes:
             self.next_revision(shard)
@@ -360,7 +372,7 @@ class Keyspace:
         checks = self.expiry.take_due(view, shard, rows_max)
         for index_key, key, is_suffix in checks:
             view.delete(index_key)
-            row = None if is_suffix else view.get(shard.value_prefix + key)
+            row = None if is_suffix else view.head(shard.value_prefix + key)
             if row is None:
                 continue
             expires_ms = expiry_of(row)
@@ -447,7 +459,7 @@ class Keyspace:
         clock_ms = self._shards.clock_ms(shard)
         if ttl_ms:
             expires_ms = min(clock_ms + ttl_ms, NUMBER_MAX)
-        before = view.get(row_key)
+        before = view.head(row_key)
         # A live value that expires no later than the new one already has an early enough check.
         if before is None or not clock_ms < expiry_of(before) <= expires_ms:
             self.expiry.schedule(view, shard, expires_ms, key)

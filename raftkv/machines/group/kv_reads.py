@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
     from raftkv.machines.group.placement import Placement
     from raftkv.machines.group.shards import Shard, Shards
-    from raftkv.storage.engine import RowSource
+    from raftkv.storage.engine import RowSource, StorageEngine
 
 _PAIR_KEY: Final = 0
 """The position of the key in each item of a scan's page."""
@@ -63,9 +63,13 @@ class Reads:
             raise errors.Conflict([key])
         return self._collections.pages(engine, self._shards.serving[number], key, found.value, numbers)
 
-    def versions(self, engine: RowSource, number: int, keys: Sequence[bytes]) -> list[int]:
+    def header(self, engine: StorageEngine, number: int, key: bytes) -> Found:
+        """Like `get`, for a caller that doesn't need the value: it may be truncated."""
+        return self._keyspace.read_header(engine, self._readable(number, key, False), key)
+
+    def versions(self, engine: StorageEngine, number: int, keys: Sequence[bytes]) -> list[int]:
         """Return the keys' versions in one applied state, with which a transaction validates its reads."""
-        return [self.get(engine, number, key).version for key in keys]
+        return [self.header(engine, number, key).version for key in keys]
 
     def _readable(self, number: int, key: bytes, may_be_stale: bool) -> Shard:
         shard = self._shards.serving.get(number)

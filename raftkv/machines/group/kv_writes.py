@@ -179,5 +179,5 @@ class Writes:
 
     def _refuse_version(self, view: Overlay, shard: Shard, key: bytes, if_version: int) -> Result | None:
         """Return the refusal unless the key is at `if_version`. Here an absent key counts as version 0."""
-        version = self._keyspace.live(view, shard, key).version
+        version = self._keyspace.live_version(view, shard, key)
         return None if version == if_version else [VERSION_MISMATCH, version]

@@ -98,6 +98,7 @@ class Nemesis:
             process.set_clock_rate(1.0)
             process.media.heal()
             process.engine_stalls = False
+            process.long_entries.clear()
             process.power_lasts_steps = None
             if process.disk is not None:
                 process.disk.power_lasts_steps = None

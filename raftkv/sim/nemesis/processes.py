@@ -207,6 +207,17 @@ def slow_cpu(nemesis: Nemesis) -> Undo | None:
 
 
 @lasting(an_instant)
+def long_entry(nemesis: Nemesis) -> Undo | None:
+    """Applying the next entry blocks each replica of a group for about an election timeout, or longer."""
+    group = nemesis.some_group()
+    seconds = nemesis.rng.uniform(0.3, 2.5)
+    nemesis.say(f"the next entry of {group.name} takes {seconds:.1f} s")
+    for process in group.processes:
+        process.long_entries.append(seconds * nemesis.rng.uniform(0.5, 1.0))
+    return nothing
+
+
+@lasting(an_instant)
 def transfer(nemesis: Nemesis) -> Undo | None:
     """A leader is asked to hand its leadership over, to the best replica or a random one."""
     group = nemesis.some_group()

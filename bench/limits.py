@@ -1,0 +1,379 @@
+"""Send a request at each size limit of docs/limits.md, and measure how long it delays another client of the group.
+
+    python -m bench.limits [--only NAME,…] [--large-values N]
+
+The cluster has two groups and coordinators, with three replicas each and the default election timeout. The other client
+alternates a put and a get. The script fails if a request fails, or if any group holds an election.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import random
+import time
+from collections.abc import Callable, Iterator
+
+import redis
+
+from bench.common import cpu_s, parser_of, temporary_cluster
+from bench.timeline import SPAWN
+from raftkv import SyncRaftKV
+from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError
+from raftkv.protocol.limits import FRAME_BYTES_MAX, KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
+from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.transport.channel import Channel
+from tests.system.cluster import Cluster
+
+MIB = 1 << 20
+TIMEOUT_S = 60.0
+ARGUMENTS_MAX = 131_072
+CASES = {}
+
+
+def case(function):
+    """Register a generator that prepares data, yields, and then sends the measured request."""
+    CASES[function.__name__] = function
+    return function
+
+
+class Bench:
+    """Clients of the cluster, and keys. `here` is a hash tag of group 1, and `there` one of group 2."""
+
+    def __init__(self, cluster: Cluster, large_values: int) -> None:
+        self.cluster = cluster
+        self.large_values = large_values
+        self.kv = cluster.client(TIMEOUT_S)
+        self.redis = redis.Redis(port=cluster.leader(1).redis_port, socket_timeout=TIMEOUT_S, retry=None)
+        self.call = self.redis.execute_command
+        self.here, self.there = (b"{%s}" % cluster.key_of(gid) for gid in (1, 2))
+        self.key = b""
+        """Differs from case to case, and is the prefix of `keys`."""
+
+    def keys(self, count: int, tag: bytes = b"") -> list[bytes]:
+        return [b"%s%s:%06d" % (tag, self.key, number) for number in range(count)]
+
+    def stored(self, count: int, value_bytes: int, tag: bytes = b"") -> list[bytes]:
+        """Store JSON documents, which the engine has to decompress, and return their keys."""
+        record = json.dumps({"id": 1, "name": "customer", "active": True}).encode()
+        value, keys = (record * (value_bytes // len(record) + 1))[:value_bytes], self.keys(count, tag)
+        self.kv.put_many((key, value) for key in keys)
+        return keys
+
+    def members(self, count: int) -> list[bytes]:
+        return [b"user:%d" % number for number in random.Random(0).sample(range(count), count)]
+
+    def multi(self, commands) -> None:
+        with self.redis.pipeline() as pipeline:
+            for command in commands:
+                pipeline.execute_command(*command)
+            pipeline.execute()
+
+
+# ---- native clients
+
+
+@case
+def key_and_value(b: Bench):
+    yield
+    b.kv.put(b.key.ljust(KEY_BYTES_MAX), random.randbytes(VALUE_BYTES_MAX))
+
+
+def _full_transaction(b: Bench, keys: list[bytes]):
+    value = random.randbytes(TXN_BYTES_MAX // len(keys) - max(map(len, keys)))
+    yield
+    b.kv.commit_if({}, dict.fromkeys(keys, value))
+
+
+@case
+def transaction(b: Bench):
+    yield from _full_transaction(b, b.keys(TXN_KEYS_MAX))
+
+
+@case
+def transaction_across_groups(b: Bench):
+    yield from _full_transaction(b, b.keys(TXN_KEYS_MAX - 1) + b.keys(1, b.there))
+
+
+@case
+def transaction_of_long_keys(b: Bench):
+    yield from _full_transaction(b, [key.ljust(KEY_BYTES_MAX) for key in b.keys(TXN_BYTES_MAX // KEY_BYTES_MAX)])
+
+
+@case
+def transaction_ranges(b: Bench):
+    b.stored(TXN_KEYS_MAX - 1_000, 100)
+    with b.kv.transaction() as txn:
+        for number in range(1_024):
+            txn.count(b"%s:%05d" % (b.key, number))
+        txn.put(b.key, b"")
+        yield
+
+
+@case
+def transaction_scan(b: Bench):
+    b.stored(64, MIB - 100)
+    yield
+    with b.kv.transaction() as txn:
+        list(txn.scan(b.key))
+        txn.put(b.here, b"")
+
+
+@case
+def transaction_locks(b: Bench):
+    yield
+    with b.kv.transaction() as txn:
+        txn.lock(*b.keys(TXN_KEYS_MAX))
+
+
+@case
+def exists_and_delete_large_values(b: Bench):
+    keys = b.stored(b.large_values, MIB)
+    yield
+    b.kv.existing(keys[::2])
+    b.kv.commit_if({}, dict.fromkeys(keys))
+
+
+@case
+def delete_prefix_of_large_values(b: Bench):
+    b.stored(min(b.large_values, 600), MIB)
+    yield
+    b.kv.delete_prefix(b.key)
+
+
+@case
+def message(b: Bench):
+    """A frame of the largest size, with nearly the most items. No valid request is as large."""
+    body = [0, [bytes(13)] * 1_000_000, bytes(FRAME_BYTES_MAX - 15_001_000)]
+    yield
+    asyncio.run(_send(b.cluster.leader(1).address, body))
+
+
+async def _send(address: str, body: list) -> None:
+    channel = await Channel.open(address, Hello.of_client())
+    with contextlib.closing(channel), contextlib.suppress(BadRequest, Malformed):
+        await channel.request(Verb.READ, body, timeout_s=TIMEOUT_S)
+
+
+# ---- Redis clients
+
+
+@case
+def redis_arguments(b: Bench):
+    keys = b.stored(ARGUMENTS_MAX - 1, 10)
+    yield
+    b.call("MGET", *keys)
+
+
+@case
+def redis_command_size(b: Bench):
+    yield
+    b.call("ECHO", bytes(32 * MIB - 100))
+
+
+@case
+def redis_reply(b: Bench):
+    keys = b.stored(64, MIB - 100)
+    yield
+    b.call("MGET", *keys)
+
+
+@case
+def redis_delete_across_nodes(b: Bench):
+    keys = b.stored(min(b.large_values, 255), MIB) + b.stored(1, 1, b.there)
+    yield
+    b.call("DEL", *keys)
+
+
+@case
+def redis_delete_large_values(b: Bench):
+    keys = b.stored(b.large_values, MIB)
+    yield
+    b.call("DEL", *keys)
+
+
+@case
+def sadd_and_spop(b: Bench):
+    members = b.members(125_000)
+    yield
+    b.call("SADD", b.key, *members)
+    b.call("SPOP", b.key, 90_000)
+
+
+@case
+def zadd_and_range_removal(b: Bench):
+    arguments = [each for number, member in enumerate(b.members(65_000)) for each in (number * 7919 % 100_003, member)]
+    yield
+    b.call("ZADD", b.key, *arguments)
+    b.call("ZREMRANGEBYSCORE", b.key, 0, 50_000)
+
+
+@case
+def zadd_in_transaction_across_groups(b: Bench):
+    arguments = [each for number, member in enumerate(b.members(60_000)) for each in (number * 7919 % 100_003, member)]
+    yield
+    b.multi([("ZADD", b.key, *arguments), ("SET", b.there, "")])
+
+
+@case
+def hset_and_copy(b: Bench):
+    arguments = [each for member in b.members(60_000) for each in (member, b"value")]
+    yield
+    b.call("HSET", b.key, *arguments)
+    b.call("COPY", b.key, b.key + b"copy")
+
+
+@case
+def rpush_and_lpop(b: Bench):
+    elements = [random.randbytes(1_000) for _ in range(8_000)]
+    yield
+    b.call("RPUSH", b.key, *elements)
+    b.call("LPOP", b.key, len(elements))
+
+
+@case
+def large_collection_read(b: Bench):
+    for _ in range(10):
+        b.call("RPUSH", b.key, *[bytes(120)] * 50_000)
+    yield
+    b.call("LRANGE", b.key, 0, -1)
+
+
+@case
+def stream_entry(b: Bench):
+    fields = [b"abcd"] * 130_000
+    yield
+    b.call("XADD", b.key, "*", *fields)
+
+
+@case
+def multi(b: Bench):
+    commands = [("HSET", key, *[b"%020d" % number for number in range(6)]) for key in b.keys(10_000)]
+    yield
+    b.multi(commands)
+
+
+@case
+def multi_size(b: Bench):
+    commands = [("MSET", *[each for _ in range(12) for each in (b.key, bytes(100))])] * 10_000
+    yield
+    b.multi(commands)
+
+
+@case
+def watch(b: Bench):
+    keys = b.stored(min(b.large_values, 1_000), MIB // 4)
+    yield
+    with b.redis.pipeline() as pipeline:
+        pipeline.watch(*keys)
+        pipeline.multi()
+        pipeline.set(b.key, "")
+        pipeline.execute()
+
+
+@case
+def script(b: Bench):
+    b.stored(63, MIB)
+    source = "for i = 0, 62 do redis.call('get', ARGV[1] .. string.format(':%06d', i)) end --".ljust(MIB, "x")
+    yield
+    b.call("EVAL", source, 0, b.key)
+
+
+@case
+def lcs(b: Bench):
+    first, second = b.keys(2)
+    b.kv.put_many({first: random.randbytes(11_500), second: random.randbytes(11_500)})
+    yield
+    b.call("LCS", first, second)
+
+
+@case
+def publish(b: Bench):
+    with b.redis.pubsub() as subscriber:
+        subscriber.subscribe("c" * 8_192)
+        subscriber.get_message(timeout=TIMEOUT_S)
+        yield
+        b.call("PUBLISH", "c" * 8_192, bytes(8 * MIB))
+        subscriber.get_message(timeout=TIMEOUT_S)
+
+
+@case
+def keys_pattern(b: Bench):
+    b.call("SELECT", 1)
+    for start in range(0, 95_000, 5_000):
+        b.call("MSET", *[each for n in range(start, start + 5_000) for each in (b"%s%0160d" % (b.here, n), "")])
+    yield
+    b.call("KEYS", "*" + "?" * 100 + "*" * 16_000)
+    b.call("SELECT", 0)
+
+
+# ---- the measurement
+
+
+def _bystander(controllers: tuple[str, ...], key: bytes, longest_s, stop) -> None:
+    with SyncRaftKV(controllers, timeout_s=TIMEOUT_S) as kv:
+        while not stop.is_set():
+            for request in (lambda: kv.put(key, b"v"), lambda: kv.get(key)):
+                began_s = time.monotonic()
+                request()
+                longest_s.value = max(longest_s.value, time.monotonic() - began_s)
+            time.sleep(0.005)
+
+
+def _terms(cluster: Cluster) -> int:
+    groups = [*cluster.groups.values(), cluster.coordinators]
+    return sum(max(process.status()["term"] for process in group) for group in groups)
+
+
+def _settle(cluster: Cluster) -> None:
+    """Wait until the replicas of each group have applied what their leader had, so that their delays count too."""
+    for group in cluster.groups.values():
+        index = max(process.status()["applied_index"] for process in group)
+        while min(process.status()["applied_index"] for process in group) < index:
+            time.sleep(0.05)
+    time.sleep(0.3)
+
+
+def measure(bench: Bench, name: str, steps: Callable[[Bench], Iterator[None]], longest_s) -> bool:
+    """Run a case, print its line, and return whether it has passed."""
+    cluster, bench.key = bench.cluster, bench.here + name.encode()
+    running = steps(bench)
+    next(running)
+    _settle(cluster)
+    leader, terms, outcome = [cluster.leader(1)], _terms(cluster), ""
+    longest_s.value, began_s, before_s = 0.0, time.monotonic(), cpu_s(leader)
+    try:
+        next(running, None)
+    except (redis.RedisError, RaftKVError) as error:
+        outcome = f"  FAILED: {error}"
+    took_s, used_s = time.monotonic() - began_s, cpu_s(leader) - before_s
+    _settle(cluster)
+    elections = _terms(cluster) - terms
+    figures = f"{took_s:5.2f} s, leader's CPU {used_s:5.2f} s, others delayed {longest_s.value:4.2f} s"
+    print(f"{name:34} {figures}, {elections} elections{outcome}", flush=True)
+    return not elections and not outcome
+
+
+def main() -> None:
+    parser = parser_of(__doc__)
+    parser.add_argument("--only", default=",".join(CASES))
+    parser.add_argument("--large-values", type=int, default=2_000, help="how many values of 1 MiB are deleted at once")
+    options = parser.parse_args()
+    with temporary_cluster(options.data_dir, groups=2, controllers=1, coordinators=3, redis="plain") as cluster:
+        bench, longest_s, stop = Bench(cluster, options.large_values), SPAWN.Value("d"), SPAWN.Event()
+        bystander = SPAWN.Process(target=_bystander, args=(cluster.controller_addresses, bench.here, longest_s, stop))
+        bystander.start()
+        try:
+            while not longest_s.value and bystander.is_alive():
+                time.sleep(0.1)
+            passed = [measure(bench, name, CASES[name], longest_s) for name in options.only.split(",")]
+        finally:
+            stop.set()
+            bystander.join()
+            bench.kv.close()
+    raise SystemExit(not all(passed) or bystander.exitcode)
+
+
+if __name__ == "__main__":
+    main()
