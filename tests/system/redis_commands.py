@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 
 def _forms(text: str) -> list[str]:
@@ -19,6 +19,10 @@ WORDS = {
     "B": "0 1 1 2",
     "D": "0 0 1 10 16 x",
     "U": "bit byte BIT x",
+    "INT": "u1 u4 u8 u8 u16 u31 u63 i1 i5 i8 i8 i16 i33 i63 i64 i64 u64 I8",
+    "AT": "0 0 0 1 3 7 8 13 100 #0 #1 #2 #9 #-1",
+    "BY": "0 1 -1 7 100 127 128 -128 -129 255 256 70000 4611686018427387904 -4611686018427387904 9223372036854775807 x",
+    "OVER": "wrap sat SAT sat fail FAIL x",
 }
 FORMS = _forms("""
 set K V; set K V; set K V; set K V ex 100000; mset K V K V; get K; mget K K K; del K K; getdel K; incr K; append K V
@@ -27,6 +31,9 @@ setbit K N B; bitcount K; bitcount K N; bitcount K N N; bitcount K N N U; lcs K 
 lcs K K idx minmatchlen N withmatchlen; lcs K K idx len; rename K K; renamenx K K; copy K K; copy K K replace
 copy K K db D; copy K K replace db D; copy K K db; move K D; dbsize; keys a*; select 0; select 1; select 10
 publish K V; spublish K V; pubsub numsub K; object nothing K
+bitfield K set INT AT BY get INT AT; bitfield K overflow OVER incrby INT AT BY incrby INT AT BY
+bitfield K incrby INT AT BY overflow OVER set INT AT BY; bitfield K get INT AT overflow OVER
+bitfield_ro K get INT AT; bitfield_ro K set INT AT BY
 """)  # fmt: skip
 
 TYPED_KEYS = {"H": "h {t}h", "L": "l {t}l l2", "S": "s {t}s s2", "Z": "z {t}z", "X": "x {t}x"}
@@ -109,6 +116,7 @@ class Commands:
     """Makes commands on strings."""
 
     words = WORDS
+    forms: Sequence[str] = FORMS
     depths: tuple[int, ...] = (1, 1, 8)
     """How many results of `take` a pipeline may have."""
 
@@ -138,7 +146,7 @@ class Commands:
         return self.rng.choice(self.words[form].split()) if form in self.words else form
 
     def plain(self) -> list[str]:
-        return [self.word(form) for form in self.rng.choice(FORMS).split()]
+        return [self.word(form) for form in self.rng.choice(self.forms).split()]
 
     def single(self) -> list[str]:
         rng = self.rng
@@ -155,6 +163,12 @@ class Commands:
             lines.append(f"out[#out + 1] = {call}")
         lines.append(rng.choice(("return out",) * 5 + ("error('enough')",)))
         return [rng.choice(("eval",) * 7 + ("eval_ro",)), "\n".join(lines), str(len(keys)), *keys]
+
+
+class BitfieldCommands(Commands):
+    """Makes only BITFIELD commands, and reads of their values."""
+
+    forms = (*(form for form in FORMS if form.startswith("bitfield")), "get K")
 
 
 class CollectionCommands(Commands):

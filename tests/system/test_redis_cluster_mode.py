@@ -66,6 +66,13 @@ def test_a_script_may_use_the_keys_of_its_node_only(cluster: Cluster) -> None:
         assert "not allowed in cluster mode" in str(resp.ask("move", far, 1))
 
 
+def test_role_names_the_leader(cluster: Cluster) -> None:
+    leader = cluster.leader(1)
+    with Resp(leader.redis_port) as master, Resp(cluster.follower(1).redis_port) as replica:
+        assert master.ask("role")[0] == b"master" and master.ask("wait", 1, 0) == 1
+        assert replica.ask("role")[:4] == [b"slave", b"127.0.0.1", leader.redis_port, b"connected"]
+
+
 def test_a_sharded_channel_is_heard_at_any_node(cluster: Cluster) -> None:
     with Resp(cluster.follower(1).redis_port) as listener, Resp(cluster.leader(2).redis_port) as sender:
         listener.ask("ssubscribe", "news")

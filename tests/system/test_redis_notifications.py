@@ -96,6 +96,7 @@ def test_events_that_differ_from_redis(shared_cluster: Cluster) -> None:
 
         kv.put("{t}a", "1", ttl_s=100)
         expect("incr {t}a", "a set, a expire, a set")
+        expect("bitfield {t}a get u8 0; bitfield {t}a incrby u8 0 1", "a set")
         expect("rename {t}a {t}b", "a del, b set, b expire")
         expect("multi; set {t}a 1; incr {t}a; persist {t}b; set {t}c 1; del {t}c; exec", "a set, b set")
         expect("rpush {t}l a b; ltrim {t}l 0 -1; lmove {t}l {t}m left right", "l rpush, l lpop, m rpush")

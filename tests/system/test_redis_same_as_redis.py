@@ -14,8 +14,16 @@ import hiredis
 import pytest
 
 from raftkv.daemons.redis import collection_table
+from raftkv.daemons.redis.table import SPECS
 from tests.system.cluster import Cluster
-from tests.system.redis_commands import SAMPLES, UNORDERED, CollectionCommands, Commands, LargeCommands
+from tests.system.redis_commands import (
+    SAMPLES,
+    UNORDERED,
+    BitfieldCommands,
+    CollectionCommands,
+    Commands,
+    LargeCommands,
+)
 from tests.system.resp import TOO_LATE, Resp, packed, redis_server
 from tests.waiting import HANG_S, attempts
 
@@ -250,6 +258,43 @@ msetnx k1 x k9 y
 get k9
 msetnx m1 x m2 y
 msetnx m1
+bitfield bits
+bitfield bits get u8 0
+exists bits
+bitfield bits overflow fail set u2 100 9
+strlen bits
+expire bits 100
+bitfield bits set i64 0 -1 incrby i64 0 -9223372036854775808 overflow sat incrby i64 0 9223372036854775807
+bitfield bits overflow sat set u8 #1 -1 incrby u63 3 -9223372036854775808 incrby i5 7 -9223372036854775808
+ttl bits
+get bits
+bitfield bits set u8 0 1 get u8
+bitfield bits set u8 0 1 overflow
+bitfield bits foo u8 0
+bitfield bits get u0 0
+bitfield bits get i65 0
+bitfield bits get u08 0
+bitfield bits get u8 4294967295
+bitfield bits get u8 4294967296
+bitfield bits get u8 #536870912
+bitfield bits get u8 #
+bitfield_ro bits overflow sat get u8 0
+bitfield_ro bits incrby u8 0 0
+bitfield_ro
+del bits
+memory usage bits
+memory usage bits samples 0
+memory usage bits samples
+memory usage bits samples -1
+memory usage bits samples x
+memory usage bits foo 1
+memory usage
+memory foo
+wait x 0
+wait 0 x
+wait 0 -1
+wait 0
+role x
 dbsize
 keys m*
 keys
@@ -589,6 +634,7 @@ def compare_random(real_port: int, port: int, protocol: int, commands: Commands,
     ("kind", "pipelines"),
     [
         (Commands, 150),
+        (BitfieldCommands, 40),
         (CollectionCommands, 150),
         # Beside other tests, set algebra on these can exceed the gateway's deadline of 4 s.
         pytest.param(LargeCommands, 60, marks=pytest.mark.release),
@@ -644,6 +690,45 @@ def test_the_same_descriptions_of_commands_on_collections(ports: Ports) -> None:
     with Resp(ports[0]) as real, Resp(ports[1][0]) as ours:
         mine, theirs = ([entry[:7] for entry in resp.ask("command", "info", *names)] for resp in (ours, real))
     assert mine == theirs
+
+
+def test_the_same_categories(ports: Ports) -> None:
+    """Redis describes subcommands separately, and only its admins may run ROLE."""
+    names = [spec.name for spec in SPECS if not spec.subcommands and spec.name != "role"]
+    with Resp(ports[0]) as real, Resp(ports[1][0]) as ours:
+        mine, theirs = ({each[0]: each[6] for each in resp.ask("command", "info", *names)} for resp in (ours, real))
+    assert mine == theirs
+
+
+def test_client_info_begins_with_the_same_fields(ports: Ports) -> None:
+    with Resp(ports[0]) as real, Resp(ports[1][0]) as ours:
+        mine, theirs = (dict(each.split(b"=") for each in resp.ask("client", "info").split()) for resp in (ours, real))
+    assert list(mine)[: len(theirs)] == list(theirs) and int(mine[b"fd"]) > 2
+    for name in b"flags db multi argv-mem multi-mem omem events cmd user redir resp".split():
+        assert mine[name] == theirs[name], name
+
+
+def test_every_node_estimates_the_same_memory_usage(ports: Ports) -> None:
+    with Resp(ports[1][0]) as resp:
+        resp.ask("del", "sized")
+        resp.ask("sadd", "sized", *(f"{number:0200}" for number in range(2_000)))
+    for port in ports[1]:
+        with Resp(port) as resp:
+            assert resp.ask("memory", "usage", "sized", "samples", 0) == 400_005
+            assert resp.ask("eval", "return redis.call('memory', 'usage', 'sized')", 0) == 400_005
+
+
+def test_a_script_may_keep_cursors_in_numbers(ports: Ports) -> None:
+    script = """
+        local cursor, count = 0, 0
+        repeat
+            local page = redis.call('scan', tostring(cursor), 'match', 'paged*', 'count', 5)
+            cursor, count = tonumber(page[1]), count + #page[2]
+        until cursor == 0
+        return count"""
+    with Resp(ports[1][0]) as resp:
+        resp.ask("mset", *(f"paged{number // 2}" for number in range(60)))
+        assert resp.ask("eval", script, 0) == 30
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,8 @@ A module imports only from those listed below it:
     worker/       the process that runs scripts
     admission     the checks that every command passes
     table         the command table
-    collection_table  its rows for collections
+    categories    the ACL categories of its rows
+    collection_table  the table's rows for collections
     permissions   compares a command with a user's permissions
     commands/     one function for each command
     gateway       state shared by the sessions of one node

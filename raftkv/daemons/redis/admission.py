@@ -11,7 +11,7 @@ from raftkv.daemons.redis.execution.command import Command, Kind, Spec, has_arit
 from raftkv.daemons.redis.execution.view import check_key
 from raftkv.daemons.redis.permissions import Forbidden, lack_of
 from raftkv.daemons.redis.session.state import Session
-from raftkv.daemons.redis.table import HELP, find
+from raftkv.daemons.redis.table import HELP, IN_WORKER, LONG_ARGUMENTS_MIN, find
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import SHOWN_BYTES, Refusal, shown, without_secrets
 from raftkv.protocol.users import READ, WRITE, Permissions
@@ -25,6 +25,8 @@ def admit(session: Session, request: Request) -> Command:
     spec = _spec_for_script(session, request) if session.is_script else _spec_for_client(session, request)
     if spec.subcommands is not None and len(request) > 1:
         spec = _check_subcommand(spec, spec.subcommands, request)
+    elif spec.is_costly and len(request) >= LONG_ARGUMENTS_MIN:
+        spec = IN_WORKER.get(spec.name, spec)
     if spec.find_keys is not None:
         check_target_database(request, session.databases_obstacle())
     database = session.multi.database if session.multi.is_open else session.database

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftkv.daemons.redis.pipeline import Pipeline
 from raftkv.daemons.redis.session.login import is_stranger
-from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.session.state import Buffers, Session
 from raftkv.daemons.redis.wire.errors import DISCONNECT
 from raftkv.daemons.redis.wire.parser import Parser, ProtocolError
 from raftkv.daemons.redis.wire.replies import error_line
@@ -155,6 +155,18 @@ class RedisConnection(asyncio.Protocol):
     def is_broken(self) -> bool:
         """Whether the socket has failed, but `connection_lost` hasn't been called yet. Writes are dropped then."""
         return self.transport is not None and self.transport.is_closing()
+
+    def buffers(self) -> Buffers:
+        socket = None if self.transport is None else self.transport.get_extra_info("socket")
+        queue = self.pipeline.queue
+        return Buffers(
+            -1 if socket is None else socket.fileno(),
+            self._is_reading,
+            self._parser.held_bytes + len(self._unparsed),
+            self._queue_bytes or (sum(map(len, queue[0])) if queue else 0),
+            self.pipeline.output_bytes,
+            self.unsent_bytes,
+        )
 
     def push(self, message: bytes) -> None:
         if not self.pipeline.output:

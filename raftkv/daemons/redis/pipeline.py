@@ -107,7 +107,8 @@ class Pipeline:
             session.confirm()
         try:
             command = self._admit(request, 0)
-            session.last_command = command.spec.name
+            spec = command.spec
+            session.last_command = spec.name if spec.subcommands is None else spec.permission_of(request)[0]
             session.timeout.deadline_s = session.active_s + (
                 HALF_CLOSED_TIMEOUT_S if self.is_half_closed else TIMEOUT_S
             )

@@ -7,13 +7,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.daemons.access.operations import ANYONE
 from raftkv.daemons.redis import collection_table, permissions
+from raftkv.daemons.redis.categories import categories_of
 from raftkv.daemons.redis.commands import (
+    bitfields,
     clients,
     connection,
     dumps,
     expiry,
     keys,
     lcs,
+    memory,
     pubsub,
     ranges,
     scans,
@@ -51,13 +54,7 @@ def _command(gateway: Gateway, session: Session, args: Request) -> Any:
 @cache
 def _described(spec: Spec) -> Any:
     flags = [Status(flag.encode()) for flag in spec.flags]
-    names = [
-        "write" if "write" in spec.flags else "read" if "readonly" in spec.flags else "connection",
-        collection_table.CATEGORIES.get(spec.name),
-        "fast" if "fast" in spec.flags else "slow",
-        "blocking" if "blocking" in spec.flags else None,
-    ]
-    categories = [Status(f"@{name}".encode()) for name in names if name]
+    categories = [Status(f"@{name}".encode()) for name in categories_of(spec)]
     entry = [spec.name.encode(), spec.arity, flags, spec.first, spec.last, spec.step, categories, [], [], []]
     return Encoded(encode(entry, False))
 
@@ -132,6 +129,11 @@ SPECS: Final = (
     Spec("getbit", 3, Kind.READ, _READ, ranges.getbit, _ONE, needs=READ),
     Spec("setbit", 4, Kind.UPDATE, _MANY, ranges.setbit, _ONE, is_costly=True, needs=WRITE),
     Spec("bitcount", -2, Kind.READ, "readonly", ranges.bitcount, _ONE, is_costly=True, needs=READ),
+    Spec("bitfield", -2, Kind.UPDATE, _MANY, bitfields.bitfield, _ONE, is_costly=True, needs=WRITE),
+    Spec("bitfield_ro", -2, Kind.READ, _READ, bitfields.bitfield, _ONE, is_costly=True, needs=READ),
+    Spec("memory", -2, Kind.READ, "readonly", memory.usage, (2, 2, 1), is_costly=True, subcommands={
+        "usage": (-3, READ),
+    }),
     Spec("object", -2, Kind.READ, "readonly", keys.object_, (2, 2, 1), subcommands={
         "encoding": (3, READ), "refcount": (3, READ), "idletime": (3, READ), "freq": (3, READ),
     }),
@@ -153,9 +155,9 @@ SPECS: Final = (
     Spec("randomkey", 1, Kind.SCAN, "readonly", scans.randomkey, needs=READ, find_needs=permissions.database),
     Spec("scan", -2, Kind.SCAN, "readonly", scans.scan, needs=READ, find_needs=permissions.scan),
     Spec("keys", 2, Kind.SCAN, "readonly", scans.keys, needs=READ, find_needs=permissions.keys),
-    Spec("dbsize", 1, Kind.SCAN, "readonly", scans.dbsize, needs=READ, find_needs=permissions.database),
+    Spec("dbsize", 1, Kind.SCAN, _READ, scans.dbsize, needs=READ, find_needs=permissions.database),
     Spec("multi", 1, Kind.MULTI, _TXN, transactions.multi, needs=USER),
-    Spec("exec", 1, Kind.MULTI, _TXN, transactions.exec_, needs=USER),
+    Spec("exec", 1, Kind.MULTI, "noscript loading stale", transactions.exec_, needs=USER),
     Spec("discard", 1, Kind.MULTI, _TXN, transactions.discard, needs=USER),
     Spec("watch", -2, Kind.MULTI, _TXN, transactions.watch, _ALL, needs=READ),
     Spec("unwatch", 1, Kind.MULTI, _TXN, transactions.unwatch, needs=USER),
@@ -193,10 +195,12 @@ SPECS: Final = (
     Spec("command", -1, Kind.NODE, "loading stale", _command, needs=USER, subcommands={
         "count": (2, USER), "list": (2, USER), "info": (-2, USER), "getkeys": (-4, USER),
     }),
-    Spec("config", -2, Kind.NODE, "admin noscript loading stale", server.config, subcommands={
+    Spec("config", -2, Kind.NODE, "noscript loading stale", server.config, subcommands={
         "get": (-3, USER), "set": (-4, ADMIN), "resetstat": (2, ADMIN),
     }),
     Spec("info", -1, Kind.NODE, "loading stale", server.info, needs=USER),
+    Spec("role", 1, Kind.NODE, f"noscript {_NOW}", server.role, needs=USER),
+    Spec("wait", 3, Kind.NODE, "noscript", server.wait, needs=USER),
     Spec("cluster", -2, Kind.NODE, "stale", server.cluster, subcommands={
         "slots": (2, USER), "shards": (2, USER), "nodes": (2, USER), "info": (2, USER), "myid": (2, USER),
         "keyslot": (3, USER),
@@ -205,6 +209,15 @@ SPECS: Final = (
     Spec("readwrite", 1, Kind.NODE, "noscript stale fast", connection.readonly, needs=USER),
 )  # fmt: skip
 
-HELP: Final = {spec.name: Spec(spec.name, 2, Kind.SESSION, "", _help, needs=USER) for spec in SPECS if spec.subcommands}
+HELP: Final = {
+    spec.name: Spec(f"{spec.name}|help", 2, Kind.SESSION, "", _help, needs=USER) for spec in SPECS if spec.subcommands
+}
 """The row that executes each command's subcommand HELP."""
+LONG_ARGUMENTS_MIN: Final = 256
+IN_WORKER: Final = {
+    spec.name: Spec(spec.name, spec.arity, Kind.SLOW, " ".join(spec.flags), spec.run, _ONE, needs=spec.needs)
+    for spec in SPECS
+    if spec.run is bitfields.bitfield
+}
+"""The rows that replace these commands' own from LONG_ARGUMENTS_MIN on, which would stall the event loop."""
 _BY_NAME: Final[dict[bytes, Spec]] = {name.encode(): spec for spec in SPECS for name in (spec.name, spec.name.upper())}

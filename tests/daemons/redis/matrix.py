@@ -30,7 +30,8 @@ MATRIX = {
         {b"": _OTHERS, b"b/": WRITE},
         """get a/k; mget a/j a/k; strlen a/k; exists a/k; touch a/k; type a/k; ttl a/k; pttl a/k; expiretime a/k
         pexpiretime a/k; getrange a/k 0 9; substr a/k 0 9; getbit a/k 1; bitcount a/k; lcs a/k a/j; dump a/k; watch a/k
-        object encoding a/k; object refcount a/k; object idletime a/k; object freq a/k; keys a/*; scan 0 match a/*""",
+        object encoding a/k; object refcount a/k; object idletime a/k; object freq a/k; keys a/*; scan 0 match a/*
+        bitfield_ro a/k get u8 0; memory usage a/k""",
     ),
     "write": Row(
         {b"a/": WRITE},
@@ -38,7 +39,8 @@ MATRIX = {
         """getex a/k; persist a/k; expire a/k 900; pexpire a/k 900000; expireat a/k 1; pexpireat a/k 1; setex a/k 900 1
         psetex a/k 900000 1; set a/k 1; del a/k; unlink a/k; mset a/j 1 a/k 1; msetnx a/j 1 a/k 1; setnx a/k 1
         getset a/k 1; getdel a/k; append a/k 1; incr a/k; decr a/k; incrby a/k 2; decrby a/k 2; incrbyfloat a/k 1.5
-        setrange a/k 0 1; setbit a/k 1 1; rename a/k a/j; renamenx a/j a/k; copy a/k a/j; restore a/k 0 x""",
+        setrange a/k 0 1; setbit a/k 1 1; rename a/k a/j; renamenx a/j a/k; copy a/k a/j; restore a/k 0 x
+        bitfield a/k set u8 0 1; bitfield a/k get u8 0""",
     ),
     "second-key": Row(
         {b"a/": WRITE, b"b/": WRITE},
@@ -93,7 +95,7 @@ MATRIX = {
         acl whoami; info; readonly; readwrite; config get save; command; command count; command list; command info get
         command getkeys get b/k; client id; client getname; client setname x; client setinfo lib-name x; client info
         client no-evict on; client no-touch on; client reply on; cluster slots; cluster shards; cluster nodes
-        cluster info; cluster myid; cluster keyslot b/k; object help""",
+        cluster info; cluster myid; cluster keyslot b/k; object help; role; wait 0 0""",
     ),
     "write-all": Row({b"": WRITE}, {b"": READ | _OTHERS, b"a/": WRITE}, "swapdb 0 1; flushdb; flushall"),
 }

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any
 
 import pytest
 
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.redis.connection import LOGIN_EXTENSION_S_MAX, RedisConnection
+from raftkv.daemons.redis.connection import LOGIN_EXTENSION_S_MAX, LOGIN_STEP_BYTES, RedisConnection
 from raftkv.daemons.redis.pipeline import HOLD_S
 from raftkv.daemons.redis.pubsub.bus import Link
 from raftkv.daemons.redis.session.login import LOADING, WRONGPASS
@@ -44,7 +45,7 @@ def test_ways_to_log_in_and_out(mode: Mode) -> None:
         logged_out = NOAUTH if mode == Mode.ON else b"default"
         assert await client.call("AUTH app wrong", "ACL WHOAMI") == [WRONGPASS, logged_out]
         hello, info = await client.call(f"HELLO 2 AUTH app {SECRET} SETNAME me", "CLIENT INFO")
-        assert b"proto" in hello and b" name=me " in info and info.endswith(b" user=app\n")
+        assert b"proto" in hello and b" name=me " in info and b" user=app " in info
         assert await client.call("RESET", "ACL WHOAMI") == [b"RESET", logged_out]
         assert await client.call("HELLO 3 AUTH app wrong") == [WRONGPASS] and not client.connection.session.resp3
 
@@ -123,12 +124,33 @@ def test_clients_are_listed_and_killed_by_user() -> None:
         listed, killed, unknown = await rig.client("root").call(
             "CLIENT LIST", "CLIENT KILL USER app", "CLIENT KILL USER x"
         )
-        assert [line.split(" user=")[1] for line in listed.decode().splitlines()] == ["app", r"名\x20前", "root"]
+        assert re.findall(r" user=(\S*)", listed.decode()) == ["app", r"名\x20前", "root"]
         assert (killed, unknown) == (1, "ERR No such user 'x'")
         assert app.transport.closed and not other.transport.closed
         assert (rig.audit[0]["user"], rig.audit[0]["operation"]) == ("root", "redis:client|kill")
 
     with_users(script, app=APP, root=ROOT)
+
+
+def test_a_client_that_has_to_log_in_is_not_the_default_user() -> None:
+    async def script(rig: AuthRig) -> None:
+        stranger, root = rig.client(), rig.client("root")
+        assert await root.call("CLIENT KILL USER default") == ["ERR No such user 'default'"]
+        rig.change(default={})
+        rig.client("default")
+        listed, killed = await root.call("CLIENT LIST", "CLIENT KILL USER default")
+        assert re.findall(rb" user=(\S*)", listed) == [b"", b"root", b"default"]
+        assert killed == 1 and not stranger.transport.closed
+
+    with_users(script, root=ROOT)
+
+
+def test_config_does_not_claim_that_there_is_no_password() -> None:
+    async def script(rig: AuthRig) -> None:
+        setting, refusal = await rig.client("root").call("CONFIG GET requirepass", ["CONFIG", "SET", "requirepass", ""])
+        assert setting == [] and "raftkv-ctl secret" in refusal
+
+    with_users(script, root=ROOT)
 
 
 def test_no_error_or_audit_record_has_a_secret() -> None:
@@ -149,6 +171,31 @@ def test_three_failures_close_the_connection() -> None:
         client = rig.client()
         assert await client.call("AUTH app x", "PING", ["AUTH", "", "x"], AUTH) == [WRONGPASS, NOAUTH, WRONGPASS]
         assert client.transport.closed
+
+    with_users(script, app=APP)
+
+
+HANDSHAKE = ["HELLO 3", "SELECT 1", "READONLY", "CLIENT SETNAME x", *["CLIENT SETINFO LIB-NAME x"] * 2]
+
+
+def test_a_handshake_does_not_use_up_the_refusals() -> None:
+    async def script(rig: AuthRig) -> None:
+        client = rig.client()
+        replies = await client.call(*HANDSHAKE, "GET a/k", "HELLO 3 AUTH app x")
+        assert [reply.split()[0] for reply in replies] == ["NOAUTH"] * 7 + ["WRONGPASS"]
+        assert len(rig.audit) == len(replies) and not client.transport.closed
+        assert await client.call("HELLO 3 AUTH app y") == [WRONGPASS] and client.transport.closed
+
+    with_users(script, app=APP)
+
+
+@pytest.mark.parametrize("command", HANDSHAKE[:-1])
+def test_a_handshake_cannot_be_repeated_without_bound(command: str) -> None:
+    async def script(rig: AuthRig) -> None:
+        client = rig.client()
+        for _ in range(HELLO_BYTES_MAX // LOGIN_STEP_BYTES + 1):
+            client.send(command)
+        assert client.transport.closed and client.replies()[-1] == "ERR Protocol error: too much data before AUTH"
 
     with_users(script, app=APP)
 

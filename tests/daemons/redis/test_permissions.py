@@ -96,7 +96,7 @@ def test_keys_are_checked_with_their_database() -> None:
     async def script(rig: AuthRig) -> None:
         client = rig.client("app")
         assert await client.call("SET k 1", "SELECT 1", "SET k 1", "DBSIZE", "FLUSHDB", "FLUSHALL") == [
-            NO_KEY, b"OK", b"OK", 0, b"OK", NO_KEY,
+            NO_KEY, b"OK", b"OK", 0, b"OK", "NOPERM this user has no permissions to run the 'flushall' command",
         ]  # fmt: skip
         assert await client.call(lua("select 2", "get k")) == [NO_KEY]
         assert (await client.call("MULTI", "GET k", "SELECT 10", "GET k"))[1:] == [b"QUEUED", b"QUEUED", NO_KEY]

@@ -80,6 +80,24 @@ def test_a_cursor_can_be_used_twice_and_a_strange_one_is_refused(monkeypatch: py
     run(script())
 
 
+def test_cursors_survive_a_double_that_lua_prints() -> None:
+    scanner = Scanner(Shards(), random.Random(1), None)  # type: ignore[arg-type]
+
+    async def script() -> None:
+        for _ in range(200):
+            cursor, _ = await scanner.scan([b"scan", b"0", b"count", b"1"])
+            assert b"%.14g" % float(cursor) == cursor
+
+    run(script())
+
+
+def test_a_new_cursor_is_neither_zero_nor_in_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(scanning, "CURSOR_END", 9)
+    scanner = Scanner(Shards(), random.Random(1), None)  # type: ignore[arg-type]
+    cursors = [run(scanner.scan([b"scan", b"0", b"count", b"1"]))[0] for _ in range(8)]
+    assert sorted(map(int, cursors)) == list(range(1, 9))
+
+
 class Here:
     """Which shards a node answers for, changed by the test; (served, being handed over)."""
 

@@ -86,6 +86,6 @@ def test_a_new_command_takes_one_row_and_one_function(monkeypatch: pytest.Monkey
             "COMMAND COUNT", "COMMAND LIST", "COMMAND INFO reverse", "COMMAND"
         )
         assert (count, names[-1], every[-1]) == (len(SPECS) + 1, b"reverse", info)
-        assert info[:7] == [b"reverse", 2, [b"write", b"fast"], 1, 1, 1, [b"@write", b"@fast"]]
+        assert info[:7] == [b"reverse", 2, [b"write", b"fast"], 1, 1, 1, [b"@write", b"@string", b"@fast"]]
 
     on_a_leader(script)

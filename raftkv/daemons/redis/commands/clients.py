@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.daemons.redis.commands.strings import integer
 from raftkv.daemons.redis.pubsub.subscriptions import Topic
-from raftkv.daemons.redis.session.login import DEFAULT_USER, user_of
-from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.session.login import DEFAULT_USER, is_stranger, user_of
+from raftkv.daemons.redis.session.state import Buffers, Session
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import NO_ARRAY, OK, SYNTAX, Refusal, Status, shown
 
@@ -22,6 +22,7 @@ NAME_BYTES_MAX = 128
 """How many bytes the name may have that a client gives itself."""
 PAUSE_MS_MAX = 365 * 24 * 3_600_000
 
+_TOPICS: Final = (Topic.CHANNEL, Topic.PATTERN, Topic.SHARDED)
 _UNBLOCKED: Final = "UNBLOCKED client unblocked via CLIENT UNBLOCK"
 _SILENCE: Final = {b"ON": 0, b"OFF": -1, b"SKIP": 2}
 """How many replies each form of CLIENT REPLY suppresses, its own included; -1 means all from now on. The client doesn't
@@ -44,7 +45,8 @@ def client(gateway: Gateway, session: Session, args: Request) -> Any:
         case b"INFO":
             return _described(gateway, session)
         case b"LIST":
-            return b"".join(_described(gateway, each) for each in filter(_listed(args[2:]), gateway.sessions))
+            is_listed = _listed(gateway, args[2:])
+            return b"".join(_described(gateway, each) for each in filter(is_listed, gateway.sessions))
         case b"NO-EVICT" | b"NO-TOUCH" if option in (b"ON", b"OFF"):
             pass
         case b"REPLY" if option in _SILENCE:
@@ -134,8 +136,8 @@ async def _kill(gateway: Gateway, session: Session, filters: Request) -> Any:
     if is_old_form:
         filters = [b"ADDR", filters[0], b"SKIPME", b"no"]
     for name, word in zip(filters[::2], filters[1::2], strict=False):
-        is_user = word == DEFAULT_USER or word.decode("utf-8", "surrogateescape") in gateway.logins.table.users
-        if name.upper() == b"USER" and not is_user:
+        is_user = word.decode("utf-8", "surrogateescape") in gateway.logins.table.users
+        if name.upper() == b"USER" and not is_user and (word != DEFAULT_USER or gateway.logins.is_on):
             raise Refusal(f"ERR No such user '{shown(word)}'")
     counts, silent = await gateway.broadcast([b"client", b"kill", b"%d" % session.id, *filters])
     _check_all_answered(silent)
@@ -148,7 +150,7 @@ def _kill_here(gateway: Gateway, asker: int | None, filters: Request) -> int:
     if len(filters) % 2:
         raise Refusal(SYNTAX)
     given = {b"SKIPME": b"yes"} | {name.upper(): word for name, word in zip(filters[::2], filters[1::2], strict=True)}
-    tests = [_test_for(name, word, asker) for name, word in given.items()]
+    tests = [_test_for(gateway, name, word, asker) for name, word in given.items()]
     found = [each for each in gateway.sessions if each.client is not None and all(test(each) for test in tests)]
     for session in found:
         if session.id == asker:
@@ -158,7 +160,7 @@ def _kill_here(gateway: Gateway, asker: int | None, filters: Request) -> int:
     return len(found)
 
 
-def _test_for(name: bytes, word: bytes, asker: int | None = None) -> Callable[[Session], bool]:
+def _test_for(gateway: Gateway, name: bytes, word: bytes, asker: int | None = None) -> Callable[[Session], bool]:
     """Return a function that says whether a connection passes one filter."""
     match name, word.lower():
         case b"ID", _:
@@ -174,17 +176,17 @@ def _test_for(name: bytes, word: bytes, asker: int | None = None) -> Callable[[S
                 raise Refusal(f"ERR Unknown client type '{shown(word)}'")
             return lambda session: kind == (b"pubsub" if session.subscriber else b"normal")
         case b"USER", _:
-            return lambda session: user_of(session) == word
+            return lambda session: _user(gateway, session) == word
         case b"SKIPME", b"yes" | b"no" as skips:
             return lambda session: skips == b"no" or session.id != asker
     raise Refusal(SYNTAX)
 
 
-def _listed(filters: Request) -> Callable[[Session], bool]:
+def _listed(gateway: Gateway, filters: Request) -> Callable[[Session], bool]:
     if not filters:
         return lambda session: True
     if filters[0].upper() == b"TYPE" and len(filters) == 2:
-        return _test_for(b"TYPE", filters[1])
+        return _test_for(gateway, b"TYPE", filters[1])
     if filters[0].upper() != b"ID" or len(filters) < 2:
         raise Refusal(SYNTAX)
     ids = set(map(parse_int, filters[1:]))
@@ -193,30 +195,34 @@ def _listed(filters: Request) -> Callable[[Session], bool]:
     return lambda session: session.id in ids
 
 
+def _user(gateway: Gateway, session: Session) -> bytes:
+    """Return the name of the connection's user; empty if it still has to log in."""
+    return b"" if is_stranger(gateway.logins, session.login) else user_of(session)
+
+
 def _described(gateway: Gateway, session: Session) -> bytes:
-    """Return a connection's line in the reply to CLIENT LIST."""
+    """Return a connection's line in the reply to CLIENT LIST.
+
+    Some clients read the fields by position, so those of Redis 7.0 come first, in its order. The fields that are
+    always 0 describe preallocated buffers, which don't exist here.
+    """
     multi, subscriber, now_s = session.multi, session.subscriber, gateway.now_s()
+    buffers = Buffers() if session.client is None else session.client.buffers()
     is_blocked = is_waiting(session) or session.id in gateway.pause.waiting
-    counts = {topic: len(subscriber.names[topic]) if subscriber else 0 for topic in Topic}
-    fields = {
-        "id": session.id,
-        "addr": session.peername,
-        "name": session.name.decode(),
-        "db": session.database,
-        "multi": len(multi.queued) if multi.is_open else -1,
-        "watch": len(multi.watched),
-        "resp": 3 if session.resp3 else 2,
-        "lib-name": session.library.get(b"LIB-NAME", b"").decode(),
-        "lib-ver": session.library.get(b"LIB-VER", b"").decode(),
-        "laddr": session.sockname,
-        "age": int(now_s - session.opened_s),
-        "idle": int(now_s - session.active_s),
-        "flags": ("P" if subscriber else "") + ("x" if multi.is_open else "") + ("b" if is_blocked else "") or "N",
-        "sub": counts[Topic.CHANNEL],
-        "psub": counts[Topic.PATTERN],
-        "ssub": counts[Topic.SHARDED],
-        "omem": 0 if session.client is None else session.client.unsent_bytes,
-        "cmd": session.last_command,
-        "user": user_of(session).decode().replace(" ", r"\x20"),
-    }
-    return " ".join(f"{name}={value}" for name, value in fields.items()).encode() + b"\n"
+    flags = "P" * (subscriber is not None) + "x" * multi.is_open + "b" * is_blocked
+    flags += "c" * session.close_after_reply + "r" * session.reads_followers
+    sub, psub, ssub = [len(subscriber.names[topic]) for topic in _TOPICS] if subscriber else (0, 0, 0)
+    buffered_bytes = buffers.unparsed_bytes + buffers.request_bytes + buffers.reply_bytes + buffers.unsent_bytes
+    user = _user(gateway, session).decode().replace(" ", r"\x20")
+    return (
+        f"id={session.id} addr={session.peername} laddr={session.sockname} fd={buffers.descriptor} "
+        f"name={session.name.decode()} age={int(now_s - session.opened_s)} idle={int(now_s - session.active_s)} "
+        f"flags={flags or 'N'} db={session.database} sub={sub} psub={psub} ssub={ssub} "
+        f"multi={len(multi.queued) if multi.is_open else -1} qbuf={buffers.unparsed_bytes} qbuf-free=0 "
+        f"argv-mem={buffers.request_bytes} multi-mem={multi.held_bytes} rbs=0 rbp=0 obl={buffers.reply_bytes} "
+        f"oll={int(buffers.unsent_bytes > 0)} omem={buffers.unsent_bytes} "
+        f"tot-mem={buffered_bytes + session.held_bytes} "
+        f"events={'r' * buffers.is_reading}{'w' * (buffers.unsent_bytes > 0)} cmd={session.last_command} user={user} "
+        f"redir=-1 resp={3 if session.resp3 else 2} lib-name={session.library.get(b'LIB-NAME', b'').decode()} "
+        f"lib-ver={session.library.get(b'LIB-VER', b'').decode()} watch={len(multi.watched)}\n"
+    ).encode()

@@ -73,11 +73,17 @@ def _bounds(first: int, last: int, length: int) -> tuple[int, int]:
     return min(first, end), end
 
 
+def bit_offset(word: bytes, unit_bits: int = 1) -> int:
+    """Parse an offset that counts in `unit_bits`, and return it in bits."""
+    number = parse_int(word)
+    if number is None or not 0 <= number * unit_bits < _BITS_MAX:
+        raise Refusal("ERR bit offset is not an integer or out of range")
+    return number * unit_bits
+
+
 def _bit_at(word: bytes) -> tuple[int, int]:
     """Return the position of the byte in which a bit is, and its mask there."""
-    number = parse_int(word)
-    if number is None or not 0 <= number < _BITS_MAX:
-        raise Refusal("ERR bit offset is not an integer or out of range")
+    number = bit_offset(word)
     return number // 8, 0x80 >> number % 8
 
 

@@ -1,4 +1,4 @@
-"""INFO, CONFIG and CLUSTER: report a node's state, using the field names that Redis tools expect."""
+"""INFO, ROLE, WAIT, CONFIG and CLUSTER: report a node's state, using the field names that Redis tools expect."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from raftkv import __version__
 from raftkv.daemons.garbage import resident_bytes
 from raftkv.daemons.options import KEYSPACE_EVENT_FLAGS, normalised_event_flags
 from raftkv.daemons.redis.commands.clients import is_waiting
+from raftkv.daemons.redis.commands.strings import integer
 from raftkv.daemons.redis.execution.databases import DATABASES
 from raftkv.daemons.redis.pubsub.subscriptions import Topic
 from raftkv.daemons.redis.session.state import Session
@@ -100,6 +101,33 @@ def _sections(gateway: Gateway, sees_counts: bool) -> dict[str, dict[str, Any]]:
     }
 
 
+def role(gateway: Gateway, session: Session, args: Request) -> list[Any]:
+    """The replication offset is the index of the last applied log entry."""
+    replica = gateway.role.replica
+    offset = 0 if replica is None else replica.applied_index
+    if gateway.nodes is None or gateway.acts_as_master:
+        return [b"master", offset, []]
+    leader = gateway.nodes.leader(gateway.options.gid)
+    if leader is None:
+        return [b"slave", b"", 0, b"connect", -1]
+    host, port = leader.place
+    return [b"slave", host.encode(), port, b"connected", offset]
+
+
+def wait(gateway: Gateway, session: Session, args: Request) -> int:
+    """Return how many followers are certain to have each acknowledged write: a majority, less the leader."""
+    integer(args[1])
+    timeout_ms = parse_int(args[2])
+    if timeout_ms is None:
+        raise Refusal("ERR timeout is not an integer or out of range")
+    if timeout_ms < 0:
+        raise Refusal("ERR timeout is negative")
+    voters = [len(addresses) for addresses in gateway.role.machine.groups.values()]
+    if gateway.role.replica is not None:  # the shard map learns of a membership change later
+        voters.append(len(gateway.role.replica.raft.membership.voters))
+    return min(voters, default=0) // 2
+
+
 def config(gateway: Gateway, session: Session, args: Request) -> Any:
     match args[1].upper():
         case b"GET":
@@ -145,6 +173,8 @@ def _set(gateway: Gateway, words: Request) -> None:
     flags: str | None = None
     for name, value in zip(map(bytes.lower, words[::2]), words[1::2], strict=True):
         failed = f"ERR CONFIG SET failed (possibly related to argument '{shown(name)}')"
+        if name == b"requirepass":
+            raise Refusal(f"{failed} - set a secret with `raftkv-ctl secret default`, then run `raftkv-ctl auth on`")
         if name not in settings:
             raise Refusal(f"ERR Unknown option or number of arguments for CONFIG SET - '{shown(name)}'")
         if name == b"maxclients":

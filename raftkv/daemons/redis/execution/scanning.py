@@ -30,7 +30,8 @@ from raftkv.protocol.limits import KEY_BYTES_MAX, SHARDS_MAX
 
 CURSORS_MAX = 4_096
 """How many cursors are remembered, with a key each. The oldest are forgotten first."""
-CURSOR_BITS = 63
+CURSOR_END = 10**14
+"""Cursors are below this. JavaScript and Lua keep them in a double, which Lua prints with 14 digits."""
 PAGES_MAX = 64
 """How many pages of keys one SCAN reads, even if it finds too few keys: many shards may be empty, or full of expired
 keys."""
@@ -109,8 +110,8 @@ class ScanPosition(NamedTuple):
 class Scanner:
     """Executes these commands for one daemon, and remembers the cursors of its SCANs.
 
-    `rng` makes random cursors, so that a cursor of another daemon is never taken for one of this daemon's. `here` tells
-    for which shards this node answers; None stands for all shards, wherever they are.
+    `rng` makes random cursors, so that one of another daemon is mistaken for one of this daemon's with a probability
+    of at most CURSORS_MAX / CURSOR_END. `here` tells for which shards this node answers; None stands for all shards.
     """
 
     def __init__(self, kv: RaftKV, rng: random.Random, here: ShardsHere | None) -> None:
@@ -277,7 +278,9 @@ class Scanner:
     def _remember(self, place: ScanPosition) -> int:
         if len(self._places) >= CURSORS_MAX:
             del self._places[next(iter(self._places))]
-        cursor = self._rng.getrandbits(CURSOR_BITS) | 1
+        cursor = 0
+        while not cursor or cursor in self._places:
+            cursor = self._rng.randrange(CURSOR_END)
         self._places[cursor] = place
         return cursor
 

@@ -17,6 +17,13 @@ NOAUTH: Final = "NOAUTH Authentication required."
 WRONGPASS: Final = "WRONGPASS invalid username-password pair or user is disabled."
 LOADING: Final = "LOADING this node has not confirmed its user table since it started"
 
+_HANDSHAKE: Final = frozenset(("hello", "select", "readonly", "client|setinfo", "client|setname"))
+"""Libraries send these on connecting, before the application's first command. Their refusals don't count towards
+LOGIN_FAILURES_MAX, or the application would see a closed connection instead of NOAUTH. They test no secret, and
+`connection.py` bounds their number."""
+_WITHOUT_KEYS: Final = frozenset(("dbsize", "randomkey", "flushdb", "flushall", "swapdb"))
+"""These need a permission on a whole database, which no argument names."""
+
 
 class NotReady(Refusal):
     """This node can't tell yet what the user may do. The command had no effect, and can be started again."""
@@ -31,7 +38,7 @@ class Lack(NamedTuple):
 
     @property
     def reply(self) -> str:
-        if not self.permission & BY_PREFIX:
+        if not self.permission & BY_PREFIX or self.name in _WITHOUT_KEYS:
             return f"NOPERM this user has no permissions to run the '{self.name}' command"
         what = "channels" if self.permission == CHANNEL else "keys"
         return f"NOPERM this user has no permissions to access one of the {what} used as arguments"
@@ -72,6 +79,8 @@ def refuse(logins: Logins, session: Session, lack: Lack, noauth: str = NOAUTH) -
     except Unavailable:
         raise NotReady(LOADING) from None
     except NotAuthenticated:
+        if lack.name in _HANDSHAKE:
+            raise Refusal(noauth) from None
         _fail(logins, session, noauth)
     except Denied:
         raise Refusal(lack.reply) from None

@@ -3,12 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Protocol, final
+from typing import Any, NamedTuple, Protocol, final
 
 from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.access.logins import Login
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriber
 from raftkv.daemons.redis.session.multi import Multi
+
+
+class Buffers(NamedTuple):
+    """A connection's socket and buffers, for CLIENT LIST."""
+
+    descriptor: int = -1
+    is_reading: bool = False
+    unparsed_bytes: int = 0
+    """Received, but not yet a complete request."""
+    request_bytes: int = 0
+    """The arguments of the request in progress; of all waiting requests if those are large."""
+    reply_bytes: int = 0
+    """Replies that haven't been given to the transport yet."""
+    unsent_bytes: int = 0
 
 
 class Client(Protocol):
@@ -22,6 +36,8 @@ class Client(Protocol):
 
     @property
     def is_broken(self) -> bool: ...
+
+    def buffers(self) -> Buffers: ...
 
     def push(self, message: bytes) -> None:
         """Send encoded bytes soon, behind the replies that are complete."""
