@@ -278,7 +278,7 @@ _USERS = (
     Limit("protocol.limits.LOGIN_TIMEOUT_S", "seconds until a connection must log in", "no login within"),
     Limit(
         "protocol.limits.LOGIN_FAILURES_MAX",
-        "refused requests of a connection that has not logged in; it is then closed",
+        "refused requests of a connection that has not logged in, except a Redis handshake; it is then closed",
         "the cluster requires a user and a secret",
     ),
 )
