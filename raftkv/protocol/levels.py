@@ -82,6 +82,9 @@ RANGES_LEVEL: Final = 3
 """From this version on, clients scan and count with RANGE, and delete a prefix with DELETE_SLICE. Scans may
 be reverse, or part of a transaction or a snapshot."""
 
+REBUILD_LEVEL: Final = 3
+"""From this version on, a large range removal may rebuild its collection from the remaining elements."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

@@ -14,6 +14,7 @@ from raftkv.client.collections import Collections
 from raftkv.daemons.redis.blocking import BlockingCommands
 from raftkv.daemons.redis.commands.collections import pops
 from raftkv.daemons.redis.execution.operations import OperationStore
+from raftkv.machines.collections.editor import Editor
 from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE, decode_operations
 from raftkv.machines.group import keyspace
 from raftkv.machines.group.collection_rows import CollectionRows
@@ -50,6 +51,7 @@ REQUEUED = short("requeues", 3, {"push": 3, "abandoned_pop": 4, "transaction": 3
 COUNTERS = short("counters", 3, {"increment": 1}, {}, 0.1)
 IDLE = short("idle", 6, {"push": 1}, {}, 1.0)
 PAGES = short("pages", 4, {"push": 4, "discard": 1}, {"move": 1}, 0.2)
+BACKLOGS = replace(short("backlogs", 2.5, {"trim": 1}, {"move": 1}, 0.8), watch=load("everything").watch)
 WATCHES = short("WATCH", 2.5, {"watch": 1}, {}, 0.2)
 BACKED_UP = replace(CONTENDED, name="queues: backups", backups=BackupPlan(every_s=(0.3, 0.3)))
 WATCHED = replace(ABANDONED, name="queues: watched", watch=load("everything").watch)
@@ -110,6 +112,29 @@ def all_are_orphans(patch: pytest.MonkeyPatch) -> None:
 
 def none_is_an_orphan(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(CollectionRows, "_is_orphan", lambda *_: False)
+
+
+def rebuild_keeps_the_generation(patch: pytest.MonkeyPatch) -> None:
+    apply = Editor.apply
+
+    def in_the_same_generation(self: Editor, *args: Any) -> Any:
+        generation, reply = self.generation, apply(self, *args)
+        if self._pages.is_rebuilt and self.count:
+            self.generation = generation
+        return reply
+
+    patch.setattr(Editor, "apply", in_the_same_generation)
+
+
+def rebuild_replaces_the_key(patch: pytest.MonkeyPatch) -> None:
+    apply = Editor.apply
+
+    def as_a_new_key(self: Editor, *args: Any) -> Any:
+        reply = apply(self, *args)
+        self.is_replaced |= self._pages.is_rebuilt
+        return reply
+
+    patch.setattr(Editor, "apply", as_a_new_key)
 
 
 def no_delete_marks(patch: pytest.MonkeyPatch) -> None:
@@ -202,6 +227,8 @@ QUEUE_ABLATIONS = {
     "pages not migrated": Ablation(pages_not_migrated, PAGES, DAMAGED),
     "REAP without its orphan check": Ablation(all_are_orphans, PAGES, DAMAGED),
     "orphaned pages not reaped": Ablation(none_is_an_orphan, PAGES, ("NoPageIsOrphaned",)),
+    "rebuilt collection keeps its generation": Ablation(rebuild_keeps_the_generation, BACKLOGS, ("NoPageIsOrphaned",)),
+    "rebuilt collection loses its TTL": Ablation(rebuild_replaces_the_key, BACKLOGS, ("TrimKeepsTheRest",)),
     "no delete marks": Ablation(no_delete_marks, WATCHES, ("WatchIsExact",)),
     "WATCH misses a key that was created and deleted": Ablation(deletes_leave_no_trace, WATCHES, ("WatchIsExact",)),
     "requeue ignores locks": Ablation(requeue_ignores_locks, REQUEUED, WRONG_ELEMENT, beside=many_requeues),

@@ -5,6 +5,7 @@
     copying       converts a collection into the operations that rebuild it
     streams, sorted_sets, lists
                   one type each, with its operations
+    trimming      removes a range in place, or rebuilds the collection from the rest
     tables        hashes and sets, and the index of a sorted set's members
     tree          a B+tree with element counts
     pages         the nodes of a collection's trees, and the budget that bounds the work of a command

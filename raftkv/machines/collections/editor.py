@@ -34,10 +34,11 @@ _GENERATION: Final = 8
 class Editor:
     """The working copy of a key of type `kind`. `value` is ignored unless that is a collection.
 
-    If a method raises, the editor must be dropped. Nothing has been written by then.
+    If a method raises, the editor must be dropped. Nothing has been written by then. `can_rebuild` says whether the
+    cluster version allows rebuilds (`trimming.py`).
     """
 
-    def __init__(self, kind: int, value: bytes, fetch: Fetch) -> None:
+    def __init__(self, kind: int, value: bytes, fetch: Fetch, can_rebuild: bool = False) -> None:
         self.kind = kind
         self.generation = generation_of(value) if kind > op.STRING else 0
         self.changed_by: list[int] = []
@@ -51,11 +52,12 @@ class Editor:
         self.receipts: dict[bytes, Operation] = {}
         """For each element that was taken with a receipt, the operation that puts it back."""
         self._fetch = fetch
+        self._can_rebuild = can_rebuild
         self._open(kind, msgpack.unpackb(value[_GENERATION:]) if kind > op.STRING else [0, None, None, None])
 
     def _open(self, kind: int, wire: list[Any]) -> None:
         last_page, table, root, last_id = wire[:4]
-        self._pages = pages = Pages(self._fetch, last_page, Budget())
+        self._pages = pages = Pages(self._fetch, last_page, Budget(), self._can_rebuild)
         self._table = Table(pages, table)
         self._tree = Tree(pages, empty_node() if root is None else node_from_wire(root), kind != op.LIST)
         self._stream = Stream(pages, self._tree, last_id)
@@ -81,11 +83,13 @@ class Editor:
         if kind == op.LIST:
             reply = apply_to_list(self._tree, pages, operation)
         elif kind == op.SORTED_SET:
-            reply = apply_to_sorted_set(self._table, self._tree, operation)
+            reply = apply_to_sorted_set(self._table, self._tree, pages, operation)
         elif kind == op.STREAM:
             reply = self._stream.apply(operation)
         else:
             reply = apply_to_table(self._table, pages, operation)
+        if pages.is_rebuilt:
+            self.generation = 0
         if pages.changes:
             self._changed(operation, kind if self.count or kind == op.STREAM else ABSENT)
             if number == op.LIST_TAKE:

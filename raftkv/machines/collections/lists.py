@@ -8,6 +8,7 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.operations import Operation
 from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Pages
 from raftkv.machines.collections.tree import Tree, ranks
+from raftkv.machines.collections.trimming import trim
 
 
 def apply_to_list(tree: Tree, pages: Pages, operation: Operation) -> Any:
@@ -36,8 +37,7 @@ def apply_to_list(tree: Tree, pages: Pages, operation: Operation) -> Any:
     start, end = ranks(first, last, tree.count)
     if number == op.LIST_RANGE:
         return tree.slice(start, end)
-    tree.remove_slice(end, tree.count)
-    tree.remove_slice(0, start)
+    trim(tree, pages, start, end)
     return 0
 
 

@@ -132,11 +132,13 @@ def _decode(row: bytes) -> Node:
 
 @final
 class Pages:
-    """The pages that a command has used. Numbers count from 1, and are never reused within a collection."""
+    """The pages that a command has used. Numbers count from 1, and are never reused within a generation."""
 
-    __slots__ = ("_fetch", "_freed", "_nodes", "budget", "changes", "last_number")
+    __slots__ = ("_fetch", "_freed", "_nodes", "budget", "can_rebuild", "changes", "is_rebuilt", "last_number")
 
-    def __init__(self, fetch: Fetch, last_number: int, budget: Budget) -> None:
+    def __init__(self, fetch: Fetch, last_number: int, budget: Budget, can_rebuild: bool) -> None:
+        self.can_rebuild = can_rebuild
+        self.is_rebuilt = False
         self.last_number = last_number
         self.budget = budget
         self.changes = 0
@@ -145,15 +147,24 @@ class Pages:
         self._nodes: dict[int, Node] = {}
         self._freed: list[int] = []
 
-    def child(self, parent: Node, at: int) -> Node:
+    def peek(self, parent: Node, at: int) -> Node:
+        """Return a child without paying for it."""
         number = parent.children[at]
         node = self._nodes.get(number)
         if node is None:
             node = self._nodes[number] = _decode(self._fetch(number, parent.children))
             node.number = number
+        return node
+
+    def price(self, node: Node) -> int:
+        """Return what `child` would spend for a page."""
+        is_paid = node.paid_by is self.budget or node.paid_before is self.budget
+        return 0 if is_paid else max(node.size_bytes, PAGE_WORK_BYTES)
+
+    def child(self, parent: Node, at: int) -> Node:
+        node = self.peek(parent, at)
         if node.paid_by is not self.budget:
-            if node.paid_before is not self.budget:
-                self.budget.spend(max(node.size_bytes, PAGE_WORK_BYTES))
+            self.budget.spend(self.price(node))
             node.paid_before, node.paid_by = node.paid_by, self.budget
         return node
 
@@ -165,6 +176,11 @@ class Pages:
     def free(self, node: Node) -> None:
         del self._nodes[node.number]
         self._freed.append(node.number)
+
+    def restart(self) -> None:
+        """Abandon all pages, to begin a new generation. The caller must refill the collection's trees."""
+        self._nodes, self._freed, self.last_number, self.is_rebuilt = {}, [], 0, True
+        self.changes += 1
 
     def changed(self) -> dict[int, bytes | None]:
         """Return the pages to be written, by number; None for those to be deleted."""

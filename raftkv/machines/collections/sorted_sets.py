@@ -8,14 +8,16 @@ from typing import Any, Final
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.lists import pop_entries
 from raftkv.machines.collections.operations import Operation, pack_score, unpack_score
+from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Pages
 from raftkv.machines.collections.tables import Table
 from raftkv.machines.collections.tree import Tree, ranks
+from raftkv.machines.collections.trimming import rebuild
 from raftkv.protocol.errors import BadRequest
 
 _SCORE: Final = 8
 
 
-def apply_to_sorted_set(table: Table, tree: Tree, operation: Operation) -> Any:
+def apply_to_sorted_set(table: Table, tree: Tree, pages: Pages, operation: Operation) -> Any:
     number: int = operation[op.NUMBER]
     if number == op.SORTED_ADD:
         return _add(table, tree, operation)
@@ -49,9 +51,18 @@ def apply_to_sorted_set(table: Table, tree: Tree, operation: Operation) -> Any:
             start, end = tree.count - end, tree.count - start
         return _page(tree, start, end, bool(is_reversed), offset, count)
     if number == op.SORTED_REMOVE_RANGE:
-        _forget(table, tree.slice(start, end))
-        tree.remove_slice(start, end)
+        _remove_range(table, tree, pages, start, end)
     return end - start
+
+
+def _remove_range(table: Table, tree: Tree, pages: Pages, start: int, end: int) -> None:
+    kept = rebuild(tree, pages, start, end, False, ELEMENT_WORK_BYTES)
+    if kept is not None:
+        table.refill([(entry[_SCORE:], entry[:_SCORE]) for entry in kept])
+        return
+    # Cluster version 2 counts the removed members as a reply.
+    _forget(table, tree.slice(start, end, not pages.can_rebuild))
+    tree.remove_slice(start, end)
 
 
 def _add(table: Table, tree: Tree, operation: Operation) -> Any:

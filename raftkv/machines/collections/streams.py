@@ -10,6 +10,7 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.operations import Operation
 from raftkv.machines.collections.pages import Pages
 from raftkv.machines.collections.tree import Tree
+from raftkv.machines.collections.trimming import trim
 
 _ID: Final = 16
 _TIME: Final = 8
@@ -88,7 +89,7 @@ class Stream:
         if length_max >= 0:
             count = max(count, tree.count - length_max)
         count = min(count, limit or count)
-        tree.remove_slice(0, count)
+        trim(tree, self._pages, count, tree.count)
         return count
 
     def _set_id(self, flags: int, entry_id: bytes) -> Any:

@@ -97,6 +97,12 @@ class Table:
             self._small_bytes -= len(member) + len(value)
         return value
 
+    def refill(self, pairs: list[tuple[bytes, bytes]]) -> None:
+        """Replace all members and values, after `Pages.restart`."""
+        self._small, self._small_bytes = {}, 0
+        self.tree = Tree(self._pages, empty_node(), True)
+        self.tree.refill(sorted([_key_of(member) + value for member, value in pairs]))
+
     def slice(self, start: int, end: int) -> list[Any]:
         """Return [member, value, …] of the members with these ranks."""
         items: list[Any] = []

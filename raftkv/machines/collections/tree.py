@@ -9,9 +9,10 @@ Every access is a point read of a page, so the storage engine's tombstones never
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
 from typing import Final, final
 
-from raftkv.machines.collections.pages import CHILD_BYTES, ENTRY_BYTES, Node, Pages
+from raftkv.machines.collections.pages import CHILD_BYTES, ENTRY_BYTES, PAGE_WORK_BYTES, Budget, Node, Pages, empty_node
 
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 PAGE_BYTES_MAX: Final = 1_024
@@ -94,17 +95,57 @@ class Tree:
             raise ValueError("a page has fewer entries than its parent says")
         return self._leaf.entries, self._at
 
-    def slice(self, start: int, end: int) -> list[bytes]:
-        """Return the entries from rank `start` up to, but without, `end`. They count as part of the reply."""
+    def slice(self, start: int, end: int, is_sent: bool = True) -> list[bytes]:
+        """Return the entries from rank `start` up to, but without, `end`. `is_sent` counts their size as a reply."""
         found: list[bytes] = []
         while start + len(found) < end:
             entries, at = self.leaf_at(start + len(found))
             for index in range(at, min(len(entries), at + end - start - len(found))):
-                self._pages.budget.send(entries[index])
+                self._pages.budget.send(entries[index] if is_sent else b"")
                 found.append(entries[index])
         return found
 
+    def walk(self, start: int, end: int, is_inside: bool) -> Iterator[tuple[list[bytes], int]]:
+        """Visit the nodes that hold a slice, or the entries outside of it, in order and without paying for them.
+
+        Yield those entries of each node, and the node's price.
+        """
+        stack = [(self.root, -1, 0, 0)]
+        while stack:
+            parent, at, first, depth = stack.pop()
+            if depth > HEIGHT_MAX:
+                raise ValueError("the pages form a cycle")
+            node = parent if at < 0 else self._pages.peek(parent, at)
+            price = 0 if at < 0 else self._pages.price(node)
+            if not node.children:
+                low, high = max(0, start - first), max(0, end - first)
+                yield node.entries[low:high] if is_inside else node.entries[:low] + node.entries[high:], price
+                continue
+            yield [], price
+            last = first + node.count
+            for index in range(len(node.children) - 1, -1, -1):
+                first = last - node.counts[index]
+                if (max(start, first) < min(end, last)) if is_inside else (first < start or last > end):
+                    stack.append((node, index, first, depth + 1))
+                last = first
+
     # ---- changes
+
+    def refill(self, entries: list[bytes]) -> None:
+        """Replace the tree, after `Pages.restart`. An ordered tree needs ascending entries. The caller has paid."""
+        self.root, self.count = empty_node(), 0
+        at, progress = 0, Budget(len(entries))  # it can't run out
+        while at < len(entries):
+            progress.spend(PAGE_WORK_BYTES)
+            self.seek(self.count)
+            leaf, first, size_bytes = self._leaf, at, 0
+            while at < len(entries) and (at == first or leaf.size_bytes + size_bytes <= PAGE_BYTES_MAX):
+                size_bytes += len(entries[at]) + ENTRY_BYTES
+                at += 1
+            leaf.entries += entries[first:at]
+            self._changed(at - first, size_bytes)
+            if leaf.size_bytes > PAGE_BYTES_MAX:
+                self._split(len(leaf.entries) - 1)
 
     def insert(self, entry: bytes) -> None:
         """Insert an entry at the position."""

@@ -4,7 +4,8 @@ A collection gets a *generation* with its first page: the shard's revision at th
 *owner ID*, which is a digest of the key followed by the generation. A command that deletes or overwrites the key only
 changes the value row, whatever the collection's size. Its pages are orphans from then on, and the leader has them
 deleted with REAP. They are deleted row by row, because the change list of a migration can't record range deletes.
-A collection whose last element is removed leaves no orphans: a busy queue would outpace REAP.
+A collection whose last element is removed leaves no orphans: a busy queue would outpace REAP. The exception is a
+large range removal, which abandons the generation (`collections/trimming.py`).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, owner_id, pack_u64, prefix_end
 from raftkv.protocol import errors
 from raftkv.protocol.error_texts import IS_DAMAGED
+from raftkv.protocol.levels import REBUILD_LEVEL
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -75,7 +77,7 @@ class CollectionRows:
         """Apply operations to a working copy of the key, which holds `found`. Raise TooLarge or BadRequest."""
         kind, value = (ABSENT, b"") if found.value is None else (found.kind, found.value)
         try:
-            editor = Editor(kind, value, partial(_fetch, rows, shard, key, value))
+            editor = Editor(kind, value, partial(_fetch, rows, shard, key, value), self._shards.level >= REBUILD_LEVEL)
             draft = Draft(key, editor, found.expires_ms)
             for operation in operations:
                 draft.replies.append(editor.apply(operation, budget))

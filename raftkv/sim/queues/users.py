@@ -4,6 +4,7 @@ OnlyRetryableErrors  a collection command fails only with LOADING, or by a close
 WatchIsExact         EXEC aborts if the watched key was created and deleted, and from cluster version 2 on only then
 BankKeepsItsMoney    a transaction sees all or nothing of a transfer between hashes and a string
 ListKeepsItsPages    a list with pages reads back as it was written, also after its key was deleted and reused
+TrimKeepsTheRest     after a range removal that rebuilds a collection, it has the other elements, and its TTL
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from zlib import crc32
 
 import hiredis
 
+from raftkv.machines.collections.pages import PAGE_WORK_BYTES
+from raftkv.machines.collections.trimming import REBUILD_WORK_BYTES
 from raftkv.machines.commands import OPERATE
 from raftkv.machines.group.keyspace import TRACE_BUCKETS
 from raftkv.machines.kv import KvMachine
@@ -40,6 +43,8 @@ STREAM: Final = b"stream"
 COUNTERS: Final = (b"hits0", b"hits1")
 ACCOUNTS: Final = (b"hash0", b"hash1", b"string")
 LONG_BYTES: Final = 700
+BACKLOG: Final = REBUILD_WORK_BYTES // PAGE_WORK_BYTES + 16
+"""Removing so many long elements, which have a page each, rebuilds a collection."""
 TRANSIENT: Final = ("LOADING", "CLUSTERDOWN", "TRYAGAIN", "BUSY")
 
 SCRIPT: Final = b"""
@@ -247,6 +252,29 @@ class User:
             command = self._rng.choice(([b"DEL", key], [b"DEL", key], [b"SET", key, b""], [b"PEXPIRE", key, b"200"]))
             if await self._run(Operation("discard"), [command]) and command[0] == b"DEL":
                 self._scratch = key
+
+    async def trim(self) -> None:
+        """Remove most of a backlog that has a TTL, with one command or in a transaction, and read the rest."""
+        key, kept = self._name(b"backlog"), self._rng.choice((0, 1, 4, 4))
+        elements = [(b"%03d" % number).ljust(LONG_BYTES, PADDING) for number in range(BACKLOG + kept)]
+        if self._rng.random() < 0.5:
+            fill, read = [b"RPUSH", key, *elements], b"LRANGE"
+            remove = [b"LTRIM", key, b"%d" % BACKLOG, b"-1"]
+        else:
+            fill, read = [b"ZADD", key, *(item for element in elements for item in (b"1", element))], b"ZRANGE"
+            remove = [b"ZREMRANGEBYRANK", key, b"0", b"%d" % (BACKLOG - 1)]
+
+        def note(reply: list[Any]) -> None:
+            rest, ttl_s = reply
+            self._cluster.probes.hit("backlog trimmed")
+            if rest != elements[BACKLOG:] or (ttl_s > 0) != (kept > 0):
+                self._cluster.violate(f"TrimKeepsTheRest: {key!r} has {len(rest)} of {kept} elements, and TTL {ttl_s}")
+
+        trim = self._rng.choice(([remove], multi([remove, [b"SET", self._name(b"trimmed"), b""]])))
+        for name, commands in (("fill", [fill]), ("EXPIRE", [[b"EXPIRE", key, b"1000000"]]), ("trim", trim)):
+            if not await self._run(Operation(name), commands):
+                return
+        await self._run(Operation("rest"), multi([[read, key, b"0", b"-1"], [b"TTL", key]]), note)
 
     async def watch(self) -> None:
         """Enqueue a job as arq does, while another connection creates and deletes the job's key, or a similar one."""

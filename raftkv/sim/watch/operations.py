@@ -53,6 +53,12 @@ def event_names(operations: Iterable[op.Operation], length: int) -> Iterator[str
         elif existed and number in (op.SORTED_POP, op.SORTED_TAKE):
             length -= min(length, fields[1]) if number == op.SORTED_POP else 1
             yield "zpopmin" if fields[0] & op.LEFT else "zpopmax"
+        elif existed and number == op.LIST_TRIM:  # clients remove only from the start
+            length = max(0, length - fields[0])
+            yield "ltrim"
+        elif existed and number == op.SORTED_REMOVE_RANGE:
+            length = max(0, length - fields[2] - 1)
+            yield "zremrangebyrank"
         elif existed and number == op.EXPIRE:
             yield "expire" if fields[0] else "persist"
         elif number == op.DELETE:

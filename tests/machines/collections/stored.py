@@ -23,7 +23,9 @@ READ_ALL: dict[int, Operation] = {
 class Stored:
     """`fetched` and `written` are the pages that the last command has read and changed."""
 
-    def __init__(self) -> None:
+    def __init__(self, can_rebuild: bool = False) -> None:
+        self.can_rebuild = can_rebuild
+        self.rebuilds = self.work_bytes = 0
         self.kind, self.value = ABSENT, b""
         self.pages: dict[int, bytes] = {}
         self.fetched: set[int] = set()
@@ -35,15 +37,17 @@ class Stored:
 
     def run(self, *operations: Operation, scale: int = 1) -> list[Any]:
         self.fetched, self.written = set(), set()
-        editor, budget = Editor(self.kind, self.value, self._fetch), Budget(scale)
+        editor, budget = Editor(self.kind, self.value, self._fetch, self.can_rebuild), Budget(scale)
         for operation in operations:
             check_operation(operation)
         replies = [editor.apply(operation, budget) for operation in operations]
+        self.work_bytes = budget.work_bytes
         if not editor.changed_by:
             return replies
         if editor.emptied is not None:
             assert self.pages.keys() <= set(editor.emptied[1]), "an empty collection has left pages behind"
-        if editor.is_replaced:
+        self.rebuilds += editor._pages.is_rebuilt
+        if editor.is_replaced or not editor.generation:
             self.pages = {}
         self.kind, self.value = editor.kind, b""
         if editor.kind != ABSENT:
