@@ -12,7 +12,7 @@ from collections import defaultdict
 from contextlib import ExitStack
 from typing import Any
 
-from raftkv.daemons.redis.scripting.messages import Done, Failed, framed, read_message
+from raftkv.daemons.redis.scripting.messages import Done, Failed, Guessed, framed, read_message
 from raftkv.daemons.redis.scripting.pool import Worker, spawn
 
 
@@ -38,6 +38,7 @@ class SimWorker:
 
     def __init__(self) -> None:
         self.is_alive = True
+        self.is_computing = False
         self._process: _Process | None = None
 
     def send(self, message: Any) -> None:
@@ -52,7 +53,7 @@ class SimWorker:
             message = read_message(self._process.incoming)
         except EOFError:
             return Failed("its process has ended")
-        if isinstance(message, Done):
+        if isinstance(message, (Done, Guessed)):
             _idle[os.getpid()].append(self._process)
             self._process = None
         return message

@@ -105,7 +105,7 @@ class Gateway:
             serves,
             partial(answer_worker, self),
             Collections(kv).pages,
-            lambda: self.has_collections,
+            lambda: store.level.number,
         )
         redirect = None if self.nodes is None else self.nodes.redirection
         self.executor = Executor(local, RemoteStore(kv, self.runner.run, tasks), redirect, rng)

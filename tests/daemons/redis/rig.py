@@ -145,7 +145,7 @@ class FakeRemote:
             return
         found = await self._load([key for job in request.jobs for key in (*job.reads, *job.prefetch)])
         if isinstance(request.first, WorkerJob):
-            view = await self._gateway.runner.run(request, found, self._load)
+            view = await self._gateway.runner.run(request, found, self._load, self._load)
         else:
             view = request.run(found, now())
         if error is None:
@@ -180,7 +180,7 @@ def _interpreter() -> Interpreter:
 class InlineWorker:
     """A worker in this process, so that patches reach it. It can't block, so it reruns its batch for each answer."""
 
-    is_alive = True
+    is_alive, is_computing = True, False
 
     def send(self, message: Any) -> None:
         if isinstance(message, Assignment):
@@ -202,7 +202,8 @@ class InlineWorker:
         execution = Execution(assignment, _interpreter(), ask)
         try:
             for program in assignment.jobs:
-                execution.run(program)
+                if (guessed := execution.run(program)) is not None:
+                    return questions[0] if questions else guessed
         except Abandoned:
             return questions[0] if questions else Done([], [], {}, {})
         return execution.done()

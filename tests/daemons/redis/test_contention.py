@@ -21,6 +21,7 @@ from raftkv.daemons.redis.scripting.runner import Runner
 from raftkv.daemons.redis.scripting.sources import sha_of
 from raftkv.daemons.redis.wire.replies import NO_ARRAY
 from raftkv.daemons.tasks import Tasks
+from raftkv.protocol.levels import PRESENT
 from raftkv.sim.workers import launch_worker
 from tests.client.contention import ContentionRig, increment
 from tests.daemons.redis.rig import admitted, decoded
@@ -41,7 +42,7 @@ class Gateway:
     async def _start(self) -> None:
         tasks = Tasks(lambda name, error: pytest.fail(repr(error)))
         unused: Any = None  # no job is local, and no script asks the daemon
-        runner = Runner(Pool(launch_worker, tasks), lambda: None, None, unused, unused, lambda: True)
+        runner = Runner(Pool(launch_worker, tasks), lambda: None, None, unused, unused, lambda: PRESENT.highest)
         self._executor = Executor(
             cast(Any, SimpleNamespace()), RemoteStore(self.clerk.kv, runner.run, tasks), None, self.clerk.rng
         )

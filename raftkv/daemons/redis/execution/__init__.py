@@ -5,6 +5,7 @@ executor      executes a batch of jobs on a store, and retries it after a confli
 operations    executes writes to one collection in the state machine
 local         the store on this replica
 remote        the store that is reached through the SDK
+guesses       prefetches the keys that a script's dry run has named
 queues        per-key queues, which combine jobs into batches
 jobs          the units of atomic work
 command       a row of the command table, and one invocation of it

@@ -19,6 +19,7 @@ from raftkv.client.transactions import Transaction
 from raftkv.client.txn.commit import Commit
 from raftkv.client.values import Collection
 from raftkv.daemons.redis.execution.edits import PageCache
+from raftkv.daemons.redis.execution.guesses import Guesses
 from raftkv.daemons.redis.execution.jobs import FunctionJob, WatchJob, WorkerJob
 from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.execution.queues import Batch
@@ -56,8 +57,9 @@ RERUNS_FREE = 12
 """So many runs find the pages of any number of point operations. Further ones share the work of one command."""
 
 Load = Callable[[Request], Awaitable[dict[bytes, Found]]]
-RunInWorker = Callable[[Batch, dict[bytes, Found], Load], Awaitable[View]]
-"""Like `Batch.run`, for a batch of `WorkerJob`s. It gets the keys loaded so far, and a function that loads more."""
+RunInWorker = Callable[[Batch, dict[bytes, Found], Load, Load], Awaitable[View]]
+"""Like `Batch.run`, for a batch of `WorkerJob`s. It gets the keys loaded so far, a function that loads more, and one
+that loads some of the keys that it has guessed."""
 
 
 @final
@@ -182,8 +184,10 @@ class RemoteStore:
         if absent:
             found |= await self._load_states([key for key in absent if found[key].value is None])
         if isinstance(job, WorkerJob) and not job.watch_has_failed(found):
-            view = await self._run_in_worker(batch, found, partial(_load, txn, prefetch=[]))
+            guesses = Guesses(self._kv, txn)
+            view = await self._run_in_worker(batch, found, partial(_load, txn, prefetch=[]), partial(_guess, guesses))
             txn.forget([key for key in txn.keys if key not in view.loaded])
+            await guesses.adopt(view.loaded)
             if batch.is_optimistic and not absent and await self._commit_alone(view):
                 txn.forget(txn.keys)
                 return
@@ -266,6 +270,10 @@ async def _load(txn: Transaction, keys: Request, prefetch: Request) -> dict[byte
         if key not in found:
             await load_one(key)
     return found
+
+
+async def _guess(guesses: Guesses, keys: Request) -> dict[bytes, Found]:
+    return {key: _found(value) for key, value in (await guesses.prefetch(keys)).items()}
 
 
 def _found(value: Value | None) -> Found:

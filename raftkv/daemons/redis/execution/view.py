@@ -50,7 +50,7 @@ State = tuple[bool, int]
 COPIED_AT_ONCE: Final = 1_000
 COPIED_MAX: Final = WORK_BYTES_MAX // ELEMENT_WORK_BYTES
 """No larger collection fits into the budget of a command that copies it."""
-_NOT_COPIED: Final = "ERR a collection with more than {} {} can't be renamed, moved or copied"
+_NOT_COPIED: Final = "ERR a collection with more than {} {} can't be renamed, moved or copied; move it in batches"
 _EDITED: Final = Item(b"")
 """Stands in `written` for a collection, whose changes are in `collections`."""
 
@@ -81,13 +81,15 @@ class View:
     """
 
     __slots__ = (
-        "collections", "edits", "fetch_page", "inspected", "loaded", "missing", "read_budget", "sent_bytes",
-        "write_budget", "written",
+        "can_rebuild", "collections", "edits", "fetch_page", "inspected", "loaded", "missing", "read_budget",
+        "sent_bytes", "write_budget", "written",
     )  # fmt: skip
 
     def __init__(self, loaded: dict[bytes, Found], fetch_page: FetchPage | None = None) -> None:
         self.loaded = loaded
         self.fetch_page = fetch_page
+        self.can_rebuild = False
+        """Only workers set this. A transaction that exceeds its budget in the event loop is rerun by one."""
         self.collections: dict[bytes, CollectionEdit] = {}
         self.inspected: list[bytes] = []
         """The keys on which a reply may depend other than through writing operations."""
@@ -166,7 +168,7 @@ class View:
             raise Refusal(WRONG_TYPE)
         found = Found(None, 0) if kind == ABSENT else self.loaded[key]
         assert self.fetch_page is not None
-        editor = Editor(kind, found.value or b"", partial(self.fetch_page, key, found.version))
+        editor = Editor(kind, found.value or b"", partial(self.fetch_page, key, found.version), self.can_rebuild)
         edit = self.collections[key] = CollectionEdit(editor)
         if key in self.written:  # it was deleted
             self.inspected.append(key)

@@ -1,7 +1,7 @@
 """The protocol between a daemon and its worker. Each message is a length-prefixed pickle.
 
 The daemon sends an `Assignment`. The worker may send any number of notifications (`Began`, `Logged`) and blocking
-requests (`Read`, `ReadPages`, `Claim`, `Ask`, `Lacks`). Its last message is `Done` or `Failed`.
+requests (`Read`, `ReadPages`, `Claim`, `Ask`, `Lacks`, `MayGuess`). Its last message is `Done`, `Guessed` or `Failed`.
 """
 
 from __future__ import annotations
@@ -14,11 +14,14 @@ from raftkv.daemons.redis.execution.view import Edit
 from raftkv.daemons.redis.session.login import Lack
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.machines.records import Found, Item
+from raftkv.protocol.levels import PRESENT
 
 LENGTH_BYTES = 4
 
 CPU_S_MAX = 2
 """How much processor time one job may take. Its client waits for twice as long."""
+DRY_RUN_CPU_S_MAX = 1
+"""The same for a dry run."""
 MEMORY_BYTES_MAX = 128 * 1024 * 1024
 """How much memory a script's values may take."""
 
@@ -51,7 +54,8 @@ class Assignment(NamedTuple):
     found: dict[bytes, Found]
     databases_obstacle: str | None
     is_cluster: bool
-    has_collections: bool = True
+    level: int = PRESENT.highest
+    """The cluster version of the daemon's group."""
 
 
 class Began(NamedTuple):
@@ -71,6 +75,8 @@ class Read(NamedTuple):
     """Asks for more keys. The answer has them as `Assignment.found` does, or is None if the run is abandoned."""
 
     keys: Request
+    used: int = 0
+    """How many other keys the run has used."""
 
 
 class ReadPages(NamedTuple):
@@ -100,6 +106,16 @@ class Lacks(NamedTuple):
 
     position: int
     lack: Lack
+
+
+class MayGuess(NamedTuple):
+    """Asks whether the run may continue as a dry run. If so, nothing of it counts, not even a failure."""
+
+
+class Guessed(NamedTuple):
+    """A dry run has ended. It has taken these keys as absent."""
+
+    keys: Request
 
 
 class Effect(NamedTuple):

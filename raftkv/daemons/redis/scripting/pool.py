@@ -9,9 +9,11 @@ import socket
 import subprocess
 from collections import deque
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any, Protocol
 
 from raftkv.daemons.redis.scripting.messages import CPU_S_MAX, LENGTH_BYTES, Failed, framed
+from raftkv.daemons.redis.wire.errors import SPLIT_IT
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import Busy
 from raftkv.storage.children import kill_and_reap, spawn_module
@@ -32,6 +34,10 @@ class Worker(Protocol):
 
     @property
     def is_alive(self) -> bool: ...
+
+    @property
+    def is_computing(self) -> bool:
+        """Whether the process is using a CPU or waiting for one, as far as the system tells."""
 
     def send(self, message: Any) -> None: ...
 
@@ -73,6 +79,13 @@ class ProcessWorker:
     def is_alive(self) -> bool:
         return not self._writer.is_closing() and not self._reader.at_eof()
 
+    @property
+    def is_computing(self) -> bool:
+        try:
+            return Path(f"/proc/{self._process.pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"R")
+        except OSError:
+            return False
+
     def send(self, message: Any) -> None:
         if self.is_alive:
             self._writer.write(framed(message))
@@ -85,7 +98,7 @@ class ProcessWorker:
             while (status := self._process.poll()) is None:  # noqa: ASYNC110 - rare, and short
                 await asyncio.sleep(POLL_S)
             if status == -signal.SIGPROF:
-                return Failed(f"it used more than {CPU_S_MAX:g} s of CPU time")
+                return Failed(f"it used more than {CPU_S_MAX:g} s of CPU time; {SPLIT_IT}")
             return Failed(f"its worker process exited with status {status}", is_transient=-status in EXTERNAL_SIGNALS)
 
     def kill(self) -> None:

@@ -8,30 +8,38 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from typing import Any, Final, cast
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Any, Final, TypeVar, cast
 
+from raftkv.daemons.redis.execution.guesses import PREFETCH_S
 from raftkv.daemons.redis.execution.jobs import WorkerJob
 from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.remote import Load
 from raftkv.daemons.redis.execution.view import View
 from raftkv.daemons.redis.scripting.messages import (
+    DRY_RUN_CPU_S_MAX,
     Ask,
     Assignment,
     Began,
     Claim,
     Done,
     Failed,
+    Guessed,
     Lacks,
     Logged,
+    MayGuess,
     Read,
     ReadPages,
 )
 from raftkv.daemons.redis.scripting.pool import Pool, Worker
+from raftkv.daemons.redis.wire.errors import SPLIT_IT
 from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.machines.records import Found
-from raftkv.protocol.errors import Busy, RaftKVError
+from raftkv.protocol.errors import Busy, RaftKVError, Timeout, TooLarge
+from raftkv.protocol.limits import TXN_KEYS_MAX
 
 log = logging.getLogger(__name__)
 
@@ -43,19 +51,53 @@ ABANDON_S = 1.0
 """How long a worker may take to end an abandoned run, even after the deadline. It executes no more of the script."""
 BUSY_S = 0.1
 """SCRIPT KILL applies to the jobs that have run for this long."""
+DRY_RUNS_MAX = 3
+"""How many dry runs one attempt may have. Each finds the keys whose names depend on the values of the one before."""
+OVERRUN_S = 3.0
+OVERRUN_REQUESTS = 32
+"""A job that misses its deadline has itself to blame, and gets a permanent error, if it has run for OVERRUN_S, and has
+made this many requests or is still computing. Otherwise a stalled cluster or worker is the cause."""
 
+_T = TypeVar("_T")
+_KILLED: Final = "Script killed, and nothing was written"
 _LOG_LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
+
+
+@dataclass(slots=True)
+class Effort:
+    """How long a job has run, without its stalls, and how often it has asked for keys or pages."""
+
+    running_s: float = 0.0
+    requests: int = 0
+    is_computing: bool = False
+
+    @property
+    def is_overrun(self) -> bool:
+        return self.running_s >= OVERRUN_S and (self.is_computing or self.requests >= OVERRUN_REQUESTS)
+
+
+@dataclass(slots=True, eq=False)
+class Attempt:
+    """What the runs of a batch in one transaction share. `found` has all keys that were read, `guessed` a part."""
+
+    found: dict[bytes, Found]
+    load: Load
+    guess: Load
+    guessed: set[bytes] = field(default_factory=set)
+    dry_runs_left: int = DRY_RUNS_MAX
+    efforts: defaultdict[WorkerJob, Effort] = field(default_factory=lambda: defaultdict(Effort))
 
 
 @dataclass(slots=True, eq=False)
 class Run:
-    """A batch in a worker: which job is running, since when, and all that has been read for the batch."""
+    """A batch in a worker: which job is running, and since when."""
 
     worker: Worker
     job: WorkerJob
     since_s: float
-    found: dict[bytes, Found]
+    attempt: Attempt
     read_bytes: int = 0
+    is_dry: bool = False
     is_killed: bool = False
     stalled_at: Read | None = None
     error: RaftKVError | None = None
@@ -64,12 +106,17 @@ class Run:
     A new worker takes so long to start that the next jobs would miss their deadlines too."""
 
     def count_read(self, found: dict[bytes, Found]) -> None:
-        self.count_bytes(sum(len(one.value or b"") for one in found.values()))
+        guessed = self.attempt.guessed
+        self.count_bytes(sum(len(one.value or b"") for key, one in found.items() if key not in guessed))
 
     def count_bytes(self, size_bytes: int) -> None:
         self.read_bytes += size_bytes
-        if self.read_bytes > READ_BYTES_MAX:
-            raise Refusal(f"ERR the script reads more than {READ_BYTES_MAX} bytes; nothing was written")
+        if self.read_bytes > READ_BYTES_MAX and not self.is_dry:
+            raise Refusal(f"ERR the script reads more than {READ_BYTES_MAX} bytes; nothing was written; {SPLIT_IT}")
+
+    def switch_to(self, job: WorkerJob, now_s: float) -> None:
+        self.attempt.efforts[self.job].running_s += now_s - self.since_s
+        self.job, self.since_s = job, now_s
 
 
 class Runner:
@@ -86,10 +133,10 @@ class Runner:
         serves: Callable[[bytes], bool] | None,
         answer: Callable[[WorkerJob, Ask | Lacks], Awaitable[Any]],
         read_pages: Callable[[bytes, int, list[int]], Awaitable[dict[int, bytes]]],
-        has_collections: Callable[[], bool],
+        level: Callable[[], int],
     ) -> None:
         self._read_pages = read_pages
-        self._has_collections = has_collections
+        self._level = level
         self._pool = pool
         self._databases_obstacle = databases_obstacle
         self._serves = serves
@@ -105,28 +152,60 @@ class Runner:
             run.worker.kill()
         return len(busy)
 
-    async def run(self, batch: Batch, loaded: dict[bytes, Found], load: Load) -> View:
+    async def run(self, batch: Batch, loaded: dict[bytes, Found], load: Load, guess: Load) -> View:
         """Run the batch, set its results, and return what it has read and written. An empty view abandons the run."""
-        jobs = cast(list[WorkerJob], batch.jobs)
-        declared = {key for job in jobs for key in job.prefetch}
+        declared = {key for job in batch.jobs for key in job.prefetch}
+        attempt = Attempt({key: one for key, one in loaded.items() if key in declared}, load, guess)
         watched = {key: loaded[key] for key in batch.first.watched}
-        found = {key: one for key, one in loaded.items() if key in declared}
-        end: Done | Failed | Read = Read([])
-        while isinstance(end, Read):
-            found |= await load(end.keys)
+        try:
+            view = await self._attempt(batch, attempt, declared, watched)
+        except Timeout:
+            if not self._refuse_overruns(batch, attempt):
+                raise
+            return View({})
+        if not view.loaded and not view.written:
+            self._refuse_overruns(batch, attempt)
+        return view
+
+    def _refuse_overruns(self, batch: Batch, attempt: Attempt) -> bool:
+        """Give a permanent error to each job that has spent its deadline running. Return whether there is one."""
+        late = [
+            job
+            for job, effort in attempt.efforts.items()
+            if effort.is_overrun
+            and self._loop.time() >= job.timeout.deadline_s - STALL_S
+            and (job not in batch.results or isinstance(batch.results[job], Busy))
+        ]
+        for job in late:
+            batch.results[job] = Refusal(
+                f"ERR {_KILLED}: it was still running at its deadline, after {attempt.efforts[job].running_s:.1f} s; "
+                f"{SPLIT_IT}, or pass its keys in KEYS"
+            )
+        return bool(late)
+
+    async def _attempt(self, batch: Batch, attempt: Attempt, declared: set[bytes], watched: dict[bytes, Found]) -> View:
+        jobs, found = cast(list[WorkerJob], batch.jobs), attempt.found
+        last = jobs[0]
+        end: Done | Failed | Read | Guessed = Read([])
+        while isinstance(end, (Read, Guessed)):
+            if isinstance(end, Read):
+                found |= await attempt.load(end.keys)
+            else:
+                await self._prefetch(attempt, last, end.keys)
             began_s = self._loop.time()
             jobs = [job for job in jobs if began_s < job.timeout.deadline_s]
             if not jobs:
                 return View({})
             try:
-                last, end = await self._run_once(jobs, found, load)
+                last, end = await self._run_once(jobs, attempt)
             finally:
                 batch.uses_collections = any(one.kind for one in found.values())
         if isinstance(end, Failed):
-            text = f"Script killed, and nothing was written: {end.reason}"
+            text = f"{_KILLED}: {end.reason}"
             # A transient failure reveals nothing that was read, and there may be no time left to validate the reads.
             batch.results[last] = Busy(text) if end.is_transient else Refusal(f"ERR {text}")
-            return View({} if end.is_transient else watched | found)
+            # Unused guesses must not turn the failure into one about the number of keys.
+            return View({} if end.is_transient else dict(islice((watched | found).items(), TXN_KEYS_MAX)))
         now_s = self._loop.time()
         if now_s > began_s + BUSY_S and any(now_s >= job.timeout.deadline_s for job in jobs):
             return View({})  # that client may have resent its command
@@ -137,10 +216,20 @@ class Runner:
         view.written, view.edits = end.changes, end.edits
         return view
 
+    async def _prefetch(self, attempt: Attempt, job: WorkerJob, keys: list[bytes]) -> None:
+        began_s = self._loop.time()
+        more = await attempt.guess(keys)
+        attempt.found |= more
+        attempt.guessed.update(more)
+        if len(more) < len(keys) or len(more) < 2:
+            attempt.dry_runs_left = 0  # another one would fare no better
+        if len(more) == len(keys):
+            attempt.efforts[job].running_s += self._loop.time() - began_s
+
     async def _run_once(
-        self, jobs: list[WorkerJob], found: dict[bytes, Found], load: Load
-    ) -> tuple[WorkerJob, Done | Failed | Read]:
-        """Have a worker run the jobs, and add what it reads to `found`. Return the last job, and how the run ended.
+        self, jobs: list[WorkerJob], attempt: Attempt
+    ) -> tuple[WorkerJob, Done | Failed | Read | Guessed]:
+        """Have a worker run the jobs, and add what it reads to `attempt`. Return the last job, and how the run ended.
 
         That is a `Read` if the run was abandoned because these keys are slow to arrive.
         """
@@ -150,30 +239,28 @@ class Runner:
                 worker = await self._pool.borrow()
         except TimeoutError:
             raise Busy("all script worker processes are in use") from None
-        run = Run(worker, jobs[0], self._loop.time(), found)
+        run = Run(worker, jobs[0], self._loop.time(), attempt)
         self._runs.append(run)
-        end: Done | Failed = Failed("it ran past its client's deadline", is_transient=True)
+        end: Done | Guessed | Failed = Failed("it ran past its client's deadline", is_transient=True)
         try:
-            run.count_read(found)
+            run.count_read(attempt.found)
             programs = [job.payload for job in jobs]
             worker.send(
-                Assignment(
-                    programs, found, self._databases_obstacle(), self._serves is not None, self._has_collections()
-                )
+                Assignment(programs, attempt.found, self._databases_obstacle(), self._serves is not None, self._level())
             )
             async with asyncio.timeout_at(deadlines_s[0]) as timeout:
-                while not isinstance(message := await worker.receive(), (Done, Failed)):
+                while not isinstance(message := await worker.receive(), (Done, Guessed, Failed)):
                     if isinstance(message, Began):
-                        run.job, run.since_s = jobs[message.position], self._loop.time()
+                        run.switch_to(jobs[message.position], self._loop.time())
                         timeout.reschedule(deadlines_s[message.position])
                     elif isinstance(message, (Ask, Lacks)):
-                        worker.send(await self._answer(jobs[message.position], message))
+                        worker.send(await self._awaited(run, self._answer(jobs[message.position], message)))
                     else:
                         due_s = timeout.when()
                         if isinstance(message, Read):
                             timeout.reschedule(None)  # it has a timeout of its own, which spares the worker
                         try:
-                            await self._serve(run, message, load)
+                            await self._serve(run, message)
                         except RaftKVError as error:
                             run.error = error.with_traceback(None)
                             worker.send(None)
@@ -181,33 +268,55 @@ class Runner:
                         timeout.reschedule(self._loop.time() + ABANDON_S if is_abandoned else due_s)
                 end = message
         except TimeoutError:
-            pass
+            attempt.efforts[run.job].is_computing = worker.is_computing
         finally:
+            run.switch_to(run.job, self._loop.time())
             self._runs.remove(run)
             if isinstance(end, Failed):
                 worker.kill()
             self._pool.give_back(worker)
+        if run.is_dry and not run.is_killed:
+            return run.job, end if isinstance(end, Guessed) else Guessed([])
         if run.error is not None:
             raise run.error
         return run.job, Failed("a client sent SCRIPT KILL") if run.is_killed else run.stalled_at or end
 
-    async def _serve(self, run: Run, message: Logged | Read | ReadPages | Claim, load: Load) -> None:
+    async def _awaited(self, run: Run, answer: Awaitable[_T]) -> _T:
+        """Wait for the answer to a request of the running job. A stall doesn't count as its effort."""
+        effort, began_s = run.attempt.efforts[run.job], self._loop.time()
+        effort.requests += 1
+        try:
+            return await answer
+        finally:
+            effort.running_s -= max(0.0, self._loop.time() - began_s - STALL_S)
+
+    async def _serve(self, run: Run, message: Logged | Read | ReadPages | Claim | MayGuess) -> None:
         match message:
             case Logged(level, text):
-                log.log(_LOG_LEVELS[level], "a Redis script logged %r", text.decode(errors="replace"))
-            case Read(keys):
+                if not run.is_dry:
+                    log.log(_LOG_LEVELS[level], "a Redis script logged %r", text.decode(errors="replace"))
+            case MayGuess():
+                # Even after a useless dry run and prefetch, there must be time to repeat what the job has done so far.
+                now_s = self._loop.time()
+                has_time = run.job.timeout.deadline_s - now_s > now_s - run.since_s + DRY_RUN_CPU_S_MAX + PREFETCH_S
+                run.is_dry = has_time and run.attempt.dry_runs_left > 0
+                run.attempt.dry_runs_left -= run.is_dry
+                run.worker.send(run.is_dry)
+            case Read(keys, used):
+                if used + len(keys) > TXN_KEYS_MAX:  # the transaction doesn't know yet which guesses were used
+                    raise TooLarge("the number of the transaction's keys", TXN_KEYS_MAX)
                 try:
                     async with asyncio.timeout_at(min(self._loop.time() + STALL_S, run.job.timeout.deadline_s)):
-                        more = await load(keys)
+                        more = await self._awaited(run, run.attempt.load(keys))
                 except TimeoutError:
                     run.stalled_at = message
                     run.worker.send(None)
                     return
-                run.found |= more
+                run.attempt.found |= more
                 run.count_read(more)
                 run.worker.send(more)
             case ReadPages(key, version, numbers):
-                pages = await self._read_pages(key, version, numbers)
+                pages = await self._awaited(run, self._read_pages(key, version, numbers))
                 run.count_bytes(sum(map(len, pages.values())))
                 run.worker.send(pages)
             case Claim(keys):

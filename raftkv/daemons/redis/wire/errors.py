@@ -19,6 +19,16 @@ _DATABASE_PREFIX: Final = re.compile(re.escape(DATABASES_PREFIX.decode(errors="b
 _TXID: Final = re.compile(r"\b(transaction|resolve) [0-9a-f]{8,}")
 _RERUNS: Final = "the work of finding the pages that the command reads"
 
+SPLIT_IT: Final = "split the work into smaller batches"
+_WAYS_OUT: Final = {
+    "the work on collections, in bytes of pages,": "read, add or remove the elements in batches, such as 1,000 at once",
+    "the reply": "read, pop or remove the elements in smaller batches",
+    "the number of the transaction's keys": f"a command, MULTI or script is one transaction, so {SPLIT_IT}",
+    "the transaction": f"a command, MULTI or script is one transaction, so {SPLIT_IT}",
+    "the command": SPLIT_IT,
+}
+"""By `TooLarge.what`. A group can't send the advice itself, because sessions record its errors."""
+
 
 class Transient(Refusal):
     """The gateway's own error reply for a command that had no effect, and that failed due to the cluster's state."""
@@ -49,11 +59,17 @@ def suits_a_worker(result: Any, uses_collections: bool) -> bool:
     return isinstance(result, errors.TooLarge) and (uses_collections or result.what == _RERUNS)
 
 
+def text_of(error: RaftKVError) -> str:
+    """Return the error's message. That of a limit which a backlog may reach also says what to do."""
+    way_out = _WAYS_OUT.get(error.what) if isinstance(error, errors.TooLarge) and not error.advice else None
+    return _DATABASE_PREFIX.sub("", str(error)) + (f"; {way_out}" if way_out else "")
+
+
 def refusal_of(error: RaftKVError) -> Refusal:
     """Return the error reply with the closest Redis error code, so that clients handle it as they would with Redis."""
     if isinstance(error, errors.WrongType):
         return Refusal(WRONG_TYPE)
-    text = _DATABASE_PREFIX.sub("", str(error))
+    text = text_of(error)
     if not error.definite:
         return Refusal(
             f"ERR outcome unknown: the command may have been applied or may still be; read before retrying ({text})"

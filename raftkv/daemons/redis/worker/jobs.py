@@ -2,10 +2,15 @@
 
 All commands run on one `View`, which fetches a key from the daemon on first read. This module has no side effects: the
 daemon commits the view's changes, and then publishes the Pub/Sub messages.
+
+A job that fetches many keys one by one would miss its deadline. It continues as a *dry run*, which takes unknown keys
+as absent and only collects their names. The daemon then prefetches those, and restarts the batch. A dry run's commands
+pass the same admission, so it names no key that its user may not use.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -17,12 +22,15 @@ from raftkv.daemons.redis.execution.edits import PageCache, PagesMissing
 from raftkv.daemons.redis.execution.view import REPLY_BYTES_MAX, View, reply_too_large
 from raftkv.daemons.redis.permissions import Forbidden
 from raftkv.daemons.redis.scripting.messages import (
+    DRY_RUN_CPU_S_MAX,
     Ask,
     Assignment,
     Claim,
     Done,
     Effect,
+    Guessed,
     Lacks,
+    MayGuess,
     Program,
     Read,
     ReadPages,
@@ -37,6 +45,8 @@ from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.collections.pages import WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found
 from raftkv.machines.slots import slot_of
+from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.levels import COLLECTIONS_LEVEL, REBUILD_LEVEL
 from raftkv.protocol.limits import TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.users import NOTHING, Permissions
 
@@ -46,17 +56,49 @@ READ_SCALE = 8
 """How many times more of collections a job may read here than in the daemon's event loop."""
 LISTED_AHEAD = 32
 """A script that reads one of the keys that it has listed is likely to read the next ones, so this many are fetched."""
+SMALL_FETCHES_MAX = 32
+"""After this many fetches of fewer than LISTED_AHEAD keys, a job asks to continue as a dry run."""
+IDLE_COMMANDS_MAX = 1_000
+"""A dry run ends after this many consecutive commands without a new key: it may be waiting for an absent one."""
+GUESSED_BYTES_MAX = 4 * 1024 * 1024
+"""The total size of the keys that a dry run names."""
 
 
 class Abandoned(Exception):
-    """The daemon wants the run to end without a result."""
+    """The run ends without a result: the daemon wants that, or it is a dry run."""
+
+
+class DryRun:
+    """The keys that a dry run has taken as absent, of which there is room for `keys_max`."""
+
+    def __init__(self, keys_max: int) -> None:
+        self.keys: Request = []
+        self._keys_max = keys_max
+        self._size_bytes = self._idle_commands = 0
+        self._end_s = time.process_time() + 0.75 * DRY_RUN_CPU_S_MAX  # at the limit, the worker and its keys are lost
+
+    def guess(self, keys: Request) -> dict[bytes, Found]:
+        self._idle_commands = 0
+        for key in keys:
+            self._size_bytes += len(key)
+            if len(self.keys) >= self._keys_max or self._size_bytes > GUESSED_BYTES_MAX:
+                raise Abandoned
+            self.keys.append(key)
+        return {key: Found(None, 0) for key in keys}
+
+    def count_command(self) -> None:
+        self._idle_commands += 1
+        if self._idle_commands > IDLE_COMMANDS_MAX or time.process_time() > self._end_s:
+            raise Abandoned
 
 
 class ReadSet(dict[bytes, Found]):
     """The keys that commands have looked at. Only these are conditions of the commit."""
 
-    def __init__(self, found: dict[bytes, Found], ask: Callable[[Read], dict[bytes, Found] | None]) -> None:
+    def __init__(self, found: dict[bytes, Found], ask: Callable[[Any], Any]) -> None:
         super().__init__()
+        self.small_fetches = 0
+        self.dry_run: DryRun | None = None
         self._found = found
         self._ask = ask
         self._listed: Request = []
@@ -67,10 +109,17 @@ class ReadSet(dict[bytes, Found]):
 
     def fetch(self, keys: Request) -> None:
         """Have these keys at hand, with one question to the daemon."""
-        if missing := [key for key in keys if key not in self._found]:
-            if (more := self._ask(Read(missing))) is None:
-                raise Abandoned
-            self._found |= more
+        missing = [key for key in dict.fromkeys(keys) if key not in self._found]
+        if not missing:
+            return
+        if self.dry_run is None and len(missing) < LISTED_AHEAD:
+            self.small_fetches += 1
+            if self.small_fetches == SMALL_FETCHES_MAX + 1 and self._ask(MayGuess()):
+                self.dry_run = DryRun(TXN_KEYS_MAX - len(self._found))
+        more = self._ask(Read(missing, len(self))) if self.dry_run is None else self.dry_run.guess(missing)
+        if more is None:
+            raise Abandoned
+        self._found |= more
 
     def __missing__(self, key: bytes) -> Found:
         if key not in self._found:
@@ -90,6 +139,7 @@ class Execution:
         self._read_set = ReadSet(batch.found, ask)
         self._view = View(self._read_set, self._fetch_page)
         self._view.write_budget = self._write_budget = Budget()
+        self._view.can_rebuild = batch.level >= REBUILD_LEVEL
         self._pages = PageCache()
         self._effects: list[list[Effect]] = []
         self._published_bytes = 0
@@ -100,7 +150,17 @@ class Execution:
         self._slots: set[int] = set()
         self._publishes: list[Request] = []
 
-    def run(self, job: Program) -> None:
+    def run(self, job: Program) -> Guessed | None:
+        """Run the next job. If it has become a dry run, return its guesses; the batch can't continue then."""
+        self._read_set.small_fetches = 0
+        try:
+            self._run_steps(job)
+        except (Abandoned, RaftKVError):
+            if self._read_set.dry_run is None:
+                raise
+        return None if self._read_set.dry_run is None else Guessed(self._read_set.dry_run.keys)
+
+    def _run_steps(self, job: Program) -> None:
         effects = []
         self._view.read_budget = Budget(READ_SCALE)
         end_bytes = self.reply_bytes + REPLY_BYTES_MAX
@@ -166,6 +226,7 @@ class Execution:
         try:
             command = admit(self._session, args)
         except Forbidden as forbidden:
+            self._end_dry_run()
             refusal = self._ask(Lacks(len(self._effects), forbidden.lack))
             if refusal is not None:
                 raise refusal from None
@@ -174,6 +235,8 @@ class Execution:
 
     def _execute(self, command: Command) -> Any:
         spec, args, keys = command.spec, command.args, command.keys
+        if self._read_set.dry_run is not None:
+            self._read_set.dry_run.count_command()
         if spec.kind is Kind.SESSION:
             return spec.run(self._session, args)
         if spec.kind is Kind.SCAN:
@@ -184,7 +247,7 @@ class Execution:
             if not self._ask(Claim(keys)):
                 raise Refusal("ERR Script attempted to access a non local key in a cluster node")
             self._slots.update(map(slot_of, keys))
-        if spec.is_collection and not self._batch.has_collections:
+        if spec.is_collection and self._batch.level < COLLECTIONS_LEVEL:
             raise no_collections(spec.name)
         if self._session.is_script and spec.block is not None and spec.block(args) is not None:
             raise Refusal(f"ERR {spec.name} command is not allowed with BLOCK option from scripts")
@@ -195,13 +258,21 @@ class Execution:
 
     def _publish(self, name: str, args: Request) -> Any:
         """Keep a message for after the commit, and return how many receivers it would have now."""
+        if self._read_set.dry_run is not None:
+            return 0
         if (name, args[1]) not in self._receivers or len(args[2]) > VALUE_BYTES_MAX:  # which may be too long
             self._receivers[name, args[1]] = self._of_daemon(args)
         self._publishes.append(args)
         self._published_bytes += sum(map(len, args)) + MESSAGE_COST_BYTES
         return self._receivers[name, args[1]]
 
+    def _end_dry_run(self) -> None:
+        """Call this before a question that the daemon may audit, or that may fail the job."""
+        if self._read_set.dry_run is not None:
+            raise Abandoned
+
     def _of_daemon(self, args: Request) -> Any:
+        self._end_dry_run()
         reply = self._ask(Ask(len(self._effects), self._session.database, args))
         if isinstance(reply, Refusal):
             raise reply

@@ -20,15 +20,19 @@ from typing import Any
 
 from raftkv.daemons.redis.scripting.messages import (
     CPU_S_MAX,
+    DRY_RUN_CPU_S_MAX,
     MEMORY_BYTES_MAX,
     Assignment,
     Began,
     Done,
     Failed,
+    Guessed,
     Logged,
+    MayGuess,
     framed,
     read_message,
 )
+from raftkv.daemons.redis.wire.errors import SPLIT_IT, text_of
 from raftkv.daemons.redis.worker.jobs import Abandoned, Execution
 from raftkv.daemons.redis.worker.lua.interpreter import Interpreter, OutOfMemory
 from raftkv.protocol.errors import RaftKVError
@@ -56,7 +60,7 @@ class Worker:
 
     def serve(self) -> None:
         """Say that this worker is ready, and serve until a job fails."""
-        end: Done | Failed | None = None
+        end: Done | Guessed | Failed | None = None
         while not isinstance(end, Failed):
             batch = self._ask(end)
             try:
@@ -66,13 +70,13 @@ class Worker:
             except (OutOfMemory, MemoryError):
                 end = Failed(f"it needs more than {MEMORY_BYTES_MAX} bytes of memory")
             except RaftKVError as error:
-                end = Failed(str(error))
+                end = Failed(text_of(error))
             except Exception as error:
                 end = Failed(f"it failed with {error!r}; this is a bug in raftkv")
             signal.setitimer(signal.ITIMER_PROF, 0)
         self._daemon.sendall(framed(end))
 
-    def _run(self, batch: Assignment) -> Done | Failed:
+    def _run(self, batch: Assignment) -> Done | Guessed | Failed:
         execution = Execution(batch, self._interpreter, self._ask)
         end_s = time.process_time() + BATCH_S
         for position, job in enumerate(batch.jobs):
@@ -80,11 +84,13 @@ class Worker:
                 self._daemon.sendall(framed(Began(position)))
             self._logged = 0
             signal.setitimer(signal.ITIMER_PROF, CPU_S_MAX)
-            execution.run(job)
+            if (guessed := execution.run(job)) is not None:
+                return guessed
             fullness = execution.fullness()
             if fullness > 2:  # then this job is too much even without those before it
                 return Failed(
-                    f"it uses more than {TXN_KEYS_MAX} keys, or writes and publishes more than {TXN_BYTES_MAX} bytes"
+                    f"it uses more than {TXN_KEYS_MAX} keys, or writes and publishes more than {TXN_BYTES_MAX} bytes; "
+                    f"{SPLIT_IT}"
                 )
             if fullness > 0.1 or execution.reply_bytes > TXN_BYTES_MAX or time.process_time() > end_s:
                 break
@@ -92,7 +98,10 @@ class Worker:
 
     def _ask(self, message: Any) -> Any:
         self._daemon.sendall(framed(message))
-        return read_message(self._incoming)
+        answer = read_message(self._incoming)
+        if isinstance(message, MayGuess) and answer:
+            signal.setitimer(signal.ITIMER_PROF, DRY_RUN_CPU_S_MAX)
+        return answer
 
     def _log(self, level: int, text: bytes) -> None:
         self._logged += 1
