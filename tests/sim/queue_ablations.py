@@ -51,7 +51,9 @@ REQUEUED = short("requeues", 3, {"push": 3, "abandoned_pop": 4, "transaction": 3
 COUNTERS = short("counters", 3, {"increment": 1}, {}, 0.1)
 IDLE = short("idle", 6, {"push": 1}, {}, 1.0)
 PAGES = short("pages", 4, {"push": 4, "discard": 1}, {"move": 1}, 0.2)
-BACKLOGS = replace(short("backlogs", 2.5, {"trim": 1}, {"move": 1}, 0.8), watch=load("everything").watch)
+BACKLOGS = replace(
+    short("backlogs", 2.5, {"trim": 1}, {"move": 1}, 1.0), watch=load("everything").watch, liveness_seconds=15
+)
 WATCHES = short("WATCH", 2.5, {"watch": 1}, {}, 0.2)
 BACKED_UP = replace(CONTENDED, name="queues: backups", backups=BackupPlan(every_s=(0.3, 0.3)))
 WATCHED = replace(ABANDONED, name="queues: watched", watch=load("everything").watch)

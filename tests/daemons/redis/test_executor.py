@@ -19,6 +19,7 @@ from raftkv.daemons.redis.execution.queues import BATCH_WEIGHT_MAX
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.execution.view import Write
 from raftkv.daemons.redis.pipeline import TIMEOUT_S
+from raftkv.daemons.redis.wire.errors import refusal_of
 from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.slots import slot_of
@@ -310,7 +311,7 @@ def test_a_batch_that_is_too_large_is_split(job: str) -> None:
         for error in (None, too_large, None):
             assert sizes(rig) == [1]
             await serve(rig, error)
-        assert list(map(last, clients)) == [2, f"ERR {too_large}", 3]
+        assert list(map(last, clients)) == [2, str(refusal_of(too_large)), 3]
 
     check(script, leads=False)
 
