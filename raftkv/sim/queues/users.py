@@ -255,7 +255,7 @@ class User:
 
     async def trim(self) -> None:
         """Remove most of a backlog that has a TTL, with one command or in a transaction, and read the rest."""
-        key, kept = self._name(b"backlog"), self._rng.choice((0, 1, 4, 4))
+        key, kept = self._name(b"scratch-backlog"), self._rng.choice((0, 1, 4, 4))
         elements = [(b"%03d" % number).ljust(LONG_BYTES, PADDING) for number in range(BACKLOG + kept)]
         if self._rng.random() < 0.5:
             fill, read = [b"RPUSH", key, *elements], b"LRANGE"
@@ -270,7 +270,7 @@ class User:
             if rest != elements[BACKLOG:] or (ttl_s > 0) != (kept > 0):
                 self._cluster.violate(f"TrimKeepsTheRest: {key!r} has {len(rest)} of {kept} elements, and TTL {ttl_s}")
 
-        trim = self._rng.choice(([remove], multi([remove, [b"SET", self._name(b"trimmed"), b""]])))
+        trim = self._rng.choice(([remove], multi([remove, [b"SET", key + b"-trimmed", b""]])))
         for name, commands in (("fill", [fill]), ("EXPIRE", [[b"EXPIRE", key, b"1000000"]]), ("trim", trim)):
             if not await self._run(Operation(name), commands):
                 return
