@@ -107,6 +107,8 @@ def _answer_broadcast(gateway: Gateway, args: Request) -> Any:
 
 async def _answer_worker(gateway: Gateway, job: WorkerJob, question: Ask | Lacks) -> Any:
     try:
+        if isinstance(question, Lacks) and question.is_query:
+            return Refusal(question.lack.reply) if gateway.logins.is_enforced(job.owner.login) else None
         if isinstance(question, Lacks):
             return _refuse_script(gateway.logins, job, question.lack)
         return await _execute_for_worker(gateway, job.owner, question.database, question.args)

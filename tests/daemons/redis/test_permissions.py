@@ -171,6 +171,20 @@ def test_a_retried_script_is_audited_once(mode: Mode) -> None:
     with_users(script, mode, app=APP)
 
 
+@pytest.mark.parametrize("mode", list(Mode))
+def test_a_script_can_test_its_permissions(mode: Mode) -> None:
+    async def script(rig: AuthRig) -> None:
+        denied = None if mode == Mode.ON else 1
+        answers = {"set a/k 1": 1, "set b/k 1": denied, "flushall": denied, "client list": denied, "client id": 1}
+        answers["mget" + " a/k" * 150 + " b/k"] = denied
+        for command, answer in answers.items():
+            check = ["EVAL", "return redis.acl_check_cmd(unpack(ARGV))", "0", *command.split()]
+            assert await rig.client("app").call(check) == [answer], command
+        assert rig.audit == [] and rig.rig.remote.touched == set()
+
+    with_users(script, mode, app=APP)
+
+
 def test_queued_scripts_keep_their_own_permissions() -> None:
     async def script(rig: AuthRig) -> None:
         clients = [rig.client(user) for user in ("root", "app") * 3]

@@ -106,6 +106,8 @@ class Lacks(NamedTuple):
 
     position: int
     lack: Lack
+    is_query: bool = False
+    """The script only tests its permission, so nothing is audited."""
 
 
 class MayGuess(NamedTuple):

@@ -219,7 +219,20 @@ class Execution:
         if job.grants is not None:
             session.login.is_checked = True
             session.login.permissions = Permissions(job.grants) if job.is_logged_in else NOTHING
-        return self._interpreter.run(step.sha, step.source, keys, step.args[3 + len(keys) :], self._call, resp3)
+        arguments = step.args[3 + len(keys) :]
+        return self._interpreter.run(step.sha, step.source, keys, arguments, self._call, resp3, self._is_allowed)
+
+    def _is_allowed(self, args: Request) -> bool:
+        """Whether the script's user may run a command, even one that scripts can't call."""
+        session = Session(0, self._session.databases_obstacle)
+        session.database, session.login = self._session.database, self._session.login
+        try:
+            admit(session, args)
+        except Forbidden as forbidden:
+            return self._ask(Lacks(len(self._effects), forbidden.lack, is_query=True)) is None
+        except Refusal:  # a malformed command has no known keys to check
+            return not session.login.is_checked
+        return True
 
     def _call(self, args: Request) -> Any:
         """Execute a script's `redis.call`."""

@@ -35,4 +35,5 @@ class Rig:
         self, script: str, *args: bytes, call: Callable[[list[bytes]], Any] = empty_redis, resp3: bool = False
     ) -> bytes:
         source = script.encode()
-        return self.interpreter.run(hashlib.sha1(source).hexdigest().encode(), source, [b"k"], list(args), call, resp3)
+        sha = hashlib.sha1(source).hexdigest().encode()
+        return self.interpreter.run(sha, source, [b"k"], list(args), call, resp3, lambda words: True)

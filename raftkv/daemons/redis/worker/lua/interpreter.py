@@ -42,6 +42,7 @@ class Interpreter:
         self._scripts: OrderedDict[bytes, _Script] = OrderedDict()
         self._cached_bytes = 0
         self._call: Callable[[list[bytes]], Any] | None = None
+        self._is_allowed: Callable[[list[bytes]], bool] | None = None
         self._failure: BaseException | None = None
         self._words: list[bytes] = []
         self._reply: list[bytes] = []
@@ -56,6 +57,7 @@ class Interpreter:
             **services.BY_NAME,
             b"words": self._take_words,
             b"command": self._command,
+            b"is_allowed": self._check_command,
             b"emit": self._reply.append,
             b"log": log,
         }
@@ -80,23 +82,25 @@ class Interpreter:
         args: list[bytes],
         call: Callable[[list[bytes]], Any],
         resp3: bool,
+        is_allowed: Callable[[list[bytes]], bool],
     ) -> bytes:
         """Run the script and return its encoded reply, which is an error reply if it fails or doesn't compile.
 
         `call(words)` executes a command: it returns the reply or raises Refusal. Any other exception from `call` or
         `log` ends the script and is raised here, and so is OutOfMemory. The script can catch neither.
+        `is_allowed(words)` answers `redis.acl_check_cmd`.
         """
         try:
             script = self._script(sha, source)
         except Refusal as refusal:
             return encode(refusal, resp3)
-        self._call = call
+        self._call, self._is_allowed = call, is_allowed
         try:
             if self._enter(self._run, encode([keys, args], False), script.function, sha, resp3):
                 return b"".join(self._reply)
             return error_line(f"ERR the script's reply is larger than {REPLY_BYTES_MAX} bytes")
         finally:
-            self._call = None
+            self._call = self._is_allowed = None
             self._reply.clear()
 
     def _script(self, sha: bytes, source: bytes) -> _Script:
@@ -154,6 +158,12 @@ class Interpreter:
     def _take_words(self, first: int, *words: bytes) -> None:
         """Keep a batch of the next command's arguments. `first` is the batch's position in the command, from 1."""
         self._words[first - 1 :] = words
+
+    def _check_command(self, first: int, *last_words: bytes) -> bool:
+        assert self._is_allowed is not None
+        self._take_words(first, *last_words)
+        words, self._words = self._words, []
+        return self._is_allowed(words)
 
     def _command(self, resp3: bool, first: int, *last_words: bytes) -> bytes:
         assert self._call is not None

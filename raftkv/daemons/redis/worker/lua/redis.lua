@@ -39,15 +39,20 @@ end
 -- A command may have more words than one call of unpack returns, so they go to Python in batches.
 local BATCH_WORDS = 1000
 
-function redis.pcall(...)
-  local words, problem = words_of(...)
-  if not words then return problem end
+-- Sends all batches but the last. Returns the position of the last one, and its words.
+local function last_batch(words)
   local first = 1
   while #words - first >= BATCH_WORDS do
     run.ask("words", first, unpack(words, first, first + BATCH_WORDS - 1))
     first = first + BATCH_WORDS
   end
-  return (from_resp(run.ask("command", run.state.resp3 == true, first, unpack(words, first)), 1))
+  return first, unpack(words, first)
+end
+
+function redis.pcall(...)
+  local words, problem = words_of(...)
+  if not words then return problem end
+  return (from_resp(run.ask("command", run.state.resp3 == true, last_batch(words)), 1))
 end
 
 function redis.call(...)
@@ -60,7 +65,7 @@ function redis.acl_check_cmd(...)
   local words, problem = words_of(...)
   if not words then error(problem) end
   demand(run.ask("is_command", words[1]), "Invalid command passed to redis.acl_check_cmd()")
-  return true
+  return run.ask("is_allowed", last_batch(words))
 end
 
 function redis.sha1hex(...)
