@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.long_work import note_work
 
 ITEMS_MAX: Final = 1024 * 1024
 """The items at all depths. The largest valid request, a batch of operations on a collection, has about half as many."""
@@ -33,6 +34,8 @@ def check_item_count(data: bytes | memoryview) -> None:
         tag = data[at]
         at += 1
         seen += 1
+        if not seen & 15:
+            note_work()
         if tag < 0x80 or tag >= 0xE0:  # fixint
             continue
         if tag < 0xA0:  # fixmap, fixarray

@@ -223,7 +223,7 @@ class SimEngine(MemoryEngine):
         if self._process.long_entries and APPLIED_KEY in changes and self._process.loop is not None:
             for _ in range(round(self._process.long_entries.popleft() / PROGRESS_S)):
                 self._process.loop.block(PROGRESS_S)
-                long_work.note_progress()
+                long_work.note_work(long_work.PROGRESS_BYTES)
         if self._process.may_meet_later_rows:
             for key in changes:
                 refuse_later_row(key)

@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple
 import rocksdict
 from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions, WriteBatch
 
-from raftkv.protocol.long_work import PROGRESS_BYTES, note_progress
+from raftkv.protocol.long_work import note_work
 from raftkv.storage.children import lower_priority, threads_named
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table
 from raftkv.storage.disk import Worker
@@ -106,8 +106,6 @@ READ_ROW_BYTES_MAX: Final = 4096
 """Longer rows aren't kept: what is saved is the call of RocksDB, which costs about as much for every row."""
 ROW_OVERHEAD_BYTES: Final = 200
 """What Python takes for a row that is kept, beside its bytes."""
-ROW_WORK_BYTES: Final = 1024
-"""What reading or writing a row counts towards PROGRESS_BYTES, beside its bytes."""
 _TRIGGER: Final = "level0_file_num_compaction_trigger"
 _AUTOMATIC: Final = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
 _COMPACTING: Final = {**_AUTOMATIC, _TRIGGER: str(TRIGGER_FILES)}
@@ -148,7 +146,6 @@ class RocksEngine:
         self._read_bytes = 0
         self._large: dict[bytes, _LargeRow] = {}
         """Like `_read`, for the rows that are too large for it. State machines read a pair before they delete it."""
-        self._work_bytes = 0
         self._deleted = DeletedRows()
         self._deletions = 0
         self._level0_files_max = level0_files_max
@@ -192,7 +189,7 @@ class RocksEngine:
             value: bytes | None = self._db.get(key)
         except Exception as error:  # a damaged block, for one
             raise EngineFailed(self._directory, _one_line(error)) from error
-        self._note_work(0 if value is None else len(value))
+        note_work(0 if value is None else len(value))
         if value is None:
             return None
         if self._read_bytes > READ_BYTES_MAX:
@@ -208,12 +205,6 @@ class RocksEngine:
     def head(self, key: bytes) -> bytes | None:
         large = self._large.get(key) if self._large and key not in self._recent else None
         return self.get(key) if large is None else large.head
-
-    def _note_work(self, size_bytes: int) -> None:
-        self._work_bytes += size_bytes + ROW_WORK_BYTES
-        if self._work_bytes >= PROGRESS_BYTES:
-            self._work_bytes = 0
-            note_progress()
 
     def _forget_reads(self) -> None:
         self._read = {}
@@ -295,7 +286,7 @@ class RocksEngine:
         key, value, step = cursor.key, cursor.value, cursor.next
         while (found := key()) is not None:
             row: bytes = value()
-            self._note_work(len(row))
+            note_work(len(row))
             yield found, row
             step()
         try:
@@ -384,7 +375,7 @@ class RocksEngine:
                 del batch[key]
             else:
                 batch[key] = value
-            self._note_work(0 if value is None else len(value))
+            note_work(0 if value is None else len(value))
         try:
             self._db.write(batch)
         except Exception as error:

@@ -12,7 +12,7 @@ from typing import Any, Final, final
 import msgpack
 
 from raftkv.protocol.errors import TooLarge
-from raftkv.protocol.long_work import PROGRESS_BYTES, note_progress
+from raftkv.protocol.long_work import note_work
 
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 WORK_BYTES_MAX: Final = 32 * 1024 * 1024
@@ -48,8 +48,7 @@ class Budget:
         self.sent_bytes = 0
 
     def spend(self, work_bytes: int) -> None:
-        if self.work_bytes % PROGRESS_BYTES + work_bytes >= PROGRESS_BYTES:
-            note_progress()
+        note_work()
         self.work_bytes += work_bytes
         if self.work_bytes > WORK_BYTES_MAX * self.scale:
             raise TooLarge("the work on collections, in bytes of pages,", WORK_BYTES_MAX * self.scale)
@@ -154,6 +153,7 @@ class Pages:
         if node is None:
             node = self._nodes[number] = _decode(self._fetch(number, parent.children))
             node.number = number
+            note_work(node.size_bytes)
         return node
 
     def price(self, node: Node) -> int:
@@ -188,5 +188,6 @@ class Pages:
         pack = msgpack.Packer().pack if self._nodes else None
         for number, node in self._nodes.items():
             if node.is_dirty and pack is not None:
+                note_work(node.size_bytes)
                 rows[number] = pack(node.to_wire())
         return rows

@@ -12,7 +12,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from typing import Final, final
 
-from raftkv.machines.collections.pages import CHILD_BYTES, ENTRY_BYTES, PAGE_WORK_BYTES, Budget, Node, Pages, empty_node
+from raftkv.machines.collections.pages import CHILD_BYTES, ENTRY_BYTES, Node, Pages, empty_node
+from raftkv.protocol.long_work import note_work
 
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 PAGE_BYTES_MAX: Final = 1_024
@@ -75,6 +76,7 @@ class Tree:
         self._leaf, self._at = node, rank
 
     def _restart(self) -> Node:
+        note_work()
         if self._path:
             self._path, self._indexes = [], []
         return self.root
@@ -134,9 +136,9 @@ class Tree:
     def refill(self, entries: list[bytes]) -> None:
         """Replace the tree, after `Pages.restart`. An ordered tree needs ascending entries. The caller has paid."""
         self.root, self.count = empty_node(), 0
-        at, progress = 0, Budget(len(entries))  # it can't run out
+        at = 0
         while at < len(entries):
-            progress.spend(PAGE_WORK_BYTES)
+            note_work(PAGE_BYTES_MAX)
             self.seek(self.count)
             leaf, first, size_bytes = self._leaf, at, 0
             while at < len(entries) and (at == first or leaf.size_bytes + size_bytes <= PAGE_BYTES_MAX):

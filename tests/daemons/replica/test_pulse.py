@@ -100,7 +100,7 @@ def test_a_blocked_loop_has_a_running_clock_and_sends_immediately(
 
         long_work.listen(listener := Listener())
         began_s = loop.time()
-        time.sleep(0.02)  # noqa: ASYNC251
+        time.sleep(0.02)
         long_work.note_progress()
         assert loop.time() - began_s >= 0.015
         assert theirs.recv(10, socket.MSG_DONTWAIT) == b"pulse"
