@@ -45,11 +45,15 @@ class Bench:
         self.cluster = cluster
         self.large_values = large_values
         self.kv = cluster.client(TIMEOUT_S)
-        self.redis = redis.Redis(port=cluster.leader(1).redis_port, socket_timeout=TIMEOUT_S, retry=None)
-        self.call = self.redis.execute_command
         self.here, self.there = (b"{%s}" % cluster.key_of(gid) for gid in (1, 2))
         self.key = b""
         """Differs from case to case, and is the prefix of `keys`."""
+
+    def begin(self, name: str) -> None:
+        """Begin a case, with a Redis client of the current leader."""
+        self.key = self.here + name.encode()
+        self.redis = redis.Redis(port=self.cluster.leader(1).redis_port, socket_timeout=TIMEOUT_S, retry=None)
+        self.call = self.redis.execute_command
 
     def keys(self, count: int, tag: bytes = b"") -> list[bytes]:
         return [b"%s%s:%06d" % (tag, self.key, number) for number in range(count)]
@@ -145,7 +149,7 @@ def delete_prefix_of_large_values(b: Bench):
 @case
 def message(b: Bench):
     """A frame of the largest size, with nearly the most items. No valid request is as large."""
-    body = [0, [bytes(13)] * 1_000_000, bytes(FRAME_BYTES_MAX - 15_001_000)]
+    body = [0, [[bytes(13)] * 62_500] * 16, bytes(FRAME_BYTES_MAX - 15_001_000)]
     yield
     asyncio.run(_send(b.cluster.leader(1).address, body))
 
@@ -168,8 +172,9 @@ def redis_arguments(b: Bench):
 
 @case
 def redis_command_size(b: Bench):
+    keys = [key.ljust(8_000) for key in b.keys(4_180)]
     yield
-    b.call("ECHO", bytes(32 * MIB - 100))
+    b.call("EXISTS", *keys)
 
 
 @case
@@ -305,7 +310,6 @@ def keys_pattern(b: Bench):
         b.call("MSET", *[each for n in range(start, start + 5_000) for each in (b"%s%0160d" % (b.here, n), "")])
     yield
     b.call("KEYS", "*" + "?" * 100 + "*" * 16_000)
-    b.call("SELECT", 0)
 
 
 # ---- the measurement
@@ -337,7 +341,8 @@ def _settle(cluster: Cluster) -> None:
 
 def measure(bench: Bench, name: str, steps: Callable[[Bench], Iterator[None]], longest_s) -> bool:
     """Run a case, print its line, and return whether it has passed."""
-    cluster, bench.key = bench.cluster, bench.here + name.encode()
+    cluster = bench.cluster
+    bench.begin(name)
     running = steps(bench)
     next(running)
     _settle(cluster)
@@ -359,8 +364,10 @@ def main() -> None:
     parser = parser_of(__doc__)
     parser.add_argument("--only", default=",".join(CASES))
     parser.add_argument("--large-values", type=int, default=2_000, help="how many values of 1 MiB are deleted at once")
+    parser.add_argument("--replicas", type=int, default=3)
     options = parser.parse_args()
-    with temporary_cluster(options.data_dir, groups=2, controllers=1, coordinators=3, redis="plain") as cluster:
+    layout = {"groups": 2, "controllers": 1, "replicas": options.replicas, "coordinators": options.replicas}
+    with temporary_cluster(options.data_dir, redis="plain", **layout) as cluster:
         bench, longest_s, stop = Bench(cluster, options.large_values), SPAWN.Value("d"), SPAWN.Event()
         bystander = SPAWN.Process(target=_bystander, args=(cluster.controller_addresses, bench.here, longest_s, stop))
         bystander.start()

@@ -20,6 +20,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
+from raftkv.protocol import long_work
 from raftkv.storage import rocks
 from raftkv.storage.engine import HEAD_BYTES, Overlay, Range, StorageEngine, write_through_stalls
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
@@ -786,9 +787,9 @@ def test_the_cached_head_of_a_large_row_follows_every_write(tmp_path: Path, fill
 
 def test_reads_scans_and_writes_report_progress(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path))
-    rows = {b"%d" % number: bytes(rocks.PROGRESS_BYTES) for number in range(3)}
+    rows = {b"%d" % number: bytes(long_work.PROGRESS_BYTES) for number in range(3)}
     for work in (lambda: engine.write(rows), lambda: list(map(engine.get, rows)), lambda: content(engine)):
-        with patch.object(rocks, "note_progress") as note_progress:
+        with patch.object(long_work._meter, "on_progress") as notify:
             work()
-        assert note_progress.call_count == len(rows)
+        assert notify.call_count == len(rows)
     engine.close()

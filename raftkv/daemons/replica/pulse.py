@@ -6,8 +6,10 @@ thread, so a replica that hangs is still replaced. See docs/decisions/0032-stall
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from typing import Final
+from weakref import WeakValueDictionary
 
 from raftkv.protocol import long_work
 from raftkv.raft.actions import Send
@@ -25,7 +27,8 @@ class Pulse:
         self._now_ms = now_ms
         self._send = send
         self._next_ms = 0
-        long_work.listen(self)
+        _pulses[id(asyncio.get_running_loop())] = self
+        long_work.listen(_on_progress)
 
     def on_progress(self) -> None:
         now_ms = self._now_ms()
@@ -33,3 +36,16 @@ class Pulse:
             self._next_ms = now_ms + self._raft.node.config.heartbeat_ms
             for pulse in self._raft.pulses():
                 self._send(pulse)
+
+
+_pulses: WeakValueDictionary[int, Pulse] = WeakValueDictionary()
+"""By the ID of the event loop, because the simulator runs many daemons in one process."""
+
+
+def _on_progress() -> None:
+    try:
+        pulse = _pulses.get(id(asyncio.get_running_loop()))
+    except RuntimeError:  # the work is in another thread
+        return
+    if pulse is not None:
+        pulse.on_progress()

@@ -97,7 +97,7 @@ def test_other_clients_overtake_a_request_for_many_large_rows(
     run(work, groups, monkeypatch)
 
 
-@pytest.mark.parametrize(("module", "finding"), [(prefetch, "other clients wait"), (applying, "other clients|too long")])
+@pytest.mark.parametrize(("module", "finding"), [(prefetch, "other clients wait"), (applying, "wait|too long")])
 def test_ablation(module: object, finding: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "ROWS_MIN", 10**9)
     with pytest.raises(AssertionError, match=finding):

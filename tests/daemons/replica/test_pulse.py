@@ -13,7 +13,6 @@ import uvloop
 
 from raftkv.daemons.replica import pulse
 from raftkv.daemons.replica.pulse import Pulse
-from raftkv.protocol import long_work
 from raftkv.raft.core import Raft
 from tests.acceptance.kv_rig import Rig
 from tests.seeds import seeds
@@ -93,18 +92,11 @@ def test_a_blocked_loop_has_a_running_clock_and_sends_immediately(
         loop = asyncio.get_running_loop()
         ours, theirs = socket.socketpair()
         transport, _ = await loop.create_connection(asyncio.Protocol, sock=ours)
-
-        class Listener:
-            def on_progress(self) -> None:
-                transport.write(b"pulse")
-
-        long_work.listen(listener := Listener())
         began_s = loop.time()
         time.sleep(0.02)
-        long_work.note_progress()
+        transport.write(b"pulse")
         assert loop.time() - began_s >= 0.015
         assert theirs.recv(10, socket.MSG_DONTWAIT) == b"pulse"
-        del listener
         transport.close()
         theirs.close()
 
