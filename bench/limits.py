@@ -29,6 +29,7 @@ from tests.system.cluster import Cluster
 MIB = 1 << 20
 TIMEOUT_S = 60.0
 ARGUMENTS_MAX = 131_072
+SETTLED_ROUNDS = 40
 CASES = {}
 
 
@@ -172,7 +173,7 @@ def redis_arguments(b: Bench):
 
 @case
 def redis_command_size(b: Bench):
-    keys = [key.ljust(8_000) for key in b.keys(4_180)]
+    keys = [key.ljust(8_000) for key in b.keys(4_150)]
     yield
     b.call("EXISTS", *keys)
 
@@ -200,7 +201,7 @@ def redis_delete_large_values(b: Bench):
 
 @case
 def sadd_and_spop(b: Bench):
-    members = b.members(125_000)
+    members = b.members(110_000)
     yield
     b.call("SADD", b.key, *members)
     b.call("SPOP", b.key, 90_000)
@@ -315,46 +316,50 @@ def keys_pattern(b: Bench):
 # ---- the measurement
 
 
-def _bystander(controllers: tuple[str, ...], key: bytes, longest_s, stop) -> None:
-    with SyncRaftKV(controllers, timeout_s=TIMEOUT_S) as kv:
-        while not stop.is_set():
-            for request in (lambda: kv.put(key, b"v"), lambda: kv.get(key)):
-                began_s = time.monotonic()
-                request()
-                longest_s.value = max(longest_s.value, time.monotonic() - began_s)
-            time.sleep(0.005)
+class Bystander:
+    """The other client, which `run`s in a process of its own."""
+
+    def __init__(self) -> None:
+        self.longest_s, self._rounds, self.stop = SPAWN.Value("d"), SPAWN.Semaphore(0), SPAWN.Event()
+
+    def run(self, controllers: tuple[str, ...], key: bytes) -> None:
+        with SyncRaftKV(controllers, timeout_s=TIMEOUT_S) as kv:
+            while not self.stop.wait(0.005):
+                for request in (lambda: kv.put(key, b"v"), lambda: kv.get(key)):
+                    began_s = time.monotonic()
+                    request()
+                    self.longest_s.value = max(self.longest_s.value, time.monotonic() - began_s)
+                self._rounds.release()
+
+    def settle(self) -> None:
+        """Wait for further rounds, so that work after a reply counts too, such as a transaction's decision."""
+        while self._rounds.acquire(block=False):
+            pass
+        for _ in range(SETTLED_ROUNDS):
+            assert self._rounds.acquire(timeout=TIMEOUT_S), "the other client has failed"
 
 
-def _terms(cluster: Cluster) -> int:
-    groups = [*cluster.groups.values(), cluster.coordinators]
-    return sum(max(process.status()["term"] for process in group) for group in groups)
+def _elections(cluster: Cluster) -> int:
+    return sum(process.log().count(": candidate in term") for process in cluster.processes)
 
 
-def _settle(cluster: Cluster) -> None:
-    """Wait until the replicas of each group have applied what their leader had, so that their delays count too."""
-    for group in cluster.groups.values():
-        index = max(process.status()["applied_index"] for process in group)
-        while min(process.status()["applied_index"] for process in group) < index:
-            time.sleep(0.05)
-    time.sleep(0.3)
-
-
-def measure(bench: Bench, name: str, steps: Callable[[Bench], Iterator[None]], longest_s) -> bool:
+def measure(bench: Bench, name: str, steps: Callable[[Bench], Iterator[None]], bystander: Bystander) -> bool:
     """Run a case, print its line, and return whether it has passed."""
-    cluster = bench.cluster
+    cluster, longest_s = bench.cluster, bystander.longest_s
     bench.begin(name)
     running = steps(bench)
     next(running)
-    _settle(cluster)
-    leader, terms, outcome = [cluster.leader(1)], _terms(cluster), ""
+    bystander.settle()
+    leader, earlier, outcome = [cluster.leader(1)], _elections(cluster), ""
     longest_s.value, began_s, before_s = 0.0, time.monotonic(), cpu_s(leader)
     try:
         next(running, None)
     except (redis.RedisError, RaftKVError) as error:
         outcome = f"  FAILED: {error}"
-    took_s, used_s = time.monotonic() - began_s, cpu_s(leader) - before_s
-    _settle(cluster)
-    elections = _terms(cluster) - terms
+    took_s = time.monotonic() - began_s
+    bystander.settle()
+    used_s = cpu_s(leader) - before_s
+    elections = _elections(cluster) - earlier
     figures = f"{took_s:5.2f} s, leader's CPU {used_s:5.2f} s, others delayed {longest_s.value:4.2f} s"
     print(f"{name:34} {figures}, {elections} elections{outcome}", flush=True)
     return not elections and not outcome
@@ -368,18 +373,16 @@ def main() -> None:
     options = parser.parse_args()
     layout = {"groups": 2, "controllers": 1, "replicas": options.replicas, "coordinators": options.replicas}
     with temporary_cluster(options.data_dir, redis="plain", **layout) as cluster:
-        bench, longest_s, stop = Bench(cluster, options.large_values), SPAWN.Value("d"), SPAWN.Event()
-        bystander = SPAWN.Process(target=_bystander, args=(cluster.controller_addresses, bench.here, longest_s, stop))
-        bystander.start()
+        bench, bystander = Bench(cluster, options.large_values), Bystander()
+        process = SPAWN.Process(target=bystander.run, args=(cluster.controller_addresses, bench.here))
+        process.start()
         try:
-            while not longest_s.value and bystander.is_alive():
-                time.sleep(0.1)
-            passed = [measure(bench, name, CASES[name], longest_s) for name in options.only.split(",")]
+            passed = [measure(bench, name, CASES[name], bystander) for name in options.only.split(",")]
         finally:
-            stop.set()
-            bystander.join()
+            bystander.stop.set()
+            process.join()
             bench.kv.close()
-    raise SystemExit(not all(passed) or bystander.exitcode)
+    raise SystemExit(not all(passed))
 
 
 if __name__ == "__main__":

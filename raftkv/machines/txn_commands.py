@@ -36,6 +36,7 @@ from raftkv.protocol.limits import (
     TXN_RANGES_MAX,
     VALUE_BYTES_MAX,
 )
+from raftkv.protocol.long_work import note_work
 from raftkv.protocol.messages import is_bound
 
 TXN_OPS: Final = frozenset(
@@ -243,6 +244,7 @@ def _refuse_lock(shard: Any, keys: Any, shards: int) -> Result | None:
 
 def _refuse_keys(keys: Iterable[bytes], shard: int, shards: int) -> Result | None:
     for key in keys:
+        note_work()
         if len(key) > KEY_BYTES_MAX:
             return [TOO_LARGE, "the key", KEY_BYTES_MAX]
         if shards and shard_of(key, shards) != shard:

@@ -15,6 +15,7 @@ import msgpack
 from raftkv.protocol.errors import BadRequest, Malformed, TooLarge
 from raftkv.protocol.item_count import UNCOUNTED_BYTES_MAX, check_item_count
 from raftkv.protocol.limits import ARRAY_LEN_MAX, FRAME_BYTES_MAX, MAP_LEN_MAX
+from raftkv.protocol.long_work import note_work
 
 KIND: Final = 0
 """The position of a message's kind in its array."""
@@ -40,6 +41,7 @@ def encode_body(array: list[Any] | tuple[Any, ...]) -> bytes:
     Use this for our own values only, because it checks nothing.
     """
     body: bytes = _pack(array)
+    note_work(len(body))
     return body
 
 
@@ -63,6 +65,7 @@ def decode_body(body: bytes | memoryview, is_request: bool = False) -> list[Any]
             if is_request:
                 check_item_count(body)
             array = _unpack(body, max_array_len=ARRAY_LEN_MAX, max_map_len=MAP_LEN_MAX, max_ext_len=0)
+            note_work(len(body))
     except BadRequest as refusal:
         raise Malformed(refusal.reason) from None
     except (ValueError, TypeError, OverflowError, RecursionError) as error:

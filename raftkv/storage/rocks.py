@@ -106,6 +106,8 @@ READ_ROW_BYTES_MAX: Final = 4096
 """Longer rows aren't kept: what is saved is the call of RocksDB, which costs about as much for every row."""
 ROW_OVERHEAD_BYTES: Final = 200
 """What Python takes for a row that is kept, beside its bytes."""
+SEEK_WORK_BYTES: Final = 64 << 10
+"""A seek may read a block of every table."""
 _TRIGGER: Final = "level0_file_num_compaction_trigger"
 _AUTOMATIC: Final = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
 _COMPACTING: Final = {**_AUTOMATIC, _TRIGGER: str(TRIGGER_FILES)}
@@ -228,6 +230,7 @@ class RocksEngine:
             options.fill_cache(False)  # type: ignore[call-arg] # the stub lacks the argument
         cursor = self._db.iter(options)
         cursor.seek(start)
+        note_work(SEEK_WORK_BYTES)
         return self._walk(cursor, options)
 
     def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -26,6 +26,7 @@ import msgpack
 from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Budget
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import ID_BYTES, VALUE_BYTES_MAX
+from raftkv.protocol.long_work import note_work
 
 Operation = list[Any]
 
@@ -255,6 +256,7 @@ def check_operation(operation: Operation) -> None:
         raise BadRequest(f"wrong number of fields in the operation {spec.name}")
     for at in range(len(operation) - 1):
         letter = fields[at] if at < len(fields) else repeated[(at - len(fields)) % len(repeated)]
+        note_work()
         if not _is_field(operation[at + 1], letter):
             raise BadRequest(f"a field of the operation {spec.name} has the wrong type")
     if operation[NUMBER] != STREAM_ADD:

@@ -51,6 +51,7 @@ from raftkv.machines.txn_commands import EXPIRED_MARK
 from raftkv.protocol import errors
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
+from raftkv.protocol.long_work import note_work
 from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, PUT, TTL
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN
 from raftkv.storage.engine import Reach
@@ -354,6 +355,7 @@ class Keyspace:
         if changes:
             self.next_revision(shard)
         for key, item in changes:
+            note_work()
             if item is None:
                 self.remove(view, shard, key)
             else:

@@ -24,6 +24,7 @@ from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.error_texts import IS_DAMAGED
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from raftkv.protocol.long_work import note_work
 
 TOO_LONG = f"ERR string exceeds maximum allowed size ({VALUE_BYTES_MAX} bytes)"
 KEY_TOO_LONG = f"ERR key exceeds maximum allowed size ({KEY_BYTES_MAX} bytes)"
@@ -285,6 +286,7 @@ class View:
     def count_sent(self, size_bytes: int) -> None:
         """Count bytes of a value for the reply. Raise Refusal if the reply gets too large."""
         self.sent_bytes += size_bytes
+        note_work()
         if self.sent_bytes > REPLY_BYTES_MAX:
             raise reply_too_large()
 

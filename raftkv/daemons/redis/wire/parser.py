@@ -14,6 +14,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from raftkv.protocol.long_work import note_work
+
 BULK_BYTES_MAX: Final = 16 * 1024 * 1024
 """How long one argument may be: far more than a value may. So a command can refuse a value that is too large, and the
 connection goes on. An argument above this limit is an error of the protocol, which ends the connection."""
@@ -154,6 +156,7 @@ class Parser:
             budget -= length + ARGUMENT_COST_BYTES
             missing -= 1
             at = after
+            note_work()
         self._missing, self._budget = missing, budget
         return at
 
@@ -174,6 +177,7 @@ class Parser:
         self._budget -= length + ARGUMENT_COST_BYTES
         self._arguments.append(data[body : body + length])
         self._missing -= 1
+        note_work(length)
         return end
 
 

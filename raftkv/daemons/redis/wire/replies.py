@@ -11,6 +11,7 @@ import re
 from typing import Any, Final
 
 from raftkv.protocol.credentials import SECRET_PREFIX
+from raftkv.protocol.long_work import note_work
 
 
 class Status(bytes):
@@ -94,6 +95,7 @@ def _encode(value: Any, resp3: bool, put: Any) -> None:
         put(b"%b%d\r\n" % (mark if resp3 else b"*", len(value)))
         for item in value:
             _encode(item, resp3, put)
+            note_work(len(item) if type(item) is bytes else 0)
     elif type(value) is dict:
         put(b"%%%d\r\n" % len(value) if resp3 else b"*%d\r\n" % (2 * len(value)))
         for key, item in value.items():

@@ -17,6 +17,7 @@ from raftkv.daemons.redis.wire.globs import Glob, scan_options
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import NOT_A_FLOAT, OK, SYNTAX, Refusal, format_double
 from raftkv.machines.collections.operations import LENGTH, OPERATIONS
+from raftkv.protocol.long_work import note_work
 
 NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
 FOREVER: Final = float("inf")
@@ -30,6 +31,7 @@ _SEEDS: Final = random.SystemRandom()
 
 def parse_double(text: bytes) -> float | None:
     """Return the number as C's `strtod` reads it; None unless that is all of the text, and a number."""
+    note_work()
     if len(text) > _NUMBER_BYTES_MAX:
         return None
     if text.isdigit() or _DECIMAL.fullmatch(text):
