@@ -23,7 +23,7 @@ from raftkv.machines.header import NUMBER
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.results import BUSY, TOO_LARGE, Result, bad_request
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.item_count import check_item_count
+from raftkv.protocol.item_count import check_total_item_count
 from raftkv.protocol.levels import COLLECTIONS_LEVEL, RANGES_LEVEL
 from raftkv.protocol.limits import (
     GID_MAX,
@@ -213,10 +213,8 @@ def ranges_of(part: list[Any]) -> tuple[KeyRange, ...]:
 
 def check_item_counts(parts: list[Any]) -> None:
     """Raise BadRequest if valid parts have operations that would be too expensive to decode once they are logged."""
-    for part in parts:
-        for _, item in part[PART_WRITES]:
-            if has_operations(item):
-                check_item_count(item[ITEM_OPERATIONS])
+    items = [item for part in parts for _, item in part[PART_WRITES] if has_operations(item)]
+    check_total_item_count([item[ITEM_OPERATIONS] for item in items])
 
 
 def are_shards(value: Any) -> bool:

@@ -26,9 +26,20 @@ def check_item_count(data: bytes | memoryview) -> None:
 
     All other errors are left to the decoder.
     """
+    if len(data) > UNCOUNTED_BYTES_MAX:
+        _count(data, ITEMS_MAX)
+
+
+def check_total_item_count(pieces: list[bytes]) -> None:
+    """Like `check_item_count`, for separately encoded values of one request. They share the limit, however short."""
+    if sum([len(piece) for piece in pieces]) > UNCOUNTED_BYTES_MAX:
+        items_left = ITEMS_MAX
+        for piece in pieces:
+            items_left -= _count(piece, items_left)
+
+
+def _count(data: bytes | memoryview, items_max: int) -> int:
     size = len(data)
-    if size <= UNCOUNTED_BYTES_MAX:
-        return
     at, seen, declared = 0, 0, 1
     while seen < declared and at < size:
         tag = data[at]
@@ -53,7 +64,8 @@ def check_item_count(data: bytes | memoryview) -> None:
                 at += int.from_bytes(data[start:at])
             elif tag >= 0xD4 or 0xC7 <= tag <= 0xC9:  # each would cost the decoder a Python call
                 raise BadRequest("msgpack extension types are not supported")
-        if declared > ITEMS_MAX:
+        if declared > items_max:
             raise BadRequest(f"a request is limited to {ITEMS_MAX} msgpack items")
     if declared > size:
         raise BadRequest("the msgpack data is truncated")
+    return declared
