@@ -72,6 +72,11 @@ _TRANSACTIONS = (
         "values that one scan in a transaction returns",
         "the result of a scan in a transaction is larger than",
     ),
+    Limit(
+        "protocol.limits.TIMESTAMP_AHEAD_MS_MAX",
+        "milliseconds by which the timestamp of a write or a transaction ID may be ahead of cluster time",
+        "is in the future: cluster time at",
+    ),
     Limit("protocol.limits.PINS_MAX", "open snapshots per group", "*busy:* too many snapshots are open"),
     Limit(
         "protocol.limits.PINNED_BYTES_MAX",

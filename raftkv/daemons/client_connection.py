@@ -38,6 +38,7 @@ class ClientConnection:
         "_watched",
         "_watches",
         "connection",
+        "is_coordinator",
         "is_daemon",
         "level",
         "login",
@@ -48,6 +49,7 @@ class ClientConnection:
         self.connection = connection
         self.login = login
         self.is_daemon = False
+        self.is_coordinator = False
         self.level = 0
         """The cluster version of the group whose leader asks; 0 for clients."""
         self.users_num_sent = 0

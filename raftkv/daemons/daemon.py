@@ -174,6 +174,8 @@ class Daemon:
             machine = self._make_kv(options.gid)
             self._role = ShardKvRole(options, store, machine, self._tasks, self._rng, self._failpoints)
         self.logins = Logins(options, store, self._role.machine.users)
+        if isinstance(self._role, ShardKvRole):
+            self.logins.locked_keys = self._role.machine.participants.locked_keys
         self._peers = Peers(
             options,
             store,

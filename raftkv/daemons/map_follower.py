@@ -33,6 +33,7 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.machines.users import UserTable
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable, WrongPeer
 from raftkv.protocol.levels import MAP_DELTAS_LEVEL, USERS_LEVEL, VOTES_LEVEL
+from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX
 from raftkv.protocol.losses import NOTHING_LOST
 from raftkv.protocol.messages import ConfigReply, Hello, Verb, decode_config_reply
 from raftkv.protocol.transport.channel import Channel
@@ -106,6 +107,8 @@ class ControllerPolls(ABC):
         self.map_time_ms = 0
         self._heard_s = 0.0
         """When `map_time_ms` was last raised, in loop time."""
+        self._is_cut_off = False
+        """Whether no controller has answered this leader for QUIET_S."""
         self.coordinators: dict[int, tuple[str, ...]] = {}
         self.losses = NOTHING_LOST
         self.replica: Replica | None = None
@@ -113,10 +116,25 @@ class ControllerPolls(ABC):
         self.level_waits_for: str | None = None
 
     def time_now_ms(self) -> int:
-        """An estimate of the present map time, even while no controller answers: for display, never for decisions."""
+        """Estimate the present cluster time, even while no controller answers. Safety must not depend on it."""
         if not self.map_time_ms:
             return 0
         return self.map_time_ms + int((self._loop.time() - self._heard_s) * 1000)
+
+    def check_timestamp(self, timestamp_ms: int, logged_ms: int) -> None:
+        """Raise Unavailable if a client's timestamp is so far ahead that its session or outcome would never be swept.
+
+        `logged_ms` is the cluster time in the group's log. The error is transient, because this leader may be the one
+        that is behind. A leader that has never reached a controller can't tell, and must keep serving.
+        """
+        if timestamp_ms <= logged_ms + TIMESTAMP_AHEAD_MS_MAX or (self._is_cut_off and not self.map_time_ms):
+            return
+        now_ms = max(logged_ms, self.time_now_ms())
+        if timestamp_ms > now_ms + TIMESTAMP_AHEAD_MS_MAX:
+            raise Unavailable(
+                f"the timestamp of the write or transaction ID, {timestamp_ms} ms, is in the future: cluster time at "
+                f"{self._name} is {now_ms} ms; timestamps must come from the controllers, not from a local clock"
+            )
 
     def controller_is_at(self, address: str) -> None:
         """Take note that a controller has said where it lives. All that were known may have moved."""
@@ -139,7 +157,7 @@ class ControllerPolls(ABC):
         self.level_waits_for = None
         loop = self._loop
         heard_s = loop.time()
-        complained = False
+        self._is_cut_off = False
         turn = self._rng.randrange(len(self._addresses.controllers or self._options.controllers))
         while True:
             controllers = self._controllers()
@@ -152,14 +170,14 @@ class ControllerPolls(ABC):
                     while True:
                         await self._poll(channel)
                         heard_s = loop.time()
-                        if complained:
+                        if self._is_cut_off:
                             log.info("%s: the controllers are responding again", self._name)
-                            complained = False
+                            self._is_cut_off = False
                 finally:
                     channel.close()
             except (RaftKVError, OSError) as error:
-                if loop.time() - heard_s > QUIET_S and not complained:
-                    complained = True
+                if loop.time() - heard_s > QUIET_S and not self._is_cut_off:
+                    self._is_cut_off = True
                     where = ", ".join(controllers)
                     log.warning("%s: no controller is responding at %s: %s", self._name, where, error)
             await asyncio.sleep(RETRY_S * (0.5 + self._rng.random()))

@@ -182,6 +182,7 @@ class Service:
             raise Busy(reason)
         client = self._make_client(connection, login)
         client.is_daemon = hello.role != "client"
+        client.is_coordinator = hello.role == "coordinator"
         client.level = hello.level if client.is_daemon else 0
         verbs, logins = self._verbs, self._logins
 

@@ -53,6 +53,10 @@ MEMBERS_MAX = 256
 ID_BYTES: Final = 16
 """The length of the ids of clusters, stores, clients and transactions."""
 
+TIMESTAMP_AHEAD_MS_MAX: Final = 3_600_000
+"""How far the timestamp of a write or of a transaction ID may be ahead of cluster time. A correct one never is, but a
+leader's estimate of that time may lag. Sessions and outcomes are kept until an hour after their timestamp."""
+
 SNAPSHOT_ID_BYTES_MAX = 64
 
 USERS_MAX = 10_000

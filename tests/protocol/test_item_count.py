@@ -7,9 +7,9 @@ import pytest
 
 from raftkv.machines.commands import OPERATE, TXN_COMMIT, TXN_VOTE
 from raftkv.protocol import item_count
-from raftkv.protocol.errors import BadRequest, Malformed
+from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError
 from raftkv.protocol.frames import LENGTH, FrameParser
-from raftkv.protocol.item_count import ITEMS_MAX, UNCOUNTED_BYTES_MAX, check_item_count
+from raftkv.protocol.item_count import ITEMS_MAX, UNCOUNTED_BYTES_MAX, check_item_count, check_total_item_count
 from raftkv.protocol.messages import Hello, ReadOp, Verb, hello_array
 from raftkv.protocol.txn_messages import CoordinateOp
 from tests.daemons.access.rig import KEY, SecureRig, Wire, read, txn
@@ -51,6 +51,14 @@ def test_expensive_data_is_refused(data, text):
         check_item_count(data)
 
 
+def test_the_operations_of_a_transaction_share_one_limit():
+    short = msgpack.packb([0] * 999)
+    with patch.object(item_count, "ITEMS_MAX", 3_000):
+        check_total_item_count([short] * 3)
+        with pytest.raises(BadRequest, match="limited to"):
+            check_total_item_count([short] * 4)
+
+
 def test_a_short_frame_reserves_little_memory():
     parser = FrameParser()
     assert peak_bytes(lambda: parser.feed(LENGTH.pack(1500) + b"\xdc\xff\xff" * 500)) < 1_000_000
@@ -65,18 +73,28 @@ def rig():
 
 def test_a_daemon_counts_the_items_of_commands_and_operations_before_it_logs_them(rig):
     parts = [[0, [], [[b"k", [UNFINISHED, bytes(16)]]]]]
+    short_pieces = [[0, [], [[key, [UNFINISHED[:1500], bytes(16)]] for key in (b"a", b"b")]]]
     for group, request in (
         (rig.group, (Verb.WRITE, [1, UNFINISHED])),
         (rig.group, (Verb.RESTORE, [UNFINISHED])),
         (rig.group, rig.write(OPERATE, b"k", UNFINISHED)),
         (rig.group, read(ReadOp.QUERY, b"k", UNFINISHED)),
         (rig.group, txn(TXN_COMMIT, rig.txid(), parts)),
+        (rig.group, txn(TXN_COMMIT, rig.txid(), short_pieces)),
         (rig.group, txn(TXN_VOTE, rig.txid(), 9, 1, [0], parts)),
         (rig.controllers, (Verb.CONTROL, [UNFINISHED])),
         (rig.cluster.groups[-1], (Verb.COORDINATE, [CoordinateOp.COMMIT, rig.txid(), parts])),
     ):
         error = rig.ask(rig.open(rig.leader(group), KEY), request)
         assert type(error) is BadRequest and "msgpack items" in str(error), (request[0], error)
+
+
+def test_a_command_is_not_decoded_if_its_request_has_further_items(rig):
+    channel = rig.open(rig.leader(rig.group), rig.user("plain"))
+    with patch("raftkv.daemons.client_connection.decode_command") as decode:
+        for verb, body in (rig.write(OPERATE, b"k", b""), txn(TXN_COMMIT, rig.txid(), [])):
+            assert isinstance(rig.ask(channel, (verb, [*body, [0]])), RaftKVError)
+    assert not decode.called
 
 
 def test_a_daemon_refuses_an_expensive_handshake(rig):

@@ -16,7 +16,7 @@ from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.retry import Call
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.txn_commands import TXN_BEAT, TXN_DECIDE, TXN_LOCK
-from raftkv.protocol.errors import Aborted, NotAuthenticated, RaftKVError, WrongGroup
+from raftkv.protocol.errors import Aborted, Denied, NotAuthenticated, RaftKVError, WrongGroup
 from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Verb
 
@@ -147,7 +147,7 @@ class Locks:
         try:
             beat = group_command(TXN_BEAT, txid=self._txid, shards=[shard])
             await self._ask(call, shard, beat, result_of(int))
-        except (Aborted, NotAuthenticated) as error:
+        except (Aborted, Denied, NotAuthenticated) as error:
             return error
         except RaftKVError:
             pass  # if the group stays unreachable, the commit fails

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any, Final
 from raftkv.daemons.access.operations import ANYONE, COMMAND_AT, OPERATIONS, RELAYED, Operation, operation_of
 from raftkv.machines.commands import AUTH
 from raftkv.machines.header import KEY, NUMBER
+from raftkv.machines.txn_commands import TXID, are_shards, is_txid
 from raftkv.protocol.errors import BadRequest, Malformed, NotLeader, RaftKVError
 from raftkv.protocol.messages import GET_KEY, QUEUE_KEYS, READ_OP, RELAY_VERB, WRITE_COMMAND, ReadOp, Verb
-from raftkv.protocol.users import ADMIN, MONITOR, Mode, Permissions, UsersOp
+from raftkv.protocol.users import ADMIN, MONITOR, READ, WRITE, Mode, Permissions, UsersOp
 
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Login, Logins
@@ -76,7 +77,7 @@ def _fields_of(client: ClientConnection, verb: int, body: list[Any]) -> list[Any
     index = COMMAND_AT.get(verb)
     if index is None:
         return body
-    if index >= len(body) or type(body[index]) is not bytes:
+    if len(body) != index + 1 or type(body[index]) is not bytes:  # further items would double the limit on decoding
         return []
     return client.decode(body[index])
 
@@ -105,11 +106,30 @@ def _require(logins: Logins, login: Login, operation: Operation, fields: list[An
     permissions = login.permissions
     if not permissions.allows(operation.permission):
         logins.refuse(login, operation.name, operation.permission)
-    elif operation.needs is not None:
+        return
+    if operation.needs is not None:
         for permission, subject in operation.needs(fields):
             if not permissions.allows(permission, subject):
                 logins.refuse(login, operation.name, permission, subject)
                 return
+    revoked = None if operation.renews is None else _revoked_lock(logins, permissions, fields, operation.renews(fields))
+    if revoked is not None:
+        logins.refuse(login, operation.name, WRITE, revoked)
+    elif operation.needs_grant and not permissions.read:
+        logins.refuse(login, operation.name, READ, None)
+
+
+def _revoked_lock(logins: Logins, permissions: Permissions, command: list[Any], shards: Any) -> bytes | None:
+    """Return a key that the command's transaction has locked in these shards, and that the user may not write.
+
+    A follower that relays the command decides by its own state. If that has a revocation, it has the earlier locks too.
+    """
+    writable = permissions.write
+    if b"" in writable or len(command) <= TXID or not is_txid(command[TXID]) or not are_shards(shards):
+        return None
+    txid = command[TXID]
+    revoked = [key for shard in shards for key in logins.locked_keys(shard, txid) if not key.startswith(writable)]
+    return min(revoked) if revoked else None
 
 
 def _may_queue(client: ClientConnection, request_id: int, permissions: Permissions, body: list[Any]) -> bool:

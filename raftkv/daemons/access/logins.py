@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.access.audit import AuditLog
@@ -52,6 +52,7 @@ class Login:
     - `is_node` says that the other side has proved the cluster key. If it forwards users' requests, `users_num` is the
       number of the table that it checks them against; otherwise -1.
     - `hides_txids` says that replies must not name other clients' transactions.
+    - `lockable` are the prefixes of the keys that a gateway may lock, or queue for, on the client's behalf.
     - `close(reason)` must end the connection at once, and whatever it has queued.
     - `is_within()` says whether what the connection has set up, such as subscriptions, is within its `permissions`. It
       is asked when authentication is turned on.
@@ -67,6 +68,7 @@ class Login:
         "is_checked",
         "is_node",
         "is_within",
+        "lockable",
         "name",
         "permissions",
         "user",
@@ -88,6 +90,7 @@ class Login:
         self.permissions = NOTHING
         self.is_checked = True
         self.hides_txids = True
+        self.lockable = EVERYTHING.write
 
     @property
     def is_anonymous(self) -> bool:
@@ -99,6 +102,8 @@ class Logins:
 
     A replica that restarts may have an old table. So if authentication may be on, it serves no user until `confirm`
     is called. `current` is set from then on.
+
+    `locked_keys(shard, txid)` returns the keys of a transaction's explicit locks at this replica.
     """
 
     def __init__(self, options: DaemonOptions, store: Store, table: UserTable) -> None:
@@ -109,6 +114,7 @@ class Logins:
         self.forwarding_key = None if options.cluster_key is None else ForwardingKey(options.cluster_key, store)
         self.current = asyncio.Event()
         self.refusals = self.failed_logins = 0
+        self.locked_keys: Callable[[int, bytes], Iterable[bytes]] = lambda shard, txid: ()
         self._options = options
         self._store = store
         self._logins: dict[Login, None] = {}
@@ -203,10 +209,11 @@ class Logins:
 
     # ---- refusals and the audit log
 
-    def refuse(self, login: Login, operation: str, permission: int, subject: bytes = b"") -> None:
+    def refuse(self, login: Login, operation: str, permission: int, subject: bytes | None = b"") -> None:
         """Handle a request that lacks `permission`: audit it, and raise NotAuthenticated or Denied.
 
-        In trial mode, return instead. Raise Unavailable if this replica can't tell yet.
+        In trial mode, return instead. Raise Unavailable if this replica can't tell yet. `subject` is None if the
+        permission on any prefix would do.
         """
         if self.is_stale_forwarder(login):
             raise Unavailable(STALE_FORWARDER)
@@ -214,7 +221,7 @@ class Logins:
             raise Unavailable(f"{self._options.name} has not confirmed its user table since it started")
         is_enforced = self.is_enforced(login)
         details = {"needs": _permission_name(permission)}
-        if permission & BY_PREFIX:
+        if permission & BY_PREFIX and subject is not None:
             details["channel" if permission == CHANNEL else "key"] = _text(subject)
         self.refusals += 1
         self.audit.refusal(self.record(login, "refusal", operation, "refused" if is_enforced else "trial", details))
@@ -308,6 +315,7 @@ class Logins:
                 cache[name] = Permissions(login.user.grants)
             login.permissions = cache[name]
         login.hides_txids = self.is_enforced(login) and not login.permissions.allows(ADMIN)
+        login.lockable = (login.permissions if self.is_enforced(login) else EVERYTHING).write
 
 
 def name_of(login: Login) -> str:
@@ -315,13 +323,15 @@ def name_of(login: Login) -> str:
     return "" if login.user is None else login.name or login.certificate or ""
 
 
-def _error(login: Login, operation: str, permission: int, subject: bytes) -> RaftKVError:
+def _error(login: Login, operation: str, permission: int, subject: bytes | None) -> RaftKVError:
     if login.user is None:
         hint = ", or enable this certificate with `raftkv-ctl secret NAME --certificate`" if login.certificate else ""
         return NotAuthenticated(NO_CREDENTIALS + hint)
     if permission == NODE:
         return Denied(f"only daemons may send {operation}")
     where = f" on {show(subject)}" if subject else " on the empty prefix" if permission & BY_PREFIX else ""
+    if subject is None:
+        where = " on any key"
     return Denied(f"user '{name_of(login)}' has no {_permission_name(permission)} permission{where}")
 
 

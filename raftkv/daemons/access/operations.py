@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftkv.machines import commands as op
 from raftkv.machines.header import KEY
-from raftkv.machines.txn_commands import IS_COMMIT, PAIR_KEY, PARTS
+from raftkv.machines.txn_commands import IS_COMMIT, LOCK_SHARD, PAIR_KEY, PARTS, SHARDS
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.member_messages import MemberOp
-from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.messages import PINNED, READ_FLAGS, ReadOp, Verb
 from raftkv.protocol.pin_messages import PinOp
 from raftkv.protocol.txn_messages import CoordinateOp
 from raftkv.protocol.users import ADMIN, BACKUP, MONITOR, NODE, READ, USER, WRITE, Mode, UsersOp, name_problem, names_of
@@ -37,12 +37,17 @@ class Operation(NamedTuple):
 
     A request needs `permission` cluster-wide, and all that `needs(fields)` yields. `fields` is the command if the verb
     carries one, and otherwise the body. If `details` is given, the request is audited with `details(fields)`.
+
+    A request that occupies storage, and may name no key, `needs_grant`: read on at least one prefix. `renews(fields)`
+    returns the shards in which a request extends its transaction's locks. It needs write on all their keys.
     """
 
     name: str
     permission: int
     needs: Callable[[list[Any]], Iterator[Need]] | None = None
     details: Callable[[list[Any]], dict[str, Any]] | None = None
+    needs_grant: bool = False
+    renews: Callable[[list[Any]], Any] | None = None
 
 
 def _at(index: int, permission: int) -> Callable[[list[Any]], Iterator[Need]]:
@@ -75,6 +80,11 @@ def _only_abort(command: list[Any]) -> Iterator[Need]:
     """A client releases its locks with an abort, which has no effect on a vote. Only coordinators commit."""
     if len(command) <= IS_COMMIT or command[IS_COMMIT] is not False:
         yield NODE, b""
+
+
+def _lock_shard(command: list[Any]) -> Any:
+    """A transaction's locks in a shard have one deadline, so a new lock renews the earlier ones."""
+    return command[LOCK_SHARD : LOCK_SHARD + 1]
 
 
 def _array(value: Any, length: int = -1) -> list[Any]:
@@ -157,13 +167,13 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     (Verb.WATCH, WatchOp.POLL): Operation("watch", USER, _at(2, READ)),
     (Verb.WATCH, WatchOp.CHANGE): Operation("wait", USER, _at(2, READ)),
     (Verb.WATCH, WatchOp.TURN): Operation("lock", USER, _at(2, WRITE)),
-    # transactions; a request that has only a txid needs no permission, because other users' txids are secret
+    # transactions; a request that has only a txid needs no particular key, because other users' txids are secret
     (Verb.READ, ReadOp.QUEUE): Operation("queue", USER, _all_at(5, READ)),
     (Verb.READ, ReadOp.OUTCOME): Operation("txn_status", USER),
-    **_group(Verb.TXN, Operation("", USER, _parts), op.TXN_COMMIT),
-    **_group(Verb.TXN, Operation("", USER, _all_at(4, WRITE)), op.TXN_LOCK),
-    **_group(Verb.TXN, Operation("", USER), op.TXN_BEAT),
-    **_group(Verb.TXN, Operation("", USER, _only_abort), op.TXN_DECIDE),
+    **_group(Verb.TXN, Operation("", USER, _parts, needs_grant=True), op.TXN_COMMIT),
+    **_group(Verb.TXN, Operation("", USER, _all_at(4, WRITE), renews=_lock_shard), op.TXN_LOCK),
+    **_group(Verb.TXN, Operation("", USER, needs_grant=True, renews=lambda command: command[SHARDS]), op.TXN_BEAT),
+    **_group(Verb.TXN, Operation("", USER, _only_abort, needs_grant=True), op.TXN_DECIDE),
     **_group(
         Verb.TXN,
         Operation("", NODE),
@@ -174,17 +184,19 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
         op.TXN_ABORT,
         op.TXN_SWEEP,
     ),
-    (Verb.COORDINATE, CoordinateOp.COMMIT): Operation("txn_commit", USER, _parts),
-    (Verb.COORDINATE, CoordinateOp.RESOLVE): Operation("txn_resolve", USER),
+    (Verb.COORDINATE, CoordinateOp.COMMIT): Operation("txn_commit", USER, _parts, needs_grant=True),
+    (Verb.COORDINATE, CoordinateOp.RESOLVE): Operation("txn_resolve", USER, needs_grant=True),
     (Verb.COORDINATE, CoordinateOp.STATUS): Operation("txn_status", USER),
     (Verb.COORDINATE, CoordinateOp.DOUBT): Operation("txn_doubt", NODE),
     (Verb.COORDINATE, CoordinateOp.RECOVER): Operation("txn_recover", NODE),
     # snapshots; each of their reads needs its own permission
-    (Verb.COORDINATE, CoordinateOp.SNAPSHOT): Operation("snapshot", USER),
+    (Verb.COORDINATE, CoordinateOp.SNAPSHOT): Operation("snapshot", USER, needs_grant=True),
     (Verb.COORDINATE, CoordinateOp.DEFER): Operation("snapshot_defer", NODE),
     **{
         (Verb.PIN, each): Operation(
-            f"snapshot_{each.name.lower()}", USER if each in (PinOp.OPEN, PinOp.RELEASE) else NODE
+            f"snapshot_{each.name.lower()}",
+            USER if each in (PinOp.OPEN, PinOp.RELEASE) else NODE,
+            needs_grant=each == PinOp.OPEN,
         )
         for each in PinOp
     },
@@ -249,4 +261,8 @@ def operation_of(verb: int, fields: list[Any]) -> Operation:
     """Return the row of a request. `fields` is its command if the verb is in COMMAND_AT, and otherwise its body."""
     index = _NUMBER_AT.get(verb, 0)
     number = fields[index] if index < len(fields) and type(fields[index]) is int else WHOLE_VERB
-    return OPERATIONS.get((verb, number)) or OPERATIONS.get((verb, WHOLE_VERB), UNKNOWN)
+    operation = OPERATIONS.get((verb, number)) or OPERATIONS.get((verb, WHOLE_VERB), UNKNOWN)
+    flags = fields[READ_FLAGS] if verb == Verb.READ and len(fields) > READ_FLAGS else 0
+    if type(flags) is int and flags & PINNED:  # any read of a snapshot renews it
+        return operation._replace(needs_grant=True)
+    return operation

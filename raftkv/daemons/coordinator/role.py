@@ -222,8 +222,10 @@ class CoordinatorRole:
             raise replica.not_leader()
         elif request.op == CoordinateOp.COMMIT:
             assert request.parts is not None
+            self._follower.check_timestamp(txid_ms(request.txid), self.machine.map_time_ms)
             self._transactions.commit(client, request_id, request.txid, request.parts)
         elif request.op == CoordinateOp.RESOLVE:
+            self._follower.check_timestamp(txid_ms(request.txid), self.machine.map_time_ms)
             self._transactions.resolve(client, request_id, request.txid, request.shards)
         elif request.op == CoordinateOp.SNAPSHOT:
             self._transactions.check_ready()

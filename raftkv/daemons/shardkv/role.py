@@ -118,7 +118,7 @@ class ShardKvRole:
         self.commits = self._transactions.commits
         machine.shards.history.bytes_max = options.watch_history_bytes
         self.watches = Watches(machine, serving, waits, rng)
-        writes = WriteRequests(machine, store, serving, waits, self.watches.lock_queues, throttle)
+        writes = WriteRequests(machine, store, serving, self._follower, waits, self.watches.lock_queues, throttle)
         self.verbs: dict[int, Verb] = {
             messages.Verb.WRITE: writes.handle,
             messages.Verb.READ: self.reads.handle,

@@ -45,6 +45,7 @@ from raftkv.machines.txn_commands import (
     check_item_counts,
     ranges_of,
     refuse_txn_shape,
+    txid_ms,
 )
 from raftkv.protocol.errors import BadRequest, Busy, Locked, RaftKVError, Unavailable
 from raftkv.protocol.frames import encode_body
@@ -138,6 +139,8 @@ class Transactions:
         number: int = command[NUMBER]
         if number in (TXN_COMMIT, TXN_PREPARE, TXN_VOTE):
             check_item_counts(command[PARTS])
+        if number in (TXN_COMMIT, TXN_LOCK, TXN_DECIDE) and not client.is_coordinator:  # what they accepted must finish
+            self._follower.check_timestamp(txid_ms(command[TXID]), machine.map_time_ms)
         if number in machine.above:  # a new group serves for a moment before it has the cluster's level
             raise Busy(machine.too_early(number)[REASON])
         request = Request(client, request_id, raw, command)

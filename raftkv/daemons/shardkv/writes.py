@@ -9,18 +9,20 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.shardkv.lock_queues import LockQueues
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.slice_queue import SliceQueue
 from raftkv.daemons.shardkv.throttle import WriteThrottle
 from raftkv.machines.commands import CLEAR, DELETE_IF, DELETE_SLICE, OPERATE
-from raftkv.machines.header import KEY, NUMBER, SHARD
+from raftkv.machines.header import FIRST_SENT, KEY, NUMBER, SHARD
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Command
 from raftkv.machines.results import CODE, HOLDER, LOCKED
 from raftkv.protocol.errors import Locked
 from raftkv.protocol.item_count import check_item_count
+from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX
 from raftkv.protocol.messages import decode_write_body
 from raftkv.storage.store import Store
 
@@ -42,6 +44,7 @@ class WriteRequests:
         machine: KvMachine,
         store: Store,
         serving: Serving,
+        follower: MapFollower,
         waits: LockWaits,
         lock_queues: LockQueues,
         throttle: WriteThrottle,
@@ -49,6 +52,7 @@ class WriteRequests:
         self._throttle = throttle
         self._machine = machine
         self._serving = serving
+        self._follower = follower
         self._waits = waits
         self._lock_queues = lock_queues
         self._slices = SliceQueue(machine, store, serving)
@@ -63,6 +67,10 @@ class WriteRequests:
         shard = command[SHARD]
         if not self._machine.serves(shard):
             raise self._serving.not_served(shard)
+        timestamp_ms: int = command[FIRST_SENT]
+        logged_ms = self._machine.map_time_ms
+        if timestamp_ms > logged_ms + TIMESTAMP_AHEAD_MS_MAX:  # saves the hot path a call of interpreted code
+            self._follower.check_timestamp(timestamp_ms, logged_ms)
         writing = (client, request_id, raw, command, 0.0)
         if self._throttle.budgets:
             self._throttle.submit([shard], client, request_id, len(raw), partial(self._submit, writing))

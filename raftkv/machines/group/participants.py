@@ -265,6 +265,11 @@ class Participants:
         shard = self._shards.serving.get(number)
         return shard is not None and (txid in shard.locks.prepared or txid in shard.locks.held)
 
+    def locked_keys(self, number: int, txid: bytes) -> Iterable[bytes]:
+        """Return the keys of a transaction's explicit locks in the shard, even if it is frozen, in no defined order."""
+        shard = self._shards.here.get(number)
+        return () if shard is None else shard.locks.held.get(txid, ())
+
     def voters(self, number: int, txid: bytes) -> list[int]:
         """Return all shards of a transaction if this shard, even if frozen, has voted yes to TXN_VOTE; otherwise []."""
         shard = self._shards.here.get(number)

@@ -56,6 +56,7 @@ MONITORS = BACKUPS | {"monitor"}
 WRITERS = ADMINS | {"write"}
 READERS = WRITERS | {"read"}
 USERS = NODES | {*GRANTS, "elsewhere"}
+WITH_A_GRANT = READERS | {"elsewhere"}
 EVERYONE = USERS | {"anonymous"}
 
 Sample = tuple[set[str], Request]
@@ -91,11 +92,12 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (READERS, read(ReadOp.PAGES, b"k/", None, 9, 99, [0])),
         (READERS, read(ReadOp.RANGE, b"k/", b"", None, [0], 9, 99, 0)),
         (READERS, read(ReadOp.CHECK_RANGE, b"k/", b"", None, [0], [1, 1, 1])),
-        *[(USERS, (Verb.PIN, [1, each, txid()])) for each in (PinOp.OPEN, PinOp.RELEASE)],
+        (WITH_A_GRANT, (Verb.PIN, [1, PinOp.OPEN, txid()])),
+        (USERS, (Verb.PIN, [1, PinOp.RELEASE, txid()])),
         *[(NODES, (Verb.PIN, [1, each, txid()])) for each in (PinOp.SERVED, PinOp.CANCEL)],
         (NODES, (Verb.PIN, [1, PinOp.CONFIRM, txid(), 0, 0])),
         (NODES, (Verb.PIN, [1, PinOp.HOLD, txid(), 0, []])),
-        (USERS, (Verb.COORDINATE, [CoordinateOp.SNAPSHOT])),
+        (WITH_A_GRANT, (Verb.COORDINATE, [CoordinateOp.SNAPSHOT])),
         (NODES, (Verb.COORDINATE, [CoordinateOp.DEFER, 0])),
         (READERS, read(ReadOp.GETS, [b"k/x/1", K])),
         (READERS, read(ReadOp.EXISTS, [b"k/x/1", K])),
@@ -108,8 +110,8 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (WRITERS, (Verb.WATCH, [WatchOp.TURN, 0, b"k/free", 0, 0])),
         (WRITERS, txn(op.TXN_COMMIT, txid(), parts)),
         (WRITERS, txn(op.TXN_LOCK, txid(), txid(), 0, [b"k/x/locked", b"k/locked"])),
-        (USERS, txn(op.TXN_BEAT, txid(), [0])),
-        (USERS, txn(op.TXN_DECIDE, txid(), False, [0])),
+        (WITH_A_GRANT, txn(op.TXN_BEAT, txid(), [0])),
+        (WITH_A_GRANT, txn(op.TXN_DECIDE, txid(), False, [0])),
         (NODES, txn(op.TXN_PREPARE, txid(), 9, 1, [[0, [[K, 10**9]], []]])),
         (NODES, txn(op.TXN_VOTE, txid(), 9, 1, [0], [[0, [[K, 10**9]], []]])),
         (NODES, txn(op.TXN_RESOLVE, 9, 1)),
@@ -117,7 +119,7 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (NODES, txn(op.TXN_ABORT, txid(), [0])),
         (NODES, txn(op.TXN_SWEEP, 0, [0])),
         (WRITERS, (Verb.COORDINATE, [CoordinateOp.COMMIT, txid(), parts])),
-        (USERS, (Verb.COORDINATE, [CoordinateOp.RESOLVE, txid(), [0]])),
+        (WITH_A_GRANT, (Verb.COORDINATE, [CoordinateOp.RESOLVE, txid(), [0]])),
         (USERS, (Verb.COORDINATE, [CoordinateOp.STATUS, txid()])),
         (NODES, (Verb.COORDINATE, [CoordinateOp.DOUBT, [txid()]])),
         (NODES, (Verb.COORDINATE, [CoordinateOp.RECOVER, []])),
@@ -342,7 +344,7 @@ def outcome(grants: dict[bytes, int], verb: int, body: list[Any]) -> bool | type
     login = Login("h:1", None, lambda _: None)
     login.user, login.permissions = User((), grants), Permissions(grants)
     client = ClientConnection(cast(Any, SimpleNamespace(send=len)), login)
-    logins = SimpleNamespace(is_ready=True, is_enforced=bool, refuse=refuse)
+    logins = SimpleNamespace(is_ready=True, is_enforced=bool, refuse=refuse, locked_keys=lambda *_: ())
     try:
         return checks.check(cast(Any, logins), client, 1, verb, body) is not None
     except RaftKVError as error:
