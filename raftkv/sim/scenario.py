@@ -181,7 +181,8 @@ class AuthPlan:
     In the share `born_closed` of the seeds, authentication is on from the start. In the others it is off and then in
     trial mode, for about `open_s` in all. The admin pauses for `think_s` between changes, and waits `timeout_s` for
     each. A prober sends a request every `probe_s` on average. The safety phase is extended, as for `operations_min`,
-    until `revocations_min` revocations were confirmed with authentication on.
+    until `revocations_min` revocations were confirmed with authentication on. With `holds_locks`, each prober also
+    keeps renewing a transaction's lock.
     """
 
     probers: int = 0
@@ -191,6 +192,7 @@ class AuthPlan:
     think_s: Range = (0.05, 0.6)
     timeout_s: Range = (0.8, 3.0)
     probe_s: Range = (0.04, 0.12)
+    holds_locks: bool = False
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.client.users import Rollout, UserChange
 from raftkv.daemons import daemon, service
-from raftkv.daemons.access import handshake, operations
+from raftkv.daemons.access import checks, handshake, operations
 from raftkv.daemons.access.logins import Login, Logins
 from raftkv.daemons.map_follower import ControllerPolls, MapFollower
 from raftkv.machines.commands import TXN_PREPARE, TXN_VOTE
@@ -32,7 +32,7 @@ def only(name: str, at_once: int = 1, **faults: float) -> Scenario:
         virtual_seconds=20,
         operations_min=0,
         faults_min=0,
-        auth=replace(AUTH.auth, born_closed=1.0, revocations_min=0, think_s=(0.05, 0.2)),
+        auth=replace(AUTH.auth, born_closed=1.0, revocations_min=0, think_s=(0.05, 0.2), holds_locks=False),
         nemesis=replace(AUTH.nemesis, faults=faults, at_once=at_once, start_s=(6.0, 6.0)),
     )
 
@@ -141,7 +141,12 @@ def refusal_before_confirmation(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Logins, "refuse", hasty)
 
 
+def renewals_not_checked(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(checks, "_revoked_lock", lambda *_: None)
+
+
 CALM = only("calm")
+LOCKS = replace(CALM, name="auth, locks", auth=replace(CALM.auth, holds_locks=True))
 RESTARTS = only("restarts", at_once=4, power_after_revocation=1)
 STALE_GROUP = only("stale group", stale_group=1)
 SNAPSHOTS = only("snapshots", isolate_follower=1, power_loss=1)
@@ -153,6 +158,7 @@ AUTH_ABLATIONS = {
     "user table not confirmed after a restart": Ablation(table_trusted_after_a_restart, RESTARTS, REVOKED, 30),
     "open connections keep their permissions": Ablation(connections_keep_permissions, CALM, REVOKED, 10),
     "relayed request not checked": Ablation(relay_not_checked, CALM, REVOKED, 10),
+    "renewal of a lock not checked": Ablation(renewals_not_checked, LOCKS, REVOKED, 10),
     "no forwarding fence": Ablation(no_forwarding_fence, STALE_GROUP, REVOKED, 10),
     "configuration logged before the user table": Ablation(configuration_before_table, STALE_GROUP, REVOKED, 20),
     "user table not reloaded after a snapshot": Ablation(table_not_reloaded, SNAPSHOTS, ("SameUserTable",), 10),

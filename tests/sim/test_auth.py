@@ -13,6 +13,7 @@ RARE = {
     "group rejoined after missing changes",
     "impostor refused",
     "refusal in trial mode",
+    "renewal of a revoked lock refused",
     "request before the user table is confirmed",
     "revocation confirmed later",
     "revocation lost by a crash",

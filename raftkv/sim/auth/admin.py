@@ -15,6 +15,7 @@ from raftkv.client.users import UserChange
 from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import RaftKVError, Unconfirmed
 from raftkv.sim.auth.credentials import SeededControllers
+from raftkv.sim.auth.lock_holders import KEPT_PREFIX
 from raftkv.sim.auth.probers import Prober
 from raftkv.sim.auth.revocations import ANONYMOUS, Access, Revocations
 from raftkv.sim.auth.tables import table_of
@@ -124,6 +125,8 @@ class Admin:
     async def _allow(self, prober: Prober) -> None:
         if prober.may_be_missing:
             await self._new_secret(prober, keep_old=False)
+        if self._plan.holds_locks:
+            await self._client.allow(prober.name, "write", KEPT_PREFIX)
         self._say(f"allow {prober.name}")
         self._revocations.granting(prober.accesses(PERMISSIONS))
         await self._client.allow(prober.name, PERMISSIONS, prober.prefix)

@@ -144,7 +144,7 @@ class Prober:
             else:
                 verb, body = self._request(kind, keys)
                 verb, body = (Verb.RELAY, [verb, *body]) if is_relayed else (verb, body)
-                reply = await ask(self._pool(secret), target.options.address, verb, body)
+                reply = await ask(self.pool(secret), target.options.address, verb, body)
                 if kind == "status" and not self._must_be_current(target, reply):
                     return
         except RaftKVError as error:
@@ -211,7 +211,7 @@ class Prober:
     def _login(self, secret: str) -> Password | None:
         return Password(self.name, secret) if self.name else None
 
-    def _pool(self, secret: str) -> Pool:
+    def pool(self, secret: str) -> Pool:
         if secret not in self._pools:
             self._pools[secret] = Pool(None, self._login(secret))
         return self._pools[secret]

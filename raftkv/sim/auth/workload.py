@@ -5,10 +5,13 @@ The invariant AllowedIsNeverRefused: no daemon ever refuses the workloads, the a
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftkv.sim.auth import admin, impostor
+from raftkv.sim.auth.lock_holders import LockHolder
 from raftkv.sim.auth.probers import Prober
 from raftkv.sim.auth.revocations import PROBER, Revocations
 from raftkv.sim.auth.tables import TableInvariant, table_of
@@ -38,9 +41,13 @@ class AuthWorkload:
             start_workloads()
             self._impostor_process.launch(impostor.Impostor(self._cluster, self.revocations).main)
             for prober in self._probers:
-                prober.process.launch(prober.main)
+                holds_locks = self._cluster.scenario.auth.holds_locks and prober.name
+                prober.process.launch(partial(self._probe_and_lock, prober) if holds_locks else prober.main)
 
         self._admin_process.launch(lambda: self._admin.main(start_clients))
+
+    async def _probe_and_lock(self, prober: Prober) -> None:
+        await asyncio.gather(prober.main(), LockHolder(self._cluster, self.revocations, prober).main())
 
     def wake_probers(self) -> None:
         for prober in self._probers:
