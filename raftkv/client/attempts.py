@@ -25,6 +25,7 @@ from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.rpc.deadlines import task_deadline
 from raftkv.client.transactions import ReadAt, Transaction, TxnPhase
 from raftkv.protocol.errors import Aborted, Busy, Conflict, Denied, TooOld, Unavailable
+from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import TXN_KEYS_MAX
 from raftkv.protocol.messages import TELL_CONTENDED, UNCONFIRMED
 
@@ -58,6 +59,8 @@ class Attempts:
         self._can_queue = True
         self._can_lock_reads = True
         self._can_take_snapshot = True
+        self._lockable: tuple[bytes, ...] = (b"",)
+        """The prefixes of the keys that may be locked. A gateway is never denied a lock, so it sets its user's."""
 
     @property
     def failures(self) -> int:
@@ -83,7 +86,7 @@ class Attempts:
 
         Raise Conflict or Aborted if the attempt fails at this stage.
         """
-        if self._failures >= OPTIMISTIC_MAX and self._prefixes and not self._written and txn._always_validates:
+        if self._failures >= OPTIMISTIC_MAX and not self._written and txn._always_validates and self._needs_snapshot():
             await self._fall_back_to_snapshot(txn)
         elif self._failures >= OPTIMISTIC_MAX and (self._keys or self._prefixes):
             await self._lock(txn)
@@ -115,6 +118,13 @@ class Attempts:
         if not (isinstance(error, Conflict) and self._will_queue(txn)):
             await self._pause()
 
+    def _needs_snapshot(self) -> bool:
+        """Whether locks can't protect what the last attempt has read, and a snapshot can."""
+        if self._prefixes:
+            return True
+        can_lock = all(key.startswith(self._lockable) for key in self._keys)
+        return not can_lock and self._cluster.router.level >= RANGES_LEVEL
+
     async def _fall_back_to_snapshot(self, txn: Transaction) -> None:
         try:
             if self._can_take_snapshot:
@@ -128,7 +138,7 @@ class Attempts:
         if self._can_lock_reads:
             try:
                 await txn.lock(*self._prefixes)  # first, so that a waiting attempt holds no key in the winner's range
-                return await txn.lock(*self._keys)
+                return await txn.lock(*[key for key in self._keys if key.startswith(self._lockable)])
             except Denied:
                 self._can_lock_reads = False
         await txn.lock(*self._written)

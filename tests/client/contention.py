@@ -29,8 +29,8 @@ async def increment(txn: Transaction, *keys: bytes) -> int:
 class ContentionRig(TxnRig):
     """Keys `a` and `b` are at different groups. `other` is a client for plain reads and writes."""
 
-    def __init__(self, servers: int = 1) -> None:
-        super().__init__(servers=servers)
+    def __init__(self, servers: int = 1, **options: Any) -> None:
+        super().__init__(servers=servers, **options)
         self.a, self.b = self.keys(2)
         self.other = self.clerk()
         for key in (self.a, self.b):

@@ -36,7 +36,7 @@ def admit(session: Session, request: Request) -> Command:
             check_key(key)
     login = session.login
     if login.user is not None:
-        command.identity = session.identity
+        command.identity, command.lockable = session.identity, login.lockable
     if login.is_checked and not _is_allowed_on_keys(command, login.permissions):
         lack = lack_of(command, login.permissions)
         if lack is not None:

@@ -176,7 +176,7 @@ class BlockingCommands:
         return await done
 
     def _submit(self, job: Job, command: Command) -> None:
-        job.identity = command.identity
+        job.identity, job.lockable = command.identity, command.lockable
         self._executor.submit([job])
 
     async def _wait(

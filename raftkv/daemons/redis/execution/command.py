@@ -12,7 +12,7 @@ from raftkv.daemons.redis.execution.view import View, Write
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
-from raftkv.protocol.users import NODE
+from raftkv.protocol.users import EVERYTHING, NODE
 
 COSTLY_MAX: Final = 32
 """How many costly commands of one connection run in one event-loop iteration."""
@@ -159,7 +159,9 @@ class Spec:
 class Command:
     """A `request` as the client sent it. In `args` and `keys` each key has the prefix of its `database`."""
 
-    __slots__ = ("args", "database", "follower_ok", "identity", "keys", "kind", "request", "shard", "spec", "write")
+    __slots__ = (
+        "args", "database", "follower_ok", "identity", "keys", "kind", "lockable", "request", "shard", "spec", "write",
+    )  # fmt: skip
 
     def __init__(self, spec: Spec, request: Request, database: int, follower_ok: bool) -> None:
         args = request
@@ -177,6 +179,8 @@ class Command:
         """Whether a follower may execute the command in cluster mode: it only reads, and follows a READONLY."""
         self.identity = b""
         """The `Session.identity` of its client; empty if that isn't logged in."""
+        self.lockable = EVERYTHING.write
+        """The `Login.lockable` of its client."""
         self.shard = -1
         """The shard of the last key, once the router has found that this group serves all keys."""
 

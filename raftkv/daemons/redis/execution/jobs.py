@@ -42,6 +42,8 @@ class Job:
         """The job waits for, and is batched with, the jobs that share one of these."""
         self.identity = b""
         """Only jobs with the same `Command.identity` share a batch."""
+        self.lockable: tuple[bytes, ...] = ()
+        """See `Login.lockable`. A user who may only read a key must not make its writers wait."""
         self.owner: Any = None
         """The session of a `WorkerJob`."""
         self.weight = 1
@@ -77,7 +79,7 @@ class CommandJob(Job):
         keys = command.keys if len(command.keys) == 1 else list(dict.fromkeys(command.keys))
         super().__init__(keys, command.spec.may_write, timeout, deliver, token)
         self.command = command
-        self.identity = command.identity
+        self.identity, self.lockable = command.identity, command.lockable
         self.is_local = is_local
         self.weight = len(keys)
         if not command.reads:
@@ -134,6 +136,7 @@ class PipelineJob(Job):
     def __init__(self, commands: list[Command], timeout: CancelScope, deliver: Deliver) -> None:
         super().__init__(_NONE, any(command.spec.may_write for command in commands), timeout, deliver, None)
         self.commands = commands
+        self.lockable = commands[0].lockable
         self.reads = commands[0].reads
         self.prefetch = [key for command in commands[1:] for key in command.reads]
 
@@ -167,7 +170,8 @@ class ExecJob(Job):
         may_write = any(command.spec.may_write and command.spec.uses_view for command in commands)
         super().__init__(keys, may_write, timeout, deliver, None)
         self.commands = commands
-        self.identity = commands[0].identity if commands else b""
+        if commands:
+            self.identity, self.lockable = commands[0].identity, commands[0].lockable
         self.watched = watched
         self.weight = sum(32 if command.spec.is_costly else len(command.args) for command in commands)
         self.queue_by_keys()
@@ -179,7 +183,8 @@ class ExecJob(Job):
 class WorkerJob(Job):
     """Commands that a worker process runs. `payload` is for the function that has it do so.
 
-    The job queues with all that share one of its declared keys, since scripts often share only a few.
+    The job queues with all that may write one of the declared keys that it may write, since scripts often share only a
+    few. If there is none, it `is_reader`, and queues only with the same user's readers, which can share a worker.
     """
 
     def __init__(
@@ -187,10 +192,21 @@ class WorkerJob(Job):
     ) -> None:
         super().__init__(list(watched), True, timeout, deliver, None)
         self.payload = payload
-        self.identity = commands[0].identity if commands else b""
+        if commands:
+            self.identity, self.lockable = commands[0].identity, commands[0].lockable
         self.watched = watched
         self.runs_alone = bool(watched)
-        self.prefetch = self.queue_keys = [key for each in commands for key in each.keys if len(key) <= KEY_BYTES_MAX]
+        self.prefetch = [key for each in commands for key in each.keys if len(key) <= KEY_BYTES_MAX]
+        self.queue_keys = [
+            key
+            for each in commands
+            if each.spec.may_write
+            for key in each.keys
+            if len(key) <= KEY_BYTES_MAX and key.startswith(each.lockable)
+        ]
+        self.is_reader = not self.queue_keys
+        if self.is_reader:
+            self.queue_keys = [(self.identity, key) for key in self.prefetch]
         self.weight = max(8, sum(command.size_bytes for command in commands) // 1_024)
         self.has_moved = False
         """Whether the job has changed queues. It does so at most once, since it goes to the other queue's end."""

@@ -97,7 +97,9 @@ class KeyQueue:
         """
         taken = [key for key in keys if self.index.get(key, self) is not self]
         if taken and not first.has_moved:
-            first.queue_keys.insert(0, taken[0])
+            first.prefetch.insert(0, taken[0])
+            first.queue_keys = [taken[0], *([] if first.is_reader else first.queue_keys)]
+            first.is_reader = False
             first.has_moved = self.is_merging = True
             return False
         self.claim(keys)
@@ -106,6 +108,8 @@ class KeyQueue:
 
 def enqueue(index: dict[Any, KeyQueue], jobs: list[Job]) -> KeyQueue | None:
     """Add all jobs to one queue, in order. Return the queue if it is new, and so has to be started."""
+    if len(jobs) > 1:
+        _keep_readers_out(jobs)
     queue: KeyQueue | None = None
     for job in jobs:
         for key in job.queue_keys:
@@ -116,6 +120,14 @@ def enqueue(index: dict[Any, KeyQueue], jobs: list[Job]) -> KeyQueue | None:
         queue.waiting.append(job)
         queue.claim(job.queue_keys)
     return queue if is_new else None
+
+
+def _keep_readers_out(jobs: list[Job]) -> None:
+    """Keep a pipeline of reading and writing scripts from joining the queues of both kinds into one."""
+    readers = [job for job in jobs if isinstance(job, WorkerJob) and job.is_reader]
+    if len(readers) < len(jobs):
+        for job in readers:
+            job.queue_keys = []
 
 
 @final

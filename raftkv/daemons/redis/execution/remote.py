@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, final
 
+from raftkv.client.attempts import run_transaction
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV, Value
 from raftkv.client.rpc.deadlines import Deadline, set_task_deadline
@@ -167,15 +168,19 @@ class RemoteStore:
             if not view.written or not view.changes or await self._commit_alone(view):
                 return
         batch.is_optimistic = False
-        await self._kv.run_transaction(partial(self._run_in, batch))
+        attempts = self._kv.attempts()
+        attempts._lockable = job.lockable
+        await run_transaction(attempts, partial(self._run_in, batch))
 
     async def _run_in(self, batch: Batch, txn: Transaction) -> None:
         """Load and run a batch in `txn`, and buffer its changes there."""
         job = batch.first
         batch.results.clear()
         # A commit can't see that an absent key was written and deleted again. So the key is locked, then compared.
+        # A user who may only read the key gets the lock only for its commit, and not while its commands run.
         absent = job.watched_absent()
-        if absent:
+        locks_late = not all(key.startswith(job.lockable) for key in absent)
+        if absent and not locks_late:
             await txn.lock(*absent)
         prefetch = job.prefetch
         if isinstance(job, WorkerJob):
@@ -195,6 +200,10 @@ class RemoteStore:
             view = await self._run_with_pages(batch, found)
             if view.collections:
                 txn.forget(view.loaded.keys() - view.conditions.keys())
+        if locks_late and view.changes:
+            await txn.lock(*absent)
+            if job.watch_has_failed(found | await self._load_states(absent)):
+                raise Conflict(absent)
         for key, item in view.changes.items():
             if item is None:
                 await txn.delete(key)
