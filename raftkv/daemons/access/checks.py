@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.daemons.access.operations import ANYONE, COMMAND_AT, OPERATIONS, RELAYED, Operation, operation_of
-from raftkv.machines.commands import AUTH
+from raftkv.machines.commands import AUTH, TXN_DECIDE
 from raftkv.machines.header import KEY, NUMBER
-from raftkv.machines.txn_commands import TXID, are_shards, is_txid
+from raftkv.machines.txn_commands import SHARDS, TXID, are_shards, is_txid
 from raftkv.protocol.errors import BadRequest, Malformed, NotLeader, RaftKVError
 from raftkv.protocol.messages import GET_KEY, QUEUE_KEYS, READ_OP, RELAY_VERB, WRITE_COMMAND, ReadOp, Verb
 from raftkv.protocol.users import ADMIN, MONITOR, READ, WRITE, Mode, Permissions, UsersOp
@@ -29,6 +30,7 @@ _STATUS: Final = operation_of(Verb.STATUS, [])
 _QUEUE: Final = OPERATIONS[Verb.READ, ReadOp.QUEUE]
 _FORWARDS: Final = OPERATIONS[Verb.USERS, UsersOp.FORWARDS]
 _GATEWAY: Final = operation_of(Verb.GATEWAY, [])
+_DECIDE: Final = OPERATIONS[Verb.TXN, TXN_DECIDE]
 _AUTH: Final = OPERATIONS[Verb.CONTROL, AUTH]
 
 
@@ -115,7 +117,7 @@ def _require(logins: Logins, login: Login, operation: Operation, fields: list[An
     revoked = None if operation.renews is None else _revoked_lock(logins, permissions, fields, operation.renews(fields))
     if revoked is not None:
         logins.refuse(login, operation.name, WRITE, revoked)
-    elif operation.needs_grant and not permissions.read:
+    elif operation.needs_grant and not permissions.read and not (operation is _DECIDE and _releases(logins, fields)):
         logins.refuse(login, operation.name, READ, None)
 
 
@@ -125,11 +127,23 @@ def _revoked_lock(logins: Logins, permissions: Permissions, command: list[Any], 
     A follower that relays the command decides by its own state. If that has a revocation, it has the earlier locks too.
     """
     writable = permissions.write
-    if b"" in writable or len(command) <= TXID or not is_txid(command[TXID]) or not are_shards(shards):
+    if b"" in writable:
         return None
-    txid = command[TXID]
-    revoked = [key for shard in shards for key in logins.locked_keys(shard, txid) if not key.startswith(writable)]
+    revoked = [key for keys in _locks(logins, command, shards) for key in keys if not key.startswith(writable)]
     return min(revoked) if revoked else None
+
+
+def _releases(logins: Logins, abort: list[Any]) -> bool:
+    """Whether an abort releases locks in each of its shards. A user who has lost all grants may still do that."""
+    locks = _locks(logins, abort, abort[SHARDS])
+    return len(locks) > 0 and all(locks)
+
+
+def _locks(logins: Logins, command: list[Any], shards: Any) -> list[Collection[bytes]]:
+    """Return the keys that the command's transaction has locked in each shard; no shards if it is malformed."""
+    if len(command) <= TXID or not is_txid(command[TXID]) or not are_shards(shards):
+        return []
+    return [logins.locked_keys(shard, command[TXID]) for shard in shards]
 
 
 def _may_queue(client: ClientConnection, request_id: int, permissions: Permissions, body: list[Any]) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.access.audit import AuditLog
@@ -114,7 +114,7 @@ class Logins:
         self.forwarding_key = None if options.cluster_key is None else ForwardingKey(options.cluster_key, store)
         self.current = asyncio.Event()
         self.refusals = self.failed_logins = 0
-        self.locked_keys: Callable[[int, bytes], Iterable[bytes]] = lambda shard, txid: ()
+        self.locked_keys: Callable[[int, bytes], Collection[bytes]] = lambda shard, txid: ()
         self._options = options
         self._store = store
         self._logins: dict[Login, None] = {}

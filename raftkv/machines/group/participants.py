@@ -18,7 +18,7 @@ or how its transaction ended, and its commands are rejected as `Expired`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftkv.machines.collections.pages import Budget
@@ -265,7 +265,7 @@ class Participants:
         shard = self._shards.serving.get(number)
         return shard is not None and (txid in shard.locks.prepared or txid in shard.locks.held)
 
-    def locked_keys(self, number: int, txid: bytes) -> Iterable[bytes]:
+    def locked_keys(self, number: int, txid: bytes) -> Collection[bytes]:
         """Return the keys of a transaction's explicit locks in the shard, even if it is frozen, in no defined order."""
         shard = self._shards.here.get(number)
         return () if shard is None else shard.locks.held.get(txid, ())
