@@ -201,7 +201,7 @@ def redis_delete_large_values(b: Bench):
 
 @case
 def sadd_and_spop(b: Bench):
-    members = b.members(110_000)
+    members = b.members(100_000)
     yield
     b.call("SADD", b.key, *members)
     b.call("SPOP", b.key, 90_000)
@@ -232,7 +232,7 @@ def hset_and_copy(b: Bench):
 
 @case
 def rpush_and_lpop(b: Bench):
-    elements = [random.randbytes(1_000) for _ in range(8_000)]
+    elements = [random.randbytes(8_000) for _ in range(1_040)]
     yield
     b.call("RPUSH", b.key, *elements)
     b.call("LPOP", b.key, len(elements))
