@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,13 +13,16 @@ from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.client.transactions import Transaction
 from raftkv.daemons.redis.execution.jobs import ExecJob
 from raftkv.daemons.redis.execution.remote import RemoteStore
+from raftkv.daemons.redis.scripting.pool import GROW_S, Pool
 from raftkv.daemons.redis.wire.replies import NO_ARRAY
+from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.users import READ, SCRIPT, WRITE, Mode
 from tests.client.contention import ContentionRig
 from tests.daemons.redis.auth_rig import AuthRig, with_users
 from tests.daemons.redis.rig import admitted
 from tests.daemons.redis.test_contention import Gateway, _set
+from tests.virtual import now, run_virtual
 
 USERS = {"owner": {b"": SCRIPT, b"k": WRITE}, "reader": {b"": SCRIPT, b"k": READ, b"own": WRITE}}
 WRITING = ["EVAL", "return redis.call('incr', KEYS[1])", "1", "k"]
@@ -75,6 +79,27 @@ def test_every_job_knows_what_its_user_may_lock(mode: Mode, lockable: tuple[byte
         assert [batch.first.lockable for batch in auth.rig.remote.batches] == [lockable]
 
     with_users(script, mode, **USERS)
+
+
+def test_a_user_whose_script_was_killed_waits_for_the_new_worker_and_others_do_not() -> None:
+    launch_s = 10 * GROW_S
+
+    async def launch() -> Any:
+        await asyncio.sleep(launch_s)
+        return SimpleNamespace(is_alive=True, kill=lambda: None)
+
+    async def run() -> None:
+        pool = Pool(launch, Tasks(lambda name, error: pytest.fail(repr(error))))
+        idle, killed = await asyncio.gather(pool.borrow(b"owner"), pool.borrow(b"reader"))
+        pool.give_back(idle, b"owner")
+        killed.is_alive = False  # type: ignore[misc]
+        pool.give_back(killed, b"reader")
+        began_s, reader = now(), asyncio.ensure_future(pool.borrow(b"reader"))
+        await asyncio.sleep(0)
+        assert await pool.borrow(b"owner") is idle
+        assert (await reader).is_alive and now() == pytest.approx(began_s + launch_s, abs=GROW_S / 2)
+
+    run_virtual(run())
 
 
 # ---- locks

@@ -9,6 +9,7 @@ import socket
 import subprocess
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -116,9 +117,16 @@ class Pool:
         self._idle: list[Worker] = []
         self._waiting: deque[asyncio.Future[Worker]] = deque()
         self._is_growing = False
+        self._replacements: dict[asyncio.Task[None], bytes] = {}
+        """The launches that replace a killed worker, each with the user whose script it was running."""
 
-    async def borrow(self) -> Worker:
-        """Return a worker, which has to be given back whatever becomes of it. Raise Busy if none can be started."""
+    async def borrow(self, identity: bytes = b"") -> Worker:
+        """Return a worker, which has to be given back whatever becomes of it. Raise Busy if none can be started.
+
+        A user whose script has cost a worker waits for the replacement, and leaves the others to other users.
+        """
+        if owed := [task for task, culprit in self._replacements.items() if culprit == identity]:
+            await asyncio.wait(owed)
         while self._idle:
             if (worker := self._idle.pop()).is_alive:
                 return worker
@@ -135,9 +143,14 @@ class Pool:
                 self.give_back(turn.result())
             raise
 
-    def give_back(self, worker: Worker) -> None:
+    def give_back(self, worker: Worker, identity: bytes = b"") -> None:
+        """Return a worker. `identity` is that of the user who has borrowed it; empty without a login."""
         if not worker.is_alive:
             self._end(worker)
+            if identity:
+                task = self._tasks.start(self._replace(), "redis-workers")
+                self._replacements[task] = identity
+                task.add_done_callback(self._replacements.pop)
         elif (turn := self._first_waiting()) is not None:
             turn.set_result(worker)
         else:
@@ -163,12 +176,20 @@ class Pool:
             self._waiting.popleft()
         return self._waiting[0] if self._waiting else None
 
+    async def _replace(self) -> None:
+        with suppress(OSError):  # `_grow` reports it to those who wait
+            self._add(await self._launch())
+
+    def _add(self, worker: Worker) -> None:
+        self._workers.append(worker)
+        self.give_back(worker)
+
     async def _grow(self) -> None:
         while self._first_waiting() is not None:
             last = self._waiting[-1]
-            if self._workers:
+            if self._workers or self._replacements:
                 await asyncio.sleep(GROW_S)
-                if last.done() or len(self._workers) >= WORKERS_MAX:
+                if last.done() or len(self._workers) + len(self._replacements) >= WORKERS_MAX:
                     continue
             try:
                 worker = await self._launch()
@@ -176,6 +197,5 @@ class Pool:
                 while not self._workers and (turn := self._first_waiting()) is not None:
                     turn.set_exception(Busy(f"can't start a script worker process: {error}"))
             else:
-                self._workers.append(worker)
-                self.give_back(worker)
+                self._add(worker)
         self._is_growing = False

@@ -236,7 +236,7 @@ class Runner:
         deadlines_s = [job.timeout.deadline_s for job in jobs]
         try:
             async with asyncio.timeout_at(max(deadlines_s)):
-                worker = await self._pool.borrow()
+                worker = await self._pool.borrow(jobs[0].identity)
         except TimeoutError:
             raise Busy("all script worker processes are in use") from None
         run = Run(worker, jobs[0], self._loop.time(), attempt)
@@ -274,7 +274,7 @@ class Runner:
             self._runs.remove(run)
             if isinstance(end, Failed):
                 worker.kill()
-            self._pool.give_back(worker)
+            self._pool.give_back(worker, jobs[0].identity)
         if run.is_dry and not run.is_killed:
             return run.job, end if isinstance(end, Guessed) else Guessed([])
         if run.error is not None:
