@@ -77,7 +77,7 @@ LIKELY_SEEDS = {
     "salvage doesn't count votes": 3,
     "backup omits prepared writes to collections": 4,
     "backup aborts all prepared transactions": 3,
-    "no forwarding fence": 3,
+    "no forwarding fence": 2,
     "configuration logged before the user table": 2,
     "doubtful voter counted": 3,
     "no batch after a vote": 3,
