@@ -20,6 +20,12 @@ clients retry until their timeout. *No error* marks a limit with another effect.
 a given [cluster version](upgrading.md), which command output and JSON call `level`.
 """
 
+_TAIL = """\
+## Large requests
+
+TODO
+"""
+
 NO_ERROR = "*no error:* "
 
 
@@ -304,7 +310,7 @@ def number(limit: Limit) -> float:
 
 def page() -> str:
     """Return the text of docs/limits.md."""
-    return "\n".join([_HEAD, *(line for title, limits in SECTIONS.items() for line in _section(title, limits))])
+    return "\n".join([_HEAD, *(line for title, limits in SECTIONS.items() for line in _section(title, limits)), _TAIL])
 
 
 def _section(title: str, limits: tuple[Limit, ...]) -> Iterator[str]:
