@@ -8,7 +8,9 @@ from typing import Any
 
 import pytest
 
+from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.client.transactions import Transaction
+from raftkv.daemons.redis.execution.efforts import Effort
 from raftkv.daemons.redis.execution.guesses import Guesses
 from raftkv.daemons.redis.scripting.messages import Assignment, Guessed, MayGuess, Program, Read, Step
 from raftkv.daemons.redis.scripting.sources import sha_of
@@ -16,11 +18,12 @@ from raftkv.daemons.redis.wire.errors import refusal_of
 from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.daemons.redis.worker.jobs import SMALL_FETCHES_MAX, Execution
 from raftkv.machines.records import Found
-from raftkv.protocol.errors import TooLarge
+from raftkv.protocol.errors import Timeout, TooLarge
 from raftkv.protocol.users import CHANNEL, READ, SCRIPT
 from tests.client.contention import ContentionRig
 from tests.daemons.redis.rig import _interpreter
 from tests.daemons.redis.test_contention import Gateway
+from tests.virtual import now, run_virtual
 
 WARM_UP = b"for i = 1, %d do redis.call('get', 'w' .. i) end " % SMALL_FETCHES_MAX
 """After this, the next unknown key starts a dry run."""
@@ -140,4 +143,17 @@ def test_script_that_runs_until_its_deadline_gets_a_permanent_error(rig: Content
     error = evaluate(
         rig, WARM_UP + b"assert(redis.call('get', '%b')) for i = 1, 9000 do redis.call('get', i) end" % rig.a
     )
-    assert isinstance(error, Refusal) and str(error).startswith("ERR") and "running at its deadline" in str(error)
+    assert isinstance(error, Refusal) and str(error).startswith("ERR") and "missed its deadline" in str(error)
+
+
+@pytest.mark.parametrize("has_worked", [False, True])
+def test_commit_that_times_out_is_permanent_only_after_a_long_run(has_worked: bool) -> None:
+    results: list[Any] = []
+
+    async def run() -> None:
+        effort = Effort(CancelScope(now()), lambda _, result: results.append(result))
+        effort.running_s, effort.requests = 3.9 if has_worked else 0.1, 1_000
+        effort.deliver(None, Timeout("commit"))
+
+    run_virtual(run())
+    assert isinstance(results[0], Refusal if has_worked else Timeout)

@@ -15,7 +15,8 @@ def test_a_multi_has_a_limit_on_arguments() -> None:
         connection.data_received(many("MULTI") + packed("EXISTS", *["k"] * 100_000) * 3 + many("EXEC"))
         lines = transport.sent.split(b"\r\n")
         assert lines[:3] == [b"+OK", b"+QUEUED", b"+QUEUED"]
-        assert lines[3] == b"-ERR a MULTI holds at most 262144 arguments" and lines[4].startswith(b"-EXECABORT")
+        assert lines[3] == b"-ERR a MULTI holds at most 262144 arguments; split it"
+        assert lines[4].startswith(b"-EXECABORT")
 
     on_a_leader(script)
 

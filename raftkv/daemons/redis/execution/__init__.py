@@ -6,6 +6,7 @@ operations    executes writes to one collection in the state machine
 local         the store on this replica
 remote        the store that is reached through the SDK
 guesses       prefetches the keys that a script's dry run has named
+efforts       tells a script that is too long from one that the cluster has delayed
 queues        per-key queues, which combine jobs into batches
 jobs          the units of atomic work
 command       a row of the command table, and one invocation of it

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.redis.execution.command import Command
+from raftkv.daemons.redis.execution.efforts import Effort
 from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.execution.view import State, View, has_changed, state_of
 from raftkv.daemons.redis.wire.parser import Request
@@ -190,7 +191,8 @@ class WorkerJob(Job):
     def __init__(
         self, payload: Any, commands: list[Command], watched: dict[bytes, State], timeout: CancelScope, deliver: Deliver
     ) -> None:
-        super().__init__(list(watched), True, timeout, deliver, None)
+        self.effort = Effort(timeout, deliver)
+        super().__init__(list(watched), True, timeout, self.effort.deliver, None)
         self.payload = payload
         if commands:
             self.identity, self.lockable = commands[0].identity, commands[0].lockable

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final, TypeVar, cast
 
+from raftkv.daemons.redis.execution.efforts import KILLED
 from raftkv.daemons.redis.execution.guesses import PREFETCH_S
 from raftkv.daemons.redis.execution.jobs import WorkerJob
 from raftkv.daemons.redis.execution.queues import Batch
@@ -38,7 +38,7 @@ from raftkv.daemons.redis.scripting.pool import Pool, Worker
 from raftkv.daemons.redis.wire.errors import SPLIT_IT
 from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.machines.records import Found
-from raftkv.protocol.errors import Busy, RaftKVError, Timeout, TooLarge
+from raftkv.protocol.errors import Busy, RaftKVError, TooLarge
 from raftkv.protocol.limits import TXN_KEYS_MAX
 
 log = logging.getLogger(__name__)
@@ -53,27 +53,9 @@ BUSY_S = 0.1
 """SCRIPT KILL applies to the jobs that have run for this long."""
 DRY_RUNS_MAX = 3
 """How many dry runs one attempt may have. Each finds the keys whose names depend on the values of the one before."""
-OVERRUN_S = 3.0
-OVERRUN_REQUESTS = 32
-"""A job that misses its deadline has itself to blame, and gets a permanent error, if it has run for OVERRUN_S, and has
-made this many requests or is still computing. Otherwise a stalled cluster or worker is the cause."""
 
 _T = TypeVar("_T")
-_KILLED: Final = "Script killed, and nothing was written"
 _LOG_LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
-
-
-@dataclass(slots=True)
-class Effort:
-    """How long a job has run, without its stalls, and how often it has asked for keys or pages."""
-
-    running_s: float = 0.0
-    requests: int = 0
-    is_computing: bool = False
-
-    @property
-    def is_overrun(self) -> bool:
-        return self.running_s >= OVERRUN_S and (self.is_computing or self.requests >= OVERRUN_REQUESTS)
 
 
 @dataclass(slots=True, eq=False)
@@ -85,7 +67,6 @@ class Attempt:
     guess: Load
     guessed: set[bytes] = field(default_factory=set)
     dry_runs_left: int = DRY_RUNS_MAX
-    efforts: defaultdict[WorkerJob, Effort] = field(default_factory=lambda: defaultdict(Effort))
 
 
 @dataclass(slots=True, eq=False)
@@ -115,7 +96,7 @@ class Run:
             raise Refusal(f"ERR the script reads more than {READ_BYTES_MAX} bytes; nothing was written; {SPLIT_IT}")
 
     def switch_to(self, job: WorkerJob, now_s: float) -> None:
-        self.attempt.efforts[self.job].running_s += now_s - self.since_s
+        self.job.effort.running_s += now_s - self.since_s
         self.job, self.since_s = job, now_s
 
 
@@ -154,38 +135,13 @@ class Runner:
 
     async def run(self, batch: Batch, loaded: dict[bytes, Found], load: Load, guess: Load) -> View:
         """Run the batch, set its results, and return what it has read and written. An empty view abandons the run."""
-        declared = {key for job in batch.jobs for key in job.prefetch}
-        attempt = Attempt({key: one for key, one in loaded.items() if key in declared}, load, guess)
+        jobs = cast(list[WorkerJob], batch.jobs)
+        declared = {key for job in jobs for key in job.prefetch}
         watched = {key: loaded[key] for key in batch.first.watched}
-        try:
-            view = await self._attempt(batch, attempt, declared, watched)
-        except Timeout:
-            if not self._refuse_overruns(batch, attempt):
-                raise
-            return View({})
-        if not view.loaded and not view.written:
-            self._refuse_overruns(batch, attempt)
-        return view
-
-    def _refuse_overruns(self, batch: Batch, attempt: Attempt) -> bool:
-        """Give a permanent error to each job that has spent its deadline running. Return whether there is one."""
-        late = [
-            job
-            for job, effort in attempt.efforts.items()
-            if effort.is_overrun
-            and self._loop.time() >= job.timeout.deadline_s - STALL_S
-            and (job not in batch.results or isinstance(batch.results[job], Busy))
-        ]
-        for job in late:
-            batch.results[job] = Refusal(
-                f"ERR {_KILLED}: it was still running at its deadline, after {attempt.efforts[job].running_s:.1f} s; "
-                f"{SPLIT_IT}, or pass its keys in KEYS"
-            )
-        return bool(late)
-
-    async def _attempt(self, batch: Batch, attempt: Attempt, declared: set[bytes], watched: dict[bytes, Found]) -> View:
-        jobs, found = cast(list[WorkerJob], batch.jobs), attempt.found
-        last = jobs[0]
+        found = {key: one for key, one in loaded.items() if key in declared}
+        attempt, last = Attempt(found, load, guess), jobs[0]
+        for job in jobs:
+            job.effort.reset()
         end: Done | Failed | Read | Guessed = Read([])
         while isinstance(end, (Read, Guessed)):
             if isinstance(end, Read):
@@ -201,7 +157,7 @@ class Runner:
             finally:
                 batch.uses_collections = any(one.kind for one in found.values())
         if isinstance(end, Failed):
-            text = f"{_KILLED}: {end.reason}"
+            text = f"{KILLED}: {end.reason}"
             # A transient failure reveals nothing that was read, and there may be no time left to validate the reads.
             batch.results[last] = Busy(text) if end.is_transient else Refusal(f"ERR {text}")
             # Unused guesses must not turn the failure into one about the number of keys.
@@ -224,7 +180,7 @@ class Runner:
         if len(more) < len(keys) or len(more) < 2:
             attempt.dry_runs_left = 0  # another one would fare no better
         if len(more) == len(keys):
-            attempt.efforts[job].running_s += self._loop.time() - began_s
+            job.effort.running_s += self._loop.time() - began_s
 
     async def _run_once(
         self, jobs: list[WorkerJob], attempt: Attempt
@@ -268,7 +224,7 @@ class Runner:
                         timeout.reschedule(self._loop.time() + ABANDON_S if is_abandoned else due_s)
                 end = message
         except TimeoutError:
-            attempt.efforts[run.job].is_computing = worker.is_computing
+            run.job.effort.is_computing = worker.is_computing
         finally:
             run.switch_to(run.job, self._loop.time())
             self._runs.remove(run)
@@ -283,7 +239,7 @@ class Runner:
 
     async def _awaited(self, run: Run, answer: Awaitable[_T]) -> _T:
         """Wait for the answer to a request of the running job. A stall doesn't count as its effort."""
-        effort, began_s = run.attempt.efforts[run.job], self._loop.time()
+        effort, began_s = run.job.effort, self._loop.time()
         effort.requests += 1
         try:
             return await answer

@@ -42,9 +42,9 @@ class Multi:
         """Queue a command. Raise Refusal if the transaction is full."""
         size_bytes, arguments = self._size_bytes + command.size_bytes, self._arguments + len(command.args)
         if len(self.queued) >= QUEUED_MAX or size_bytes > QUEUED_BYTES_MAX:
-            raise Refusal(f"ERR a MULTI holds at most {QUEUED_MAX} commands and {QUEUED_BYTES_MAX} bytes")
+            raise Refusal(f"ERR a MULTI holds at most {QUEUED_MAX} commands and {QUEUED_BYTES_MAX} bytes; split it")
         if arguments > QUEUED_ARGUMENTS_MAX:
-            raise Refusal(f"ERR a MULTI holds at most {QUEUED_ARGUMENTS_MAX} arguments")
+            raise Refusal(f"ERR a MULTI holds at most {QUEUED_ARGUMENTS_MAX} arguments; split it")
         self.queued.append(command)
         self.first_key = self.first_key or command.keys[:1]
         self._size_bytes, self._arguments = size_bytes, arguments

@@ -56,7 +56,9 @@ def too_many_reruns(limit_bytes: int) -> RaftKVError:
 
 def suits_a_worker(result: Any, uses_collections: bool) -> bool:
     """Whether `result` is an error that a worker may avoid: it may read more, and it waits for pages without reruns."""
-    return isinstance(result, errors.TooLarge) and (uses_collections or result.what == _RERUNS)
+    if not isinstance(result, errors.TooLarge) or result.what == "the transaction":
+        return False
+    return uses_collections or result.what == _RERUNS
 
 
 def text_of(error: RaftKVError) -> str:

@@ -1,0 +1,46 @@
+"""Tells a worker job that is too long for its deadline from one that the cluster has delayed.
+
+The first must get a permanent error: its client would otherwise retry it forever.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from raftkv.client.rpc.deadlines import CancelScope
+from raftkv.daemons.redis.wire.errors import SPLIT_IT, is_transient
+from raftkv.daemons.redis.wire.replies import Refusal
+from raftkv.daemons.replica.waiting import Deliver
+
+OVERRUN_S: Final = 3.0
+OVERRUN_REQUESTS: Final = 32
+"""A job is too long if it has run for OVERRUN_S, and has made this many requests or was computing at its deadline."""
+SLACK_S: Final = 0.2
+"""An error this close to the deadline is due to it."""
+KILLED: Final = "Script killed, and nothing was written"
+
+
+class Effort:
+    """How long a job's last attempt has run, without its stalls, and how many requests its worker has made."""
+
+    def __init__(self, timeout: CancelScope, deliver: Deliver) -> None:
+        self._timeout = timeout
+        self._deliver = deliver
+        self.reset()
+
+    def reset(self) -> None:
+        self.running_s = 0.0
+        self.requests = 0
+        self.is_computing = False
+
+    def deliver(self, token: Any, result: Any) -> None:
+        """Deliver the job's result, with a permanent error in place of a timeout that the job has caused."""
+        if (
+            self.running_s >= OVERRUN_S
+            and (self.is_computing or self.requests >= OVERRUN_REQUESTS)
+            and is_transient(result)
+            and asyncio.get_running_loop().time() >= self._timeout.deadline_s - SLACK_S
+        ):
+            result = Refusal(f"ERR {KILLED}: it ran for {self.running_s:.1f} s and missed its deadline; {SPLIT_IT}")
+        self._deliver(token, result)
