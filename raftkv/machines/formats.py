@@ -134,6 +134,7 @@ LIMITS: Final = (
     Since("machines.collections.trimming.IN_PLACE_MAX", 8, 3),
     Since("machines.collections.trimming.REBUILD_WORK_BYTES", 1048576, 3),
     Since("machines.collections.trimming.REBUILT_BYTES_MAX", 16777216, 3),
+    Since("machines.collections.trimming.REBUILT_ENTRIES_MAX", 524288, 3),
     Since("machines.group.delete_marks.BUCKETS_MAX", 32768, 2),
     Since("machines.group.delete_marks.MARKS_MAX", 12, 2),
     Since("machines.group.delete_marks.MARKED_KEYS_MAX", 32, 3),

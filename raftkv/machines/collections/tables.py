@@ -16,6 +16,7 @@ from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Pages, empty_n
 from raftkv.machines.collections.tree import Tree
 from raftkv.machines.counters import incremented
 from raftkv.protocol.errors import BadCounter
+from raftkv.protocol.long_work import note_work
 
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 SMALL_MEMBERS_MAX: Final = 128
@@ -101,7 +102,11 @@ class Table:
         """Replace all members and values, after `Pages.restart`."""
         self._small, self._small_bytes = {}, 0
         self.tree = Tree(self._pages, empty_node(), True)
-        self.tree.refill(sorted([_key_of(member) + value for member, value in pairs]))
+        entries: list[bytes] = []
+        for member, value in pairs:
+            note_work(len(member))
+            entries.append(_key_of(member) + value)
+        self.tree.refill(sorted(entries))
 
     def slice(self, start: int, end: int) -> list[Any]:
         """Return [member, value, …] of the members with these ranks."""

@@ -20,7 +20,8 @@ IN_PLACE_MAX: Final = 8
 REBUILD_WORK_BYTES: Final = 1024 * 1024
 """What a rebuild counts besides the entries that it keeps. Small removals thus leave no orphans for REAP."""
 REBUILT_BYTES_MAX: Final = 16 * 1024 * 1024
-"""The total size of the entries that a rebuild may keep."""
+REBUILT_ENTRIES_MAX: Final = 512 * 1024
+"""The total size and the number of the entries that a rebuild may keep."""
 
 
 def trim(tree: Tree, pages: Pages, start: int, end: int) -> None:
@@ -39,7 +40,7 @@ def rebuild(
     `entry_work_bytes` either way. Raise TooLarge if both ways exceed the budget.
     """
     removed_count = tree.count - (end - start) if keeps_slice else end - start
-    if not pages.can_rebuild or removed_count <= IN_PLACE_MAX:
+    if not pages.can_rebuild or removed_count <= IN_PLACE_MAX or tree.count - removed_count > REBUILT_ENTRIES_MAX:
         return None
     # Both ways are priced page by page, the cheaper one first. So this reads at most twice what the winner pays for.
     budget = pages.budget
