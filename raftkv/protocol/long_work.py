@@ -12,7 +12,7 @@ from typing import Final, final
 PROGRESS_BYTES: Final = 1024 * 1024
 """The listener is called after this much work, which takes a few milliseconds."""
 ITEM_BYTES: Final = 1024
-"""What an item counts, beside its size."""
+"""The fixed cost of an item, which is added to its size."""
 
 
 @final

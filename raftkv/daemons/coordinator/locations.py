@@ -98,7 +98,7 @@ class ShardLocations:
         if holder > NO_GROUP and holder != gid and self.addresses_of(holder):
             self.redirect(shard, holder)
             return
-        owners = self.owners(shard)
+        owners = self._owners(shard)
         if owners:
             self.redirect(shard, owners[(owners.index(gid) + 1) % len(owners)] if gid in owners else owners[0])
 
@@ -111,7 +111,7 @@ class ShardLocations:
         """Return the groups that are asked for some shard instead of its owner."""
         return self._elsewhere.values()
 
-    def owners(self, shard: int) -> Sequence[int]:
+    def _owners(self, shard: int) -> Sequence[int]:
         """Return the gids of all groups that own the shard in one of the known maps, the latest owner first."""
         by_age = sorted(self._maps.values(), key=lambda shard_map: -shard_map.num)
         owners = dict.fromkeys(shard_map.owner(shard) for shard_map in by_age if shard < shard_map.shards)

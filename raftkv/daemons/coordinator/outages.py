@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from raftkv.daemons.coordinator.locations import ShardLocations
 from raftkv.machines.shard_map import NO_GROUP
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import Aborted, BadRequest, Conflict, Expired, RaftKVError, TooLarge, WrongGroup
 from raftkv.protocol.messages import ReadOp, Verb
 
@@ -21,11 +21,11 @@ DOWN_AFTER_S = 1.0
 CHECK_S = 0.1
 """The pause between the health checks of a group that is down."""
 SEARCH_S = 0.5
-"""The pause after a group has answered that it doesn't serve a shard of one that is down."""
+SEARCH_S_PER_GROUP = 0.05
+"""The pause between two searches for the shards of groups that are down."""
 
 REFUSALS = (Conflict, Aborted, Expired, BadRequest, TooLarge)
 """The errors with which a group refuses a vote. A retry would get the same answer."""
-_NO_TXID = make_txid(0, bytes(8))
 
 
 class Resendable(Protocol):
@@ -48,6 +48,8 @@ class Outages:
     ) -> None:
         self.down: set[int] = set()
         self.parked: dict[Resendable, list[int]] = {}
+        self.can_search = False
+        """Whether all groups can list their shards, which those of release 0.1.0 can't."""
         self._locations = locations
         self._ask = ask
         self._start = start
@@ -108,23 +110,22 @@ class Outages:
         return self._locations.is_member(gid) or gid in self._locations.detours()
 
     async def _search_shards(self) -> None:
-        """Look for the shards of groups that are down at their other owners.
+        """Look for the shards of groups that are down in the other groups.
 
         Such a group can't redirect the leader, although a migration from it may have finished, or one to it not begun.
         """
-        locations = self._locations
         while self.down:
-            assert locations.latest is not None
-            for shard in range(locations.latest.shards):
-                for gid in locations.owners(shard) if locations.group_of(shard) in self.down else ():
-                    if gid in self.down:
-                        continue
-                    answer = await _answer(self._ask(gid, Verb.READ, [0, ReadOp.OUTCOME, shard, _NO_TXID]))
-                    if not isinstance(answer, RaftKVError):
-                        locations.redirect(shard, gid)
-                        break
-                    await asyncio.sleep(SEARCH_S)
-            await asyncio.sleep(SEARCH_S)
+            gids = [gid for gid in self._locations.groups() if gid not in self.down and self.can_search]
+            await asyncio.gather(*map(self._search_in, gids))
+            await asyncio.sleep(SEARCH_S + SEARCH_S_PER_GROUP * len(gids))
+
+    async def _search_in(self, gid: int) -> None:
+        held = await _answer(self._ask(gid, Verb.READ, [0, ReadOp.SHARDS, 0]))
+        if not isinstance(held, RaftKVError):
+            _, shards = held
+            for shard, state, *_ in shards:
+                if state == ShardState.SERVING and self._locations.group_of(shard) in self.down:
+                    self._locations.redirect(shard, gid)
 
 
 async def _answer(request: Awaitable[Any]) -> Any:

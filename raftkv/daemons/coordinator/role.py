@@ -84,6 +84,7 @@ class CoordinatorFollower(ControllerPolls):
             earlier, _ = await self._query(channel, num, -1, 0)
             locations.take(earlier)
             transactions.map_changed()
+        transactions.outages.can_search = reply.level.number > 0
         if reply.level.number >= VOTES_LEVEL:
             transactions.safe_point.start()
         await self._follow_level(reply)

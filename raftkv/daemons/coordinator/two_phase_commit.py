@@ -39,6 +39,7 @@ class TwoPhaseCommit:
 
     def __init__(self, leader: Leader) -> None:
         self.term = leader.term
+        self.outages = leader.groups.outages
         self.safe_point = SafePoint(leader.groups)
         self._leader = leader
         self._groups = leader.groups
@@ -148,11 +149,11 @@ class TwoPhaseCommit:
 
     def _check_can_wait(self, shards: Sequence[int], size_bytes: int) -> None:
         """Raise Busy if a new transaction would have to wait for a group that is down, but there is no room."""
-        down = self._groups.outages.down_among(shards)
+        down = self.outages.down_among(shards)
         if not down:
             return
         size_bytes += self._voted.size_bytes + self._logged.size_bytes
-        if len(self._groups.outages.parked) >= WAITING_MAX or size_bytes > OPEN_BYTES_MAX // 2:
+        if len(self.outages.parked) >= WAITING_MAX or size_bytes > OPEN_BYTES_MAX // 2:
             raise Busy(f"group {down[0]} is unavailable, and too many transactions are waiting for it")
 
     # ---- the choice of the protocol

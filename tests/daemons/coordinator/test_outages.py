@@ -261,7 +261,7 @@ def test_a_shard_is_found_after_its_former_group_has_died() -> None:
 
 
 def test_a_shard_is_found_if_the_group_that_should_fetch_it_is_dead() -> None:
-    with TxnRig(groups=3, servers=1) as rig:
+    with TxnRig(groups=3, servers=1, shards=256) as rig:
         client = TxnClient(rig)
         first, second, third = rig.keys(3)
         target = rig.group_of_key(third)
