@@ -96,9 +96,16 @@ class Collections:
         version, replies = await self._read("read", key, ReadOp.QUERY, [encode_operations(operations)], _answer)
         return version, decode_replies(replies, len(operations))
 
-    async def pages(self, key: bytes, version: int, numbers: list[int]) -> dict[int, bytes]:
-        """Return the first of these pages, and maybe more. Raise Conflict unless the key is still at `version`."""
-        pages = await self._read("read", key, ReadOp.NODES, [version, numbers], _pages, UNCONFIRMED)
+    async def pages(
+        self, key: bytes, version: int, numbers: list[int], txn: Transaction | None = None
+    ) -> dict[int, bytes]:
+        """Return the first of these pages, and maybe more. Raise Conflict unless the key is still at `version`.
+
+        If `txn` reads from a snapshot, the pages come from there.
+        """
+        call, read = self._cluster.call("read", key), self._kv._read if txn is None else txn._read_at
+        shard = await self._kv._shard_of(call, key)
+        pages = await read(call, shard, ReadOp.NODES, [key, version, numbers], _pages, UNCONFIRMED)
         return dict(zip(numbers, pages, strict=False))
 
     async def chunks(self, key: bytes, found: Collection) -> AsyncGenerator[list[Any], None]:

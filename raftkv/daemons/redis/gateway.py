@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.access.node import node_key
 from raftkv.daemons.control import known_controllers
@@ -104,7 +103,6 @@ class Gateway:
             self.databases_obstacle,
             serves,
             partial(answer_worker, self),
-            Collections(kv).pages,
             lambda: store.level.number,
         )
         redirect = None if self.nodes is None else self.nodes.redirection

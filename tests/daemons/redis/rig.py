@@ -21,6 +21,7 @@ from raftkv.daemons.redis.connection import RedisConnection
 from raftkv.daemons.redis.execution.command import Command
 from raftkv.daemons.redis.execution.jobs import CommandJob, ExecJob, Job, PipelineJob, WorkerJob
 from raftkv.daemons.redis.execution.queues import Batch
+from raftkv.daemons.redis.execution.remote import Source
 from raftkv.daemons.redis.execution.view import Write
 from raftkv.daemons.redis.gateway import Gateway
 from raftkv.daemons.redis.listener import RedisListener
@@ -145,13 +146,17 @@ class FakeRemote:
             return
         found = await self._load([key for job in request.jobs for key in (*job.reads, *job.prefetch)])
         if isinstance(request.first, WorkerJob):
-            view = await self._gateway.runner.run(request, found, self._load, self._load)
+            view = await self._gateway.runner.run(request, found, self.source)
         else:
             view = request.run(found, now())
         if error is None:
             self._store(view.changes)
         request.done(request, error)
         await asyncio.sleep(0)
+
+    @property
+    def source(self) -> Source:
+        return Source(self._load, self._load, cast(Any, None))
 
     async def _load(self, keys: Request) -> dict[bytes, Found]:
         self.touched.update(keys)

@@ -190,7 +190,7 @@ def run_remotely(kv: Kv, commands: list[str]) -> tuple[Attempt, int]:
         runs += 1
         return ExecJob.run(cast(ExecJob, job), view)
 
-    async def pages(key: bytes, version: int, numbers: list[int]) -> dict[int, bytes]:
+    async def pages(key: bytes, version: int, numbers: list[int], txn: None) -> dict[int, bytes]:
         return pages_of(kv, key, version, numbers)
 
     async def run() -> View:

@@ -41,8 +41,8 @@ class Gateway:
 
     async def _start(self) -> None:
         tasks = Tasks(lambda name, error: pytest.fail(repr(error)))
-        unused: Any = None  # no job is local, and no script asks the daemon
-        runner = Runner(Pool(launch_worker, tasks), lambda: None, None, unused, unused, lambda: PRESENT.highest)
+        unused: Any = None  # no script asks the daemon
+        runner = Runner(Pool(launch_worker, tasks), lambda: None, None, unused, lambda: PRESENT.highest)
         self._executor = Executor(
             cast(Any, SimpleNamespace()), RemoteStore(self.clerk.kv, runner.run, tasks), None, self.clerk.rng
         )

@@ -104,7 +104,8 @@ def test_prefetched_key_is_validated_only_if_used(
     async def then_change(self: Guesses, keys: list[bytes]) -> Any:
         values = await prefetch(self, keys)
         if not changes or not is_used:
-            changes.append(await self._kv.put(b"x", b"new"))
+            async with Transaction(self._txn._cluster, self._txn._read_at) as other:
+                changes.append(await other.put(b"x", b"new"))
         return values
 
     monkeypatch.setattr(Guesses, "prefetch", then_change)

@@ -359,7 +359,7 @@ def test_turning_on_closes_only_clients_beyond_their_permissions(commands: str, 
         for client, prefix in zip(clients, ("a/", "b/", "a/"), strict=True):
             await client.call(*commands.format(prefix).split("; "))
         for batch in remote.batches if "EVAL" in commands else ():  # they have run, and aren't committed
-            await rig.rig.gateway.runner.run(batch, {}, remote._load, remote._load)
+            await rig.rig.gateway.runner.run(batch, {}, remote.source)
         rig.change(Mode.ON)
         assert [client.transport.closed for client in clients] == [False, True, True]
 

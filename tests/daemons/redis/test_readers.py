@@ -3,24 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from raftkv.client.attempts import OPTIMISTIC_MAX
+from raftkv.client.collections import Collections
 from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.client.transactions import Transaction
-from raftkv.daemons.redis.execution.jobs import ExecJob
+from raftkv.daemons.redis.execution.guesses import Guesses
+from raftkv.daemons.redis.execution.jobs import ExecJob, WorkerJob
 from raftkv.daemons.redis.execution.remote import RemoteStore
+from raftkv.daemons.redis.scripting.messages import Program, Step
 from raftkv.daemons.redis.scripting.pool import GROW_S, Pool
+from raftkv.daemons.redis.scripting.sources import sha_of
 from raftkv.daemons.redis.wire.replies import NO_ARRAY
 from raftkv.daemons.tasks import Tasks
+from raftkv.machines.collections import operations as op
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.users import READ, SCRIPT, WRITE, Mode
 from tests.client.contention import ContentionRig
 from tests.daemons.redis.auth_rig import AuthRig, with_users
-from tests.daemons.redis.rig import admitted
+from tests.daemons.redis.rig import admitted, decoded
 from tests.daemons.redis.test_contention import Gateway, _set
 from tests.virtual import now, run_virtual
 
@@ -146,6 +153,56 @@ def test_a_reader_that_keeps_losing_conflicts_reads_a_snapshot(rig: ContentionRi
     other = Interference(rig, monkeypatch, 99, ("put", rig.a, b"0"))
     assert execute(Gateway(rig), {}, [b"GET", rig.a], [b"GET", rig.b]) == [b"0", b"0"]
     assert other.locked == []
+
+
+def script_of_a_reader(gateway: Gateway, source: bytes) -> Any:
+    request = [b"EVAL", source, b"0"]
+    command = admitted(request)
+    command.lockable = ()
+    program = Program([Step(0, request, sha_of(source), source)], resp3=False, grants=None, is_logged_in=False)
+    job = WorkerJob(program, [command], {}, CancelScope(0.0), _set)
+    job.first_conflict_s = float("-inf")
+    (effect,) = gateway.clerk.do(gateway._run(job))
+    return decoded(effect.reply)[0]
+
+
+def before_each_call(patch: pytest.MonkeyPatch, owner: type, name: str, write: Any) -> None:
+    original = getattr(owner, name)
+
+    async def disturbed(*args: Any, **options: Any) -> Any:
+        await write()
+        return await original(*args, **options)
+
+    patch.setattr(owner, name, disturbed)
+
+
+def test_prefetched_keys_come_from_the_snapshot_of_the_script(rig: ContentionRig, monkeypatch: Any) -> None:
+    gateway, values = Gateway(rig), itertools.count()
+    kv = gateway.clerk.kv
+
+    async def write() -> None:
+        await kv.commit_if({}, dict.fromkeys([b"k1", b"k100"], b"%d" % next(values)))
+
+    gateway.clerk.do(write())
+    before_each_call(monkeypatch, Guesses, "prefetch", write)
+    source = b"local t = {} for i = 1, 100 do t[i] = redis.call('get', 'k' .. i) end return {t[1], t[100]}"
+    first, last = script_of_a_reader(gateway, source)
+    assert first == last and int(first) >= OPTIMISTIC_MAX
+
+
+@pytest.mark.parametrize("is_script", [False, True])
+def test_the_pages_of_a_busy_collection_come_from_the_snapshot(
+    rig: ContentionRig, monkeypatch: Any, is_script: bool
+) -> None:
+    gateway = Gateway(rig)
+    execute(gateway, {}, [b"RPUSH", b"queue", *[bytes(50)] * 200])
+    push = [[op.LIST_PUSH, 0, b"x"]]
+    before_each_call(monkeypatch, Collections, "pages", lambda: Collections(gateway.clerk.kv).operate(b"queue", push))
+    if is_script:
+        elements = script_of_a_reader(gateway, b"return redis.call('lrange', 'queue', 0, 149)")
+    else:
+        elements, _ = execute(gateway, {}, [b"LRANGE", b"queue", b"0", b"149"], [b"GET", rig.a])
+    assert list(elements) == [bytes(50)] * 150
 
 
 def test_a_writer_that_keeps_losing_conflicts_locks_only_its_own_keys(rig: ContentionRig, monkeypatch: Any) -> None:

@@ -28,7 +28,7 @@ def test_a_failed_read_spares_the_worker(is_late: bool) -> None:
         (batch,) = rig.remote.batches
         await asyncio.sleep(batch.timeout.deadline_s - now() - STALL_S / 2)
         with pytest.raises(Timeout if is_late else Conflict):
-            await rig.gateway.runner.run(batch, {}, load, load)
+            await rig.gateway.runner.run(batch, {}, rig.remote.source._replace(load=load))
         assert worker.is_alive
 
     on_a_leader(script)

@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
-from raftkv.client.kv import RaftKV
 from raftkv.client.transactions import KEYS_AT_ONCE, Transaction
 from raftkv.client.txn.advisory_locks import Found
 from raftkv.client.values import Value
@@ -26,8 +25,7 @@ PREFETCHED_BYTES_MAX = 16 * 1024 * 1024
 class Guesses:
     """The keys that were prefetched for one attempt of `txn`."""
 
-    def __init__(self, kv: RaftKV, txn: Transaction) -> None:
-        self._kv = kv
+    def __init__(self, txn: Transaction) -> None:
         self._txn = txn
         self._found: dict[bytes, Found] = {}
         self._size_bytes = 0
@@ -39,7 +37,8 @@ class Guesses:
         with suppress(TimeoutError, RaftKVError):
             async with asyncio.timeout(PREFETCH_S):
                 while wanted and self._size_bytes < PREFETCHED_BYTES_MAX:
-                    reader = await self._kv.transaction().begin()  # it holds nothing, so it needn't be ended
+                    # It holds nothing, so it needn't be ended. It shares the transaction's snapshot, if there is one.
+                    reader = await Transaction(self._txn._cluster, self._txn._read_at).begin()
                     await reader.read_ahead(wanted[:KEYS_AT_ONCE])
                     if not reader._values:
                         break
@@ -51,6 +50,7 @@ class Guesses:
 
     async def adopt(self, used: Iterable[bytes]) -> None:
         """Add the prefetched keys among `used` to the transaction's read set. Raise TooLarge or Conflict."""
+        self._txn._check_open()  # a prefetch may have lost its snapshot
         if self._found:
             for key in used:
                 if key in self._found:

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, final
+from typing import Any, NamedTuple, final
 
 from raftkv.client.attempts import run_transaction
 from raftkv.client.collections import Collections
@@ -58,9 +58,18 @@ RERUNS_FREE = 12
 """So many runs find the pages of any number of point operations. Further ones share the work of one command."""
 
 Load = Callable[[Request], Awaitable[dict[bytes, Found]]]
-RunInWorker = Callable[[Batch, dict[bytes, Found], Load, Load], Awaitable[View]]
-"""Like `Batch.run`, for a batch of `WorkerJob`s. It gets the keys loaded so far, a function that loads more, and one
-that loads some of the keys that it has guessed."""
+
+
+class Source(NamedTuple):
+    """The reads of one transaction. `guess` may leave keys out, and `read_pages` is `Collections.pages`."""
+
+    load: Load
+    guess: Load
+    read_pages: Callable[[bytes, int, list[int]], Awaitable[dict[int, bytes]]]
+
+
+RunInWorker = Callable[[Batch, dict[bytes, Found], Source], Awaitable[View]]
+"""Like `Batch.run`, for a batch of `WorkerJob`s. It gets the keys loaded so far."""
 
 
 @final
@@ -189,15 +198,16 @@ class RemoteStore:
         if absent:
             found |= await self._load_states([key for key in absent if found[key].value is None])
         if isinstance(job, WorkerJob) and not job.watch_has_failed(found):
-            guesses = Guesses(self._kv, txn)
-            view = await self._run_in_worker(batch, found, partial(_load, txn, prefetch=[]), partial(_guess, guesses))
+            guesses = Guesses(txn)
+            load, read_pages = partial(_load, txn, prefetch=[]), partial(self.collections.pages, txn=txn)
+            view = await self._run_in_worker(batch, found, Source(load, partial(_guess, guesses), read_pages))
             txn.forget([key for key in txn.keys if key not in view.loaded])
             await guesses.adopt(view.loaded)
             if batch.is_optimistic and not absent and await self._commit_alone(view):
                 txn.forget(txn.keys)
                 return
         else:
-            view = await self._run_with_pages(batch, found)
+            view = await self._run_with_pages(batch, found, txn)
             if view.collections:
                 txn.forget(view.loaded.keys() - view.conditions.keys())
         if locks_late and view.changes:
@@ -212,7 +222,7 @@ class RemoteStore:
             else:
                 await txn.put(key, item.value, ttl_s=_ttl_s(item), expires_ms=item.expires_ms or None)
 
-    async def _run_with_pages(self, batch: Batch, found: dict[bytes, Found]) -> View:
+    async def _run_with_pages(self, batch: Batch, found: dict[bytes, Found], txn: Transaction | None = None) -> View:
         """Run the batch, and restart it whenever it has needed further pages of a collection."""
         cache = PageCache()
         runs = work_bytes = 0
@@ -225,13 +235,15 @@ class RemoteStore:
             for missing in view.missing:  # siblings are for an operation that walks through a collection
                 numbers = wanted.setdefault(missing.key, [])
                 numbers += missing.numbers[:1] if numbers else missing.numbers
-            fetches = (self._fetch(cache, key, found[key].version, numbers) for key, numbers in wanted.items())
+            fetches = (self._fetch(cache, key, found[key].version, some, txn) for key, some in wanted.items())
             await gather_ordered(fetches, READS_AT_ONCE)
         return view
 
-    async def _fetch(self, cache: PageCache, key: bytes, version: int, numbers: list[int]) -> None:
+    async def _fetch(
+        self, cache: PageCache, key: bytes, version: int, numbers: list[int], txn: Transaction | None
+    ) -> None:
         numbers = list(dict.fromkeys(numbers))[:SCAN_PAIRS_MAX]
-        cache.add(key, await self.collections.pages(key, version, numbers))
+        cache.add(key, await self.collections.pages(key, version, numbers, txn))
         if cache.size_bytes > LOADED_BYTES_MAX:
             raise TooLarge("the pages that the command reads", LOADED_BYTES_MAX)
 

@@ -17,7 +17,7 @@ from raftkv.daemons.redis.execution.efforts import KILLED
 from raftkv.daemons.redis.execution.guesses import PREFETCH_S
 from raftkv.daemons.redis.execution.jobs import WorkerJob
 from raftkv.daemons.redis.execution.queues import Batch
-from raftkv.daemons.redis.execution.remote import Load
+from raftkv.daemons.redis.execution.remote import Source
 from raftkv.daemons.redis.execution.view import View
 from raftkv.daemons.redis.scripting.messages import (
     DRY_RUN_CPU_S_MAX,
@@ -63,8 +63,7 @@ class Attempt:
     """What the runs of a batch in one transaction share. `found` has all keys that were read, `guessed` a part."""
 
     found: dict[bytes, Found]
-    load: Load
-    guess: Load
+    source: Source
     guessed: set[bytes] = field(default_factory=set)
     dry_runs_left: int = DRY_RUNS_MAX
 
@@ -113,10 +112,8 @@ class Runner:
         databases_obstacle: Callable[[], str | None],
         serves: Callable[[bytes], bool] | None,
         answer: Callable[[WorkerJob, Ask | Lacks], Awaitable[Any]],
-        read_pages: Callable[[bytes, int, list[int]], Awaitable[dict[int, bytes]]],
         level: Callable[[], int],
     ) -> None:
-        self._read_pages = read_pages
         self._level = level
         self._pool = pool
         self._databases_obstacle = databases_obstacle
@@ -133,19 +130,19 @@ class Runner:
             run.worker.kill()
         return len(busy)
 
-    async def run(self, batch: Batch, loaded: dict[bytes, Found], load: Load, guess: Load) -> View:
+    async def run(self, batch: Batch, loaded: dict[bytes, Found], source: Source) -> View:
         """Run the batch, set its results, and return what it has read and written. An empty view abandons the run."""
         jobs = cast(list[WorkerJob], batch.jobs)
         declared = {key for job in jobs for key in job.prefetch}
         watched = {key: loaded[key] for key in batch.first.watched}
         found = {key: one for key, one in loaded.items() if key in declared}
-        attempt, last = Attempt(found, load, guess), jobs[0]
+        attempt, last = Attempt(found, source), jobs[0]
         for job in jobs:
             job.effort.reset()
         end: Done | Failed | Read | Guessed = Read([])
         while isinstance(end, (Read, Guessed)):
             if isinstance(end, Read):
-                found |= await attempt.load(end.keys)
+                found |= await source.load(end.keys)
             else:
                 await self._prefetch(attempt, last, end.keys)
             began_s = self._loop.time()
@@ -174,7 +171,7 @@ class Runner:
 
     async def _prefetch(self, attempt: Attempt, job: WorkerJob, keys: list[bytes]) -> None:
         began_s = self._loop.time()
-        more = await attempt.guess(keys)
+        more = await attempt.source.guess(keys)
         attempt.found |= more
         attempt.guessed.update(more)
         if len(more) < len(keys) or len(more) < 2:
@@ -263,7 +260,7 @@ class Runner:
                     raise TooLarge("the number of the transaction's keys", TXN_KEYS_MAX)
                 try:
                     async with asyncio.timeout_at(min(self._loop.time() + STALL_S, run.job.timeout.deadline_s)):
-                        more = await self._awaited(run, run.attempt.load(keys))
+                        more = await self._awaited(run, run.attempt.source.load(keys))
                 except TimeoutError:
                     run.stalled_at = message
                     run.worker.send(None)
@@ -272,7 +269,7 @@ class Runner:
                 run.count_read(more)
                 run.worker.send(more)
             case ReadPages(key, version, numbers):
-                pages = await self._awaited(run, self._read_pages(key, version, numbers))
+                pages = await self._awaited(run, run.attempt.source.read_pages(key, version, numbers))
                 run.count_bytes(sum(map(len, pages.values())))
                 run.worker.send(pages)
             case Claim(keys):
