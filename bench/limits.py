@@ -204,7 +204,7 @@ def sadd_and_spop(b: Bench):
     members = b.members(100_000)
     yield
     b.call("SADD", b.key, *members)
-    b.call("SPOP", b.key, 90_000)
+    b.call("SPOP", b.key, 80_000)
 
 
 @case
@@ -240,8 +240,9 @@ def rpush_and_lpop(b: Bench):
 
 @case
 def large_collection_read(b: Bench):
-    for _ in range(10):
-        b.call("RPUSH", b.key, *[bytes(120)] * 50_000)
+    for _ in range(9):
+        b.call("RPUSH", b.key, *[bytes(MIB - 60_000)] * 7)
+        b.call("RPUSH", b.key, *[b"small"] * 30_000)
     yield
     b.call("LRANGE", b.key, 0, -1)
 

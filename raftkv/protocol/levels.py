@@ -85,6 +85,9 @@ be reverse, or part of a transaction or a snapshot."""
 REBUILD_LEVEL: Final = 3
 """From this version on, a large range removal may rebuild its collection from the remaining elements."""
 
+WHOLE_TXN_LEVEL: Final = 3
+"""From this version on, a transaction that has begun its work on collections may exceed its entry's work budget."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

@@ -22,7 +22,7 @@ from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, owner_id, pack_u64, prefix_end
 from raftkv.protocol import errors
 from raftkv.protocol.error_texts import IS_DAMAGED
-from raftkv.protocol.levels import REBUILD_LEVEL
+from raftkv.protocol.levels import REBUILD_LEVEL, WHOLE_TXN_LEVEL
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -64,6 +64,13 @@ class CollectionRows:
     def is_entry_full(self) -> bool:
         """Whether the entry has used up its work budget, so that its further commands on collections are refused."""
         return self.entry_work_bytes >= WORK_BYTES_MAX
+
+    def has_room_for(self, budget: Budget) -> bool:
+        """Whether a transaction may work on a further collection. `budget` has its work so far.
+
+        Refusing one that has filled the entry by itself would be a conflict on every retry.
+        """
+        return not self.is_entry_full or (budget.work_bytes > 0 and self._shards.level >= WHOLE_TXN_LEVEL)
 
     def run(
         self,

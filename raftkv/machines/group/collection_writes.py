@@ -86,7 +86,7 @@ class CollectionWrites:
 
     def is_as_expected(self, view: Overlay, shard: Shard, key: bytes, item: Item, budget: Budget) -> bool:
         """Whether a transaction's operations on a key, which no other one has locked, give the expected replies."""
-        if self._collections.is_entry_full:
+        if not self._collections.has_room_for(budget):
             return False
         self._keyspace.purge_now(view, shard, key)  # the commit can't tell whether the key had expired at the vote
         try:

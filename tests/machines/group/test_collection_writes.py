@@ -19,7 +19,7 @@ from raftkv.machines.group.receipts import REPLY_MS
 from raftkv.machines.results import BUSY, CONFLICT, LOCKED, TOO_LARGE
 from raftkv.machines.txn_commands import TXN_COMMIT, TXN_DECIDE, TXN_PREPARE, TXN_VOTE
 from raftkv.protocol import errors
-from raftkv.protocol.limits import VALUE_BYTES_MAX
+from raftkv.protocol.limits import TXN_KEYS_MAX, VALUE_BYTES_MAX
 from tests.machines.collections.group import KEY, MANY, OTHER, SHARD, THIRD, Kv, write_of
 
 BAD_REQUEST = errors.BadRequest.code
@@ -89,6 +89,13 @@ def test_a_full_entry_defers_further_work_on_collections() -> None:
     plain = [TXN_COMMIT, kv.txid(), [[SHARD, [], [[THIRD, b"v"]]]]]
     assert [result[0] for result in kv.group.run(*commands, commit, plain)] == [0, 0, BUSY, CONFLICT, 0]
     assert kv.group.run_one(commands[2]) == [0, msgpack.packb([1])]
+
+
+@pytest.mark.parametrize(("level", "code"), [(2, CONFLICT), (3, 0)])
+def test_a_transaction_may_write_as_many_collections_as_keys(level: int, code: int) -> None:
+    kv = Kv(level=level)
+    writes = [write_of(b"{%b}%d" % (KEY, number), [[op.SET_ADD, b"m"]], [1]) for number in range(TXN_KEYS_MAX)]
+    assert kv.commit(*writes)[0] == code
 
 
 def test_decisions_count_as_work_but_are_never_refused() -> None:
