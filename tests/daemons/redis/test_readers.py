@@ -182,6 +182,7 @@ def test_prefetched_keys_come_from_the_snapshot_of_the_script(rig: ContentionRig
 
     async def write() -> None:
         await kv.commit_if({}, dict.fromkeys([b"k1", b"k100"], b"%d" % next(values)))
+        await asyncio.sleep(0.05)  # a prefetch skips keys that are still locked
 
     gateway.clerk.do(write())
     before_each_call(monkeypatch, Guesses, "prefetch", write)
