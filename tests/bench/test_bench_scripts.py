@@ -61,6 +61,8 @@ SCRIPTS = {
         r"^(?:rates: (\d+) transfers|rooms: .*'booked': (\d+)|snapshots: .*'right': (\d+))",
         3,
     ),
+    "limits": (["--only", "key_and_value,publish"], r"^\w+ +[\d.]+ s, leader's CPU +([\d.]+) s, others delayed", 2),
+    "outage": (["--seconds", "10"], r"^the healthy groups kept ([\d.]+)", 1),
     "recovery": (["--megabytes", "1"], r"^1 MB (?:salvage|restore): ([\d.]+) s, .* peak (\d+) MB", 2),
     "resharding": (
         ["--seconds", "1", "--replicas", "1", "--megabytes", "1"],
