@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -92,6 +93,7 @@ class GroupCalls:
         self._ssl = ssl
         self._channels: dict[str, Channel] = {}
         self._dialling: dict[str, asyncio.Lock] = {}
+        self._failed_dials: Counter[str] = Counter()
         self._dial_errors: dict[str, RaftKVError] = {}
         """The error of the last dial of each address, for the requests that waited for that dial."""
         self._leaders: dict[int, str] = {}
@@ -234,19 +236,18 @@ class GroupCalls:
 
         Raise WrongPeer if the daemon there isn't a replica of group `gid`.
         """
-        earlier_error = self._dial_errors.get(address)
+        failed_before = self._failed_dials[address]  # not the error: each would keep the previous one in its traceback
         async with self._dialling.setdefault(address, asyncio.Lock()):
             channel = self._channels.get(address)
             if channel is None or channel.closed:
-                error = self._dial_errors.get(address)
-                if error is not None and error is not earlier_error:
-                    raise error.with_traceback(None)
+                if self._failed_dials[address] > failed_before:
+                    raise self._dial_errors[address].with_traceback(None)
                 try:
                     channel = await Channel.open(address, self._hello(), ssl=self._ssl)
                 except RaftKVError as failure:
+                    self._failed_dials[address] += 1
                     self._dial_errors[address] = failure
                     raise
-                self._dial_errors.pop(address, None)
                 self._channels[address] = channel
         hello = channel.server_hello
         if hello.role != self._role or hello.gid != gid:

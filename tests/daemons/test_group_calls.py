@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 
 import pytest
 
@@ -36,16 +38,19 @@ def test_concurrent_requests_share_a_failed_dial(monkeypatch: pytest.MonkeyPatch
     dials = []
 
     async def time_out(address: str, *args: object, **options: object) -> Channel:
-        dials.append(address)
         await asyncio.sleep(2)
-        raise ConnectFailed(address, "timed out")
+        error = ConnectFailed(address, "timed out")
+        dials.append(weakref.ref(error))
+        raise error
 
     async def main() -> None:
         calls = GroupCalls(Hello.of_client)
-        for attempt in (1, 2):
+        for attempt in range(1, 6):
             asks = [calls.ask(2, ["127.0.0.1:1"], Verb.STATUS, []) for _ in range(50)]
             assert all(isinstance(each, Unavailable) for each in await asyncio.gather(*asks, return_exceptions=True))
             assert len(dials) == attempt
+        gc.collect()
+        assert sum(error() is not None for error in dials) == 1, "earlier errors are freed"
 
     monkeypatch.setattr(Channel, "open", time_out)
     run_virtual(main())
