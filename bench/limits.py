@@ -19,7 +19,7 @@ import redis
 
 from bench.common import cpu_s, parser_of, temporary_cluster
 from bench.timeline import SPAWN
-from raftkv import SyncRaftKV
+from raftkv import Controllers, SyncRaftKV
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError
 from raftkv.protocol.limits import FRAME_BYTES_MAX, KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.messages import Hello, Verb
@@ -99,6 +99,12 @@ def transaction(b: Bench):
 @case
 def transaction_across_groups(b: Bench):
     yield from _full_transaction(b, b.keys(TXN_KEYS_MAX - 1) + b.keys(1, b.there))
+
+
+@case
+def transaction_over_all_shards(b: Bench):
+    """Run it with `--shards 16384` too."""
+    yield from _full_transaction(b, [b"spread:%06d" % number for number in range(TXN_KEYS_MAX)])
 
 
 @case
@@ -241,7 +247,7 @@ def rpush_and_lpop(b: Bench):
 @case
 def large_collection_read(b: Bench):
     for _ in range(9):
-        b.call("RPUSH", b.key, *[bytes(MIB - 60_000)] * 7)
+        b.call("RPUSH", b.key, *[bytes(MIB)] * 4)
         b.call("RPUSH", b.key, *[b"small"] * 30_000)
     yield
     b.call("LRANGE", b.key, 0, -1)
@@ -306,12 +312,52 @@ def publish(b: Bench):
 
 
 @case
+def loaded_scripts(b: Bench):
+    yield
+    for number in range(60):
+        b.call("SCRIPT", "LOAD", f"return {number} --".ljust(MIB, "x"))
+    b.call("SCRIPT", "FLUSH")
+
+
+@case
+def subscribed_patterns(b: Bench):
+    patterns = [f"*{'c?' * 120}{number}*".ljust(8_192, "*") for number in range(1_000)]
+    yield
+    with b.redis.pubsub() as subscriber:
+        subscriber.psubscribe(*patterns)
+        for _ in patterns:
+            subscriber.get_message(timeout=TIMEOUT_S)
+        b.call("PUBLISH", "c" * 8_192, "")
+
+
+@case
 def keys_pattern(b: Bench):
     b.call("SELECT", 1)
     for start in range(0, 95_000, 5_000):
         b.call("MSET", *[each for n in range(start, start + 5_000) for each in (b"%s%0160d" % (b.here, n), "")])
     yield
     b.call("KEYS", "*" + "?" * 100 + "*" * 16_000)
+
+
+# ---- users
+
+
+@case
+def user_table(b: Bench):
+    """Fill the table, which every replica stores, nearly to its size limit."""
+
+    async def fill() -> None:
+        async with Controllers(b.cluster.controller_addresses, timeout_s=TIMEOUT_S) as admin:
+
+            async def add(user: str) -> None:
+                await admin.new_secret(user)
+                for number in range(64):
+                    await admin.allow(user, "read", f"{number}".ljust(1_024, "p"))
+
+            await asyncio.gather(*(add(f"user{number}") for number in range(125)))
+
+    yield
+    asyncio.run(fill())
 
 
 # ---- the measurement
@@ -371,9 +417,10 @@ def main() -> None:
     parser.add_argument("--only", default=",".join(CASES))
     parser.add_argument("--large-values", type=int, default=2_000, help="how many values of 1 MiB are deleted at once")
     parser.add_argument("--replicas", type=int, default=3)
+    parser.add_argument("--shards", type=int, default=10)
     options = parser.parse_args()
     layout = {"groups": 2, "controllers": 1, "replicas": options.replicas, "coordinators": options.replicas}
-    with temporary_cluster(options.data_dir, redis="plain", **layout) as cluster:
+    with temporary_cluster(options.data_dir, redis="plain", shards=options.shards, **layout) as cluster:
         bench, bystander = Bench(cluster, options.large_values), Bystander()
         process = SPAWN.Process(target=bystander.run, args=(cluster.controller_addresses, bench.here))
         process.start()

@@ -259,11 +259,8 @@ class LocalStore:
                             one.value = NOT_KEPT
                 found.update(some)
                 await _pause(deadline)
-            at = 0
-            while at < len(keys):
-                some = {}
-                at = self._load_from(at, keys, LOAD_STEP, some)
-                if any(has_changed(state_of(found[key]), again) for key, again in some.items()):
+            for at in range(0, len(keys), LOAD_STEP):
+                if any(self._has_changed(key, found[key]) for key in keys[at : at + LOAD_STEP]):
                     break
                 await _pause(deadline)
             else:
@@ -272,6 +269,12 @@ class LocalStore:
             return self.load(keys)
         except TooMuchToLoad:
             raise Busy("other clients keep changing these keys") from None
+
+    def _has_changed(self, key: bytes, loaded: Found) -> bool:
+        """Like `has_changed`, but the engine needn't read a large value again."""
+        shard, reads = shard_of(key, self._machine.shard_count or 1), self._machine.reads
+        read = reads.get if loaded.value is None else reads.header
+        return has_changed(state_of(loaded), read(self._store.engine, shard, key))
 
     # ---- writes: `deliver` gets the log's result array or an error, possibly before the call returns
 
