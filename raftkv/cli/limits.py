@@ -23,23 +23,29 @@ a given [cluster version](upgrading.md), which command output and JSON call `lev
 _TAIL = """\
 ## Large requests
 
-A request within these limits causes no election, but a group applies each request atomically, so its other clients wait.
-**The longest delay measured is 1.7 s.** Keep requests to a few thousand keys or elements if latency matters.
+A request within these limits causes no election. But a group applies it atomically, so the group's other clients wait,
+**for up to 1.7 s** in these measurements. If latency matters, keep requests to a few thousand keys or elements.
 
 | request at its limit | longest delay for other clients |
 |---|---|
-| SADD of 100,000 members; ZADD of 65,000; ZADD in a transaction across groups | 1.2 s; 1.2 s; 1.7 s |
+| ZADD of 60,000 members in a transaction across groups | 1.7 s |
+| SADD of 100,000 members; ZADD of 65,000 | 1.2 s |
 | HSET of 60,000 fields, and COPY of that hash | 0.6 s |
 | MULTI of 10,000 commands on as many collections, or of 16 MiB | 0.4 s |
 | transaction of 10,000 keys and 8 MiB; protocol message of 16 MiB and a million items | 0.4 s |
-| 10,000 locks; 131,072 arguments; command of 32 MiB; reply of 64 MiB; 8 MiB pushed, popped or published; script; KEYS | 0.3 s |
+| 10,000 locks; 131,072 arguments; command of 32 MiB; reply of 64 MiB | 0.3 s |
+| 8 MiB pushed, popped or published; script of 1 MiB that reads 64 MiB; KEYS | 0.3 s |
 | 1,024 ranges; WATCH of 1,000 keys; deleting or checking 2,000 values of 1 MiB; one key and value | 0.1 s |
 
-Each figure is the maximum of three runs of `python -m bench.limits`, with compiled daemons and three replicas per group, all
-on two cores of a 2 GHz Xeon. Uncompiled daemons take two to three times as long. The delays of concurrent requests add up.
+Each figure is the maximum of up to three runs of `python -m bench.limits`, with compiled daemons and three replicas per
+group, all on two cores of a 2 GHz Xeon. Uncompiled daemons take two to three times as long, and the delays of
+concurrent requests add up.
 
-A Redis command, including DEL and EXISTS, also has to read its values within its deadline of 4 s. One that names several
-gigabytes times out on every attempt, so split it.
+Two kinds of request can time out on every attempt, and must be split:
+
+- A Redis command, even DEL or EXISTS, has 4 s to read its keys' values. That suffices for a few gigabytes.
+- A transaction across groups stores the list of its shards in each of them, within 5 s. In a cluster with thousands of
+  shards, use hash tags or smaller transactions to stay below about 3,000 shards each.
 """
 
 NO_ERROR = "*no error:* "

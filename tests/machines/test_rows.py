@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftkv.machines.group.locks import Prepared, pack_prepared, unpack_prepared
+from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.rows import (
     CONTROLLER_SHARD,
     ChangeList,
@@ -176,3 +179,13 @@ def test_no_prefix_covers_another_incarnation(
 @given(st.binary(min_size=1, max_size=4).filter(lambda prefix: prefix.strip(b"\xff")), st.binary(max_size=6))
 def test_prefix_end(prefix: bytes, key: bytes) -> None:
     assert (prefix <= key < prefix_end(prefix)) == key.startswith(prefix)
+
+
+@pytest.mark.parametrize("ranges", [(), (KeyRange(b"p", b"", None),)])
+def test_prepared_rows_share_their_voters_and_keep_their_format(ranges: tuple[KeyRange, ...]) -> None:
+    for voters in ([1, 2], list(range(5_000)), [1, 3]):
+        prepared = Prepared(9, 1, 7, [b"r"], [[b"w", None]], voters, ranges)
+        fields = [9, 1, 7, [b"r"], [[b"w", None]], voters, *([[each.to_wire() for each in ranges]] if ranges else [])]
+        assert pack_prepared(prepared)[1:] == pack_prepared(prepared)[1:] == msgpack.packb(fields)
+        first, second = (unpack_prepared(pack_prepared(prepared)) for _ in range(2))
+        assert first == prepared and first.shards is second.shards

@@ -17,7 +17,7 @@ all of a transaction's locks in the shard, so a heartbeat rewrites one row inste
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, final
 
 import msgpack
 
@@ -280,12 +280,41 @@ def pack_fence(term: int) -> bytes:
     return pack_u64(term)
 
 
+@final
+class _LastVoters:
+    """The voters of the last prepared row. Each shard of a transaction stores the whole list, which may be long."""
+
+    def __init__(self) -> None:
+        self._last: tuple[list[int], bytes] = ([], encode_body([]))
+
+    def encoded(self, voters: list[int]) -> bytes:
+        known, data = self._last
+        if voters is not known:
+            data = encode_body(voters)
+            self._last = (voters, data)
+        return data
+
+    def shared(self, voters: list[int]) -> list[int]:
+        """Return an equal list, if possible the one that other rows use."""
+        known, _ = self._last
+        if voters == known:
+            return known
+        self.encoded(voters)
+        return voters
+
+
+_last_voters: Final = _LastVoters()
+
+
 def pack_prepared(prepared: Prepared) -> bytes:
-    if prepared.ranges:
-        return bytes((_RANGES_FORMAT,)) + encode_body([*prepared[:-1], [each.to_wire() for each in prepared.ranges]])
-    if prepared.shards:
-        return bytes((_VOTES_FORMAT,)) + encode_body(prepared[:-1])
-    return bytes((_FORMAT,)) + encode_body(prepared[:-2])
+    if not prepared.shards and not prepared.ranges:
+        return bytes((_FORMAT,)) + encode_body(prepared[:-2])
+    # None takes one byte, and stands for each field that is appended.
+    voters = _last_voters.encoded(prepared.shards)
+    if not prepared.ranges:
+        return bytes((_VOTES_FORMAT,)) + encode_body([*prepared[:-2], None])[:-1] + voters
+    ranges = encode_body([each.to_wire() for each in prepared.ranges])
+    return bytes((_RANGES_FORMAT,)) + encode_body([*prepared[:-2], None, None])[:-2] + voters + ranges
 
 
 def unpack_prepared(row: bytes) -> Prepared:
@@ -293,7 +322,7 @@ def unpack_prepared(row: bytes) -> Prepared:
     fields: list[Any] = [*msgpack.unpackb(row[1:]), [], []]
     coordinator, term, since_ms, reads, writes, shards, ranges, *_ = fields
     scanned = tuple(KeyRange(prefix, low, high) for prefix, low, high in ranges)
-    return Prepared(coordinator, term, since_ms, reads, writes, shards, scanned)
+    return Prepared(coordinator, term, since_ms, reads, writes, _last_voters.shared(shards), scanned)
 
 
 def pack_explicit(lock: Explicit) -> bytes:

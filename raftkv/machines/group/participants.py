@@ -89,6 +89,7 @@ from raftkv.machines.txn_commands import (
     txid_ms,
 )
 from raftkv.protocol.levels import VOTES_LEVEL
+from raftkv.protocol.long_work import note_work
 
 if TYPE_CHECKING:
     from raftkv.machines.group.collection_writes import CollectionWrites
@@ -405,6 +406,7 @@ class Participants:
         for part in parts:
             shard = shards[part[PART_SHARD]]
             before = shard.locks.prepared.get(txid)
+            note_work(len(voters))
             if before is None:
                 if self.is_expired(shard, txid):
                     return [EXPIRED, "the transaction is too old"]
@@ -650,6 +652,7 @@ class Participants:
         return max(self._fences.get(coordinator, 0), shard.locks.fences.get(coordinator, 0)) > term
 
     def _save_prepared(self, view: Overlay, shard: Shard, txid: bytes, prepared: Prepared) -> None:
+        note_work(3 * len(prepared.shards))
         shard.locks.prepare(txid, prepared)
         view.put(prepared_key(shard, txid), pack_prepared(prepared))
 
