@@ -327,7 +327,7 @@ def subscribed_patterns(b: Bench):
         subscriber.psubscribe(*patterns)
         for _ in patterns:
             subscriber.get_message(timeout=TIMEOUT_S)
-        b.call("PUBLISH", "c" * 8_192, "")
+        b.call("PUBLISH", "c" * 256, "")
 
 
 @case

@@ -41,6 +41,10 @@ Each figure is the maximum of up to three runs of `python -m bench.limits`, with
 group, all on two cores of a 2 GHz Xeon. Uncompiled daemons take two to three times as long, and the delays of
 concurrent requests add up.
 
+One combination is slower: a message is matched against every subscribed pattern, which takes up to 7 ms for a pattern
+with many `?` or `[`, and a channel name of 8 KiB. Hundreds of these can stall a node until its leader is replaced.
+Disconnect their subscriber with CLIENT KILL, and revoke its `channel` permission.
+
 Two kinds of request can time out on every attempt, and must be split:
 
 - A Redis command, even DEL or EXISTS, has 4 s to read its keys' values. That suffices for a few gigabytes.

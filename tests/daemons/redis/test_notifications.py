@@ -13,6 +13,7 @@ from raftkv.client.watch.cursors import Scope
 from raftkv.client.watch.events import Change, Changes, Event, Progress, Reset
 from raftkv.daemons.redis.connection import UNREAD_BYTES_MAX
 from raftkv.daemons.redis.execution.databases import PREFIXES
+from raftkv.daemons.redis.wire import globs
 from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.protocol.users import ADMIN, CHANNEL, READ, Mode
 from tests.daemons.redis.auth_rig import AuthRig, Client
@@ -254,3 +255,28 @@ async def test_a_refused_config_set_changes_nothing(node: Node) -> None:
     *refusals, setting = await node.ask(Client(node.rig), *requests, "config get notify*")
     assert [each[:21] for each in refusals] == ["ERR CONFIG SET failed"] * 2
     assert setting == [b"notify-keyspace-events", b"xE"]
+
+
+@pytest.mark.parametrize("is_valid", [True, False])
+def test_long_patterns_are_parsed_one_per_iteration_and_subscribed_atomically(
+    is_valid: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    patterns = [f"{number}*".ljust(8_000, "x") for number in range(3)] + ["ok" if is_valid else "?" * 300]
+    parse, iterations = globs._parts, []
+
+    async def script(rig: RedisRig) -> None:
+        ticks = 0
+
+        async def tick() -> None:
+            nonlocal ticks
+            for ticks in range(100):  # noqa: B007
+                await asyncio.sleep(0)
+
+        node, client = Node(rig), Client(rig)
+        monkeypatch.setattr(globs, "_parts", lambda pattern: iterations.append(ticks) or parse(pattern))
+        replies, _ = await asyncio.gather(node.ask(client, ["psubscribe", *patterns]), tick())
+        assert len(set(iterations)) == len(iterations) == 4
+        assert len(replies) == 4 if is_valid else "256 characters" in replies[0]
+        assert len(rig.gateway.bus.subscriptions._globs) == 4 * is_valid
+
+    on_a_leader(script)

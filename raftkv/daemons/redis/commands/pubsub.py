@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -11,7 +12,7 @@ from raftkv.daemons.redis.pubsub.subscriptions import Subscriber, Topic
 from raftkv.daemons.redis.session.login import may_still_publish
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.errors import Transient
-from raftkv.daemons.redis.wire.globs import Glob
+from raftkv.daemons.redis.wire.globs import PATTERN_BYTES_MAX, Glob
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import SYNTAX, Encoded, Push, Refusal, encode
 from raftkv.protocol.limits import ARRAY_LEN_MAX
@@ -44,29 +45,40 @@ def check_for_subscriber(name: str) -> None:
         )
 
 
-def subscribe(gateway: Gateway, session: Session, args: Request) -> Encoded | Awaitable[Any]:
+def subscribe(
+    gateway: Gateway, session: Session, args: Request, parsed: dict[bytes, Glob] | None = None
+) -> Encoded | Awaitable[Any]:
     command, names, bus = args[0].lower(), args[1:], gateway.bus
     gateway.check_level(args)
     if not bus.is_member:
         raise Transient("CLUSTERDOWN this node's group is not part of the cluster, so it receives no Pub/Sub messages")
     for name in names:
         _check_channel(name)
-    if not gateway.notifications.is_ready_for(TOPICS[command], names):
-        return _subscribe_when_watching(gateway, session, args)
+    is_long = parsed is None and TOPICS[command] is Topic.PATTERN and sum(map(len, names)) > PATTERN_BYTES_MAX
+    if is_long or not gateway.notifications.is_ready_for(TOPICS[command], names):
+        return _subscribe_later(gateway, session, args, parsed or {})
     subscriber = session.subscriber or Subscriber(session)
-    counts = bus.subscriptions.add(subscriber, TOPICS[command], names)
+    counts = bus.subscriptions.add(subscriber, TOPICS[command], names, parsed)
     session.subscriber = subscriber
     session.account_memory()
     confirmations = (Push([command, *each]) for each in zip(names, counts, strict=True))
     return Encoded(b"".join(encode(each, session.resp3) for each in confirmations))
 
 
-async def _subscribe_when_watching(gateway: Gateway, session: Session, args: Request) -> Any:
-    """Subscribe once the watch has started. No notification can then be missed, or precede the confirmation."""
-    error = await gateway.notifications.start()
+async def _subscribe_later(gateway: Gateway, session: Session, args: Request, parsed: dict[bytes, Glob]) -> Any:
+    """Parse one pattern per event-loop iteration, and subscribe once the watch for notifications has started.
+
+    No notification can then be missed, or precede the confirmation.
+    """
+    topic, names = TOPICS[args[0].lower()], args[1:]
+    for name in gateway.bus.subscriptions.new_patterns(names) if topic is Topic.PATTERN else ():
+        if name not in parsed and session.client is not None:
+            parsed[name] = Glob(name)
+            await asyncio.sleep(0)
+    error = None if gateway.notifications.is_ready_for(topic, names) else await gateway.notifications.start()
     if error is not None or session.client is None:
         return error
-    reply = subscribe(gateway, session, args)
+    reply = subscribe(gateway, session, args, parsed)
     if session.silent_for and isinstance(reply, Encoded):
         session.push(bytes(reply))  # CLIENT REPLY doesn't suppress confirmations
     return reply

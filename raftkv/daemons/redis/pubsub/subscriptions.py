@@ -63,13 +63,22 @@ class Subscriptions:
         self.of: dict[Topic, dict[bytes, dict[Subscriber, None]]] = {topic: {} for topic in Topic}
         self._globs: dict[bytes, Glob] = {}
 
-    def add(self, subscriber: Subscriber, topic: Topic, names: Collection[bytes]) -> list[int]:
-        """Subscribe to all names, and return the subscriber's `count` after each. Or raise Refusal, and do nothing."""
+    def new_patterns(self, names: Iterable[bytes]) -> list[bytes]:
+        """Return the patterns that have no subscriber yet. Raise Refusal if there is no room for them."""
+        new = [name for name in dict.fromkeys(names) if name not in self._globs]
+        if len(self._globs) + len(new) > PATTERNS_MAX:
+            raise Refusal(f"ERR the clients of one node can subscribe to at most {PATTERNS_MAX} patterns")
+        return new
+
+    def add(
+        self, subscriber: Subscriber, topic: Topic, names: Collection[bytes], parsed: dict[bytes, Glob] | None = None
+    ) -> list[int]:
+        """Subscribe to all names, and return the subscriber's `count` after each. Or raise Refusal, and do nothing.
+
+        `parsed` has the patterns that the caller has parsed already.
+        """
         if topic is Topic.PATTERN:
-            new = [name for name in dict.fromkeys(names) if name not in self._globs]
-            if len(self._globs) + len(new) > PATTERNS_MAX:
-                raise Refusal(f"ERR the clients of one node can subscribe to at most {PATTERNS_MAX} patterns")
-            self._globs |= {name: Glob(name) for name in new}
+            self._globs |= {name: (parsed or {}).get(name) or Glob(name) for name in self.new_patterns(names)}
         counts = []
         for name in names:
             if name not in subscriber.names[topic]:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import NOT_AN_INT, SYNTAX, Refusal
+from raftkv.protocol.long_work import note_work
 
 PATTERN_BYTES_MAX = 16 * 1024
 """How long a pattern may be: twice the longest key."""
@@ -16,12 +17,15 @@ its length multiplied by that of the key."""
 SLOW_BYTES = 16
 """If a part with ? or [ is longer than this, the pattern is slow to match: others are served before each key that is
 compared with it."""
+PARSE_WORK_BYTES = 256
+"""What each byte of a pattern counts as long work."""
 COUNT_DEFAULT = 10
 """How many keys a SCAN without COUNT looks at, as in Redis."""
 COUNT_MAX = 10_000
 """How many keys a SCAN looks at at most, whatever COUNT says."""
 
 _LITERAL = re.compile(rb"(?:[^*?[\\]|\\.?)*+", re.DOTALL)
+_STARS = re.compile(rb"\*+")
 _ESCAPED = re.compile(rb"\\(.)", re.DOTALL)
 
 
@@ -113,6 +117,7 @@ class Part(NamedTuple):
         """The first position from `start` on where the part matches; -1 if there is none."""
         if self.pattern is None:
             return key.find(self.literal, start)
+        note_work(self.size * (len(key) - start))
         found = self.pattern.search(key, start)
         return -1 if found is None else found.start()
 
@@ -120,6 +125,7 @@ class Part(NamedTuple):
 def _parts(pattern: bytes) -> list[Part]:
     """Split a pattern at its stars. Raise Refusal if a part has ? or [ and is too long."""
     parts: list[Part] = []
+    note_work(PARSE_WORK_BYTES * len(pattern))
     expressions: list[bytes] = []
     literal = bytearray()
     is_literal = True
@@ -142,6 +148,8 @@ def _parts(pattern: bytes) -> list[Part]:
             expressions.clear()
             literal.clear()
             is_literal = True
+            stars = _STARS.match(pattern, at)
+            at = at if stars is None else stars.end()
         elif byte == b"?":
             expressions.append(b".")
             is_literal = False
