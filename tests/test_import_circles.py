@@ -27,7 +27,7 @@ KNOW_EACH_OTHER = {
         "sim.auth.admin", "sim.auth.impostor", "sim.auth.probers", "sim.auth.revocations", "sim.auth.workload",
         "sim.cluster", "sim.watch.contenders", "sim.watch.oracle", "sim.watch.resets", "sim.watch.sequences",
         "sim.watch.watchers", "sim.watch.workload", "sim.watch.writers",
-        "sim.integrity", "sim.queues.storage", "sim.queues.users", "sim.queues.workload",
+        "sim.auth.lock_holders", "sim.integrity", "sim.queues.storage", "sim.queues.users", "sim.queues.workload",
     ),
     "the nemesis picks faults from the table, and each acts on the nemesis": (
         "sim.nemesis.nemesis", "sim.nemesis.table",

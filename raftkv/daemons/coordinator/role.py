@@ -30,7 +30,7 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.controller import REGISTER
 from raftkv.machines.coordinator import MAP_TIME, CoordinatorMachine, TxnState
-from raftkv.machines.txn_commands import txid_ms
+from raftkv.machines.txn_commands import is_txid, txid_ms
 from raftkv.protocol import messages
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
@@ -223,10 +223,10 @@ class CoordinatorRole:
             raise replica.not_leader()
         elif request.op == CoordinateOp.COMMIT:
             assert request.parts is not None
-            self._follower.check_timestamp(txid_ms(request.txid), self.machine.map_time_ms)
+            self._check_timestamp(request.txid)
             self._transactions.commit(client, request_id, request.txid, request.parts)
         elif request.op == CoordinateOp.RESOLVE:
-            self._follower.check_timestamp(txid_ms(request.txid), self.machine.map_time_ms)
+            self._check_timestamp(request.txid)
             self._transactions.resolve(client, request_id, request.txid, request.shards)
         elif request.op == CoordinateOp.SNAPSHOT:
             self._transactions.check_ready()
@@ -238,6 +238,10 @@ class CoordinatorRole:
             client.reply(request_id, [])
         else:
             self._transactions.doubt(client, request_id, request.txids)
+
+    def _check_timestamp(self, txid: bytes) -> None:
+        if is_txid(txid):  # a malformed one gets a permanent error later
+            self._follower.check_timestamp(txid_ms(txid), self.machine.map_time_ms)
 
     def _answer_status(self, token: tuple[ClientConnection, int, bytes], error: RaftKVError | None) -> None:
         client, request_id, txid = token
