@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
+import os
 import subprocess
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from raftkv.client.sync import SyncRaftKV
+from raftkv.machines.commands import PUT
 from raftkv.machines.group.locks import LOCK_MS
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Locked
+from raftkv.protocol.frames import encode_body
+from raftkv.protocol.limits import ID_BYTES
+from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.transport.channel import Channel
 from tests.system.cluster import Cluster
 from tests.system.test_blocking_locks import is_idle
 from tests.waiting import HANG_S, wait_until
@@ -20,22 +29,38 @@ from tests.waiting import HANG_S, wait_until
 LONGER_S = LOCK_MS / 1000 + 2
 
 
+def put_once(cluster: Cluster, key: bytes) -> None:
+    """Send one attempt of a put. The SDK would retry until its timeout, and a slow last reply would hide `Locked`."""
+    with cluster.admin() as admin:
+        shard_map = admin.query()
+    shard = shard_of(key, shard_map.shards)
+    leader = cluster.leader(shard_map.owner(shard))
+    now_ms = leader.status()["map_time_ms"]
+    command = encode_body([PUT, shard, os.urandom(ID_BYTES), 1, 1, now_ms, key, b"other", None])
+
+    async def put() -> None:
+        with closing(await Channel.open(leader.address, Hello.of_client(), timeout_s=HANG_S)) as channel:
+            await channel.request(Verb.WRITE, [shard_map.num, command], timeout_s=HANG_S)
+
+    asyncio.run(put())
+
+
 @pytest.mark.long
 def test_a_program_may_think_for_as_long_as_it_wants(shared_cluster: Cluster) -> None:
-    with shared_cluster.client() as kv, shared_cluster.client(timeout_s=3) as other:
+    with shared_cluster.client() as kv:
         kv.put(b"job", b"0")
 
         def body(txn: object) -> None:
             found = txn.get(b"job", for_update=True)  # type: ignore[attr-defined]
             time.sleep(LONGER_S)
             with pytest.raises(Locked):
-                other.put(b"job", b"other")
+                put_once(shared_cluster, b"job")
             txn.put(b"job", found.value + b"1")  # type: ignore[attr-defined]
 
         kv.run_transaction(body)
         assert kv.get(b"job").value == b"01"  # type: ignore[union-attr]
         wait_until(lambda: is_idle(kv))
-        kv.put(b"job", b"free")
+        put_once(shared_cluster, b"job")
 
 
 def test_a_transaction_that_nobody_can_end_lets_go(shared_cluster: Cluster) -> None:
