@@ -24,17 +24,20 @@ _TAIL = """\
 ## Large requests
 
 A request within these limits causes no election. But a group applies it atomically, so the group's other clients wait,
-**for up to 1.7 s** in these measurements. If latency matters, keep requests to a few thousand keys or elements.
+**for up to 3.6 s** in these measurements. If latency matters, keep requests to a few thousand keys or elements.
 
 | request at its limit | longest delay for other clients |
 |---|---|
+| transaction of 10,000 keys that are spread over 16,384 shards | 3.6 s |
 | ZADD of 60,000 members in a transaction across groups | 1.7 s |
 | SADD of 100,000 members; ZADD of 65,000 | 1.2 s |
 | HSET of 60,000 fields, and COPY of that hash | 0.6 s |
 | MULTI of 10,000 commands on as many collections, or of 16 MiB | 0.4 s |
 | transaction of 10,000 keys and 8 MiB; protocol message of 16 MiB and a million items | 0.4 s |
+| filling the user table to 8 MiB | 0.4 s |
 | 10,000 locks; 131,072 arguments; command of 32 MiB; reply of 64 MiB | 0.3 s |
 | 8 MiB pushed, popped or published; script of 1 MiB that reads 64 MiB; KEYS | 0.3 s |
+| PSUBSCRIBE of 1,000 patterns of 8 KiB | 0.1 s |
 | 1,024 ranges; WATCH of 1,000 keys; deleting or checking 2,000 values of 1 MiB; one key and value | 0.1 s |
 
 Each figure is the maximum of up to three runs of `python -m bench.limits`, with compiled daemons and three replicas per
