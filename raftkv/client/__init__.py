@@ -14,7 +14,8 @@ Public API (imported from `raftkv`; see docs/python.md):
     sync_watch         blocking versions of both
     values             read results, and argument validation
 
-Administration: users (changes users, and waits for the replicas to confirm).
+Administration: users (changes users, and waits for the replicas to confirm), inspection (operators' questions to
+one daemon).
 
 Single requests:
 

@@ -8,6 +8,7 @@
     client_connection
                   an admitted client's connection
     access/       authentication, permissions and the audit log
+    inspection/   answers operators' questions: hot keys, slow requests, clients
     relay         forwards requests to the leader for clients that can't reach it
     replica/      the replica runtime: drives the Raft core and executes its actions
 

@@ -70,6 +70,10 @@ class ClientConnection:
         """Whether the client may learn the IDs of other clients' transactions. With an ID, it could abort one."""
         return not self.login.hides_txids
 
+    def may_see(self, key: bytes) -> bool:
+        """Whether the reply to an operator's question may name this key."""
+        return self.sees_txids or key.startswith(self.login.permissions.read)
+
     def begin(self, request_id: int, verb: int) -> None:
         """Record that a request has arrived. Only a connection that measures its requests does anything."""
 

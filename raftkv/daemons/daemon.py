@@ -24,6 +24,7 @@ from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.founding import Founding
+from raftkv.daemons.inspection.requests import inspect_verb
 from raftkv.daemons.last_words import ForGood, last_words
 from raftkv.daemons.options import ELECTION_TIMEOUT_MS_FOR_LEASES, DaemonOptions
 from raftkv.daemons.relay import Relay
@@ -189,6 +190,7 @@ class Daemon:
         self._members = Members(options, store, self._peers, self._tasks)
         held_shards = self._role.machine.placement.held_shards if isinstance(self._role, ShardKvRole) else list
         self._backups = Backups(options.name, store, self._tasks, held_shards, store.free_bytes)
+        inspections = self._role.inspections if isinstance(self._role, ShardKvRole) else {}
         verbs = {
             **self._role.verbs,
             Verb.STATUS: self._status,
@@ -198,6 +200,7 @@ class Daemon:
             Verb.MEMBERS: self._members.change,
             Verb.BACKUP: self._backups.handle,
             Verb.GATEWAY: self._gateway,
+            Verb.INSPECT: inspect_verb(options.name, inspections),
         }
         self._relay = Relay(options, store, self.logins, self._tasks, verbs)
         verbs[Verb.RELAY] = self._relay.pass_on

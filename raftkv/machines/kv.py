@@ -210,6 +210,7 @@ class KvMachine(SessionedMachine):
         shard = self._serving.get(command[SHARD])
         if shard is None:
             return self.placement.refusal(command[SHARD])
+        shard.writes += 1
         if command[NUMBER] == SET:
             _, _, key, value, ttl_ms, expires_ms = command
             return self.writes.execute_set(view, shard, key, value, ttl_ms, expires_ms)

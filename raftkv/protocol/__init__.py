@@ -11,6 +11,7 @@ Messages:
     member_messages   membership change requests
     txn_messages      transaction requests to groups and coordinators
     pin_messages      requests that take and release snapshots
+    inspect_messages  operators' questions: shard sizes, hot keys, slow requests and clients
     backup_messages   backup requests: write barriers, and reading a group's copy
     watch_messages    polls for changes, and the queues of named locks
     users             users, permissions, and requests for the user table

@@ -63,6 +63,7 @@ Bodies by verb (each decoder returns exactly this form, or raises Malformed):
     RESTORE   [command]                                            → the command's result array
     WATCH     watches, and the queues of named locks: `watch_messages`
     PIN       the states that snapshots read: `pin_messages`
+    INSPECT   operators' questions to one daemon: `inspect_messages`
     GATEWAY   between the Redis gateways: `daemons/redis/pubsub/bus.py`
 
 In a CONFIG reply, the first group list is the coordinators, and `level` is the controllers' cluster version.
@@ -254,6 +255,7 @@ class Verb(IntEnum):
     USERS = 18
     WATCH = 19
     PIN = 20
+    INSPECT = 21
 
 
 class ReadOp(IntEnum):

@@ -122,6 +122,7 @@ class ShardKvStatus(RoleStatus, total=False):
     """The shardkv role's part of the reply."""
 
     level_waits_for: str | None  # why the group can't raise its cluster version yet; since 0.2.0
+    load: list[tuple[int, int, int]]  # (served shard, reads, writes); see `Shard`; since 0.4.0
     migrations: list[MoveStatus]
     outgoing: list[tuple[int, int]]  # (shard that is to leave, its estimated bytes); leader only; since 0.4.0
     prepared: int

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from raftkv.cli.exit_codes import ExitCode
+from raftkv.cli.exit_codes import ExitCode, one_line
 
 if TYPE_CHECKING:
     from raftkv.backup.comparing import Finding
@@ -316,6 +316,24 @@ class Transactions(Outcome):
         return ExitCode.UNHEALTHY if self.unanswered else ExitCode.DONE
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Survey(Outcome):
+    """The base class of results that combine the answers of many daemons. Each is defined with its command.
+
+    The result is partial unless `unanswered` is empty. That has a phrase for each gap: `group 2 has no leader`.
+    """
+
+    unanswered: Sequence[str] = ()
+
+    @property
+    def exit_code(self) -> ExitCode:
+        return ExitCode.UNHEALTHY if self.unanswered else ExitCode.DONE
+
+    def gaps(self) -> list[str]:
+        """Return the last lines of a partial result."""
+        return [f"PARTIAL: {one_line(gap)}" for gap in self.unanswered]
+
+
 @dataclass(frozen=True, slots=True)
 class GrantRow:
     """Permissions on a prefix. If `database` is given, the prefix is within that database of the Redis port."""
@@ -351,8 +369,8 @@ class Text(Outcome):
     text: str
 
 
-ClusterReport = ClusterHealth | ClusterReleases | Transactions | Verification
-"""The results of the commands that query all daemons: Status, `Upgrade --dry-run`, Txns and Verify."""
+ClusterReport = ClusterHealth | ClusterReleases | Transactions | Verification | Survey
+"""The results of the commands that query all daemons."""
 ReadResult = Found | Missing | Values | Existence | Lifetime | Pairs
 """The results of the commands that read keys."""
 Result = Done | Nothing | ReadResult | Lines | Feed | Configuration | Moves | ClusterReport | UserList | Text

@@ -14,6 +14,7 @@ from raftkv.machines.header import KEY
 from raftkv.machines.txn_commands import IS_COMMIT, LOCK_SHARD, PAIR_KEY, PARTS, SHARDS
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import Malformed
+from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import PINNED, READ_FLAGS, ReadOp, Verb
 from raftkv.protocol.pin_messages import PinOp
@@ -204,6 +205,7 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     (Verb.HEALTH, WHOLE_VERB): Operation("health", ANYONE),
     (Verb.CONFIG, WHOLE_VERB): Operation("query", USER),
     (Verb.STATUS, WHOLE_VERB): Operation("status", MONITOR),
+    **{(Verb.INSPECT, each): Operation(each.name.lower(), MONITOR) for each in InspectOp},
     **_control(ADMIN, _named(KEY, "groups"), op.JOIN, op.LEAVE, op.GIVE_UP, op.DRAIN, op.LEAVE_DRAINED),
     **_control(ADMIN, _named(KEY, "shard", "gid"), op.MOVE),
     **_control(ADMIN, _named(KEY, "role", "groups"), op.LOSE),

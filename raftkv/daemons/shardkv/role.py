@@ -129,6 +129,8 @@ class ShardKvRole:
             messages.Verb.WATCH: self.watches.handle,
             messages.Verb.PIN: self.pins.handle,
         }
+        self.inspections: dict[int, Verb] = {}
+        """The handlers of the INSPECT operations that concern shards."""
 
     def attach(self, replica: Replica) -> None:
         replica.writes.background = _BACKGROUND
@@ -159,6 +161,7 @@ class ShardKvRole:
             "config_num": machine.config_num,
             "map_time_ms": machine.map_time_ms,
             "shards": [(shard, state.name.lower()) for shard, state in machine.shards.states()],
+            "load": [(number, shard.reads, shard.writes) for number, shard in machine.shards.serving.items()],
             "level_waits_for": self._follower.level_waits_for,
             "migrations": self._moves.status(),
             "outgoing": self.outgoing.status(),

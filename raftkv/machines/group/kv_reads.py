@@ -75,6 +75,7 @@ class Reads:
         shard = self._shards.serving.get(number)
         if shard is None:
             raise self._placement.wrong_group(number)
+        shard.reads += 1
         writer = shard.locks.writers.get(key)
         if writer is not None and not may_be_stale:
             raise errors.Locked(writer)

@@ -67,6 +67,9 @@ class Shard:
     `Keyspace` also maintains `delete_traces`: for each bucket of keys, the revision of its last delete or a later one.
     Only reads depend on it, so it isn't stored. None, as after a restart or a migration, means `last_delete_revision`
     for all buckets. `has_marks` says that the floor row of the delete marks is known to exist.
+
+    `reads` counts the keys that this replica has read for clients, and `writes` those in the commands that it has
+    applied. Both restart at 0 with the object. They differ between replicas, so no command may depend on them.
     """
 
     __slots__ = (
@@ -81,10 +84,12 @@ class Shard:
         "min_timestamp_ms",
         "number",
         "prefix",
+        "reads",
         "revision",
         "session_prefix",
         "state",
         "value_prefix",
+        "writes",
     )
 
     def __init__(self, number: int, meta: ShardMeta, level: int) -> None:
@@ -105,6 +110,7 @@ class Shard:
         self.locks = ShardLocks(level)
         self.delete_traces: list[int] | None = None
         self.has_marks = False
+        self.reads = self.writes = 0
 
     def meta_row(self) -> bytes:
         return pack_meta(
