@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -42,6 +43,8 @@ HEARTBEAT_MS_DEFAULT = 100
 HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX = 10, LEASE_MS_MAX * 2 // 3
 """A heartbeat renews a lease before it expires."""
 HEARTBEATS_PER_TIMEOUT_MIN = 5
+ZONE_CHARS_MAX = 63
+"""As for a Kubernetes label, such as topology.kubernetes.io/zone."""
 KEYSPACE_EVENT_FLAGS = "Ag$lshzxeKEtmdn"
 """The flags of Redis 7.0's `notify-keyspace-events`."""
 _EVENT_CLASSES = "g$lshzxetd"
@@ -75,6 +78,7 @@ class DaemonOptions:
     - With `cluster_key` the daemon proves to others that it belongs to the cluster. With `auth` "on", controllers
       create a new cluster with authentication on. `audit_log` is the file for audit records.
     - With `accept_log_tail` a replica whose log is doubtful votes like any other.
+    - `zone` names the machine's failure domain. The daemon only reports it.
     - `code` says whether the daemon's code is compiled or interpreted, for the log and the status.
     """
 
@@ -85,6 +89,7 @@ class DaemonOptions:
     data_dir: str
     gid: int = 0
     advertise: str | None = None
+    zone: str | None = None
     metrics_listen: str | None = None
     redis_listen: str | None = None
     redis_mode: str = "plain"
@@ -133,6 +138,11 @@ class DaemonOptions:
             _check_address(address, "--controllers")
         if self.advertise is not None:
             _check_address(self.advertise, "--advertise")
+        if self.zone and (len(self.zone) > ZONE_CHARS_MAX or not re.fullmatch(r"[A-Za-z0-9][\w.-]*", self.zone, re.A)):
+            raise BadOptions(
+                f"--zone takes up to {ZONE_CHARS_MAX} letters, digits, '.', '_' and '-', and starts with a letter or "
+                f"digit, as in eu-west-1a; not {self.zone!r}"
+            )
         if self.metrics_listen is not None:
             _check_address(self.metrics_listen, "--metrics-listen")
             if self.metrics_listen == self.listen:

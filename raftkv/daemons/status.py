@@ -62,6 +62,7 @@ class StatusReporter:
             "state": "unformed" if raft is None else raft.role,
             "term": 0 if raft is None else raft.term,
             "leader": None if raft is None or raft.leader is None else peers.directory.replica_id_of(raft.leader),
+            "zone": options.zone,
         }
         if options.certificate_expiry is not None:
             report["certificate_expiry"] = options.certificate_expiry.unix_s, options.certificate_expiry.what

@@ -31,6 +31,7 @@ Values and arithmetic, which clients and gateways use too:
     shard_states   the states of a shard, and their transition table
     revisions      the revision at which a shard resumes after a loss or a restore
     key_ranges     ranges of keys, and their union
+    placement      the hosts and zones whose loss costs a group its quorum
     slots          maps a key to its shard
     counters       the arithmetic of INCR; floats has that of INCRBYFLOAT
     collections/   the data structures of hashes, lists, sets, sorted sets and streams

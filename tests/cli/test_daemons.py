@@ -79,13 +79,14 @@ def test_a_shardkv_with_every_option(started: list[DaemonOptions]) -> None:
 def test_everything_from_the_environment(started: list[DaemonOptions], monkeypatch: pytest.MonkeyPatch) -> None:
     settings = {
         "ID": "2", "LISTEN": "h2:1", "PEERS": PEERS, "DATA_DIR": "d", "GID": "7", "CONTROLLERS": "c:1",
-        "SNAPSHOT_ENTRIES": "5", "READS": "lease", "LOG_FORMAT": "json",
+        "SNAPSHOT_ENTRIES": "5", "READS": "lease", "LOG_FORMAT": "json", "ZONE": "eu-west-1a",
     }  # fmt: skip
     for name, value in settings.items():
         monkeypatch.setenv(f"RAFTKV_{name}", value)
     assert main._run_click(["shardkv"]) == 0
     (options,) = started
     assert (options.replica, options.gid, options.snapshot_entries, options.reads) == (2, 7, 5, "lease")
+    assert options.zone == "eu-west-1a"
 
 
 @pytest.mark.parametrize(

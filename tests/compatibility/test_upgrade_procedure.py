@@ -211,7 +211,8 @@ def upgrade(operator):
         assert {daemon.status()["level"] for daemon in cluster.processes} == {1}
         [screen] = manual.blocks("docs/operations.md", "text", "Upgrades")
         for command, shown in manual.steps(screen):
-            expected = shown.splitlines()[-1].replace(f"from level {PRESENT.highest - 1} ", "from level 1 ")
+            last = " ".join(shown.rpartition("…")[2].split())  # the manual shows a terminal, and this is a pipe
+            expected = last.replace(f"from cluster version {PRESENT.highest - 1} ", "from level 1 ")
             assert operator.type(command).splitlines()[-1] == expected
         assert {daemon.status()["level"] for daemon in cluster.processes} == {PRESENT.highest}
     with operator.step("new SDK calls"):

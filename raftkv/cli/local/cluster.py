@@ -50,6 +50,7 @@ PRIVATE = 0o700
 _POLL_S = 0.05
 _NOT_INHERITED = (
     *("RAFTKV_ADVERTISE", "RAFTKV_METRICS_LISTEN", "RAFTKV_REDIS_LISTEN"),  # can't be the same for several daemons
+    "RAFTKV_ZONE",  # Status would warn that this zone has every replica
     *("RAFTKV_TLS_", "RAFTKV_AUTH", "RAFTKV_CLUSTER_KEY", "RAFTKV_USER", "RAFTKV_PASSWORD"),  # meant for other clusters
 )
 """The prefixes of the environment variables that are not passed on to the daemons."""

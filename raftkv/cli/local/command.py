@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import shutil
+import sys
 from pathlib import Path
 
 import click
@@ -172,7 +174,12 @@ def status(data_dir: Path | None, output: str, timeout_s: float) -> None:
     optional = [name for name in ("redis", "metrics") if any(process[name] for process in processes)]
     columns = ("role", "gid", "id", "addr", *optional, "pid", "state")
     rows = [[str("-" if process[name] is None else process[name]) for name in columns] for process in processes]
-    click.echo("\n".join(table([name.upper() for name in columns], rows)))
+    if not sys.stdout.isatty():
+        click.echo("\n".join(table([name.upper() for name in columns], rows)))
+        return
+    header = [{"gid": "group", "addr": "address"}.get(name, name).upper() for name in columns]
+    width = shutil.get_terminal_size().columns
+    click.echo("\n".join(line for row in table(header, rows) for line in row.in_window(width)))
 
 
 _place = click.argument("place", metavar="GROUP/ID")

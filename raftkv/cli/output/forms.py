@@ -13,10 +13,7 @@ from typing import Any, Final, Self
 from unicodedata import category, east_asian_width
 
 from raftkv.cli.exit_codes import one_line
-from raftkv.cli.output.migration_progress import in_flight, progress_of, shard_lines, summary_lines
 from raftkv.cli.output.results import (
-    ClusterHealth,
-    ClusterReleases,
     Configuration,
     Done,
     Element,
@@ -25,8 +22,6 @@ from raftkv.cli.output.results import (
     HeldLocks,
     Lifetime,
     Missing,
-    MoveHealth,
-    ReplicaHealth,
     Summary,
     Transactions,
     WatchEvent,
@@ -167,6 +162,19 @@ def _word_wrapped(text: str, columns: int) -> list[str]:
         else:
             lines[-1] += f" {word}" if lines[-1] else word
     return lines
+
+
+class Paragraph(Row):
+    """A line of prose among the rows of a table."""
+
+    def __new__(cls, text: str) -> Self:
+        return super().__new__(cls, (text,), (0,))
+
+    def in_window(self, columns: int) -> list[str]:
+        """Wrap the text with a hanging indent. It stays one string, so that it gets one colour."""
+        import textwrap
+
+        return [textwrap.fill(self, max(columns, 20), subsequent_indent="    ", break_on_hyphens=False)]
 
 
 class PairRow(Row):
@@ -465,176 +473,6 @@ MOVES = Forms(
     json=lambda result: {"moves": [{"shard": shard, "from": old, "to": new} for shard, old, new in result.moves]},
     table=lambda result: table(["SHARD", "FROM", "TO"], [[str(number) for number in move] for move in result.moves]),
 )
-
-
-# ---- Status
-
-
-def _health_lines(health: ClusterHealth) -> list[str]:
-    """Return the cluster's health as lines, for the plain and table formats.
-
-    Fields have two or more spaces between them.
-    """
-    rows = [_replica_row(replica) for replica in health.replicas]
-    header = ["GROUP", "ID", "ADDRESS", "STATE", "TERM", "COMMIT", "APPLIED", "LAG"]
-    if any(replica.change for replica in health.replicas):
-        header.append("CHANGE")
-        rows = [[*row, replica.change or "-"] for row, replica in zip(rows, health.replicas, strict=True)]
-    lines: list[str] = [*table(header, rows)]
-    number = "unknown" if health.config_number is None else f"#{health.config_number}"
-    lines += ["", f"Configuration {number}"]
-    by_group: dict[tuple[int, str], list[int]] = {}
-    for shard in health.shards:
-        by_group.setdefault((shard.gid, shard.state), []).append(shard.shard)
-    if by_group:
-        shard_rows = [
-            [str(gid) if gid else "-", state, ranges(shards)] for (gid, state), shards in sorted(by_group.items())
-        ]
-        lines += table(["GROUP", "STATE", "SHARDS"], shard_rows)
-    if health.moves:
-        lines += [
-            "",
-            *table(["SHARD", "FROM", "TO", "PHASE", "BYTES", "SECONDS", "WAITS FOR"], map(_move_row, health.moves)),
-        ]
-    lines.append("")
-    lines += summary_lines(health.moves) + shard_lines(health.moves, progress_of(in_flight(health.moves)).left_s)
-    lines += health.notices
-    if health.problems:
-        lines += [f"UNHEALTHY: {problem}" for problem in health.problems]
-    else:
-        lines.append("healthy")
-    return lines
-
-
-_COLOURS = {
-    "down": 31,
-    "refuses": 31,
-    "UNHEALTHY:": 31,
-    "unformed": 33,
-    "waiting": 33,
-    "arriving": 33,
-    "healthy": 32,
-    "leader": 1,
-}
-"""The colours of Status, as SGR codes: each of these words colours the line that contains it.
-
-If a line has several of them, the first counts.
-"""
-
-
-def _coloured(line: str) -> str:
-    """Colour a line of Status by the state in it. A line with `UNHEALTHY:` is red, whatever words follow."""
-    words = line.split()
-    found = words[0] if words[:1] == ["UNHEALTHY:"] else next((word for word in words if word in _COLOURS), None)
-    return line if found is None else f"\x1b[{_COLOURS[found]}m{line}\x1b[0m"
-
-
-def _replica_row(replica: ReplicaHealth) -> list[str]:
-    name = replica.role if replica.gid is None else str(replica.gid)
-    if replica.has_left:
-        name += " (left)"
-    numbers = [replica.replica, replica.term, replica.commit_index, replica.applied_index, replica.lag]
-    replica_id, *progress = ["-" if number is None else str(number) for number in numbers]
-    return [name, replica_id, replica.address, replica.state, *progress]
-
-
-def _move_row(move: MoveHealth) -> list[str]:
-    numbers = [str(move.shard), "-" if move.source < 0 else str(move.source), str(move.target)]
-    age = "-" if move.age_s is None else f"{move.age_s:.0f}"
-    return [*numbers, move.phase, str(move.size_bytes), age, one_line(move.waits_for or move.slowed_by or "-")]
-
-
-def _health_object(result: ClusterHealth) -> Mapping[str, Any]:
-    return {
-        "healthy": not result.problems,
-        "problems": list(result.problems),
-        "notices": list(result.notices),
-        "config": result.config_number,
-        "auth": result.auth,
-        "replicas": [
-            {
-                "role": replica.role,
-                "gid": replica.gid,
-                "id": replica.replica,
-                "addr": replica.address,
-                "state": replica.state,
-                "term": replica.term,
-                "commit_index": replica.commit_index,
-                "applied_index": replica.applied_index,
-                "lag": replica.lag,
-                "left": replica.has_left,
-                "change": replica.change,
-                "code": replica.code,
-            }
-            for replica in result.replicas
-        ],
-        "shards": [{"shard": shard.shard, "gid": shard.gid, "state": shard.state} for shard in result.shards],
-        "migrations": [
-            {
-                "shard": move.shard,
-                "from": move.source,
-                "to": move.target,
-                "config": move.config_number,
-                "phase": move.phase,
-                **_progress_object([move]),
-                "age_s": move.age_s,
-                "waits_for": move.waits_for,
-                "slowed_by": move.slowed_by,
-            }
-            for move in result.moves
-        ],
-        "migration_progress": _progress_object(coming) if (coming := in_flight(result.moves)) else None,
-    }
-
-
-def _progress_object(moves: Sequence[MoveHealth]) -> Mapping[str, Any]:
-    progress = progress_of(moves)
-    return {
-        "bytes": progress.done_bytes,
-        "total_bytes": progress.total_bytes,
-        "bytes_per_s": progress.bytes_per_s,
-        "left_s": None if progress.left_s is None else round(progress.left_s, 1),
-    }
-
-
-HEALTH = Forms(plain=_health_lines, json=_health_object, coloured=_coloured)
-
-
-# ---- Upgrade
-
-
-def _releases_object(result: ClusterReleases) -> Mapping[str, Any]:
-    return {
-        "level": result.found.level,
-        "highest_level": result.found.highest.number,
-        "refusals": list(result.refusals),
-        "daemons": [
-            {
-                "replica": daemon.place,
-                "addr": daemon.address,
-                "release": daemon.release,
-                "level": daemon.level if daemon.release else None,
-                "highest_level": len(daemon.levels) - 1 if daemon.release else None,
-            }
-            for daemon in result.found.daemons
-        ],
-    }
-
-
-def _release_lines(result: ClusterReleases) -> list[str]:
-    """Return the release of each daemon as lines, for the plain and table formats."""
-    rows = [
-        [daemon.place, daemon.address, daemon.release, str(daemon.level), str(len(daemon.levels) - 1)]
-        if daemon.release
-        else [daemon.place, daemon.address, "refuses" if daemon.refuses else "silent", "-", "-"]
-        for daemon in result.found.daemons
-    ]
-    lines = [*table(["REPLICA", "ADDRESS", "RELEASE", "LEVEL", "KNOWS"], rows), ""]
-    lines += [f"REFUSED: {refusal}" for refusal in result.refusals]
-    return [*lines, result.consequences]
-
-
-RELEASES = Forms(plain=_release_lines, json=_releases_object)
 
 
 # ---- Txns

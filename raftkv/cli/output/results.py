@@ -177,6 +177,7 @@ class ReplicaHealth:
     has_left: bool = False  # its group has left the configuration, but still holds shards
     change: str | None = None  # joins or leaves, while its group's members are being changed
     code: str | None = None  # compiled or interpreted; None: an earlier release doesn't report it
+    zone: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,10 +236,13 @@ class ClusterHealth(Outcome):
     notices: Sequence[str] = ()
     """Informational lines that are not problems, for example that a higher cluster version is available."""
     auth: str = "off"
+    warnings: Sequence[str] = ()
+    """Risks to a cluster that works now. Those about certificates are in `notices` too, where scripts expect them."""
+    is_strict: bool = False
 
     @property
     def exit_code(self) -> ExitCode:
-        return ExitCode.UNHEALTHY if self.problems else ExitCode.DONE
+        return ExitCode.UNHEALTHY if self.problems or (self.is_strict and self.warnings) else ExitCode.DONE
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,6 @@ from hypothesis import strategies as st
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.output.forms import (
     CONFIGURATION,
-    HEALTH,
     LINES,
     OK,
     PAIRS,
@@ -29,6 +28,7 @@ from raftkv.cli.output.forms import (
     ranges,
     table,
 )
+from raftkv.cli.output.health_forms import HEALTH
 from raftkv.cli.output.printers import Printer, note
 from raftkv.cli.output.results import (
     ClusterHealth,
@@ -233,12 +233,14 @@ def test_unhealthy_status_exits_with_5_and_lists_the_problems() -> None:
                 "left": False,
                 "change": None,
                 "code": None,
+                "zone": None,
             }
         ],
         "shards": [],
         "migrations": [],
         "migration_progress": None,
         "notices": [],
+        "warnings": [],
     }
 
 

@@ -6,6 +6,7 @@ join_check         validates the addresses of a Join before it is sent
 migration_wait     waits for shard migrations to finish; migration_display shows their progress
 losses             Leave --lost; endangered_transactions lists the transactions that it may abort
 status             Status: polls the cluster; replica_health, shard_health and notices interpret the replies
+redundancy         warns of groups that would not survive the loss of a replica, host or zone
 past_owners        finds, for Status, the former owners that still hold a shard's data
 open_transactions  Txns
 members            Replace, Add, Remove and Lead

@@ -11,7 +11,8 @@ from raftkv.cli.commands.admin.backup_table import BACKUP, RESTORE
 from raftkv.cli.commands.admin.users_table import USER_COMMANDS
 from raftkv.cli.commands.admin.verify import VERIFY
 from raftkv.cli.exit_codes import LocalFailure, UsageError
-from raftkv.cli.output.forms import CONFIGURATION, HEALTH, MOVES, RELEASES, TRANSACTIONS, ranges
+from raftkv.cli.output.forms import CONFIGURATION, MOVES, TRANSACTIONS, ranges
+from raftkv.cli.output.health_forms import HEALTH, RELEASES
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Configuration, Done, Moves, Result
 from raftkv.cli.words import show_word
@@ -25,11 +26,12 @@ if TYPE_CHECKING:
 async def join(session: Session, call: Call) -> Result:
     """Add groups to the shard map, so that shards migrate to them. Their addresses are checked first."""
     groups = parse_groups(call.words)
-    from raftkv.cli.commands.admin.join_check import check_join
+    from raftkv.cli.commands.admin.join_check import check_join, imbalance_of
+    from raftkv.cli.commands.admin.redundancy import warn_after_change
 
     client = session.controllers(call.options)
     timeout_s = session.timeout_s(call.options)
-    silent, omitted = await check_join(client, session.settings.controllers, groups, timeout_s)
+    silent, omitted, placement = await check_join(client, session.settings.controllers, groups, timeout_s)
     config = await client.join(groups)
     if omitted:
         note(
@@ -39,6 +41,11 @@ async def join(session: Session, call: Call) -> Result:
         )
     if silent:
         note(f"{session.settings.program}: joined, but no response yet from {', '.join(silent)}; check the addresses")
+    session.config_made = config  # for the message after Ctrl-C
+    shard_map = await warn_after_change(client, session.settings.program, session.settings.controllers, placement)
+    session.config_made = None
+    if shard_map is not None and (imbalance := imbalance_of(shard_map)):
+        note(f"{session.settings.program}: warning: {imbalance}")
     return await _finish(session, call, config, joined=[address for group in groups.values() for address in group])
 
 
@@ -163,8 +170,13 @@ async def status(session: Session, call: Call) -> Result:
 
     settings, timeout_s = session.settings, session.timeout_s(call.options)
     health = await cluster_health(session.controllers(call.options), settings.controllers, timeout_s)
-    notices = [*client_certificate(settings.tls_cert, settings.tls_ca), *health.notices]
-    return dataclasses.replace(health, notices=notices)
+    expiring = client_certificate(settings.tls_cert, settings.tls_ca)
+    return dataclasses.replace(
+        health,
+        notices=[*expiring, *health.notices],
+        warnings=[*expiring, *health.warnings],
+        is_strict=bool(call.options.get("strict")),
+    )
 
 
 async def upgrade_cluster(session: Session, call: Call) -> Result:
@@ -257,7 +269,7 @@ COMMANDS = (
         (Argument("GID:ADDR,ADDR,…", many=True),),
         (_NO_WAIT,),
         "Rebalancing migrates as few shards as possible. Each address is checked first; a daemon of another group\n"
-        "or cluster is refused.\n"
+        "or cluster is refused. Warns if a new group depends on one host or zone, or the shards divide unevenly.\n"
         f"{_WAITS}\n"
         "Then waits up to 10 s for the new groups to reach the cluster version (`level` in output and JSON). If they\n"
         "are still behind, Join succeeds with a warning, and they catch up automatically. --no-wait skips both waits.",
@@ -373,8 +385,13 @@ COMMANDS = (
         "Status",
         "print replica, shard and migration health",
         status,
-        details="Shows leaders, terms, commit and applied indexes, and lag. Exit code 5 if anything is unhealthy.",
-        examples=("Status", "Status -o json"),
+        options=(Option(("--strict",), "exit with 5 on warnings, too", variable=False),),
+        details=(
+            "Shows leaders, terms, commit and applied indexes, and lag. Exit code 5 if anything is unhealthy.\n"
+            "Warns if losing one replica, host or zone would cost a group its quorum, if no group has joined, and if\n"
+            "a certificate expires soon."
+        ),
+        examples=("Status", "Status --strict", "Status -o json"),
         forms=HEALTH,
         aliases=("health",),
         topic="Monitoring",
@@ -398,8 +415,8 @@ COMMANDS = (
             ),
         ),
         "The last step of a rolling upgrade: enables the features of a new release once every daemon runs it.\n"
-        "Output calls the cluster version `level`. Refused while a daemon is not responding or runs an earlier\n"
-        "release. Earlier releases can't open the data afterwards, but their clients keep working.\n"
+        "Piped output and JSON call the cluster version `level`. Refused while a daemon is not responding or runs an\n"
+        "earlier release. Earlier releases can't open the data afterwards, but their clients keep working.\n"
         "--timeout limits the time without progress.",
         ("Upgrade --dry-run", "Upgrade"),
         danger="rollback to the earlier release is impossible afterwards",

@@ -7,25 +7,41 @@ its daemon may not have started yet.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
+from raftkv.cli.commands.admin.redundancy import Placement, voters_of
+from raftkv.cli.commands.admin.replica_health import view_of
 from raftkv.cli.exit_codes import LocalFailure
+from raftkv.cli.output.forms import ranges
+from raftkv.cli.output.results import count
+from raftkv.client.members import Group
 from raftkv.client.status import Poller, responding
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
+    from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.status import StatusReply
 
 CHECK_TIMEOUT_S = 0.8
+EXCESS_MAX = 0.25
+"""Join warns if a group has this much more than the mean number of shards."""
+
+
+class JoinFindings(NamedTuple):
+    """The addresses that don't respond, those of group members that the Join omits, and the new groups' voters."""
+
+    silent: list[str]
+    omitted: list[str]
+    placement: Placement
 
 
 async def check_join(
     client: Controllers, controllers: Sequence[str], groups: Mapping[int, Sequence[str]], timeout_s: float
-) -> tuple[list[str], list[str]]:
+) -> JoinFindings:
     """Check the daemons at the addresses of a Join, before anything is changed.
 
-    Returns the addresses that don't respond, and those of group members that the Join omits. Raises LocalFailure if a
-    daemon can't be a replica of its group, and NotAuthenticated or Denied if it refuses this client.
+    Raises LocalFailure if a daemon can't be a replica of its group, and NotAuthenticated or Denied if it refuses this
+    client.
     """
     joining = [(gid, address) for gid, addresses in groups.items() for address in addresses]
     polled = list(dict.fromkeys([*controllers, *(address for _, address in joining)]))
@@ -50,7 +66,29 @@ async def check_join(
             raise _rejected(gid, address, reason)
         else:
             omitted |= dict.fromkeys(member for member in answer["members"].values() if member not in groups[gid])
-    return silent, [address for address in omitted if address is not None]
+    new = [Group(str(gid), "shardkv", gid, tuple(addresses)) for gid, addresses in groups.items()]
+    placement = {group: voters_of(group, view_of(group.gid, group.addresses, answers)) for group in new}
+    return JoinFindings(silent, [address for address in omitted if address is not None], placement)
+
+
+def imbalance_of(shard_map: ShardMap) -> str | None:
+    """Return a warning if the shards can't be divided evenly enough among the groups."""
+    counts = {gid: len(shard_map.shards_of(gid)) for gid in shard_map.groups}
+    if not counts:
+        return None
+    most, mean = max(counts.values()), shard_map.shards / len(counts)
+    if gids := [gid for gid, number in counts.items() if number == 0]:
+        share = "no shard"
+    elif most > mean * (1 + EXCESS_MAX):
+        gids = [gid for gid, number in counts.items() if number == most]
+        share = f"{most} shards, {most / mean - 1:.0%} more than the mean"
+    else:
+        return None
+    who = f"group {gids[0]} gets" if len(gids) == 1 else f"groups {ranges(gids)} get"
+    return (
+        f"{who} {share}: the cluster has only {count(shard_map.shards, 'shard')} for {len(counts)} groups; use fewer "
+        "groups, or restore a backup into a new cluster with more --shards"
+    )
 
 
 def _rejected(gid: int, address: str, reason: str) -> LocalFailure:

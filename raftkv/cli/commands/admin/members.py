@@ -12,13 +12,15 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.cli.command_table import Call
+from raftkv.cli.commands.admin.redundancy import Voter, voter, voters_of, warn_after_change
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_of
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Result, count
 from raftkv.cli.words import show_word
 from raftkv.client.members import Group, Members, View, groups_of, look
-from raftkv.client.status import UNFORMED
+from raftkv.client.status import STATUS_TIMEOUT_S, UNFORMED, Poller
+from raftkv.machines.placement import failures_tolerated
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, OutcomeUnknown, Unavailable
 from raftkv.protocol.levels import MEMBERS_LEVEL
@@ -179,6 +181,8 @@ async def change(
             raise LocalFailure(f"{what}: {error.what}") from None
         except (Unavailable, OutcomeUnknown) as error:
             raise await _unanswered(client, what, group, error) from None
+        voters = await _voters_after(client, op, group, target, address, view)
+        await warn_after_change(client, session.settings.program, session.settings.controllers, {group: voters})
         if not started.is_over and not options.get("no_wait"):
             addresses = [*view.answers, *([] if address is None else [address])]
             await _wait(
@@ -189,6 +193,23 @@ async def change(
         raise
     session.interrupt_advice = None  # Ctrl-C (CancelledError) skips this, so that its message can include it
     return Done({"replica": str(target), "number": started.number})
+
+
+async def _voters_after(
+    client: Controllers, op: MemberOp, group: Group, target: ReplicaName, address: str | None, view: View
+) -> list[Voter]:
+    """Return the voters that the group will have once an accepted change is complete. `view` precedes the change."""
+    assert view.members is not None
+    present = view.members.at(target.id)
+    others = [each for each in voters_of(group, view) if each.name != f"{group.name}/{target.id}"]
+    if op is MemberOp.REMOVE:  # during a replacement, this removes only the new replica
+        address = present[0].address if len(present) > 1 else None
+    elif address is None and present:
+        address = present[-1].address
+    if address is None:
+        return others
+    answer = view.answers.get(address) or (await Poller(client.status_of, STATUS_TIMEOUT_S).poll([address]))[address]
+    return [*others, voter(group, target.id, address, answer)]
 
 
 async def _wait(
@@ -313,7 +334,7 @@ def _fault_tolerance(voters: int) -> str:
     """Describe how many failures a group tolerates after a change that leaves it with `voters` replicas."""
     if voters == 1:
         return "afterwards the only replica's disk must not be lost"
-    return f"afterwards {(voters - 1) // 2 or 'none'} of the {voters} replicas may be down"
+    return f"afterwards {failures_tolerated(voters) or 'none'} of the {voters} replicas may be down"
 
 
 def _announcement(

@@ -53,7 +53,7 @@ def note_backups(answers: Answers, problems: list[str], notices: list[str]) -> N
 
 
 def certificates_of(answers: Answers) -> list[str]:
-    """Return a notice for each TLS certificate that expires soon, with the daemons that use it."""
+    """Return a warning for each TLS certificate that expires soon, with the daemons that use it."""
     users: dict[Expiry, list[str]] = {}
     for address, answer in answers.items():
         if answer and "certificate_expiry" in answer:
@@ -66,7 +66,7 @@ def certificates_of(answers: Answers) -> list[str]:
 
 
 def client_certificate(cert: PemSource | None, ca: PemSource | None) -> list[str]:
-    """Return a notice if this client's own TLS certificate, in the file `cert`, expires soon."""
+    """Return a warning if this client's own TLS certificate, in the file `cert`, expires soon."""
     if not cert or not ca:
         return []
     try:

@@ -43,7 +43,7 @@ def replicas_of(
     `refusals` has the errors of the daemons that refuse this client. One is raised unless the group's leader accepts
     the client, which shows that the replica is at fault.
     """
-    view = View({at: answer for at in addresses if (answer := answers.get(at)) and gid in (None, answer["gid"])})
+    view = view_of(gid, addresses, answers)
     report = _GroupReport(role, gid, has_left, label, view, problems, notices)
     for address in addresses:
         answer = answers.get(address)
@@ -55,6 +55,11 @@ def replicas_of(
     report.check_membership()
     report.check_leader()
     return report.replicas
+
+
+def view_of(gid: int | None, addresses: Sequence[str], answers: Answers) -> View:
+    """Return the answers from `addresses`, except those of replicas of another group than `gid`."""
+    return View({at: answer for at in addresses if (answer := answers.get(at)) and gid in (None, answer["gid"])})
 
 
 class _GroupReport:
@@ -122,6 +127,7 @@ class _GroupReport:
                 self._has_left,
                 _change_of(address, self._members),
                 answer.get("code") or None,
+                answer.get("zone") or None,
             )
         )
 

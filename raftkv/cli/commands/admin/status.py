@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.notices import authentication_of, certificates_of, levels_of, note_backups
 from raftkv.cli.commands.admin.past_owners import holder_of, states_of, waiting_moves
-from raftkv.cli.commands.admin.replica_health import replicas_of
+from raftkv.cli.commands.admin.redundancy import NO_GROUP_JOINED, redundancy_warnings, voters_of
+from raftkv.cli.commands.admin.replica_health import replicas_of, view_of
 from raftkv.cli.commands.admin.shard_health import estimates_of, moves_of, shards_of
 from raftkv.cli.output.results import ClusterHealth, MoveHealth, ShardHealth
-from raftkv.client.members import members_of
+from raftkv.client.members import Group, members_of
 from raftkv.client.past_owners import Past, look_back
 from raftkv.client.status import STATUS_TIMEOUT_S, Answers, Poller, leaders_of
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, TlsRefused
@@ -49,6 +50,7 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         shard_map = None
         problems.append(f"the shard map can't be read: {error}")
     replicas = replicas_in("controller", None, controllers, answers)
+    views = {Group("controller", "controller", 0, tuple(controllers)): view_of(None, controllers, answers)}
     note_backups(answers, problems, notices)
     coordinators = coordinators_of(answers)
     shards: list[ShardHealth] = []
@@ -60,6 +62,7 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         group_answers |= await poll(unpolled)
         for gid in sorted(groups):
             replicas += replicas_in("shardkv", gid, groups[gid], group_answers)
+            views[Group(str(gid), "shardkv", gid, tuple(groups[gid]))] = view_of(gid, groups[gid], group_answers)
         leaders = leaders_of(groups, group_answers)
         moves = moves_of(leaders, problems)
         past = await _past_owners(client, shard_map, leaders, moves, problems)
@@ -84,10 +87,16 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         answers |= coordinator_answers
         label = "coordinator" if len(coordinators) == 1 else f"coordinator-{gid}"
         replicas += replicas_in("coordinator", None, known, coordinator_answers, label=label)
-    notices += certificates_of(answers)
+        views[Group(label, "coordinator", gid, tuple(known))] = view_of(None, known, coordinator_answers)
+    expiring = certificates_of(answers)
+    warnings = expiring + redundancy_warnings({each: voters_of(each, view) for each, view in views.items()}, shard_map)
+    if shard_map is not None and not shard_map.groups:
+        warnings.append(NO_GROUP_JOINED)
+    notices += expiring
     notices += levels_of(answers, len(replicas), problems)
     mode, lines = authentication_of({replica.address: answers.get(replica.address) for replica in replicas})
-    return ClusterHealth(shard_map.num if shard_map else None, replicas, shards, moves, problems, notices + lines, mode)
+    number = shard_map.num if shard_map else None
+    return ClusterHealth(number, replicas, shards, moves, problems, notices + lines, mode, warnings)
 
 
 async def _poll(poller: Poller, problems: list[str], addresses: Sequence[str]) -> dict[str, StatusReply | None]:

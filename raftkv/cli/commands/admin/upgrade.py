@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
+from raftkv.cli.output.health_forms import without_jargon
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import ClusterReleases, Done, Result, count
 from raftkv.client.upgrade import REFUSES, Releases, releases
@@ -94,7 +95,7 @@ async def upgrade(session: Session, controllers: Sequence[str], options: Mapping
     level = expected.found.highest
     if expected.refusals:
         raise LocalFailure(f"Upgrade: {'; '.join(expected.refusals)}; then run the command again. Nothing was changed")
-    note(f"{session.settings.program}: {expected.consequences}")
+    note(f"{session.settings.program}: {without_jargon(expected.consequences)}")
     if expected.found.behind(level):
         session.interrupt_advice = (
             f"the controllers have reached cluster version {level.number} or may soon, after which rollback is "

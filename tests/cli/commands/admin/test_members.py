@@ -105,6 +105,11 @@ class World(FakeControllers):
         return MemberChange(NEXT, False)
 
 
+def announced(capsys: pytest.CaptureFixture[str]) -> str:
+    """Return standard error without the warnings that all replicas share a host; see test_redundancy.py."""
+    return "".join(line for line in capsys.readouterr().err.splitlines(keepends=True) if ": warning: " not in line)
+
+
 def changes(world: World) -> list[Any]:
     return [call for call in world.calls if call[0] not in ("query", "close")]
 
@@ -117,7 +122,7 @@ def test_replace_finds_the_waiting_daemon_at_another_address(capsys: pytest.Capt
         '{"ok": true, "replica": "1/2", "number": 65536}\n',
     )
     assert changes(world) == [("replace", ("shardkv", 1, 2, "new:1", 5))]
-    assert capsys.readouterr().err == "raftkv-ctl: the daemon at new:1 replaces 1/2, which is at g1:3\n"
+    assert announced(capsys) == "raftkv-ctl: the daemon at new:1 replaces 1/2, which is at g1:3\n"
     assert world.steps == [], "it waited until the plan was complete"
 
 
@@ -149,7 +154,7 @@ def test_replace_admits_an_empty_directory_at_the_old_address(capsys: pytest.Cap
     assert run(shell_on(world), "replace 1/2") == (ExitCode.DONE, "OK\n")
     assert changes(world) == [("replace", ("shardkv", 1, 2, None, 5))]
     said = "raftkv-ctl: the daemon at g1:3, whose data directory is empty, replaces 1/2\n"
-    assert capsys.readouterr().err == said
+    assert announced(capsys) == said
 
 
 def test_replace_requires_an_address_if_several_daemons_wait() -> None:
@@ -168,7 +173,7 @@ def test_add_and_remove_report_the_resulting_fault_tolerance(capsys: pytest.Capt
     assert run(shell_on(world), "remove 1/3") == (ExitCode.DONE, "OK\n")
     assert run(shell_on(world), "remove 1/2") == (ExitCode.DONE, "OK\n")
     assert run(shell_on(world), "remove 1/1") == (ExitCode.DONE, "OK\n")
-    assert capsys.readouterr().err.splitlines() == [
+    assert announced(capsys).splitlines() == [
         "raftkv-ctl: 1/3 at new:1 joins group 1: afterwards 1 of the 4 replicas may be down",
         "raftkv-ctl: 1/3 at new:1 leaves group 1: afterwards 1 of the 3 replicas may be down",
         "raftkv-ctl: 1/2 at g1:3 leaves group 1: afterwards none of the 2 replicas may be down",
@@ -178,7 +183,7 @@ def test_add_and_remove_report_the_resulting_fault_tolerance(capsys: pytest.Capt
 
 def test_removing_an_absent_replica_succeeds_and_says_that_nothing_changed(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(shell_on(World()), "remove 1/7") == (ExitCode.DONE, "OK\n")
-    assert capsys.readouterr().err == (
+    assert announced(capsys) == (
         "raftkv-ctl: nothing to remove: 1/7 is already absent from group 1; "
         "the members are 1/0 at g1:1, 1/1 at g1:2 and 1/2 at g1:3\n"
     )
@@ -329,7 +334,7 @@ def test_lead_transfers_leadership_once(capsys: pytest.CaptureFixture[str]) -> N
     for _ in range(2):
         assert run(shell_on(world), "lead 1/2") == (ExitCode.DONE, "OK\n")
     assert changes(world) == [("transfer", ("g1:1", 2))], "the second time it led already"
-    assert capsys.readouterr().err == "raftkv-ctl: transferring leadership of group 1 from 1/0 to 1/2\n"
+    assert announced(capsys) == "raftkv-ctl: transferring leadership of group 1 from 1/0 to 1/2\n"
     with pytest.raises(LocalFailure, match="there is no 1/7; the members are 1/0 at"):
         run(shell_on(world), "lead 1/7")
 
@@ -427,7 +432,7 @@ def test_daemon_with_the_address_of_a_running_member_is_reported(capsys: pytest.
     world.show()
     assert health(world).problems == []
     run(shell_on(world), "replace 1/2 --timeout 0.1")
-    told = capsys.readouterr().err
+    told = announced(capsys)
     assert "1/2 at g1:3 is already a member of group 1; another daemon waits with an empty directory" in told
 
 

@@ -10,10 +10,14 @@ import pytest
 
 from raftkv.cli.command_table import parse
 from raftkv.cli.commands.admin.status import cluster_health
+from raftkv.cli.commands.admin.upgrade import consequences
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.oneshot import interrupted
+from raftkv.cli.output.health_forms import RELEASES
+from raftkv.cli.output.results import ClusterReleases
 from raftkv.cli.session import Settings
 from raftkv.cli.words import split_words
+from raftkv.client.upgrade import releases
 from raftkv.machines.shard_map import ShardMap
 from tests.cli.commands.admin.test_ctl import CONTROLLERS, healthy, run
 from tests.cli.fakes import FakeControllers, Shell
@@ -43,8 +47,8 @@ def test_upgrade_succeeds_if_all_daemons_support_the_version(capsys: pytest.Capt
     assert run(shell_on(fake), "Upgrade") == (ExitCode.DONE, "OK\n")
     assert ("raise level", 1) in fake.calls
     assert capsys.readouterr().err == (
-        "raftkv-ctl: from level 0 to 1: releases before 0.2.0 can't open the data afterwards, and there is no way "
-        "back; clients of any release go on working\n"
+        "raftkv-ctl: from cluster version 0 to 1: releases before 0.2.0 can't open the data afterwards, and there "
+        "is no way back; clients of any release go on working\n"
     )
     assert run(shell_on(fake), "Upgrade") == (ExitCode.DONE, "OK\n"), "it may be repeated"
     assert "there is nothing to do" in capsys.readouterr().err
@@ -168,6 +172,12 @@ def test_status_reports_an_available_upgrade() -> None:
 def test_upgrade_notice_precedes_the_verdict() -> None:
     code, shown = run(shell_on(cluster()), "Status")
     assert code == ExitCode.DONE
-    assert (
-        shown.splitlines()[-2].startswith("level 1 is waiting: 6 of 6 daemons") and shown.splitlines()[-1] == "healthy"
-    )
+    *_, notice, verdict = (line for line in shown.splitlines() if not line.startswith("WARNING: "))
+    assert notice.startswith("level 1 is waiting: 6 of 6 daemons") and verdict == "healthy"
+
+
+def test_a_terminal_gets_the_dry_run_without_jargon() -> None:
+    found = asyncio.run(releases(cluster(), CONTROLLERS))
+    text = b"\n".join(RELEASES.lines(ClusterReleases(found, [], consequences(found)), "table", columns=80)).decode()
+    assert text.startswith("REPLICA       ADDRESS  RELEASE  CLUSTER VERSION  SUPPORTS UP TO\n")
+    assert "\nfrom cluster version 0 to 1: " in text and max(map(len, text.splitlines())) <= 80
