@@ -18,6 +18,7 @@ from raftkv.daemons.options import (
     MOVE_BYTES_PER_S_DEFAULT,
     SCRUB_BYTES_PER_S_DEFAULT,
     SCRUB_INTERVAL_S_DEFAULT,
+    SLOW_THRESHOLD_S_DEFAULT,
     SNAPSHOT_BYTES_DEFAULT,
     SNAPSHOT_BYTES_PER_S_DEFAULT,
     SNAPSHOT_ENTRIES_DEFAULT,
@@ -134,6 +135,13 @@ def _replica_options(function: F) -> F:
             callback=_to_ms,
             help=f"Time between a leader's heartbeats: by default {HEARTBEAT_MS_DEFAULT}ms, or a fifth of the election "
             "timeout if that is less.",
+        ),
+        option(
+            "--slow-threshold",
+            "slow_threshold_s",
+            type=Seconds(),
+            default=f"{1000 * SLOW_THRESHOLD_S_DEFAULT:g}ms",
+            help="Requests and log writes that take this long are logged, and kept for `raftkv-ctl slow`.",
         ),
         option(
             "--scrub-interval",

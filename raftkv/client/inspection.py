@@ -1,10 +1,13 @@
-"""Sends operators' questions to single daemons (`protocol/inspect_messages.py`)."""
+"""Sends operators' questions to daemons (`protocol/inspect_messages.py`)."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+import asyncio
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.client.rpc.cluster import bad_reply
+from raftkv.client.rpc.routing import LATEST
+from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, RaftKVError, Unavailable
 from raftkv.protocol.messages import Verb
 
 if TYPE_CHECKING:
@@ -22,3 +25,65 @@ async def inspect(client: Controllers, address: str, op: InspectOp, *arguments: 
     if type(reply) is not dict:
         raise bad_reply(f"a {op.name.lower()} request")
     return reply
+
+
+class Group(NamedTuple):
+    """A Raft group. `label` is its gid, "controller" or "coordinator", as in the operator's GROUP/ID."""
+
+    label: str
+    addresses: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"group {self.label}" if self.label.isdigit() else f"the {self.label} group"
+
+
+class Answer(NamedTuple):
+    group: Group
+    address: str
+    reply: Any
+
+
+class Answers(NamedTuple):
+    """The replies of the daemons that answered, and a phrase on each of the `gaps`."""
+
+    answers: list[Answer]
+    gaps: list[str]
+
+
+async def inspect_all(
+    client: Controllers, op: InspectOp, *arguments: Any, timeout_s: float, only_shards: bool = False
+) -> Answers:
+    """Ask all daemons concurrently. Raise the error if no controller responds, or if this client lacks permission."""
+    found = await client._cluster.router.fetch(client._cluster.call("query"), LATEST)
+    groups = [Group(str(gid), addresses) for gid, addresses in sorted(found.shard_map.groups.items())]
+    if not only_shards:
+        groups.append(Group("controller", found.controllers or tuple(client._cluster.addresses)))
+        for gid, addresses in sorted(found.coordinators.items()):
+            groups.append(Group("coordinator" if len(found.coordinators) == 1 else f"coordinator-{gid}", addresses))
+
+    async def ask(group: Group, address: str) -> Answer:
+        try:
+            return Answer(group, address, await inspect(client, address, op, *arguments, timeout_s=timeout_s))
+        except RaftKVError as error:
+            return Answer(group, address, error)
+
+    asked = await asyncio.gather(*(ask(group, address) for group in groups for address in group.addresses))
+    answers = [each for each in asked if not isinstance(each.reply, RaftKVError)]
+    refusals = [each.reply for each in asked if isinstance(each.reply, NotAuthenticated | Denied)]
+    if refusals and not answers:
+        raise refusals[0]
+    failed: dict[tuple[Group, str], list[str]] = {}
+    for group, address, reply in asked:
+        if isinstance(reply, RaftKVError):
+            failed.setdefault((group, _reason(reply)), []).append(address)
+    gaps = [
+        f"{group}{'' if len(addresses) == len(group.addresses) else ' at ' + ', '.join(addresses)} {reason}"
+        for (group, reason), addresses in failed.items()
+    ]
+    return Answers(answers, gaps)
+
+
+def _reason(error: RaftKVError) -> str:
+    if isinstance(error, BadRequest) and "does not support request type" in str(error):
+        return "runs a release before 0.4.0, which can't answer this"
+    return "did not respond" if isinstance(error, Unavailable) else f"refused: {error}"

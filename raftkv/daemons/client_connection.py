@@ -10,6 +10,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftkv.daemons.access.logins import Login
+from raftkv.daemons.inspection.slow_log import SlowLog
+from raftkv.daemons.inspection.traces import Trace
 from raftkv.machines.machine import Command, decode_command
 from raftkv.machines.results import CODE, OK
 from raftkv.protocol.errors import Locked, RaftKVError, from_wire
@@ -20,6 +22,7 @@ from raftkv.protocol.transport.connection import Connection
 Verb = Callable[["ClientConnection", int, list[Any]], None]
 """The handler of a verb, which is a kind of request. It is called as verb(client, request_id, body). A RaftKVError that
 it raises is the answer."""
+MakeClient = Callable[[Connection, Login, SlowLog], "ClientConnection"]
 Watcher = Callable[[RaftKVError | None], None]
 _REQUEST_IDS: Final = NUMBER_MAX + 1
 
@@ -35,19 +38,29 @@ class ClientConnection:
         "_backlog",
         "_command",
         "_encoded",
+        "_slow_log",
+        "_traces",
         "_watched",
         "_watches",
+        "active_s",
         "connection",
         "is_coordinator",
         "is_daemon",
         "level",
         "login",
+        "opened_s",
+        "requests",
         "users_num_sent",
     )
 
-    def __init__(self, connection: Connection, login: Login) -> None:
+    def __init__(self, connection: Connection, login: Login, slow_log: SlowLog) -> None:
         self.connection = connection
         self.login = login
+        self.requests = 0
+        self.opened_s = self.active_s = slow_log.clock()
+        """When the connection was admitted, and when its latest request arrived."""
+        self._slow_log = slow_log
+        self._traces: dict[int, Trace] = {}
         self.is_daemon = False
         self.is_coordinator = False
         self.level = 0
@@ -71,14 +84,30 @@ class ClientConnection:
         return not self.login.hides_txids
 
     def may_see(self, key: bytes) -> bool:
-        """Whether the reply to an operator's question may name this key."""
-        return self.sees_txids or key.startswith(self.login.permissions.read)
+        return self.login.may_see(key)
 
-    def begin(self, request_id: int, verb: int) -> None:
-        """Record that a request has arrived. Only a connection that measures its requests does anything."""
+    def begin(self, request_id: int, verb: int, body: list[Any]) -> None:
+        """Record that a request has arrived."""
+        trace = self._traces[request_id] = Trace(verb, body, self._slow_log.clock)
+        self.requests += 1
+        self.active_s = trace.began_s
+
+    def trace(self, request_id: int) -> Trace:
+        """Return the trace of a request in flight; an unused one if the client has given two requests the same ID."""
+        return self._traces.get(request_id) or Trace(0, [], self._slow_log.clock)
 
     def end(self, request_id: int, code: int) -> None:
         """Record the response to a request: its error code, or 0."""
+        trace = self._traces.pop(request_id, None)
+        if trace is not None:
+            slow_log = self._slow_log
+            took_s = slow_log.clock() - trace.began_s
+            self.measure(trace.verb, took_s, code)
+            if took_s >= slow_log.threshold_s:
+                slow_log.add_native(trace, self.login, code)
+
+    def measure(self, verb: int, took_s: float, code: int) -> None:
+        """Count an answered request. Only a daemon that serves metrics does so."""
 
     def decode(self, encoded: Any) -> Command:
         """Decode a request's command for the permission check, and keep it for the handler. Raise BadRequest."""

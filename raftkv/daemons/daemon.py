@@ -16,15 +16,17 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.access.freshness import confirm_table, controllers_are_open, warn_if_exposed
-from raftkv.daemons.access.logins import Login, Logins
+from raftkv.daemons.access.logins import Logins
 from raftkv.daemons.announcement import announce
 from raftkv.daemons.certificate_watch import certificate_checks, warn_of_expiry
-from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.client_connection import ClientConnection, MakeClient
 from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.founding import Founding
-from raftkv.daemons.inspection.requests import inspect_verb
+from raftkv.daemons.inspection.requests import InspectRequests
+from raftkv.daemons.inspection.slow_log import SlowLog
+from raftkv.daemons.inspection.traces import Clock
 from raftkv.daemons.last_words import ForGood, last_words
 from raftkv.daemons.options import ELECTION_TIMEOUT_MS_FOR_LEASES, DaemonOptions
 from raftkv.daemons.relay import Relay
@@ -45,7 +47,7 @@ from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailab
 from raftkv.protocol.levels import PRESENT, Release
 from raftkv.protocol.messages import Verb, decode_transfer_body
 from raftkv.protocol.status import StatusReply
-from raftkv.protocol.transport.connection import Connection, Server
+from raftkv.protocol.transport.connection import Server
 from raftkv.protocol.transport.holdings import Holdings
 from raftkv.protocol.users import MONITOR, UsersOp, decode_users_body
 from raftkv.raft.config import RaftConfig
@@ -87,8 +89,8 @@ class Daemon:
     `fatal(text)` ends the process, and must not return; `text` is `ForGood` if a restart won't help. The simulator
     passes `release` and `make_kv` to make daemons that behave like those of another release, and its own
     `launch_worker` for the processes in which scripts run. It passes `probes_lag=False` where nothing asks for
-    readiness, so that groups are also simulated without the probe's steady reads. `strangers` measures CPU time, so
-    the simulator has none.
+    readiness, so that groups are also simulated without the probe's steady reads. `strangers` measures CPU time, and
+    `clock` times requests more finely than the loop does, so the simulator has neither.
     """
 
     def __init__(
@@ -99,14 +101,16 @@ class Daemon:
         fatal: Callable[[str], None],
         pid: int = 0,
         failpoints: Failpoints | None = None,
-        make_client: Callable[[Connection, Login], ClientConnection] = ClientConnection,
+        make_client: MakeClient = ClientConnection,
         release: Release = PRESENT,
         make_kv: Callable[[int], KvMachine] = KvMachine,
         launch_worker: Launch | None = None,
         probes_lag: bool = True,
         strangers: Strangers | None = None,
         open_read_only: EngineFactory | None = None,
+        clock: Clock | None = None,
     ) -> None:
+        self._clock = clock
         self._open_read_only = open_read_only
         self.strangers = strangers
         self._probes_lag = probes_lag
@@ -122,6 +126,7 @@ class Daemon:
         self._fatal = fatal
         self._failpoints = failpoints or Failpoints()
         self._loop = asyncio.get_running_loop()
+        self.slow_log = SlowLog(options.name, options.slow_threshold_s, clock or self._loop.time)
         self._rng = random.Random(disk.entropy(16))
         self._tasks = Tasks(self._task_crashed)
         self._started_s = self._loop.time()
@@ -190,7 +195,8 @@ class Daemon:
         self._members = Members(options, store, self._peers, self._tasks)
         held_shards = self._role.machine.placement.held_shards if isinstance(self._role, ShardKvRole) else list
         self._backups = Backups(options.name, store, self._tasks, held_shards, store.free_bytes)
-        inspections = self._role.inspections if isinstance(self._role, ShardKvRole) else {}
+        of_role = self._role.inspections if isinstance(self._role, ShardKvRole) else {}
+        inspect = InspectRequests(options, of_role, self.slow_log, lambda: self._service.clients, lambda: self.gateway)
         verbs = {
             **self._role.verbs,
             Verb.STATUS: self._status,
@@ -200,11 +206,13 @@ class Daemon:
             Verb.MEMBERS: self._members.change,
             Verb.BACKUP: self._backups.handle,
             Verb.GATEWAY: self._gateway,
-            Verb.INSPECT: inspect_verb(options.name, inspections),
+            Verb.INSPECT: inspect.handle,
         }
         self._relay = Relay(options, store, self.logins, self._tasks, verbs)
         verbs[Verb.RELAY] = self._relay.pass_on
-        self._service = Service(self._peers, verbs, options.name, self.logins, self._make_client)
+        self._service: Service = Service(
+            self._peers, verbs, options.name, self.logins, self.slow_log, self._make_client
+        )
         self._reporter = StatusReporter(
             options, store, self._peers, self._service, self.logins, self._pid, self._started_s
         )
@@ -268,6 +276,7 @@ class Daemon:
             self._role,
             store,
             self.logins,
+            self.slow_log,
             self._tasks,
             rng,
             self._pid,
@@ -325,6 +334,10 @@ class Daemon:
         replica.on_regressed = self._peers.inbound.regressed
         replica.known_by_all = self._peers.versions.known_by_all
         replica.peer_supports = self._peers.versions.supports
+        if self._clock is not None:
+            replica.timeline.use_real_clock(self._clock)
+        replica.timeline.on_sync = self.slow_log.add_sync
+        self.slow_log.timeline = replica.timeline
         self.replica = replica
         self._members.replica = self._relay.replica = self._backups.replica = replica
         self._peers.attach(replica)

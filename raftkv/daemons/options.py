@@ -35,6 +35,7 @@ SNAPSHOT_BYTES_PER_S_MIN = 1024 * 1024
 """With less, the leader would take a part of a snapshot for lost, and send it again, while it is still on its way."""
 SCRUB_INTERVAL_S_DEFAULT = 24 * 3600.0
 SCRUB_BYTES_PER_S_DEFAULT = 8 * 1024 * 1024
+SLOW_THRESHOLD_S_DEFAULT = 0.1
 ELECTION_TIMEOUT_MS_DEFAULT = 500
 ELECTION_TIMEOUT_MS_MIN, ELECTION_TIMEOUT_MS_MAX = 100, 5_000
 ELECTION_TIMEOUT_MS_FOR_LEASES = LEASE_MS_MAX * 4 // 3
@@ -77,6 +78,7 @@ class DaemonOptions:
       certificate.
     - With `cluster_key` the daemon proves to others that it belongs to the cluster. With `auth` "on", controllers
       create a new cluster with authentication on. `audit_log` is the file for audit records.
+    - Requests and log writes that take `slow_threshold_s` or longer are recorded as slow.
     - With `accept_log_tail` a replica whose log is doubtful votes like any other.
     - `zone` names the machine's failure domain. The daemon only reports it.
     - `code` says whether the daemon's code is compiled or interpreted, for the log and the status.
@@ -116,6 +118,7 @@ class DaemonOptions:
     watch_history_bytes: int = WATCH_HISTORY_BYTES_DEFAULT
     notify_keyspace_events: str | None = None
     redis_errors: str = "detailed"
+    slow_threshold_s: float = SLOW_THRESHOLD_S_DEFAULT
     accept_log_tail: bool = False
     scrub_interval_s: float = SCRUB_INTERVAL_S_DEFAULT
     scrub_bytes_per_s: int = SCRUB_BYTES_PER_S_DEFAULT

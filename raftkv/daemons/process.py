@@ -135,6 +135,7 @@ async def _serve(options: DaemonOptions, on_ready: Callable[[str], None]) -> NoR
         ClientConnection if meters is None else meters.requests.client,
         strangers=None if options.tls is None and options.cluster_key is None else Strangers(time.perf_counter),
         open_read_only=partial(RocksEngine, read_only=True),
+        clock=time.perf_counter,
     )
     asyncio.get_running_loop().set_exception_handler(partial(_unexpected, daemon))
     metrics: MetricsServer | None = None

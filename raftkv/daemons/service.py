@@ -14,7 +14,8 @@ from typing import Any
 from raftkv.daemons.access.checks import AUDITED_VERBS, check
 from raftkv.daemons.access.handshake import Handshake
 from raftkv.daemons.access.logins import NO_CREDENTIALS, Login, Logins
-from raftkv.daemons.client_connection import ClientConnection, Verb
+from raftkv.daemons.client_connection import ClientConnection, MakeClient, Verb
+from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.protocol.errors import (
     BadRequest,
@@ -56,8 +57,12 @@ class Service:
         verbs: Mapping[int, Verb],
         name: str,
         logins: Logins,
-        make_client: Callable[[Connection, Login], ClientConnection] = ClientConnection,
+        slow_log: SlowLog,
+        make_client: MakeClient = ClientConnection,
     ) -> None:
+        self.clients: dict[ClientConnection, str] = {}
+        """The connections that aren't those of other daemons, with the release of each client."""
+        self._slow_log = slow_log
         self._logins = logins
         self._make_client = make_client
         self._peers = peers
@@ -180,7 +185,10 @@ class Service:
             self.on_controller(hello.address)
         if hello.role == "client" and (reason := connection.shortage(is_client=True)) is not None:
             raise Busy(reason)
-        client = self._make_client(connection, login)
+        client = self._make_client(connection, login, self._slow_log)
+        claims_to_be_daemon = hello.role != "client" or bool(hello.address)  # a gateway forwards as a client
+        if not login.is_node and (not claims_to_be_daemon or self._logins.is_enforced(login)):
+            self.clients[client] = hello.release
         client.is_daemon = hello.role != "client"
         client.is_coordinator = hello.role == "coordinator"
         client.level = hello.level if client.is_daemon else 0
@@ -188,7 +196,7 @@ class Service:
 
         def on_frame(_: Connection, frame: list[Any]) -> None:
             request_id, verb, body = decode_request(frame)
-            client.begin(request_id, verb)
+            client.begin(request_id, verb, body)
             try:
                 handler = verbs.get(verb)
                 if handler is None:
@@ -204,6 +212,7 @@ class Service:
 
         def on_lost(_: Connection, error: Exception | None) -> None:
             logins.disconnect(login)
+            self.clients.pop(client, None)
             self._cancel_timer(connection)
             if isinstance(error, NotAuthenticated):  # the audit log has it
                 return

@@ -8,7 +8,7 @@ the log.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftkv.machines import commands as op
 from raftkv.machines.commands import APPEND as APPEND
@@ -39,9 +39,9 @@ from raftkv.machines.group.receipts import Receipts
 from raftkv.machines.group.restores import Refill
 from raftkv.machines.group.shards import Shards
 from raftkv.machines.group.watch_reads import WatchReads
-from raftkv.machines.header import CLIENT_ID, NUMBER, SHARD
+from raftkv.machines.header import CLIENT_ID, KEY, NUMBER, SHARD
 from raftkv.machines.machine import Command, SessionedMachine
-from raftkv.machines.results import OK, RETURNED, Result
+from raftkv.machines.results import CAS_MISMATCH, CODE, LOCKED, OK, RETURNED, VERSION_MISMATCH, Result
 from raftkv.machines.rows import MAP_TIME_KEY, pack_u64, prefix_end, unpack_u64
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
 from raftkv.machines.shapes import refuse_shape
@@ -52,6 +52,8 @@ from raftkv.raft.entry import Entry, EntryKind
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
+
+_CONFLICTS: Final = (LOCKED, VERSION_MISMATCH, CAS_MISMATCH)
 
 
 class KvMachine(SessionedMachine):
@@ -213,12 +215,15 @@ class KvMachine(SessionedMachine):
         shard.writes += 1
         if command[NUMBER] == SET:
             _, _, key, value, ttl_ms, expires_ms = command
-            return self.writes.execute_set(view, shard, key, value, ttl_ms, expires_ms)
-        session_key = shard.session_prefix + command[CLIENT_ID]
-        horizon_ms = max(self._horizon_ms, shard.min_timestamp_ms)
-        result = self._sessions.answer_once(view, session_key, horizon_ms, command, self.writes.execute, shard)
-        if command[NUMBER] == op.OPERATE:
-            return self.collection_writes.with_replies(view, shard, command, result)
+            result = self.writes.execute_set(view, shard, key, value, ttl_ms, expires_ms)
+        else:
+            key, session_key = command[KEY], shard.session_prefix + command[CLIENT_ID]
+            horizon_ms = max(self._horizon_ms, shard.min_timestamp_ms)
+            result = self._sessions.answer_once(view, session_key, horizon_ms, command, self.writes.execute, shard)
+            if command[NUMBER] == op.OPERATE:
+                result = self.collection_writes.with_replies(view, shard, command, result)
+        if self.shards.samples.active:
+            self.shards.samples.applied([key], [key] if result[CODE] in _CONFLICTS else [])
         return result
 
     def _flush(self, view: Overlay) -> None:

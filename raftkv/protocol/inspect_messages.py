@@ -13,6 +13,13 @@ the user may read it. This module must never do I/O.
 from __future__ import annotations
 
 from enum import IntEnum
+from typing import Final, TypedDict
+
+SAMPLE_MS_MAX: Final = 60_000
+HOT_KEYS_MAX: Final = 100
+"""A `HotReply` has this many keys with the most reads, as many with the most writes, and with the most conflicts."""
+CLIENTS_MAX: Final = 1_000
+"""A `ClientsReply` lists this many connections: those with the most requests."""
 
 
 class InspectOp(IntEnum):
@@ -20,3 +27,77 @@ class InspectOp(IntEnum):
     HOT = 2
     SLOW = 3
     CLIENTS = 4
+
+
+class HotKey(TypedDict):
+    """The requests that one replica has counted for a key. The counts are lower bounds."""
+
+    key: bytes | None
+    shard: int
+    reads: int
+    writes: int
+    conflicts: int
+
+
+class HotReply(TypedDict):
+    """One replica's sample. No request is in the samples of two replicas. `reads` and so on count all keys.
+
+    `leads` says that the replica was the leader at the end. Only a leader counts the commands in the log.
+    """
+
+    leads: bool
+    keys: list[HotKey]
+    reads: int
+    writes: int
+    conflicts: int
+
+
+class SlowRequest(TypedDict):
+    """A request that took `total_us` in this daemon, which is the sum of the five other times.
+
+    `key` is its first key, if it `has_key`. `error` is the name of the error in its reply, if any.
+    """
+
+    age_ms: int
+    request: str
+    has_key: bool
+    key: bytes | None
+    address: str
+    user: str
+    error: str | None
+    total_us: int
+    queue_us: int
+    lock_us: int
+    disk_us: int
+    replication_us: int
+    other_us: int
+
+
+class SlowReply(TypedDict):
+    """The latest slow requests, newest first. `syncs` has (age, duration) in ms of the latest slow log writes."""
+
+    replica: int
+    threshold_us: int
+    requests: list[SlowRequest]
+    syncs: list[tuple[int, int]]
+
+
+class ConnectedClient(TypedDict):
+    """One connection. `protocol` is "native" or "redis"; a Redis client's `release` is its library, if it has said."""
+
+    address: str
+    user: str
+    protocol: str
+    release: str
+    name: str
+    age_ms: int
+    idle_ms: int
+    requests: int
+
+
+class ClientsReply(TypedDict):
+    """The connections of clients, except that of the request. `count` includes those beyond CLIENTS_MAX."""
+
+    replica: int
+    count: int
+    clients: list[ConnectedClient]

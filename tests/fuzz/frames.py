@@ -9,6 +9,7 @@ from functools import partial
 from types import SimpleNamespace
 
 from raftkv.daemons.access.logins import Logins
+from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.service import Service
 from raftkv.machines.collections import operations
 from raftkv.machines.controller import ShardMapMachine
@@ -125,7 +126,7 @@ async def serve(data):
     store = SimpleNamespace(entropy=bytes, identity=SimpleNamespace(requires_key=True))
     logins = Logins(SimpleNamespace(name="daemon", cluster_key=KEY), store, TABLE)
     logins.current.set()
-    service = Service(peers, {verb: partial(handle, verb) for verb in Verb}, "daemon", logins)
+    service = Service(peers, {verb: partial(handle, verb) for verb in Verb}, "daemon", logins, SlowLog("daemon", 0.0, float))
     connection = _Accepted(Server(service.accept, holdings=None), "fuzz")
     ignored = dict.fromkeys(("get_extra_info", "set_write_buffer_limits", "close", "abort"), ignore)
     connection.connection_made(SimpleNamespace(write=sent.append, **ignored))

@@ -36,6 +36,8 @@ class Pool:
         self.credentials = credentials
         self.cluster_id = b""
         self.ssl = ssl
+        self.address = ""
+        """The address of the daemon that forwards requests through this pool, if any."""
         self._channels: dict[str, Channel] = {}
         self._dials: dict[str, asyncio.Task[Channel]] = {}
         self.closed = False
@@ -141,7 +143,7 @@ class Pool:
         while True:
             used = self.credentials
             try:
-                hello = Hello.of_client(self.cluster_id, used)
+                hello = Hello(cluster_id=self.cluster_id, address=self.address, credentials=used)
                 return await Channel.open(address, hello, ssl=self.ssl, timeout_s=CONNECT_TIMEOUT_S)
             except NotAuthenticated as refusal:
                 if not isinstance(used, Password) or used.reread is None:

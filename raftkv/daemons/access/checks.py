@@ -6,7 +6,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.daemons.access.operations import ANYONE, COMMAND_AT, OPERATIONS, RELAYED, Operation, operation_of
+from raftkv.daemons.access.operations import ANYONE, OPERATIONS, RELAYED, Operation, fields_of, operation_of
 from raftkv.machines.commands import AUTH, TXN_DECIDE
 from raftkv.machines.header import KEY, NUMBER
 from raftkv.machines.txn_commands import SHARDS, TXID, are_shards, is_txid
@@ -43,7 +43,7 @@ def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, 
     is_relayed = verb == Verb.RELAY and len(body) > 0 and type(body[RELAY_VERB]) is int
     if is_relayed:
         verb, *body = body
-    fields = _fields_of(client, verb, body)
+    fields = fields_of(verb, body, client.decode)
     operation = operation_of(verb, fields)
     if is_relayed:
         client.forget_command()
@@ -73,15 +73,6 @@ def _is_allowed_key_request(client: ClientConnection, permissions: Permissions, 
             key = command[KEY]
             return command[NUMBER] in _KEY_COMMANDS and key.startswith(permissions.write)
     return False
-
-
-def _fields_of(client: ClientConnection, verb: int, body: list[Any]) -> list[Any]:
-    index = COMMAND_AT.get(verb)
-    if index is None:
-        return body
-    if len(body) != index + 1 or type(body[index]) is not bytes:  # further items would double the limit on decoding
-        return []
-    return client.decode(body[index])
 
 
 def _is_exempt(logins: Logins, login: Login, operation: Operation) -> bool:

@@ -96,6 +96,10 @@ class Login:
     def is_anonymous(self) -> bool:
         return self.user is None and not self.is_node
 
+    def may_see(self, key: bytes) -> bool:
+        """Whether the reply to an operator's question may name this key."""
+        return not self.hides_txids or key.startswith(self.permissions.read)
+
 
 class Logins:
     """The logins of one daemon.

@@ -7,14 +7,17 @@ has no row is refused. The check runs before the handler has validated the reque
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftkv.machines import commands as op
 from raftkv.machines.header import KEY
+from raftkv.machines.machine import decode_command
 from raftkv.machines.txn_commands import IS_COMMIT, LOCK_SHARD, PAIR_KEY, PARTS, SHARDS
 from raftkv.protocol.backup_messages import BackupOp
-from raftkv.protocol.errors import Malformed
+from raftkv.protocol.errors import Malformed, RaftKVError
 from raftkv.protocol.inspect_messages import InspectOp
+from raftkv.protocol.limits import KEY_BYTES_MAX
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import PINNED, READ_FLAGS, ReadOp, Verb
 from raftkv.protocol.pin_messages import PinOp
@@ -257,10 +260,21 @@ Relayed requests also occupy a limited number of slots, which anonymous clients 
 COMMAND_AT: Final[dict[int, int]] = {Verb.WRITE: 1, Verb.TXN: 1, Verb.CONTROL: 0}
 """Where the body has the encoded command, for verbs whose operation is the command's number."""
 _NUMBER_AT: Final[dict[int, int]] = {Verb.READ: 2, Verb.PIN: 1}
+_VOTES: Final = (OPERATIONS[Verb.TXN, op.TXN_PREPARE], OPERATIONS[Verb.TXN, op.TXN_VOTE])
+
+
+def fields_of(verb: int, body: list[Any], decode: Callable[[Any], list[Any]]) -> list[Any]:
+    """Return a request's command if the verb is in COMMAND_AT, and otherwise its body."""
+    index = COMMAND_AT.get(verb)
+    if index is None:
+        return body
+    if len(body) != index + 1 or type(body[index]) is not bytes:  # further items would double the limit on decoding
+        return []
+    return decode(body[index])
 
 
 def operation_of(verb: int, fields: list[Any]) -> Operation:
-    """Return the row of a request. `fields` is its command if the verb is in COMMAND_AT, and otherwise its body."""
+    """Return the row of a request. `fields` is the result of `fields_of`."""
     index = _NUMBER_AT.get(verb, 0)
     number = fields[index] if index < len(fields) and type(fields[index]) is int else WHOLE_VERB
     operation = OPERATIONS.get((verb, number)) or OPERATIONS.get((verb, WHOLE_VERB), UNKNOWN)
@@ -268,3 +282,16 @@ def operation_of(verb: int, fields: list[Any]) -> Operation:
     if type(flags) is int and flags & PINNED:  # any read of a snapshot renews it
         return operation._replace(needs_grant=True)
     return operation
+
+
+def first_key(verb: int, body: list[Any]) -> tuple[str, bytes | None]:
+    """Return the name of any request's operation, and the first key or prefix in it."""
+    operation = UNKNOWN
+    with suppress(RaftKVError):
+        fields = fields_of(verb, body, decode_command)
+        operation = operation_of(verb, fields)
+        needs = _parts if operation in _VOTES else operation.needs
+        for permission, key in needs(fields) if needs is not None else ():
+            if permission != NODE and len(key) <= KEY_BYTES_MAX:
+                return operation.name, key
+    return operation.name, None

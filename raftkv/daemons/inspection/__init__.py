@@ -1,6 +1,9 @@
 """Answers operators' questions about one daemon (`protocol/inspect_messages.py`).
 
-    requests  dispatches INSPECT requests
+    requests  handles INSPECT, and lists the connected clients
+    hot_keys  samples the busiest keys
+    slow_log  keeps the latest slow requests, with the time of each phase
+    traces    what is kept of a native request in flight
 
 What this package observes never influences a logged command.
 """

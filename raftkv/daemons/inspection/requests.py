@@ -1,21 +1,86 @@
-"""Handles INSPECT: passes each request to the part of the daemon that answers it."""
+"""Handles INSPECT: lists a daemon's slow requests and clients, and passes other operations to its role."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+import heapq
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
 
-from raftkv.daemons.client_connection import ClientConnection, Verb
+from raftkv.daemons.access.logins import name_of
 from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.inspect_messages import CLIENTS_MAX, ClientsReply, ConnectedClient, InspectOp
+
+if TYPE_CHECKING:
+    from raftkv.daemons.client_connection import ClientConnection, Verb
+    from raftkv.daemons.inspection.slow_log import SlowLog
+    from raftkv.daemons.options import DaemonOptions
+    from raftkv.daemons.redis.gateway import Gateway
 
 
-def inspect_verb(name: str, handlers: Mapping[int, Verb]) -> Verb:
-    """Return the handler of INSPECT. `handlers` has one for each operation, which gets the arguments as its body."""
+class InspectRequests:
+    """`of_role` has handlers by operation, which get its arguments as their body. `native()` is `Service.clients`."""
 
-    def handle(client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        handler = handlers.get(body[0]) if body and type(body[0]) is int else None
+    def __init__(
+        self,
+        options: DaemonOptions,
+        of_role: Mapping[int, Verb],
+        slow_log: SlowLog,
+        native: Callable[[], Mapping[ClientConnection, str]],
+        gateway: Callable[[], Gateway | None],
+    ) -> None:
+        self._options = options
+        self._slow_log = slow_log
+        self._native = native
+        self._gateway = gateway
+        self._handlers: dict[int, Verb] = {**of_role, InspectOp.SLOW: self._slow, InspectOp.CLIENTS: self._clients}
+
+    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+        handler = self._handlers.get(body[0]) if body and type(body[0]) is int else None
         if handler is None:
-            raise BadRequest(f"{name} does not support this INSPECT operation")
+            raise BadRequest(f"{self._options.name} does not support this INSPECT operation")
         handler(client, request_id, body[1:])
 
-    return handle
+    def _slow(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+        replica = self._options.replica
+        client.when_writable(lambda _: client.reply(request_id, self._slow_log.reply(replica, client.may_see)), None)
+
+    def _clients(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+        def answer(_: None) -> None:
+            found = [*self._native_clients(client), *self._redis_clients()]
+            listed = heapq.nlargest(CLIENTS_MAX, found, key=lambda each: each["requests"])
+            client.reply(request_id, ClientsReply(replica=self._options.replica, count=len(found), clients=listed))
+
+        client.when_writable(answer, None)
+
+    def _native_clients(self, asker: ClientConnection) -> Iterator[ConnectedClient]:
+        now_s = self._slow_log.clock()
+        for client, release in self._native().items():
+            if client is not asker:
+                yield {
+                    "address": client.login.address,
+                    "user": name_of(client.login),
+                    "protocol": "native",
+                    "release": release,
+                    "name": "",
+                    "age_ms": int(1000 * (now_s - client.opened_s)),
+                    "idle_ms": int(1000 * (now_s - client.active_s)),
+                    "requests": client.requests,
+                }
+
+    def _redis_clients(self) -> Iterator[ConnectedClient]:
+        gateway = self._gateway()
+        if gateway is None:
+            return
+        now_s = gateway.now_s()
+        for session in gateway.sessions:
+            library = [session.library[field] for field in (b"LIB-NAME", b"LIB-VER") if field in session.library]
+            yield {
+                "address": session.peername,
+                "user": name_of(session.login),
+                "protocol": "redis",
+                "release": b" ".join(library).decode(),
+                "name": session.name.decode(),
+                "age_ms": int(1000 * (now_s - session.opened_s)),
+                "idle_ms": int(1000 * (now_s - session.active_s)),
+                "requests": session.requests,
+            }

@@ -9,20 +9,19 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 from raftkv.daemons.access.logins import Login
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.histogram import LAG_BOUNDS_S, LONG_BOUNDS_S, REQUEST_BOUNDS_S, SYNC_BOUNDS_S, Histogram
+from raftkv.daemons.inspection.slow_log import SlowLog
+from raftkv.daemons.inspection.traces import Clock
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.transport.connection import Connection
 from raftkv.storage.disk import DiskFile, Done, OsDisk
 from raftkv.storage.rocks import RocksEngine
-
-Clock = Callable[[], float]
-"""Returns the seconds since some instant, with a resolution well below a request's duration."""
 
 LAG_PERIOD_S = 0.5
 """How often it is measured how late the event loop runs its timers."""
@@ -45,35 +44,24 @@ class VerbMeter(Histogram):
 class RequestMeter:
     """The meters of all verbs, which are the kinds of requests. Requests with an unknown verb count for verb 0."""
 
-    def __init__(self, clock: Clock) -> None:
-        self.clock = clock
+    def __init__(self) -> None:
         self.verbs = {0: VerbMeter(), **{int(verb): VerbMeter() for verb in Verb}}
 
-    def client(self, connection: Connection, login: Login) -> MeteredConnection:
-        return MeteredConnection(connection, login, self)
+    def client(self, connection: Connection, login: Login, slow_log: SlowLog) -> MeteredConnection:
+        return MeteredConnection(connection, login, slow_log, self)
 
 
 class MeteredConnection(ClientConnection):
-    """A client's connection that measures how long its requests take. That costs well below a microsecond for each."""
+    """A client's connection that counts its requests in histograms."""
 
-    __slots__ = ("_began", "_clock", "_verbs")
+    __slots__ = ("_verbs",)
 
-    def __init__(self, connection: Connection, login: Login, meter: RequestMeter) -> None:
-        super().__init__(connection, login)
-        self._clock = meter.clock
+    def __init__(self, connection: Connection, login: Login, slow_log: SlowLog, meter: RequestMeter) -> None:
+        super().__init__(connection, login, slow_log)
         self._verbs = meter.verbs
-        self._began: dict[int, tuple[VerbMeter, float]] = {}
 
-    def begin(self, request_id: int, verb: int) -> None:
-        """Note the time at which a request has come in."""
-        self._began[request_id] = (self._verbs.get(verb) or self._verbs[0], self._clock())
-
-    def end(self, request_id: int, code: int) -> None:
-        begun = self._began.pop(request_id, None)
-        if begun is None:  # a client that gave two requests the same id
-            return
-        meter, began_s = begun
-        took_s = self._clock() - began_s
+    def measure(self, verb: int, took_s: float, code: int) -> None:
+        meter = self._verbs.get(verb) or self._verbs[0]
         meter.counts[bisect_left(meter.bounds, took_s)] += 1
         meter.total += took_s
         if code:
@@ -174,7 +162,7 @@ class Meters:
     """All meters of one process."""
 
     def __init__(self, clock: Clock) -> None:
-        self.requests = RequestMeter(clock)
+        self.requests = RequestMeter()
         self.disk = MeteredDisk(clock)
         self.engine = EngineMeter(clock)
         self.loop = LoopMeter(clock)

@@ -12,6 +12,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.daemons.access.node import node_key
 from raftkv.daemons.control import known_controllers
 from raftkv.daemons.group_calls import named_client
+from raftkv.daemons.inspection.slow_log import RECORDS_DEFAULT, SlowLog
 from raftkv.daemons.redis.blocking import BlockingCommands
 from raftkv.daemons.redis.execution.census import Census
 from raftkv.daemons.redis.execution.command import Command, Kind
@@ -65,6 +66,7 @@ class Gateway:
         role: ShardKvRole,
         store: Store,
         logins: Logins,
+        slow_log: SlowLog,
         tasks: Tasks,
         rng: random.Random,
         pid: int,
@@ -75,6 +77,7 @@ class Gateway:
         self.options = options
         self.role = role
         self.logins = logins
+        self.slow_log = slow_log
         self.tasks = tasks
         self.pid = pid
         self._store = store
@@ -95,6 +98,7 @@ class Gateway:
             rng=rng,
             cluster_key=logins.forwarding_key,
         )
+        kv._cluster.pool.address = options.address
         kv._cluster.router.more_controllers = lambda: role.machine.shards.addresses.controllers
         self.pool = Pool(launch_worker, tasks)
         serves = (lambda key: local.shard_here(key) >= 0) if self.is_cluster else None
@@ -129,6 +133,9 @@ class Gateway:
         self.census = Census(self.scanner, self.tasks)
         self.sources = Sources()
         self.pause.end()
+        self.slow_log.records.clear()
+        self.slow_log.resize(RECORDS_DEFAULT)
+        self.slow_log.threshold_s = self.options.slow_threshold_s
         self.connections_max = CONNECTIONS_MAX
         self.connections_received = self.connections_rejected = self.commands_processed = 0
 

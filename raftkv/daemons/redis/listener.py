@@ -26,6 +26,7 @@ from raftkv.protocol.transport.descriptors import backlog
 
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Logins
+    from raftkv.daemons.inspection.slow_log import SlowLog
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
@@ -48,6 +49,7 @@ class RedisListener:
         role: ShardKvRole,
         store: Store,
         logins: Logins,
+        slow_log: SlowLog,
         tasks: Tasks,
         rng: random.Random,
         pid: int,
@@ -55,7 +57,9 @@ class RedisListener:
         launch_worker: Launch | None = None,
     ) -> None:
         launch = launch_worker or ProcessWorker.launch
-        self.gateway = Gateway(options, role, store, logins, tasks, rng, pid, launch, _answer_broadcast, _answer_worker)
+        self.gateway = Gateway(
+            options, role, store, logins, slow_log, tasks, rng, pid, launch, _answer_broadcast, _answer_worker
+        )
         self._holdings = holdings
         self._server: asyncio.Server | None = None
 

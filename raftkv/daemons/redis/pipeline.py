@@ -18,8 +18,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, final
 
 from raftkv.client.rpc.deadlines import set_task_deadline
+from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.redis.admission import admit
-from raftkv.daemons.redis.commands import pubsub, scripts, transactions
+from raftkv.daemons.redis.commands import pubsub, scripts, slowlog, transactions
 from raftkv.daemons.redis.execution.command import COSTLY_MAX, Command, Kind, no_collections
 from raftkv.daemons.redis.execution.local import LOAD_STEP
 from raftkv.daemons.redis.execution.queues import SCRIPTS_MAX
@@ -90,6 +91,10 @@ class Pipeline:
         """The requests before this position have waited for HOLD_S."""
         self._large_read: Command | None = None
         """The command in flight, if a worker is to run it in case it reads too much for the event loop."""
+        self._slow_log: SlowLog = gateway.slow_log
+        self._timed: Command | None = None
+        """The first command of the run that began at `_began_s`. Blocking commands aren't timed."""
+        self._began_s = 0.0
 
     def discard(self) -> None:
         """Break the reference cycles of a lost connection. Collecting thousands at once would stall the event loop."""
@@ -126,11 +131,13 @@ class Pipeline:
                 pass
             elif command.spec.is_plain:
                 route = route_of(self._executor, command)
+                self._timed, self._began_s = command, self._slow_log.clock()
                 self.is_busy = True
                 if (command.spec.is_collection and route is not Route.OPERATE) or command.kind is Kind.TRANSACTION:
                     self._large_read = command
                 self._runs.start(route, self._gather(command, route))
             else:
+                self._timed, self._began_s = command, self._slow_log.clock()
                 self._start_other(command)
         except Refusal as refusal:
             if request[0].lower() in HTTP_LINES:
@@ -279,6 +286,9 @@ class Pipeline:
                 except Refusal as moved:
                     results = [moved.with_traceback(None)]
         self.is_busy = False
+        timed, self._timed = self._timed, None
+        if timed is not None and results and self._slow_log.clock() - self._began_s >= self._slow_log.threshold_s:
+            slowlog.add(self._slow_log, self._session, timed, results[-1], self._began_s)
         if self._session.script_lacks:
             self._session.script_lacks.clear()
         if self._session.client is not None:
@@ -324,6 +334,7 @@ class Pipeline:
         if session.client is None:
             return
         self.queue.popleft()
+        session.requests += 1
         if self._audited or self._overdue:
             self._audited, self._overdue = max(0, self._audited - 1), max(0, self._overdue - 1)
         if session.silent_for:

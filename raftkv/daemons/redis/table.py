@@ -22,6 +22,7 @@ from raftkv.daemons.redis.commands import (
     scans,
     scripts,
     server,
+    slowlog,
     strings,
     transactions,
 )  # fmt: skip
@@ -197,6 +198,9 @@ SPECS: Final = (
     }),
     Spec("config", -2, Kind.NODE, "noscript loading stale", server.config, subcommands={
         "get": (-3, USER), "set": (-4, ADMIN), "resetstat": (2, ADMIN),
+    }),
+    Spec("slowlog", -2, Kind.NODE, "noscript loading stale", slowlog.slowlog, subcommands={
+        "get": (-2, MONITOR), "len": (2, MONITOR), "reset": (2, ADMIN),
     }),
     Spec("info", -1, Kind.NODE, "loading stale", server.info, needs=USER),
     Spec("role", 1, Kind.NODE, f"noscript {_NOW}", server.role, needs=USER),

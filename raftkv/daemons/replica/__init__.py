@@ -5,6 +5,7 @@
     writes        the queue of commands to propose, and the callers that wait for results
     reads         the queue of reads that wait until the applied state is recent enough
     delays        measures how long clients' requests queue, so that migrations can yield to them
+    timeline      times log writes and quorum rounds, to explain slow requests
     waiting       callbacks that deliver the result of a command or read
     applying      applies committed entries to the state machine and the engine
     prefetch      reads the headers of many rows in slices, before a request needs them

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.daemons.replica.delays import QueueingDelay
+from raftkv.daemons.replica.timeline import Batch, Timeline
 from raftkv.daemons.replica.waiting import Waiter, deliver_to_all
 from raftkv.protocol.errors import NotLeader, RaftKVError
 from raftkv.raft import errors as refusal
@@ -33,7 +34,10 @@ class ReadQueue:
     this replica begins as the leader. Those in `forwarded` wait for a round that it asks its leader for.
     """
 
-    def __init__(self, raft: Raft, now_ms: Callable[[], int], not_leader: Callable[[], NotLeader]) -> None:
+    def __init__(
+        self, raft: Raft, now_ms: Callable[[], int], not_leader: Callable[[], NotLeader], timeline: Timeline
+    ) -> None:
+        self._timeline = timeline
         self._raft = raft
         self._now_ms = now_ms
         self._not_leader = not_leader
@@ -45,8 +49,8 @@ class ReadQueue:
         self.delay = QueueingDelay()
         self.client_queued_ms = 0
         """When the first client's read in `own` was queued; 0 if there is none."""
-        self._times: dict[int, tuple[int, int]] = {}
-        """By round, for `delay`: when it began, and its `client_queued_ms`."""
+        self._times: dict[int, Batch] = {}
+        """The times of each round. A forwarded one doesn't count for `delay`, so its `began_ms` is -1."""
 
     @property
     def is_full(self) -> bool:
@@ -93,17 +97,19 @@ class ReadQueue:
             deliver_to_all(reads, self._not_leader())
         else:
             self.rounds[number] = reads
-            if not forward:
-                self._times[number] = (now_ms, self.client_queued_ms)
+            self._times[number] = self._timeline.begin(-1 if forward else now_ms, self.client_queued_ms)
 
     def release(self, first: int, last: int) -> None:
         """Let the reads of rounds `first` to `last` go on: the applied state is fresh enough for them."""
         for number in range(first, last + 1):
             times = self._times.pop(number, None)
             if times is not None:
-                began_ms, client_queued_ms = times
-                self.delay.observe(self._now_ms(), began_ms, client_queued_ms)
+                times.disk_s, times.quorum_s = 0.0, self._timeline.waited_s(times)
+                if times.began_ms >= 0:
+                    self.delay.observe(self._now_ms(), times.began_ms, times.client_queued_ms)
+            self._timeline.answering = times
             deliver_to_all(self.rounds.pop(number, []), None)
+            self._timeline.answering = None
 
     def fail(self, first: int, last: int) -> None:
         """Refuse the reads of rounds `first` to `last`: there is no leader, or it has changed."""

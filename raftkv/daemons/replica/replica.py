@@ -29,6 +29,7 @@ from raftkv.daemons.replica.halts import Halts
 from raftkv.daemons.replica.pulse import Pulse
 from raftkv.daemons.replica.reads import ReadQueue
 from raftkv.daemons.replica.snapshots import SnapshotTransfers
+from raftkv.daemons.replica.timeline import Timeline
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.tasks import Tasks
@@ -135,8 +136,9 @@ class Replica:
         self.compaction = Compaction(
             self, machine, self.snapshots, self.catch_up, tasks, snapshot_bytes, snapshot_entries
         )
-        self.writes = WriteQueue(raft, self.now_ms, self.not_leader)
-        self.reads = ReadQueue(raft, self.now_ms, self.not_leader)
+        self.timeline = Timeline(lambda: not self.idle)
+        self.writes = WriteQueue(raft, self.now_ms, self.not_leader, self.timeline)
+        self.reads = ReadQueue(raft, self.now_ms, self.not_leader, self.timeline)
         self.applier = Applier(
             name,
             store,
@@ -444,11 +446,15 @@ class Replica:
     def _persist(self, action: act.Persist) -> None:
         # A backlog must not block an election, or the new leader's first entry, without which it can't serve reads.
         is_urgent = action.hard_state is not None or any(entry.kind == EntryKind.NOOP for entry in action.entries)
-        self.store.wal.append(action.hard_state, action.entries, partial(self._persisted, action.seq, is_urgent))
+        persisted = partial(self._persisted, action.seq, action.entries[-1].index if action.entries else 0, is_urgent)
+        self.timeline.sync_began(action.seq)
+        self.store.wal.append(action.hard_state, action.entries, persisted)
 
-    def _persisted(self, seq: int, is_urgent: bool) -> None:
+    def _persisted(self, seq: int, last_index: int, is_urgent: bool) -> None:
+        self.timeline.synced(seq)
         if self._stopped:
             return
+        self.writes.synced(last_index)
         if self.has_backlog() and not is_urgent:
             self._withheld_seq = seq
         else:
@@ -496,6 +502,7 @@ class Replica:
     def _commit(self, action: act.Commit) -> None:
         applier, writes = self.applier, self.writes
         applier.add(action.entries)
+        writes.committed(self.raft.commit_index)
         if applier.is_scheduled or applier.is_stalled:
             return
         if self.raft.role == "leader":

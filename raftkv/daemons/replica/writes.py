@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from raftkv.daemons.replica.delays import QueueingDelay
+from raftkv.daemons.replica.timeline import PENDING, Batch, Timeline
 from raftkv.daemons.replica.waiting import Deliver, Waiter
 from raftkv.machines.header import NUMBER
 from raftkv.protocol.errors import Busy, NotLeader, OutcomeUnknown, RaftKVError
@@ -61,7 +62,10 @@ class WriteQueue:
     `now_ms()` is the runtime's clock, `not_leader()` makes the refusal where this replica doesn't lead.
     """
 
-    def __init__(self, raft: Raft, now_ms: Callable[[], int], not_leader: Callable[[], NotLeader]) -> None:
+    def __init__(
+        self, raft: Raft, now_ms: Callable[[], int], not_leader: Callable[[], NotLeader], timeline: Timeline
+    ) -> None:
+        self._timeline = timeline
         self._raft = raft
         self._now_ms = now_ms
         self._not_leader = not_leader
@@ -87,8 +91,8 @@ class WriteQueue:
         self.background: frozenset[int] = frozenset()
         """The numbers of the commands that don't count as clients' requests."""
         self._client_queued_ms = 0
-        self._times: dict[int, tuple[int, int]] = {}
-        """By index, for `delay`: when an entry was proposed, and when its first client command was queued."""
+        self._times: dict[int, Batch] = {}
+        """The times of each entry in `_logged` that came through this queue."""
 
     # ---- before the log
 
@@ -202,7 +206,7 @@ class WriteQueue:
                 error = self._not_leader()
             else:
                 self._logged[entry.index] = (entry.term, waiters)
-                self._times[entry.index] = (now_ms, client_queued_ms)
+                self._times[entry.index] = self._timeline.begin(now_ms, client_queued_ms)
                 self._proposed_ms = now_ms
                 continue
             self._fail(waiters, error)
@@ -270,6 +274,16 @@ class WriteQueue:
         """
         self._logged[entry.index] = (entry.term, [(deliver, token)])
 
+    def synced(self, last_index: int) -> None:
+        for index, times in self._times.items():
+            if index <= last_index and times.disk_s == PENDING:
+                times.disk_s = self._timeline.waited_s(times)
+
+    def committed(self, last_index: int) -> None:
+        for index, times in self._times.items():
+            if index <= last_index and times.quorum_s == PENDING:
+                times.quorum_s = self._timeline.waited_s(times)
+
     def answer(self, entry: Entry, results: list[list[Any]]) -> None:
         """Give the results of an entry that has been applied to the callers who wait for them."""
         waiting = self._logged.pop(entry.index, None)
@@ -278,11 +292,12 @@ class WriteQueue:
         term, waiters = waiting
         times = self._times.pop(entry.index, None)
         if times is not None:
-            proposed_ms, client_queued_ms = times
-            self.delay.observe(self._now_ms(), proposed_ms, client_queued_ms)
+            self.delay.observe(self._now_ms(), times.began_ms, times.client_queued_ms)
         if term == entry.term:
+            self._timeline.answering = times
             for (deliver, token), result in zip(waiters, results, strict=True):
                 deliver(token, result)
+            self._timeline.answering = None
         else:
             self._fail(waiters, OutcomeUnknown("this write (another leader's entry replaced it in the log)"))
 

@@ -79,6 +79,8 @@ class AdvisoryLocks:
             waiter = self._waiters[txid] = Waiter(txid, keys, client)
             self._positions += len(keys)
             for key in keys:
+                if key in self.queues:
+                    self._machine.shards.samples.conflict(key)
                 self.queues.setdefault(key, {})[waiter] = None
         elif keys != waiter.keys:  # their shard has moved here since the client sorted its keys by group
             client.reply(request_id, [])

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Hashable, Sequence
 
+from raftkv.daemons.inspection.traces import Trace
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 
@@ -24,9 +25,12 @@ Written = Sequence[tuple[int, bytes]]
 class WaitingRequest:
     """A request in a queue: `is_blocked` says whether it must wait on, `go_on` tries it again, `give_up` refuses it."""
 
-    __slots__ = ("give_up", "go_on", "is_blocked", "timer", "written")
+    __slots__ = ("give_up", "go_on", "is_blocked", "timer", "trace", "written")
 
-    def __init__(self, is_blocked: Callable[[], bool], go_on: Step, give_up: Step, written: Written) -> None:
+    def __init__(
+        self, trace: Trace, is_blocked: Callable[[], bool], go_on: Step, give_up: Step, written: Written
+    ) -> None:
+        self.trace = trace
         self.written = written
         self.is_blocked = is_blocked
         self.go_on = go_on
@@ -65,6 +69,7 @@ class LockWaits:
     def wait(
         self,
         awaited: Hashable,
+        trace: Trace,
         deadline_s: float,
         is_blocked: Callable[[], bool],
         go_on: Step,
@@ -79,7 +84,8 @@ class LockWaits:
         if self._count >= WAITING_MAX or deadline_s <= self._loop.time():
             give_up()
             return
-        request = WaitingRequest(is_blocked, go_on, give_up, written)
+        trace.begin_lock_wait()
+        request = WaitingRequest(trace, is_blocked, go_on, give_up, written)
         request.timer = self._loop.call_at(deadline_s, self._waited_enough, awaited, request)
         self._queues.setdefault(awaited, {})[request] = None
         self._count += 1
@@ -105,6 +111,7 @@ class LockWaits:
         queue = self._queues.pop(awaited)
         self._count -= len(queue)
         for request in queue:
+            request.trace.end_lock_wait()
             if request.timer is not None:
                 request.timer.cancel()
         return list(queue)
@@ -119,4 +126,5 @@ class LockWaits:
         self._count -= 1
         if not queue:
             del self._queues[awaited]
+        request.trace.end_lock_wait()
         request.give_up()

@@ -158,7 +158,7 @@ class ReadRequests:
         is_blocked = partial(is_prepared, shard, refusal.txn)
         retry = partial(client.when_writable, self._answer, (client, request_id, request, deadline_s))
         refuse = partial(client.refuse, request_id, refusal)
-        self._waits.wait((shard, refusal.txn, "read"), deadline_s, is_blocked, retry, refuse)
+        self._waits.wait((shard, refusal.txn, "read"), client.trace(request_id), deadline_s, is_blocked, retry, refuse)
 
     # ---- keys
 
@@ -223,6 +223,7 @@ class ReadRequests:
             self.advisory.release(request.txid)
             client.reply(request_id, [])
         elif self._machine.serves(request.shard):
+            client.trace(request_id).begin_lock_wait()
             self.advisory.acquire(client, request_id, request.txid, request.keys)
         else:
             raise self._serving.not_served(request.shard)

@@ -17,6 +17,7 @@ import msgpack
 
 from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.failpoints import Failpoints
+from raftkv.daemons.inspection.hot_keys import HotKeys
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.prefetch import PrefetchQueue
@@ -59,6 +60,7 @@ from raftkv.machines.restore_commands import refuse_backup_fields
 from raftkv.machines.results import raise_if_refused
 from raftkv.protocol import messages
 from raftkv.protocol.errors import BadRequest, show
+from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.messages import decode_control_body, decode_drain_body
 from raftkv.protocol.status import ShardKvStatus
 from raftkv.protocol.txn_messages import decode_txn_body
@@ -129,7 +131,7 @@ class ShardKvRole:
             messages.Verb.WATCH: self.watches.handle,
             messages.Verb.PIN: self.pins.handle,
         }
-        self.inspections: dict[int, Verb] = {}
+        self.inspections: dict[int, Verb] = {InspectOp.HOT: HotKeys(machine.shards, tasks).handle}
         """The handlers of the INSPECT operations that concern shards."""
 
     def attach(self, replica: Replica) -> None:
@@ -232,6 +234,7 @@ class ShardKvRole:
                 self._purges.start()
         elif self._follower_task is not None:
             self._stop_leading()
+        self.machine.shards.samples.leads = role == "leader"
         self._transactions.clear()
         self.pins.role_changed()
         self.watches.role_changed(role == "leader")

@@ -268,7 +268,8 @@ class Transactions:
         is_blocked = partial(self._machine.participants.is_prepared, *holder)
         again, submit = partial(self._commit, request), partial(self._submit, request)
         written = [(part[PART_SHARD], key) for part in request.command[PARTS] for key, _ in part[PART_WRITES]]
-        self._waits.wait((*holder, "commit"), request.deadline_s, is_blocked, again, submit, written)
+        trace = request.client.trace(request.request_id)
+        self._waits.wait((*holder, "commit"), trace, request.deadline_s, is_blocked, again, submit, written)
 
     def _lock(self, request: Request) -> None:
         assert self.replica is not None
@@ -288,7 +289,8 @@ class Transactions:
         is_blocked = partial(self._machine.participants.holds_locks, shard, holder)
         give_up = partial(request.client.refuse, request.request_id, Locked(holder))
         again, written = partial(self._lock, request), [(shard, key) for key in request.command[LOCK_KEYS]]
-        self._waits.wait((shard, holder), request.deadline_s, is_blocked, again, give_up, written)
+        trace = request.client.trace(request.request_id)
+        self._waits.wait((shard, holder), trace, request.deadline_s, is_blocked, again, give_up, written)
 
 
 def _shards_of(command: Command) -> list[int]:

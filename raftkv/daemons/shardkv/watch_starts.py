@@ -64,6 +64,7 @@ class WatchStarts:
             if may_write(self._machine, shard, txid, keys):
                 self._waits.wait(
                     (shard, txid, "read"),
+                    client.trace(request_id),
                     deadline_s,
                     partial(self._machine.participants.is_prepared, shard, txid),
                     partial(self._answer, start, seen, prepared, deadline_s),

@@ -82,6 +82,7 @@ class WriteRequests:
         if command[NUMBER] == DELETE_SLICE:
             self._slices.add(client, request_id, command)
         elif self._waits and self._waits.has_queue((command[SHARD], command[KEY])):
+            self._machine.shards.samples.conflict(command[KEY])
             self._wait_for_lock(writing, None)  # behind the earlier writes
         else:
             self._serving.require_replica().submit(raw, command, self._answer, writing)
@@ -110,4 +111,5 @@ class WriteRequests:
 
         deadline_s = deadline_s or self._waits.deadline_s()
         blocked_by = partial(self._machine.participants.writer_blocked_by, shard, key)
-        self._waits.wait((shard, key), deadline_s, lambda: blocked_by() is not None, retry, refuse, [(shard, key)])
+        trace = client.trace(request_id)
+        self._waits.wait((shard, key), trace, deadline_s, lambda: bool(blocked_by()), retry, refuse, [(shard, key)])

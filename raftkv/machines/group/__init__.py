@@ -11,6 +11,7 @@ Keys:
     receipts       the elements that blocking pops have taken, and large replies
     header_reads   predicts which rows a request reads only for their headers
     delete_marks   the versions of recently deleted keys, for Redis' WATCH
+    key_samples    counts requests by key, while an operator samples them
     history        the recent changes, in memory; watch_reads answers watchers' polls from them
 
 Shards:

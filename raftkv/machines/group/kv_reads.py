@@ -76,8 +76,12 @@ class Reads:
         if shard is None:
             raise self._placement.wrong_group(number)
         shard.reads += 1
+        samples = self._shards.samples
+        if samples.active:
+            samples.read(key)
         writer = shard.locks.writers.get(key)
         if writer is not None and not may_be_stale:
+            samples.conflict(key)
             raise errors.Locked(writer)
         return shard
 
@@ -93,6 +97,7 @@ class Reads:
     ) -> tuple[list[list[Any]], bool | bytes]:
         """Return a page of the shard's keys that begin with `prefix` and follow `after_key`; see `Keyspace.page`."""
         shard = self._placement.served(number)
+        shard.reads += 1
         page, more = self._keyspace.page(engine, shard, prefix, after_key, max_pairs, max_bytes, skips_max)
         last_key = page[-1][_PAIR_KEY] if more is True else more or None
         for key, txid in shard.locks.writers.items():

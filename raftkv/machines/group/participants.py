@@ -547,6 +547,7 @@ class Participants:
                 else:
                     victims.add(lock.txid)
             if holder is not None:
+                self._shards.samples.applied([], [key])
                 return [LOCKED, holder]
         for victim in sorted(victims):
             self._finish(view, shard, victim, None)
@@ -675,9 +676,14 @@ class Participants:
                 if held is not None or not is_as_read(version, found):
                     conflicts.append(key)
             conflicts += [key for key, _ in part[PART_WRITES] if locks.of_write(key, now, txid) is not None]
+            shard.writes += len(part[PART_WRITES])
         if conflicts:
-            return sorted(set(conflicts))[:CONFLICT_KEYS_MAX]
-        return self.ranges.conflicts(view, txid, parts) or self._digest_conflicts(view, parts)
+            conflicts = sorted(set(conflicts))[:CONFLICT_KEYS_MAX]
+        else:
+            conflicts = self.ranges.conflicts(view, txid, parts) or self._digest_conflicts(view, parts)
+        if self._shards.samples.active:
+            self._shards.samples.applied([key for part in parts for key, _ in part[PART_WRITES]], conflicts)
+        return conflicts
 
     def _digest_conflicts(self, view: Overlay, parts: Parts) -> list[bytes]:
         """Return the first key whose operations don't give the replies that the transaction expects, if any."""

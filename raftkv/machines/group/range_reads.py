@@ -58,6 +58,7 @@ class RangeReads:
             if shard is None or heads_bytes > HEADS_BYTES_MAX:
                 page.unserved.append(number)
                 continue
+            shard.reads += 1
             locked = prepared_writes(shard, prefix, low, high)
             if locked:
                 key = max(locked) if is_reverse else min(locked)
@@ -140,6 +141,7 @@ class RangeReads:
             if shard is None or page.resume is not None:
                 page.unserved.append(number)
                 continue
+            shard.reads += 1
             stop, skips = keyspace.reach(engine, shard, request.prefix, request.low, request.high, skips_left)
             skips_left -= skips
             locked = min(prepared_writes(shard, request.prefix, request.low, stop or request.high), default=None)

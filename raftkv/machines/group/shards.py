@@ -12,6 +12,7 @@ import msgpack
 
 from raftkv.machines.addresses import Addresses
 from raftkv.machines.group.history import History
+from raftkv.machines.group.key_samples import KeySamples
 from raftkv.machines.group.locks import ShardLocks
 from raftkv.machines.results import Result
 from raftkv.machines.rows import (
@@ -68,8 +69,9 @@ class Shard:
     Only reads depend on it, so it isn't stored. None, as after a restart or a migration, means `last_delete_revision`
     for all buckets. `has_marks` says that the floor row of the delete marks is known to exist.
 
-    `reads` counts the keys that this replica has read for clients, and `writes` those in the commands that it has
-    applied. Both restart at 0 with the object. They differ between replicas, so no command may depend on them.
+    `reads` counts the keys and ranges that this replica has read for clients, and `writes` the keys in the commands
+    that it has applied. Both restart at 0 with the object. They differ between replicas, so no command may depend on
+    them.
     """
 
     __slots__ = (
@@ -135,7 +137,7 @@ class Shards:
     - `changes` is a counter that advances whenever the migration driver may have new work.
     - `addresses` has the logged addresses of the controllers and other groups. `groups` has the latest known addresses
       of each group in the latest configuration.
-    - `history` has the recent changes of keys, and markers for migrations.
+    - `history` has the recent changes of keys, and markers for migrations. `samples` counts requests by key.
     - `floor_ms` is the cluster time at which all shards were last discarded. It is the minimum timestamp of every shard
       that is first assigned afterwards.
     - `time_ms` is group time: the timestamp of the last applied entry. Each shard has a *clock*, which migrates with
@@ -159,6 +161,7 @@ class Shards:
         """A cache for `addresses_of`: the addresses of groups that have left the shard map."""
         self.addresses = Addresses()
         self.history = History()
+        self.samples = KeySamples()
         self.changes = 0
         self.level = 0
         self.map_time_ms = 0
@@ -210,7 +213,7 @@ class Shards:
 
     def copy_served(self, live: Shards) -> None:
         """Take what reads need from `live`: its served shards without their locks, and its clocks, which then stop."""
-        self.config, self.owners = live.config, live.owners
+        self.config, self.owners, self.samples = live.config, live.owners, live.samples
         self.time_ms, self.absent_mark = live.time_ms, live.absent_mark
         for number, shard in live.serving.items():
             self.here[number] = self.serving[number] = Shard(number, unpack_meta(shard.meta_row()), self.level)

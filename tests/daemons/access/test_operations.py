@@ -14,6 +14,7 @@ from raftkv.daemons.access import checks
 from raftkv.daemons.access.logins import Login
 from raftkv.daemons.access.operations import COMMAND_AT, OPERATIONS, WHOLE_VERB
 from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.machines import commands as op
 from raftkv.machines.collections.operations import encode_operations
 from raftkv.machines.commands import CONTROLLER_COMMANDS, GROUP_COMMANDS, Sender
@@ -343,7 +344,7 @@ def outcome(grants: dict[bytes, int], verb: int, body: list[Any]) -> bool | type
 
     login = Login("h:1", None, lambda _: None)
     login.user, login.permissions = User((), grants), Permissions(grants)
-    client = ClientConnection(cast(Any, SimpleNamespace(send=len)), login)
+    client = ClientConnection(cast(Any, SimpleNamespace(send=len)), login, SlowLog("test", 1.0, float))
     logins = SimpleNamespace(is_ready=True, is_enforced=bool, refuse=refuse, locked_keys=lambda *_: ())
     try:
         return checks.check(cast(Any, logins), client, 1, verb, body) is not None

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from raftkv.daemons.access.logins import Login
+from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.metrics.meters import EngineMeter, LoopMeter, MeteredDisk, RequestMeter
 from raftkv.daemons.service import Service
 from raftkv.protocol.errors import Busy, Conflict
@@ -37,12 +38,12 @@ class FakePeers:
     hello = SimpleNamespace(for_client=Hello.of_client)
 
 
-def admit(verbs: dict[int, Any], *make_client: Any) -> FakeConnection:
+def admit(verbs: dict[int, Any], clock: Any, *make_client: Any) -> FakeConnection:
     """Return the connection of a client, with authentication off."""
     logins: Any = SimpleNamespace(is_enforced=lambda login: False)
     connection, login = FakeConnection(), Login("test", None, lambda error: None)
     login.permissions, login.is_checked = EVERYTHING, False
-    service = Service(cast(Any, FakePeers()), verbs, "test", logins, *make_client)
+    service = Service(cast(Any, FakePeers()), verbs, "test", logins, SlowLog("test", 1.0, clock), *make_client)
     service._admit_client(cast(Connection, connection), Hello.of_client(), login)
     return connection
 
@@ -58,7 +59,7 @@ class Clock:
 def test_requests_are_counted_by_verb_and_outcome_and_timed() -> None:
     async def run() -> None:
         clock, kept = Clock(), []
-        meter = RequestMeter(clock)
+        meter = RequestMeter()
 
         def write(client: Any, request_id: int, body: list[Any]) -> None:
             kept.append((client, request_id))
@@ -66,7 +67,7 @@ def test_requests_are_counted_by_verb_and_outcome_and_timed() -> None:
         def busy(client: Any, request_id: int, body: list[Any]) -> None:
             raise Busy("too much")
 
-        connection = admit({Verb.WRITE: write, Verb.READ: busy}, meter.client)
+        connection = admit({Verb.WRITE: write, Verb.READ: busy}, clock, meter.client)
         for request_id in (1, 2, 3, 4):
             connection.on_frame(connection, [10, request_id, int(Verb.WRITE)])
         connection.on_frame(connection, [10, 5, int(Verb.READ)])
@@ -93,7 +94,7 @@ def test_requests_are_counted_by_verb_and_outcome_and_timed() -> None:
 
 def test_without_a_meter_nothing_is_noted() -> None:
     async def run() -> None:
-        connection = admit({Verb.WRITE: lambda s, r, b: s.deliver(r, [0])})
+        connection = admit({Verb.WRITE: lambda s, r, b: s.deliver(r, [0])}, Clock())
         connection.on_frame(connection, [10, 1, int(Verb.WRITE)])
         assert connection.sent[1:] == [encode_reply(1, [0])]
 

@@ -15,6 +15,7 @@ import hiredis
 
 from raftkv.client.rpc.deadlines import Deadline
 from raftkv.daemons.access.logins import Logins
+from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.redis.admission import admit
 from raftkv.daemons.redis.connection import RedisConnection
@@ -299,7 +300,10 @@ class RedisRig:
         role, rng = cast(Any, self.role), random.Random(1)
         self.logins = Logins(replace(options, cluster_key=ClusterKey([b"k" * 32])), self.rig.store, role.machine.users)
         self.logins.confirm()
-        listener = RedisListener(options, role, store, self.logins, tasks, rng, 1, self.holdings, _launch_inline)
+        slow_log = SlowLog("rig", options.slow_threshold_s, asyncio.get_running_loop().time)
+        listener = RedisListener(
+            options, role, store, self.logins, slow_log, tasks, rng, 1, self.holdings, _launch_inline
+        )
         self.gateway = listener.gateway
         self.executor = self.gateway.executor
         self.remote = FakeRemote(self.gateway)

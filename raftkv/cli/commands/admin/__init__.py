@@ -9,6 +9,7 @@ status             Status: polls the cluster; replica_health, shard_health and n
 redundancy         warns of groups that would not survive the loss of a replica, host or zone
 past_owners        finds, for Status, the former owners that still hold a shard's data
 open_transactions  Txns
+hot, slow, clients Hot, Slow and Clients
 members            Replace, Add, Remove and Lead
 upgrade            Upgrade
 verify             Verify

@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING
 from raftkv.cli.command_table import Argument, Call, Command, Option
 from raftkv.cli.commands.admin.arguments import parse_gids, parse_groups, parse_number
 from raftkv.cli.commands.admin.backup_table import BACKUP, RESTORE
+from raftkv.cli.commands.admin.clients import CLIENTS
+from raftkv.cli.commands.admin.hot import HOT
+from raftkv.cli.commands.admin.slow import SLOW
 from raftkv.cli.commands.admin.users_table import USER_COMMANDS
 from raftkv.cli.commands.admin.verify import VERIFY
 from raftkv.cli.exit_codes import LocalFailure, UsageError
@@ -438,5 +441,8 @@ COMMANDS = (
         forms=TRANSACTIONS,
         topic="Monitoring",
     ),
+    HOT,
+    SLOW,
+    CLIENTS,
     *USER_COMMANDS,
 )

@@ -11,5 +11,6 @@ scripts       EVAL, SCRIPT
 pubsub        SUBSCRIBE, PUBLISH, PUBSUB
 connection    PING, HELLO, AUTH, SELECT
 clients       CLIENT
+slowlog       SLOWLOG
 server        INFO, CONFIG, CLUSTER, ROLE, WAIT
 """

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftkv import __version__
 from raftkv.daemons.garbage import resident_bytes
+from raftkv.daemons.inspection.slow_log import RECORDS_MAX
 from raftkv.daemons.options import KEYSPACE_EVENT_FLAGS, normalised_event_flags
 from raftkv.daemons.redis.commands.clients import is_waiting
 from raftkv.daemons.redis.commands.strings import integer
@@ -28,6 +29,12 @@ if TYPE_CHECKING:
 LIKE_REDIS: Final = "7.0.15"
 """The release of Redis whose commands and texts this gateway follows. Clients ask for it to see what they may use."""
 NO_CLUSTER: Final = "ERR This instance has cluster support disabled"
+_RANGES: Final = {
+    b"maxclients": (1, CONNECTIONS_MAX),
+    b"slowlog-log-slower-than": (-1, 86_400_000_000),
+    b"slowlog-max-len": (0, RECORDS_MAX),
+}
+"""The numbers that CONFIG SET can change."""
 
 
 async def info(gateway: Gateway, session: Session, args: Request) -> bytes:
@@ -159,6 +166,8 @@ def _settings(gateway: Gateway) -> dict[bytes, bytes]:
         b"maxmemory": b"0",
         b"maxmemory-policy": b"noeviction",
         b"notify-keyspace-events": gateway.notifications.flags.encode(),
+        b"slowlog-log-slower-than": b"%d" % gateway.slow_log.threshold_us,
+        b"slowlog-max-len": b"%d" % (gateway.slow_log.records.maxlen or 0),
         b"timeout": b"0",
         b"proto-max-bulk-len": b"%d" % BULK_BYTES_MAX,
         b"cluster-enabled": b"yes" if gateway.is_cluster else b"no",
@@ -169,7 +178,8 @@ def _set(gateway: Gateway, words: Request) -> None:
     """Apply all of these settings, or raise Refusal. Most can only be set to their current value."""
     if len(words) % 2:
         raise Refusal(SYNTAX)
-    settings, connections_max = _settings(gateway), gateway.connections_max
+    settings = _settings(gateway)
+    numbers = {name: int(settings[name]) for name in _RANGES}
     flags: str | None = None
     for name, value in zip(map(bytes.lower, words[::2]), words[1::2], strict=True):
         failed = f"ERR CONFIG SET failed (possibly related to argument '{shown(name)}')"
@@ -177,17 +187,20 @@ def _set(gateway: Gateway, words: Request) -> None:
             raise Refusal(f"{failed} - set a secret with `raftkv-ctl secret default`, then run `raftkv-ctl auth on`")
         if name not in settings:
             raise Refusal(f"ERR Unknown option or number of arguments for CONFIG SET - '{shown(name)}'")
-        if name == b"maxclients":
-            connections_max = parse_int(value) or 0
-            if not 1 <= connections_max <= CONNECTIONS_MAX:
-                raise Refusal(f"{failed} - argument must be between 1 and {CONNECTIONS_MAX} inclusive")
+        if name in _RANGES:
+            number, (least, most) = parse_int(value), _RANGES[name]
+            if number is None or not least <= number <= most:
+                raise Refusal(f"{failed} - argument must be between {least} and {most} inclusive")
+            numbers[name] = number
         elif name == b"notify-keyspace-events":
             flags = normalised_event_flags(value.decode("latin-1"))
             if flags is None:
                 raise Refusal(f"{failed} - Invalid event class character. Use '{KEYSPACE_EVENT_FLAGS}'.")
         elif value.lower() != settings[name]:
             raise Refusal(f"{failed} - in RaftKV it is always '{shown(settings[name])}'")
-    gateway.connections_max = connections_max
+    gateway.connections_max, threshold_us, records_max = numbers.values()
+    gateway.slow_log.threshold_s = float("inf") if threshold_us < 0 else threshold_us / 1e6
+    gateway.slow_log.resize(records_max)
     if flags is not None:
         gateway.notifications.configure(flags)
 

@@ -103,6 +103,8 @@ class Executor:
             else:
                 self._handle(batch, error)
         queue, results = batch.queue, batch.results
+        if self.local.samples.active and error is None and not isinstance(batch.first, WorkerJob):
+            self._sample_batched(batch)
         if len(results) < len(batch.jobs):
             queue.waiting = [job for job in batch.jobs if job not in results] + queue.waiting
         queue.release_unused()
@@ -114,6 +116,16 @@ class Executor:
             self._loop.call_soon(self._resume, queue)  # a direct call would recurse if batches fail immediately
         for job, result in results.items():
             job.deliver(job.token, result)
+
+    def _sample_batched(self, batch: Batch) -> None:
+        """Count the further jobs of a batch, which has reached the keys' groups as one request."""
+        samples = self.local.samples
+        for job in list(batch.results)[1:]:
+            for key in job.keys:
+                if job.may_write:
+                    samples.write(key)
+                else:
+                    samples.read(key)
 
     def _handle(self, batch: Batch, error: Exception) -> None:
         """Make `error` the result of the batch's jobs, or prepare them for an attempt that may avoid it."""

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from raftkv.daemons.replica.waiting import Deliver
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
+    from raftkv.machines.group.key_samples import KeySamples
     from raftkv.storage.store import Store
 
 LEADER_POLL_S: Final = 0.05
@@ -69,6 +70,7 @@ class LocalStore:
         self._rng = rng
         self._tasks = tasks
         self._machine = role.machine
+        self.samples: KeySamples = role.machine.shards.samples
         self._now_s = asyncio.get_running_loop().time
         self._pack = msgpack.Packer(autoreset=True).pack
         self._client_id = rng.getrandbits(8 * ID_BYTES).to_bytes(ID_BYTES, "big")

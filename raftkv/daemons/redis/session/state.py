@@ -89,6 +89,7 @@ class Session:
         self.timeout = CancelScope(0.0)
         """The deadline of the commands in flight. After it they are neither sent nor retried."""
         self.opened_s = self.active_s = 0.0
+        self.requests = 0
         self.last_command = "NULL"
         self.uses_collections = False
         """Whether the client has sent a command on a collection. Failures then look `like_a_restart`."""

@@ -1,0 +1,64 @@
+"""Cells and rows that the reports on hot keys, slow requests and clients share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from raftkv.cli.output.forms import Row, as_typed, table, width_of
+
+HIDDEN = "(hidden)"
+LAST_COLUMNS_MIN = 16
+
+
+def key_cell(key: bytes | None) -> str:
+    """Return a key as it would be typed. A daemon sends None for a key that the user may not read."""
+    return HIDDEN if key is None else as_typed(key)
+
+
+def age_text(age_s: float) -> str:
+    """Format a duration in its largest unit: `40s`, `12m`, `5h`, `3d`."""
+    for unit, unit_s in (("d", 86_400), ("h", 3_600), ("m", 60)):
+        if age_s >= 2 * unit_s:
+            return f"{int(age_s // unit_s)}{unit}"
+    return f"{int(age_s)}s"
+
+
+def clipped(text: str, columns: int) -> str:
+    """Shorten a text in the middle, because keys and addresses often differ only at their end."""
+    if width_of(text) <= columns:
+        return text
+    head, tail = text[:columns], text[-columns:]
+    while width_of(head) + 1 + width_of(tail) > columns:
+        head, tail = (head[:-1], tail) if len(head) > len(tail) else (head, tail[1:])
+    return f"{head}…{tail}"
+
+
+class ClippedRow(Row):
+    """A row that takes one line of a window. Its last cell is shortened, and then the widest of the others."""
+
+    def in_window(self, columns: int) -> list[str]:
+        widths = list(self._widths)
+        excess = sum(widths) + 2 * len(widths) - 2 - columns
+        from_last = max(0, min(excess, widths[-1] - LAST_COLUMNS_MIN))
+        widths[-1] -= from_last
+        for _ in range(excess - from_last):
+            widths[widths.index(max(widths))] -= 1
+        return [Row([clipped(cell, max(1, width)) for cell, width in zip(self._cells, widths, strict=True)], widths)]
+
+
+class Sentence(Row):
+    """A line of text below a table, which is word-wrapped in a window."""
+
+    def __new__(cls, text: str) -> Sentence:
+        return super().__new__(cls, [text], [0])
+
+    def in_window(self, columns: int) -> list[str]:
+        from raftkv.cli.output.folding import fold
+
+        return fold(str(self), columns).split("\n")
+
+
+def report(header: Sequence[str], rows: Sequence[Sequence[str]], sentences: Iterable[str]) -> list[str]:
+    """Return a table, unless it has no rows, and the sentences below it."""
+    lines = [ClippedRow(row._cells, row._widths) for row in table(header, rows)]
+    return [*([*lines, ""] if rows else []), *map(Sentence, sentences)]

@@ -1,0 +1,95 @@
+"""Times a replica's log writes and quorum rounds, once per batch, so that a slow request can be explained.
+
+A blocked event loop notices a finished write or an acknowledgement late. That time must not be blamed on the disk or
+the network, so waits are measured on a clock that stops while the loop is blocked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+PROBE_S: Final = 0.02
+LATE_S: Final = 0.005
+"""While anything is in flight, a timer fires every PROBE_S. If it is later than LATE_S, the loop is blocked."""
+SYNC_S_MIN: Final = 0.01
+"""Shorter log writes aren't reported."""
+PENDING: Final = -1.0
+
+
+class Batch:
+    """An entry or a quorum round in flight.
+
+    `began_ms` and `client_queued_ms` are for `QueueingDelay.observe`. `sent_s` is when it began, on the timeline's
+    clock. `disk_s` is the wait for this replica's log write, and `quorum_s` that for a majority, both from `sent_s`.
+    """
+
+    def __init__(self, began_ms: int, client_queued_ms: int, sent_s: float, awake_s: float) -> None:
+        self.began_ms = began_ms
+        self.client_queued_ms = client_queued_ms
+        self.sent_s = sent_s
+        self.awake_s = awake_s
+        self.disk_s = PENDING
+        self.quorum_s = PENDING
+
+
+class Timeline:
+    """`is_waiting()` says whether a batch is in flight. `answering` is the batch whose callers are being answered.
+
+    `on_sync(took_s)` is called after each log write that has taken at least SYNC_S_MIN.
+    """
+
+    def __init__(self, is_waiting: Callable[[], bool]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._clock: Callable[[], float] = self._loop.time
+        self._is_waiting = is_waiting
+        self._needs_probe = False
+        self._due_s = 0.0
+        """When the probe is to fire; 0 if it isn't set."""
+        self._blocked_s = 0.0
+        self._syncs: deque[tuple[int, float]] = deque()
+        self.answering: Batch | None = None
+        self.on_sync: Callable[[float], None] = lambda took_s: None
+
+    def use_real_clock(self, clock: Callable[[], float]) -> None:
+        """Measure with a clock that also advances while the event loop is blocked."""
+        self._clock, self._needs_probe = clock, True
+
+    def begin(self, began_ms: int, client_queued_ms: int) -> Batch:
+        now_s = self._clock()
+        return Batch(began_ms, client_queued_ms, now_s, self._begin_wait(now_s))
+
+    def waited_s(self, batch: Batch) -> float:
+        return self._awake_s(self._clock()) - batch.awake_s
+
+    def sync_began(self, seq: int) -> None:
+        self._syncs.append((seq, self._begin_wait(self._clock())))
+
+    def synced(self, seq: int) -> None:
+        """Note that the log writes up to `seq` are durable."""
+        while self._syncs:
+            oldest, began_s = self._syncs[0]
+            if oldest > seq:
+                return
+            self._syncs.popleft()
+            took_s = self._awake_s(self._clock()) - began_s
+            if took_s >= SYNC_S_MIN:
+                self.on_sync(took_s)
+
+    def _begin_wait(self, now_s: float) -> float:
+        if self._needs_probe:
+            self._needs_probe, self._due_s = False, now_s + PROBE_S
+            self._loop.call_later(PROBE_S, self._probe)
+        return self._awake_s(now_s)
+
+    def _awake_s(self, now_s: float) -> float:
+        return (min(now_s, self._due_s + LATE_S) if self._due_s else now_s) - self._blocked_s
+
+    def _probe(self) -> None:
+        now_s = self._clock()
+        self._blocked_s += max(0.0, now_s - self._due_s - LATE_S)
+        self._needs_probe, self._due_s = True, 0.0
+        if self._syncs or self._is_waiting():
+            self._begin_wait(now_s)
