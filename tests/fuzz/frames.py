@@ -126,7 +126,8 @@ async def serve(data):
     store = SimpleNamespace(entropy=bytes, identity=SimpleNamespace(requires_key=True))
     logins = Logins(SimpleNamespace(name="daemon", cluster_key=KEY), store, TABLE)
     logins.current.set()
-    service = Service(peers, {verb: partial(handle, verb) for verb in Verb}, "daemon", logins, SlowLog("daemon", 0.0, float))
+    slow_log = SlowLog("daemon", 0.0, float)  # which describes every request
+    service = Service(peers, {verb: partial(handle, verb) for verb in Verb}, "daemon", logins, slow_log)
     connection = _Accepted(Server(service.accept, holdings=None), "fuzz")
     ignored = dict.fromkeys(("get_extra_info", "set_write_buffer_limits", "close", "abort"), ignore)
     connection.connection_made(SimpleNamespace(write=sent.append, **ignored))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import redirect_stderr, suppress
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
@@ -15,6 +15,7 @@ from raftkv.cli.output.printers import Printer
 from raftkv.cli.programs import command_table
 from raftkv.cli.session import SdkConnector, Session, Settings
 from raftkv.cli.words import split_words
+from raftkv.client.kv import RaftKV
 from raftkv.daemons.options import DaemonOptions
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.levels import PRESENT
@@ -137,3 +138,25 @@ class Simulated:
         """How many requests and logins the daemons have refused."""
         logins = [process.daemon.logins for process in self.daemons.values() if process.daemon is not None]
         return sum(each.refusals + each.failed_logins for each in logins)
+
+    def leader(self, group: str = "g1") -> DaemonProcess:
+        return next(each for host, each in self.daemons.items() if host.startswith(group) and each.replica.is_leader)
+
+    def beside(self, line: str, *workers: Callable[[RaftKV], Awaitable[Any]], login: Login = WITH_KEY) -> Ran:
+        """Run a command of raftkv-ctl while each of the `workers` is called in a loop, with a client of its own."""
+
+        async def repeat(worker: Callable[[RaftKV], Awaitable[Any]]) -> None:
+            async with RaftKV(CONTROLLERS, **WITH_KEY) as kv:
+                while True:
+                    await worker(kv)
+
+        async def main() -> Ran:
+            async with asyncio.TaskGroup() as group:
+                tasks = [group.create_task(repeat(worker)) for worker in workers]
+                await asyncio.sleep(0.1)
+                ran = await command(line, login)
+                for task in tasks:
+                    task.cancel()
+            return ran
+
+        return self.run(main)
