@@ -181,6 +181,7 @@ NOT_REPLICATED: Final = frozenset(
         "protocol.limits.SCAN_PAIRS_MAX",
         "protocol.limits.WATCH_HISTORY_BYTES_DEFAULT",
         "protocol.limits.WATCH_REPLY_BYTES_MAX",
+        "machines.group.key_samples.WEIGHT_MAX",
         "machines.collections.pages.DECODED_BYTES_MAX",
         "machines.collections.pages.DECODED_MAX",
         "machines.controller.CONFIGS_CACHED_MAX",

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.daemons.access.operations import ANYONE, OPERATIONS, RELAYED, Operation, fields_of, operation_of
+from raftkv.daemons.access.operations import ANYONE, OPERATIONS, Operation, fields_of, operation_of
 from raftkv.machines.commands import AUTH, TXN_DECIDE
 from raftkv.machines.header import KEY, NUMBER
 from raftkv.machines.txn_commands import SHARDS, TXID, are_shards, is_txid
@@ -47,7 +47,7 @@ def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, 
     operation = operation_of(verb, fields)
     if is_relayed:
         client.forget_command()
-        operation = RELAYED.get(verb, operation)
+        operation = Operation(operation.name, ADMIN) if operation.is_filtered else operation
     if login.is_checked and not _is_exempt(logins, login, operation):
         _require(logins, login, operation, fields)
         if operation is _QUEUE and logins.is_enforced(login):

@@ -44,6 +44,9 @@ class Operation(NamedTuple):
 
     A request that occupies storage, and may name no key, `needs_grant`: read on at least one prefix. `renews(fields)`
     returns the shards in which a request extends its transaction's locks. It needs write on all their keys.
+
+    If the reply `is_filtered` by the user's permissions, only admins may send the request inside a RELAY: the leader
+    takes the relay for a daemon, and shows it everything. That also keeps anonymous clients from using up the relay.
     """
 
     name: str
@@ -52,6 +55,7 @@ class Operation(NamedTuple):
     details: Callable[[list[Any]], dict[str, Any]] | None = None
     needs_grant: bool = False
     renews: Callable[[list[Any]], Any] | None = None
+    is_filtered: bool = False
 
 
 def _at(index: int, permission: int) -> Callable[[list[Any]], Iterator[Need]]:
@@ -205,10 +209,10 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
         for each in PinOp
     },
     # the cluster
-    (Verb.HEALTH, WHOLE_VERB): Operation("health", ANYONE),
+    (Verb.HEALTH, WHOLE_VERB): Operation("health", ANYONE, is_filtered=True),
     (Verb.CONFIG, WHOLE_VERB): Operation("query", USER),
-    (Verb.STATUS, WHOLE_VERB): Operation("status", MONITOR),
-    **{(Verb.INSPECT, each): Operation(each.name.lower(), MONITOR) for each in InspectOp},
+    (Verb.STATUS, WHOLE_VERB): Operation("status", MONITOR, is_filtered=True),
+    **{(Verb.INSPECT, each): Operation(each.name.lower(), MONITOR, is_filtered=True) for each in InspectOp},
     **_control(ADMIN, _named(KEY, "groups"), op.JOIN, op.LEAVE, op.GIVE_UP, op.DRAIN, op.LEAVE_DRAINED),
     **_control(ADMIN, _named(KEY, "shard", "gid"), op.MOVE),
     **_control(ADMIN, _named(KEY, "role", "groups"), op.LOSE),
@@ -247,15 +251,9 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     (Verb.SHARD, WHOLE_VERB): Operation("migration", NODE),
     (Verb.GATEWAY, WHOLE_VERB): Operation("gateway", NODE),
 }
-"""The row of each operation, by its verb and its number. A RELAY needs what the request inside it needs, or RELAYED."""
+"""The row of each operation, by its verb and its number. A RELAY needs what the request inside it needs."""
 
 UNKNOWN: Final = Operation("an internal or unknown request", NODE)
-RELAYED: Final[dict[int, Operation]] = {
-    Verb.STATUS: Operation("status", ADMIN),
-    Verb.HEALTH: Operation("health", ADMIN),
-}
-"""The verbs that need more inside a RELAY. The leader takes the relay for a daemon, and shows it the transaction IDs.
-Relayed requests also occupy a limited number of slots, which anonymous clients must not use up."""
 
 COMMAND_AT: Final[dict[int, int]] = {Verb.WRITE: 1, Verb.TXN: 1, Verb.CONTROL: 0}
 """Where the body has the encoded command, for verbs whose operation is the command's number."""

@@ -26,6 +26,7 @@ from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.credentials import Credentials
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 from raftkv.protocol.frames import decode_body
+from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import ReadOp, Verb, decode_read_body, decode_write_body
 from raftkv.protocol.pin_messages import PinOp
@@ -127,6 +128,7 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (EVERYONE, (Verb.HEALTH, [])),
         (USERS, (Verb.CONFIG, [-1, -1, 0])),
         (MONITORS, (Verb.STATUS, [])),
+        *[(MONITORS, (Verb.INSPECT, [InspectOp[name], 1])) for name in ("SIZES", "HOT", "SLOW", "CLIENTS")],
         (ADMINS, control(op.JOIN, [[1, ["g1r0:7000"]]])),
         (ADMINS, control(op.LEAVE, [9])),
         (ADMINS, control(op.GIVE_UP, [9])),
@@ -186,6 +188,7 @@ def test_every_operation_has_a_row() -> None:
         Verb.USERS: UsersOp,
         Verb.WATCH: WatchOp,
         Verb.PIN: PinOp,
+        Verb.INSPECT: InspectOp,
         Verb.RELAY: (),
     }
     assert set(OPERATIONS) == {(verb, number) for verb in Verb for number in numbers.get(verb, [WHOLE_VERB])}
@@ -239,7 +242,8 @@ def shared() -> Iterator[Shared]:
 @pytest.mark.parametrize("row", OPERATIONS, ids=lambda row: f"{Verb(row[0]).name} {row[1]:d} {OPERATIONS[row].name}")
 def test_an_operation_needs_exactly_its_permission(shared: Shared, row: tuple[int, int]) -> None:
     allowed, request = samples(shared.rig)[row]
-    through_relay = ADMINS if row[0] in (Verb.STATUS, Verb.HEALTH) else allowed
+    is_filtered = OPERATIONS[row].name in ("status", "health", "sizes", "hot", "slow", "clients", "locks")
+    through_relay = ADMINS if is_filtered else allowed
     cases = [(name, False, name in allowed) for name in sorted(EVERYONE)]
     cases += [(name, True, name in through_relay) for name in sorted(EVERYONE)]
     before = shared.state()

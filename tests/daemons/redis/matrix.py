@@ -80,13 +80,14 @@ MATRIX = {
     "monitor": Row(
         {b"": MONITOR},
         {b"": WRITE | CHANNEL | SCRIPT},
-        "client list; pubsub channels; pubsub numsub a/c; pubsub numpat; pubsub shardchannels; pubsub shardnumsub a/c",
+        """client list; pubsub channels; pubsub numsub a/c; pubsub numpat; pubsub shardchannels; pubsub shardnumsub a/c
+        slowlog get; slowlog len""",
     ),
     "admin": Row(
         {b"": ADMIN},
         {b"": WRITE | _OTHERS},
         """client kill id 1; client pause 1; client unpause; client unblock 1; config set timeout 0; config resetstat
-        script flush; script kill""",
+        script flush; script kill; slowlog reset""",
     ),
     "user": Row(
         {},
