@@ -755,7 +755,8 @@ def _decode_range_check(config_num: int, flags: int, shard: int, fields: list[An
     prefix, low, high, shards, origin = exact_fields(fields, 5)
     _require_range(prefix, low, high, shard, shards)
     gid, read_in, position = exact_fields(origin, 3)
-    _require(all(_in_range(n, 0, NUMBER_MAX) for n in origin), "READ CHECK_RANGE: bad origin", origin)
+    good = all(_in_range(n, 0, NUMBER_MAX) for n in (gid, read_in, position))
+    _require(good, "READ CHECK_RANGE: bad origin", origin)
     return CheckRangeBody(config_num, flags, shard, prefix, low, high, shards, gid, read_in, position)
 
 

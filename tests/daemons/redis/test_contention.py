@@ -21,6 +21,7 @@ from raftkv.daemons.redis.scripting.runner import Runner
 from raftkv.daemons.redis.scripting.sources import sha_of
 from raftkv.daemons.redis.wire.replies import NO_ARRAY
 from raftkv.daemons.tasks import Tasks
+from raftkv.machines.group.key_samples import KeySamples
 from raftkv.protocol.levels import PRESENT
 from raftkv.sim.workers import launch_worker
 from tests.client.contention import ContentionRig, increment
@@ -44,7 +45,10 @@ class Gateway:
         unused: Any = None  # no script asks the daemon
         runner = Runner(Pool(launch_worker, tasks), lambda: None, None, unused, lambda: PRESENT.highest)
         self._executor = Executor(
-            cast(Any, SimpleNamespace()), RemoteStore(self.clerk.kv, runner.run, tasks), None, self.clerk.rng
+            cast(Any, SimpleNamespace(samples=KeySamples())),
+            RemoteStore(self.clerk.kv, runner.run, tasks),
+            None,
+            self.clerk.rng,
         )
 
     def watch(self, *keys: bytes) -> dict[bytes, State]:

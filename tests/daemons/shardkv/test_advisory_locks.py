@@ -11,6 +11,7 @@ import pytest
 
 from raftkv.daemons.shardkv import advisory_locks
 from raftkv.daemons.shardkv.advisory_locks import BLOCKED_S_MAX, CHECK_S, HOLD_S_MAX, AdvisoryLocks
+from raftkv.machines.group.key_samples import KeySamples
 from raftkv.machines.records import Found
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 from tests.virtual import run_virtual
@@ -50,7 +51,8 @@ class Leader:
     shard_count = 4
 
     def __init__(self) -> None:
-        self.participants = self
+        self.participants = self.shards = self
+        self.samples = KeySamples()
         self.unlocks = 0
         self.logged: dict[bytes, bytes] = {}
         self.hurried: list[bytes] = []
