@@ -69,6 +69,7 @@ spec:
               value: "raftkv-controller-0.raftkv-controller.$(NAMESPACE).svc:8000,\
                 raftkv-controller-1.raftkv-controller.$(NAMESPACE).svc:8000,\
                 raftkv-controller-2.raftkv-controller.$(NAMESPACE).svc:8000"
+            - {name: RAFTKV_SHARDS, value: "32"}  # for a new cluster; an existing one keeps its number
             - {name: RAFTKV_METRICS_LISTEN, value: "0.0.0.0:9000"}
           ports:
             - {name: raftkv, containerPort: 8000}

@@ -12,6 +12,7 @@ Messages:
     txn_messages      transaction requests to groups and coordinators
     pin_messages      requests that take and release snapshots
     inspect_messages  operators' questions: shard sizes, hot keys, slow requests and clients
+    size_messages     the scan for a shard's size
     backup_messages   backup requests: write barriers, and reading a group's copy
     watch_messages    polls for changes, and the queues of named locks
     users             users, permissions, and requests for the user table

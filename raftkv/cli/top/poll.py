@@ -1,8 +1,8 @@
 """Polls the whole cluster for `raftkv top`, and computes rates from two polls.
 
 A poll is a Status (admin/status.py) that also records response times. If the controllers have no quorum, it polls
-the groups of the last known configuration. Status replies have no operation counts, so rates count committed log
-entries: concurrent writes share an entry, and reads create none.
+the groups of the last known configuration. A group's rate counts committed log entries, and a shard's load
+counts the keys that are read and written.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any, cast
 from raftkv.cli.commands.admin.replica_health import replicas_of
 from raftkv.cli.commands.admin.status import cluster_health
 from raftkv.cli.output.results import ClusterHealth
-from raftkv.client.status import leaders_of, poll_status, read_status
+from raftkv.client.shard_load import ShardLoad, loads_between
+from raftkv.client.status import Answers, leaders_of, poll_status, read_status
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ class Sample:
     health: ClusterHealth
     latencies_s: Mapping[str, float] = field(default_factory=dict)  # by address, of those that answered
     load: Load = Load()
+    answers: Answers = field(default_factory=dict)
 
     def committed(self) -> dict[Group, int]:
         """Return how far the log of each group is committed: the highest commit index of its replicas."""
@@ -77,6 +79,11 @@ def rates(before: Sample | None, now: Sample) -> dict[Group, float]:
         for group, index in now.committed().items()
         if index >= earlier.get(group, index + 1)  # a lower index is that of another cluster, which is there now
     }
+
+
+def shard_loads(before: Sample | None, now: Sample) -> dict[int, ShardLoad]:
+    """Return the load of the shards between two polls, as far as it is known."""
+    return {} if before is None else loads_between(before.answers, now.answers)
 
 
 class Watch:
@@ -110,7 +117,7 @@ class Watch:
         self._map, self._coordinators = recorder.map, coordinators or self._coordinators
         health = replace(health, replicas=replicas, problems=problems, notices=notices)
         now_s = asyncio.get_running_loop().time()
-        return Sample(now_s, health, recorder.latencies_s, _load(recorder.answers))
+        return Sample(now_s, health, recorder.latencies_s, _load(recorder.answers), recorder.answers)
 
 
 class _Recorder:

@@ -60,7 +60,8 @@ def top(**options: Any) -> int:
     keys scroll, a shows all problems, and ? explains the keys and columns.
 
     PER S is the number of log entries that a group commits per second; concurrent writes share an entry, and reads
-    create none. MS is a daemon's response time. A daemon that does not respond within a second is shown as down.
+    create none. READS/S and WRITES/S count keys, and the bars compare their sum. MS is a daemon's response time. A
+    daemon that does not respond within a second is shown as down.
     """
     controllers = options["controllers"] or local_controllers()
     if not controllers:
@@ -102,7 +103,7 @@ def _print_once(before: Sample, now: Sample, view: View) -> int:
 
     The lines have no colours, and are as wide as they need to be.
     """
-    view.all_problems = True
+    view.all_problems, view.is_terminal = True, False
     console = Console(file=sys.stdout, width=PLAIN_COLUMNS, no_color=True, force_terminal=False)
     with console.capture() as captured:
         console.print(body(before, now, view))

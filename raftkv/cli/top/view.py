@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -15,7 +16,9 @@ from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.migration_progress import summary_lines
 from raftkv.cli.output.results import MoveHealth, ReplicaHealth, count
-from raftkv.cli.top.poll import Group, Sample, rates
+from raftkv.cli.top.poll import Group, Sample, rates, shard_loads
+from raftkv.client.shard_load import ShardLoad
+from raftkv.client.status import UNFORMED
 
 SORTS = ("group", "state", "lag", "rate", "ms")
 KEYS = "q quit  ? help  s sort  p pause  + - interval  ↑ ↓ scroll"
@@ -29,7 +32,6 @@ Keys
   p, Space  pause or resume
   + -       poll less or more often
   ↑ ↓, k j  scroll by a line; PgUp and PgDn by a page
-
 Columns
   STATE     Raft role; down if the daemon didn't answer within a second
   TERM      Raft term; it increases with each election
@@ -38,7 +40,11 @@ Columns
   PER S     log entries that the group commits per second; concurrent writes
             share an entry, and reads need none
   MS        round-trip time of top's status request, in milliseconds
-  WHICH     the numbers of the group's shards"""
+  WHICH     the numbers of the group's shards
+  READS/S   keys read per second; WRITES/S likewise
+  LOAD      both together, relative to the busiest group or shard"""
+BUSIEST_SHARDS = 5
+BAR_COLUMNS = 10
 LAG_MANY = 1000
 """A replica that is this many entries behind its leader is shown in yellow."""
 
@@ -52,6 +58,7 @@ class View:
     paused: bool = False
     interval_s: float = 1.0
     first_line: int = 0  # the line of the body at the top of the screen
+    is_terminal: bool = True
     keys: bool = True  # there is a keyboard
     legend: bool = False  # LEGEND replaces the body
     all_problems: bool = False  # problems may take any number of lines
@@ -126,9 +133,12 @@ def body(before: Sample | None, now: Sample, view: View) -> RenderableType:
     """Return what stands between head and foot: problems, tables, transactions and locks."""
     speed = rates(before, now)
     parts: list[RenderableType] = [_Problems(now.health.problems, view), Text()] if now.health.problems else []
-    parts += [_replicas(now, speed, view), Text(), _shards(now, speed)]
+    loads = shard_loads(before, now)
+    parts += [_replicas(now, speed, view), Text(), _shards(now, speed, loads, view)]
     if now.health.moves:
         parts += [Text(), _moves(now.health.moves), *map(Text, summary_lines(now.health.moves))]
+    if any(load.per_s for load in loads.values()):
+        parts += [Text(), _busiest(now, loads, view)]
     load = now.load
     oldest = f", the oldest for {load.oldest_s:.1f} s" if load.open else ""
     parts += [
@@ -181,11 +191,12 @@ def _replicas(now: Sample, speed: Mapping[Group, float], view: View) -> Table:
     for replica in _sorted(now, speed, view):
         latency_s = now.latencies_s.get(replica.address)
         leads = replica.state == "leader"
+        state = "no group" if replica.state == UNFORMED and view.is_terminal else replica.state
         cells: list[str | Text] = [
             _name(replica),
             _number(replica.replica),
             Text(replica.address),  # rich would parse "[fd00::1]" as markup
-            Text(replica.state, _state_colour(replica.state)),
+            Text(state, _state_colour(replica.state)),
             _number(replica.term),
             _number(replica.commit_index),
             Text(_number(replica.lag), "yellow" if (replica.lag or 0) >= LAG_MANY else ""),
@@ -204,7 +215,7 @@ def _sorted(now: Sample, speed: Mapping[Group, float], view: View) -> list[Repli
     replicas = list(now.health.replicas)
     infinite = float("inf")
     if view.sort == "state":
-        order = ("down", "unformed", "candidate", "precandidate", "leader")
+        order = ("down", UNFORMED, "candidate", "precandidate", "leader")
         replicas.sort(key=lambda each: order.index(each.state) if each.state in order else len(order))
     elif view.sort == "lag":
         replicas.sort(key=lambda each: infinite if each.lag is None else each.lag, reverse=True)
@@ -215,20 +226,48 @@ def _sorted(now: Sample, speed: Mapping[Group, float], view: View) -> list[Repli
     return replicas[::-1] if view.reverse else replicas
 
 
-def _shards(now: Sample, speed: Mapping[Group, float]) -> Table:
-    table = _table("GROUP", "SHARDS", "STATE", "PER S", "WHICH", numbers=("SHARDS", "PER S"))
+def _shards(now: Sample, speed: Mapping[Group, float], loads: Mapping[int, ShardLoad], view: View) -> Table:
+    more = _LOAD_COLUMNS if view.columns >= NARROW else ()
+    table = _table("GROUP", "SHARDS", "STATE", "PER S", "WHICH", *more, numbers=("SHARDS", "PER S", *_RATE_COLUMNS))
     by_group: dict[tuple[int, str], list[int]] = {}
     for shard in now.health.shards:
         by_group.setdefault((shard.gid, shard.state), []).append(shard.shard)
     rows = {**{(replica.gid, "-"): [] for replica in now.health.replicas if replica.gid is not None}, **by_group}
     served = {gid for gid, _ in by_group}
+    totals = {
+        row: ShardLoad(sum(each.reads_per_s for each in known), sum(each.writes_per_s for each in known))
+        for row, shards in by_group.items()
+        if (known := [loads[shard] for shard in shards if shard in loads])
+    }
+    most = max((load.per_s for load in totals.values()), default=0.0)
     for (gid, state), shards in sorted(rows.items()):
         if not shards and gid in served:
             continue
         rate = _rate(speed.get(("shardkv", gid))) if state == "serving" else ""
         shown = Text(state, "" if state in ("serving", "-") else "yellow")
-        table.add_row(str(gid) if gid else "none", str(len(shards)), shown, rate, ranges(shards) or "-")
+        cells = _load_cells(totals.get((gid, state)), most, view) if more else ()
+        table.add_row(str(gid) if gid else "none", str(len(shards)), shown, rate, ranges(shards) or "-", *cells)
     return table
+
+
+def _busiest(now: Sample, loads: Mapping[int, ShardLoad], view: View) -> Table:
+    table = _table("BUSIEST SHARDS", "GROUP", *_LOAD_COLUMNS, numbers=_RATE_COLUMNS)
+    busy = [each for each in now.health.shards if each.shard in loads and loads[each.shard].per_s]
+    most = max(load.per_s for load in loads.values())
+    for each in sorted(busy, key=lambda each: -loads[each.shard].per_s)[:BUSIEST_SHARDS]:
+        table.add_row(str(each.shard), str(each.gid), *_load_cells(loads[each.shard], most, view))
+    return table
+
+
+_RATE_COLUMNS = ("READS/S", "WRITES/S")
+_LOAD_COLUMNS = (*_RATE_COLUMNS, "LOAD")
+
+
+def _load_cells(load: ShardLoad | None, most_per_s: float, view: View) -> Sequence[str | Text]:
+    if load is None:
+        return "-", "-", ""
+    length = math.ceil(BAR_COLUMNS * (load.per_s / most_per_s)) if most_per_s else 0
+    return _rate(load.reads_per_s), _rate(load.writes_per_s), Text(("█" if view.is_terminal else "#") * length, "cyan")
 
 
 def _moves(moves: Sequence[MoveHealth]) -> Table:

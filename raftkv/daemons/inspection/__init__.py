@@ -4,6 +4,8 @@
     hot_keys  samples the busiest keys
     slow_log  keeps the latest slow requests, with the time of each phase
     traces    what is kept of a native request in flight
+    sizes     paces the scans for shard sizes
+    census    counts the keys and bytes of one shard
 
 What this package observes never influences a logged command.
 """

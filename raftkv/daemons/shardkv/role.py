@@ -18,6 +18,7 @@ import msgpack
 from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.inspection.hot_keys import HotKeys
+from raftkv.daemons.inspection.sizes import Sizes
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.prefetch import PrefetchQueue
@@ -133,6 +134,7 @@ class ShardKvRole:
         }
         self.inspections: dict[int, Verb] = {InspectOp.HOT: HotKeys(machine.shards, tasks).handle}
         """The handlers of the INSPECT operations that concern shards."""
+        self.inspections[InspectOp.SIZES] = Sizes(options, machine, store, serving, tasks).handle
 
     def attach(self, replica: Replica) -> None:
         replica.writes.background = _BACKGROUND

@@ -4,6 +4,8 @@ ctl                Join, Leave, Move and Query; the list of all commands
 arguments          parses their groups and numbers
 join_check         validates the addresses of a Join before it is sent
 migration_wait     waits for shard migrations to finish; migration_display shows their progress
+shards             Shards; shard_report has its result, and shards_table the entries of Shards and Balance
+balancing          Balance and Plan Balance; balance_plan chooses the moves, and balance_report has the result
 losses             Leave --lost; endangered_transactions lists the transactions that it may abort
 status             Status: polls the cluster; replica_health, shard_health and notices interpret the replies
 redundancy         warns of groups that would not survive the loss of a replica, host or zone

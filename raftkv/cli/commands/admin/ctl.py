@@ -10,6 +10,7 @@ from raftkv.cli.commands.admin.arguments import parse_gids, parse_groups, parse_
 from raftkv.cli.commands.admin.backup_table import BACKUP, RESTORE
 from raftkv.cli.commands.admin.clients import CLIENTS
 from raftkv.cli.commands.admin.hot import HOT
+from raftkv.cli.commands.admin.shards_table import BALANCE, BY, DURATION, SHARDS
 from raftkv.cli.commands.admin.slow import SLOW
 from raftkv.cli.commands.admin.users_table import USER_COMMANDS
 from raftkv.cli.commands.admin.verify import VERIFY
@@ -138,12 +139,20 @@ async def _finish(
 
 
 async def plan(session: Session, call: Call) -> Result:
-    """Return the shards that a Join or Leave would move, without changing anything."""
+    """Return the shards that a Join, Leave or Balance would move, without changing anything."""
     change, words = call.words[0].decode("utf-8", "replace").lower(), call.words[1:]
+    if change == "balance":
+        if words:
+            raise UsageError("Plan Balance takes no groups: usage: Plan Balance --by size|load")
+        from raftkv.cli.commands.admin.balancing import plan_balance
+
+        return await plan_balance(session, call)
     if change not in ("join", "leave"):
-        raise UsageError(f"Plan: {show_word(call.words[0])} is neither Join nor Leave")
+        raise UsageError(f"Plan: {show_word(call.words[0])} is neither Join nor Leave nor Balance")
     if not words:
-        raise UsageError(f"Plan {change.title()} needs at least one group")
+        raise UsageError("Plan needs more arguments: usage: Plan Join|Leave GROUP …")
+    if call.options.keys() & {BY.key, DURATION.key}:
+        raise UsageError("Plan: --by and --duration apply only to Plan Balance")
     joining = parse_groups(words) if change == "join" else {}
     leaving = parse_gids(words) if change == "leave" else []
     from raftkv.machines.control.balance import moves, rebalance
@@ -306,6 +315,7 @@ COMMANDS = (
         writes=True,
         topic="Groups and shards",
     ),
+    BALANCE,
     Command(
         "Wait",
         "wait until every shard is served by its owner",
@@ -319,12 +329,16 @@ COMMANDS = (
     ),
     Command(
         "Plan",
-        "preview the rebalancing of a Join or Leave",
+        "preview the moves of a change",
         plan,
-        (Argument("Join|Leave", choices=("Join", "Leave")), Argument("GROUP", many=True, completes="gids")),
-        (),
-        "A dry run: prints the shard, source group and destination group of each migration. Changes nothing.",
-        ("Plan Join 3:10.0.0.7:7001", "Plan Leave 2"),
+        (
+            Argument("Join|Leave|Balance", choices=("Join", "Leave", "Balance")),
+            Argument("GROUP", required=False, many=True, completes="gids"),
+        ),
+        (BY, DURATION),
+        "A dry run: prints the shard, source group and destination group of each migration. Changes nothing.\n"
+        "Join and Leave take groups. Balance takes --by, and also prints the busiest group's share before and after.",
+        ("Plan Join 3:10.0.0.7:7001", "Plan Leave 2", "Plan Balance --by size"),
         forms=MOVES,
         topic="Groups and shards",
     ),
@@ -399,6 +413,7 @@ COMMANDS = (
         aliases=("health",),
         topic="Monitoring",
     ),
+    SHARDS,
     Command(
         "Upgrade",
         "raise the cluster version (finalise an upgrade)",

@@ -1,4 +1,4 @@
-"""Waits for shard migrations to finish: those started by a Join, Leave or Move, or all of them for Wait.
+"""Waits for shard migrations to finish: those started by a Join, Leave, Move or Balance, or all of them for Wait.
 
 Waiting only polls the status of the group leaders. Migrations run independently of the client, so interrupting the
 wait never undoes anything.
@@ -30,6 +30,11 @@ BAR_STEPS = 1000
 
 WAIT_ADVICE = "the migration continues: `raftkv-ctl Status` shows its progress, `raftkv-ctl Wait` waits for it"
 """The advice for a wait that ends before all shards have migrated."""
+
+
+class MapChanged(LocalFailure):
+    def __init__(self, config_num: int) -> None:
+        super().__init__(f"another client has changed the shard map (configuration {config_num})")
 
 
 class _Poll(NamedTuple):
@@ -75,6 +80,14 @@ async def wait_for_all(client: Controllers, what: str, timeout_s: float) -> None
     await _wait(client, what, range((await client.query()).shards), timeout_s, "")
 
 
+async def wait_for_step(client: Controllers, what: str, shard: int, config_num: int, timeout_s: float) -> None:
+    """Wait until the shard that configuration `config_num` moved has arrived, and its source has released it.
+
+    Raises MapChanged at any other configuration, LocalFailure after `timeout_s` without progress, and RaftKVError.
+    """
+    await _wait(client, what, [shard], timeout_s, "", config_num)
+
+
 async def wait_for_level(
     client: Controllers, controllers: Sequence[str], addresses: Sequence[str], timeout_s: float
 ) -> str | None:
@@ -109,10 +122,13 @@ async def _moved_by(client: Controllers, config_num: int) -> list[int]:
     return [shard for shard, _, new in moves(before.owners, after.owners) if new != 0]
 
 
-async def _wait(client: Controllers, what: str, shards: Sequence[int], timeout_s: float, outcome: str) -> None:
+async def _wait(
+    client: Controllers, what: str, shards: Sequence[int], timeout_s: float, outcome: str, step_num: int | None = None
+) -> None:
     """Wait until the owners in the latest configuration serve the `shards`.
 
-    Raises LocalFailure after `timeout_s` without progress. Its message begins with `what` and `outcome`.
+    Raises LocalFailure after `timeout_s` without progress. Its message begins with `what` and `outcome`. `step_num`
+    is given by `wait_for_step`.
     """
     if not shards:
         return
@@ -122,7 +138,9 @@ async def _wait(client: Controllers, what: str, shards: Sequence[int], timeout_s
     with progress(what, BAR_STEPS, counted=False) as show:
         while True:
             latest = await client.query()
-            waiting, moving, reason = await _poll_progress(client, latest, shards)
+            if step_num not in (None, latest.num):
+                raise MapChanged(latest.num)
+            waiting, moving, reason = await _poll_progress(client, latest, shards, step_num is not None)
             polled_s = loop.time()
             if not waiting:
                 return
@@ -135,16 +153,15 @@ async def _wait(client: Controllers, what: str, shards: Sequence[int], timeout_s
                 deadline_s, seen, pause_s = loop.time() + timeout_s, state, POLL_S
             elif polled_s > deadline_s:
                 have = "has" if len(waiting) == 1 else "have"
-                raise LocalFailure(
-                    f"{what}: {outcome}{count(len(waiting), 'shard')} of {len(shards)} {have} not migrated; no "
-                    f"progress for {timeout_s:g} s: {reason}; {WAIT_ADVICE}",
-                    ExitCode.UNAVAILABLE,
-                )
+                stall = f"no progress for {timeout_s:g} s: {reason}"
+                left = f"{count(len(waiting), 'shard')} of {len(shards)} {have} not migrated"
+                message = stall if step_num else f"{what}: {outcome}{left}; {stall}; {WAIT_ADVICE}"
+                raise LocalFailure(message, ExitCode.UNAVAILABLE)
             await asyncio.sleep(pause_s)
             pause_s = min(POLL_S_MAX, 1.5 * pause_s)
 
 
-async def _poll_progress(client: Controllers, latest: ShardMap, moved: Sequence[int]) -> _Poll:
+async def _poll_progress(client: Controllers, latest: ShardMap, moved: Sequence[int], until_released: bool) -> _Poll:
     """Poll the new owners of the `moved` shards."""
     gids = sorted({latest.owner(shard) for shard in moved if latest.owner(shard)})
     addresses = [address for gid in gids for address in latest.groups[gid]]
@@ -154,6 +171,9 @@ async def _poll_progress(client: Controllers, latest: ShardMap, moved: Sequence[
     ]
     rows = [row for answer in leaders.values() for row in answer.get("migrations", ())]
     moving = {move.shard: move for move in map(move_of, rows) if move.phase != "release"}
+    if until_released and not waiting:
+        moving = {move.shard: move for move in map(move_of, rows) if move.shard in moved}
+        waiting = list(moving)
     return _Poll(waiting, moving, _reason(latest, waiting, moving, leaders))
 
 

@@ -1,0 +1,169 @@
+"""Counts the keys and bytes of one shard in short steps, and finds its largest keys and hash tag, in bounded memory.
+
+No iterator outlives a step, so the result is not a snapshot: each key counts as it was when the scan passed it.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+from raftkv.machines.collections.editor import generation_of
+from raftkv.machines.group.keyspace import SKIPS_MAX
+from raftkv.machines.rows import (
+    KIND_PAGE,
+    VALUE_FLAGS_OFFSET,
+    VALUE_HEADER_BYTES,
+    kind_of,
+    owner_id,
+    prefix_end,
+    unpack_value,
+)
+from raftkv.machines.slots import hash_tag
+from raftkv.protocol.size_messages import LARGEST_KEYS, SizeReply
+
+if TYPE_CHECKING:
+    from raftkv.machines.group.keyspace import Keyspace
+    from raftkv.machines.group.shards import Shard
+    from raftkv.storage.engine import RowSource
+
+STEP_BYTES: Final = 1 << 20
+ROW_COST_BYTES: Final = 1 << 10
+SKIP_COST_BYTES: Final = STEP_BYTES // SKIPS_MAX
+SEEK_COST_BYTES: Final = 32 << 10
+"""A step ends after STEP_BYTES, which take a few milliseconds. Rows, deleted rows and seeks count as so many bytes."""
+TAGS_KEPT: Final = 256
+"""A tag's size is underestimated by at most this fraction (1/256) of its shard."""
+
+
+@dataclass(slots=True)
+class _Tag:
+    first_key: bytes
+    is_exact: bool
+    is_visible: bool = True
+    keys: int = 0
+    size_bytes: int = 0
+    discount_bytes: int = 0
+
+
+@dataclass(slots=True)
+class _Collection:
+    """A collection whose pages are being counted. Those in [start, end) remain."""
+
+    key: bytes
+    size_bytes: int
+    start: bytes
+    end: bytes
+
+
+class Census:
+    """One scan of a shard. `may_see` says whether the result may name a key."""
+
+    def __init__(self, shard: Shard, keyspace: Keyspace, may_see: Callable[[bytes], bool]) -> None:
+        self.shard = shard
+        self._keyspace = keyspace
+        self._may_see = may_see
+        self._start = shard.value_prefix
+        self._end = prefix_end(shard.value_prefix)
+        self._collection: _Collection | None = None
+        self._budget_bytes = 0
+        self._keys = 0
+        self._size_bytes = 0
+        self._largest: list[tuple[int, bytes]] = []
+        """A min-heap of (bytes, key)."""
+        self._tags: dict[bytes, _Tag] = {}
+        self._has_dropped_tags = False
+
+    @property
+    def is_done(self) -> bool:
+        return self._start == self._end
+
+    def step(self, engine: RowSource) -> None:
+        self._budget_bytes = STEP_BYTES
+        while self._budget_bytes > 0 and not self.is_done:
+            if self._collection is None:
+                self._scan_values(engine)
+            else:
+                self._scan_pages(engine, self._collection)
+
+    def reply(self) -> SizeReply:
+        reply = SizeReply(done=self.is_done, keys=self._keys, size_bytes=self._size_bytes, tag=None, largest=[])
+        if self.is_done:
+            largest = sorted(self._largest, reverse=True)
+            reply["largest"] = [(key if self._may_see(key) else None, size_bytes) for size_bytes, key in largest]
+            if self._tags:
+                name = max(self._tags, key=lambda each: self._tags[each].size_bytes)
+                tag = self._tags[name]
+                is_visible = tag.is_visible and self._may_see(tag.first_key)  # a permission may have been revoked since
+                reply["tag"] = name if is_visible else None, tag.keys, tag.size_bytes, tag.is_exact
+        return reply
+
+    def _seek(self, engine: RowSource, start: bytes, end: bytes) -> bytes:
+        """Charge for a scan of [start, end). Return where it must stop, so as not to skip too many deleted rows."""
+        stop, skips = engine.reach(start, end, SKIPS_MAX // 2)
+        self._budget_bytes -= SEEK_COST_BYTES + skips * SKIP_COST_BYTES
+        return stop or end
+
+    def _scan_values(self, engine: RowSource) -> None:
+        shard, key_offset = self.shard, len(self.shard.value_prefix)
+        stop = self._seek(engine, self._start, self._end)
+        for row_key, row in engine.scan(self._start, stop):
+            key = row_key[key_offset:]
+            self._budget_bytes -= ROW_COST_BYTES + len(key) + len(row)
+            if not row[VALUE_FLAGS_OFFSET]:
+                self._count(key, len(key) + len(row) - VALUE_HEADER_BYTES)
+            elif self._keyspace.is_live(shard, row):
+                value, _ = unpack_value(row)
+                if kind_of(row) and generation_of(value):
+                    pages = shard.prefix + KIND_PAGE + owner_id(key, generation_of(value))
+                    self._collection = _Collection(key, len(key) + len(value), pages, prefix_end(pages))
+                else:
+                    self._count(key, len(key) + len(value))
+            if self._budget_bytes <= 0 or self._collection is not None:
+                self._start = row_key + b"\0"
+                return
+        self._start = stop
+
+    def _scan_pages(self, engine: RowSource, collection: _Collection) -> None:
+        stop = self._seek(engine, collection.start, collection.end)
+        for row_key, page in engine.scan(collection.start, stop):
+            collection.size_bytes += len(page)
+            self._budget_bytes -= ROW_COST_BYTES + len(page)
+            if self._budget_bytes <= 0:
+                collection.start = row_key + b"\0"
+                return
+        collection.start = stop
+        if stop == collection.end:
+            self._count(collection.key, collection.size_bytes)
+            self._collection = None
+
+    def _count(self, key: bytes, size_bytes: int) -> None:
+        self._keys += 1
+        self._size_bytes += size_bytes
+        if len(self._largest) < LARGEST_KEYS:
+            heapq.heappush(self._largest, (size_bytes, key))
+        else:
+            heapq.heappushpop(self._largest, (size_bytes, key))
+        name = hash_tag(key)
+        if len(name) == len(key):
+            return
+        tag = self._tags.get(name)
+        if tag is None:
+            if len(self._tags) == 2 * TAGS_KEPT:
+                self._drop_small_tags()
+            tag = self._tags[name] = _Tag(key, not self._has_dropped_tags)
+        tag.keys += 1
+        tag.size_bytes += size_bytes
+        tag.is_visible = tag.is_visible and self._may_see(key)
+
+    def _drop_small_tags(self) -> None:
+        """Misra and Gries' frequent-items summary, with weights. The discount lets a scattered tag outgrow old ones."""
+        tags = self._tags
+        names = sorted(tags, key=lambda name: tags[name].discount_bytes - tags[name].size_bytes)
+        first_dropped = tags[names[TAGS_KEPT]]
+        self._tags = {name: tags[name] for name in names[:TAGS_KEPT]}
+        for tag in self._tags.values():
+            tag.discount_bytes += first_dropped.size_bytes - first_dropped.discount_bytes
+        self._has_dropped_tags = True
