@@ -84,7 +84,7 @@ def test_candidates(line: str, offered: list[str]) -> None:
         ("leave 2 --", ["--no-wait", "--force", "--lost", "--yes", "--output", "--timeout"]),
         ("move ", ["0", "1", "2", "3"]),
         ("move 3 ", ["1", "12", "2"]),
-        ("plan ", ["Join", "Leave"]),
+        ("plan ", ["Join", "Leave", "Balance"]),
         ("plan l", ["Leave"]),
         ("join ", []),
         ("replace ", ["1/1", "1/2", "controller/0"]),

@@ -91,6 +91,21 @@ def test_an_unhealthy_one() -> None:
     agrees("top-unhealthy.txt", screen(None, unwell(), View(sort="lag", paused=True), lines=30))
 
 
+def test_load_is_shown_as_bars_for_groups_and_the_busiest_shards() -> None:
+    def at(at_s: int) -> Sample:
+        now = sample(at_s)
+        shards = [ShardHealth(shard, 1 + shard % 2, "serving") for shard in range(64)]
+        answers = {
+            f"g{gid}": status("shardkv", gid, 0, pid=1, uptime_s=at_s, load=load)
+            for gid in (1, 2)
+            for load in [[(n, at_s * (90_000 // (n + 1)), at_s * 10) for n in range(gid - 1, 64, 2)]]
+        }
+        replicas = [*now.health.replicas, replica("shardkv", 2, 1, "unformed")]
+        return replace(now, health=replace(now.health, shards=shards, replicas=replicas), answers=answers)
+
+    agrees("top-load.txt", screen(at(8), at(10), View(), lines=36))
+
+
 def test_an_ipv6_address_is_not_markup() -> None:
     now = sample()
     replicas = [replace(each, address="[fd00::1]:7000") for each in now.health.replicas]

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 NOTABLE_BYTES = 50_000
 NOTABLE_REQUESTS = 100
 """Less than this is never reported as skew."""
-NAME_COLUMNS = 60
+NAME_COLUMNS = 40
 
 
 class ShardRow(NamedTuple):

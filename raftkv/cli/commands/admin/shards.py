@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
 
 SAMPLE_S = 1.0
+HANDOFF_PAUSES_S = (0, 0.1, 0.4)
+"""A migrating shard is briefly served by no group, so the last poll is repeated after these pauses."""
 
 
 class LoadSample(NamedTuple):
@@ -59,7 +61,12 @@ async def sample_load(
             pause_s = min(SAMPLE_S / 4, duration_s - elapsed_s)
             await asyncio.sleep(pause_s)
             elapsed_s += pause_s
-    layout = await poll_layout(client, timeout_s, [at for at, answer in first.answers.items() if answer is None])
+    silent = [address for address, answer in first.answers.items() if answer is None]
+    for pause_s in HANDOFF_PAUSES_S:
+        await asyncio.sleep(pause_s)
+        layout = await poll_layout(client, timeout_s, silent)
+        if all(shard in layout.servers for shard, gid in enumerate(layout.config.owners) if gid in layout.leaders):
+            break
     loads = loads_between(first.answers, layout.answers)
     failures = {}
     for shard in range(layout.config.shards):
