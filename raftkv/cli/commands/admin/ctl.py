@@ -329,15 +329,15 @@ COMMANDS = (
     ),
     Command(
         "Plan",
-        "preview the moves of a change",
+        "preview a Join, Leave or Balance",
         plan,
         (
-            Argument("Join|Leave|Balance", choices=("Join", "Leave", "Balance")),
+            Argument("CHANGE", choices=("Join", "Leave", "Balance")),
             Argument("GROUP", required=False, many=True, completes="gids"),
         ),
         (BY, DURATION),
         "A dry run: prints the shard, source group and destination group of each migration. Changes nothing.\n"
-        "Join and Leave take groups. Balance takes --by, and also prints the busiest group's share before and after.",
+        "CHANGE is Join or Leave with their groups, or Balance with --by.",
         ("Plan Join 3:10.0.0.7:7001", "Plan Leave 2", "Plan Balance --by size"),
         forms=MOVES,
         topic="Groups and shards",

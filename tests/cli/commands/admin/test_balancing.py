@@ -78,9 +78,11 @@ def test_balance_prints_its_plan_and_makes_the_moves(skewed: Sharded) -> None:
     assert planned.endswith(f"\n2 moves would take {summary}")
     assert made == planned.replace("2 moves would take", "OK 2 moves took")
     assert skewed.json("status")["migrations"] == [], "the last release was awaited"
-    assert skewed.ok("balance --by size") == (
-        "no moves: the groups are balanced; the busiest group has 1.01 times the mean size\n"
-    )
+    assert skewed.ok("balance --by size").splitlines() == [
+        "key k49 has 60.0 kB, 100% of shard 0 and more than a group's fair share of 59.5 kB; no move can divide it, so "
+        "split it into several keys",
+        "no moves: the groups are balanced; the busiest group has 1.01 times the mean size",
+    ]
 
 
 def test_an_idle_cluster_moves_nothing_by_load(skewed: Sharded) -> None:
