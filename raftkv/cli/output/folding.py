@@ -6,6 +6,7 @@ import os
 import re
 import textwrap
 from typing import IO, Any
+from unicodedata import east_asian_width
 
 _BEFORE_TEXT = re.compile(r" *(?:\S+ )*\S+  +(?=\S)| *")
 """Matches what precedes the text of a line of help: the first of two columns, or the indentation."""
@@ -28,7 +29,8 @@ def folded(text: str, stream: IO[Any]) -> str:
 
 def fold(line: str, columns: int) -> str:
     """Wrap one line, as `folded` does."""
-    columns = max(columns, 2 * TEXT_COLUMNS_MIN)
+    wide = sum(east_asian_width(char) in "WF" for char in line)  # textwrap counts these as one column
+    columns = max(columns - wide, 2 * TEXT_COLUMNS_MIN)
     if len(line) <= columns:
         return line
     before = _BEFORE_TEXT.match(line)
