@@ -15,6 +15,7 @@ Messages:
     size_messages     the scan for a shard's size
     backup_messages   backup requests: write barriers, and reading a group's copy
     watch_messages    polls for changes, and the queues of named locks
+    lock_messages     who holds a named lock
     users             users, permissions, and requests for the user table
     credentials       secrets, the cluster key, and their part of the handshake
     restores          the progress of a restore

@@ -4,6 +4,7 @@
     [HOT, duration_ms]         → `HotReply`, once the replica has counted requests by key for that long
     [SLOW]                     → `SlowReply`
     [CLIENTS]                  → `ClientsReply`
+    [LOCKS | HOLDER | HOLD, …] see `lock_messages`; these go to a leader
 
 Any replica answers from its own state. Nothing is logged, so no cluster version is needed; an earlier release refuses
 the verb. Replies are maps, to which later releases may add fields. They never contain values, and a key is nil unless
@@ -27,6 +28,9 @@ class InspectOp(IntEnum):
     HOT = 2
     SLOW = 3
     CLIENTS = 4
+    LOCKS = 5
+    HOLDER = 6
+    HOLD = 7
 
 
 class HotKey(TypedDict):

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import math
+import os
 from contextlib import aclosing
 
 import pytest
@@ -81,7 +82,7 @@ def test_a_client_with_an_outdated_cluster_version_can_lock(rig):
 @pytest.mark.parametrize("wait_s", [0, 0.3, 4.6])
 def test_a_wait_ends_on_time(rig, wait_s):
     holder, waiter = rig.holder(), rig.contender(wait_s=wait_s)
-    with pytest.raises(LockTimeout, match=f"is held by another client; waited {wait_s} s"):
+    with pytest.raises(LockTimeout, match=rf"is held by \S+ \(PID {os.getpid()}, .*; waited {wait_s} s"):
         rig.finish(waiter.task, 5)
     assert waiter.task.ended_s - waiter.task.started_s == pytest.approx(wait_s, abs=0.02)
     holder.release()

@@ -262,7 +262,7 @@ class KeptKey:
 
     def _start_tasks(self) -> None:
         loop = asyncio.get_running_loop()
-        self._tasks = [
+        self._tasks += [
             loop.create_task(self._keep_renewing(), name=f"renew {self._name}"),
             loop.create_task(self._keep_watching(), name=f"watch {self._name}"),
         ]

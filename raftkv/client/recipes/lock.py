@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from typing import Any, Final
+from typing import Any, Final, Self
 
+from raftkv.client.recipes.holders import find_lock, holder_text, keep_describing, this_process
 from raftkv.client.recipes.kept_key import RETRY_S, TRANSIENT, KeptKey, Store
 from raftkv.client.recipes.observers import HOLDER_ID_BYTES, decode_holder
 from raftkv.client.rpc.cluster import bad_reply
@@ -46,29 +47,39 @@ class Lock(KeptKey):
         super().__init__(store, name, holder_id if value is None else holder_id + b" " + as_value(value), ttl_s)
         self.fence = 0
         self._wait_s = math.inf if wait_s is None else wait_s
+        self._is_waiting = False
+        self._holder_id = holder_id.decode()
+        self._process = this_process()
+
+    async def __aenter__(self) -> Self:
+        await super().__aenter__()
+        loop = asyncio.get_running_loop()
+        describing = keep_describing(self._store._cluster, self.key, self._holder_id, self._process, loop.time())
+        self._tasks.append(loop.create_task(describing, name=f"describe {self._name}"))
+        return self
 
     async def _acquire(self) -> None:
         """Once the lock has been seen held, keep waiting through outages: a standby must outlast them."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + self._wait_s
         inspect_s = min(deadline_s, loop.time() + INSPECT_AFTER_S)
-        is_waiting = False
         while True:
             try:
                 if await self._try():
                     self.fence = self._version
                     return
-                is_waiting = True
+                self._is_waiting = True
                 if loop.time() >= inspect_s:
                     await self._inspect()
                     inspect_s = deadline_s
                 if loop.time() >= deadline_s:
-                    raise LockTimeout(f"{self._name} is held by another client; waited {self._wait_s:g} s")
+                    holder = holder_text(await find_lock(self._store._cluster, self.key))
+                    raise LockTimeout(f"{self._name} is held by {holder}; waited {self._wait_s:g} s")
                 with contextlib.suppress(TimeoutError):  # the leader ends waits only at its ticks
                     async with asyncio.timeout_at(None if deadline_s == math.inf else deadline_s):
                         await self._wait_for_turn(min(WAIT_S_MAX, deadline_s - loop.time()))
             except TRANSIENT:
-                if not is_waiting or loop.time() >= deadline_s or self._store._cluster.pool.closed:
+                if not self._is_waiting or loop.time() >= deadline_s or self._store._cluster.pool.closed:
                     raise
                 await asyncio.sleep(RETRY_S)
 

@@ -26,6 +26,8 @@
     parked_polls    indexes the parked polls by key and prefix
     watch_progress  confirms with read barriers that a watcher has missed no change
     lock_queues     wakes one waiter of a named lock per release
+    lock_holders    what the holders of named locks have told the leader about themselves
+    lock_listing    finds named locks, and tells who holds them
     key_waits       wakes the gateways whose clients are blocked on a key
     reaper          frees the pages of deleted collections
     purges          removes expired keys on time

@@ -11,20 +11,27 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import Final
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.protocol.errors import RaftKVError
+
+REPEATED_WAIT_MS: Final = 2_000
+"""A client asks for this wait, and then again, unless its own deadline is closer."""
+RETURN_S: Final = 0.25
+"""Between two such requests, the client still counts as a waiter for this long."""
 
 
 class Waiter:
     """A request in a lock's queue. `deadline_s` is in loop time."""
 
-    __slots__ = ("client", "deadline_s", "request_id")
+    __slots__ = ("client", "deadline_s", "is_repeated", "request_id")
 
-    def __init__(self, client: ClientConnection, request_id: int, deadline_s: float) -> None:
+    def __init__(self, client: ClientConnection, request_id: int, now_s: float, wait_ms: int) -> None:
         self.client = client
         self.request_id = request_id
-        self.deadline_s = deadline_s
+        self.deadline_s = now_s + wait_ms / 1000
+        self.is_repeated = wait_ms >= REPEATED_WAIT_MS
 
 
 class LockQueue:
@@ -43,6 +50,9 @@ class LockQueues:
         self._is_held = is_held
         self.queues: dict[bytes, LockQueue] = {}
         self._count = 0
+        self._returning: dict[bytes, int] = {}
+        """How many of the clients whose wait the last tick ended are expected to queue again."""
+        self._tick_s = 0.0
 
     def __len__(self) -> int:
         return self._count
@@ -50,6 +60,14 @@ class LockQueues:
     def add(self, shard: int, key: bytes, waiter: Waiter) -> None:
         self.queues.setdefault(key, LockQueue(shard)).waiters.append(waiter)
         self._count += 1
+        if self._returning.get(key):
+            self._returning[key] -= 1
+
+    def waiting_for(self, key: bytes, now_s: float) -> int:
+        """Return how many clients wait for the lock."""
+        waiters = self.queues[key].waiters if key in self.queues else ()
+        queued = sum(not each.client.closed and (each.is_repeated or now_s < each.deadline_s) for each in waiters)
+        return queued + (self._returning.get(key, 0) if now_s < self._tick_s + RETURN_S else 0)
 
     def releasing(self, key: bytes) -> None:
         """Call this when a conditional delete of the key has been submitted."""
@@ -68,10 +86,12 @@ class LockQueues:
 
     def tick(self, now_s: float) -> None:
         """End the waits that are over. Also wake a waiter for each free lock: the last one woken may have gone."""
+        self._returning, self._tick_s = {}, now_s
         for key, queue in list(self.queues.items()):
             over = [waiter for waiter in queue.waiters if waiter.deadline_s <= now_s]
             queue.waiters = deque([waiter for waiter in queue.waiters if waiter.deadline_s > now_s])
             self._count -= len(over)
+            self._returning[key] = sum(waiter.is_repeated and not waiter.client.closed for waiter in over)
             for waiter in over:
                 waiter.client.reply(waiter.request_id, [False])
             queue.is_woken = False

@@ -37,16 +37,16 @@ class ParkedPolls:
         self.count = 0
         self.size_bytes = 0
         self._by_prefix: dict[bytes, dict[Poll, None]] = {}
-        self._by_key: dict[bytes, dict[Poll, None]] = {}
+        self.by_key: dict[bytes, dict[Poll, None]] = {}
         self._lengths: dict[int, int] = {}
         """How many prefixes in `_by_prefix` have each length."""
 
     def all(self) -> list[Poll]:
-        return [poll for index in (self._by_prefix, self._by_key) for polls in index.values() for poll in polls]
+        return [poll for index in (self._by_prefix, self.by_key) for polls in index.values() for poll in polls]
 
     def matching(self, key: bytes) -> list[Poll]:
         """Return the polls that watch the key, or one of its prefixes."""
-        found = list(self._by_key[key]) if key in self._by_key else []
+        found = list(self.by_key[key]) if key in self.by_key else []
         for length in list(self._lengths) if len(self._lengths) <= len(key) else list(range(len(key) + 1)):
             if length <= len(key):
                 polls = self._by_prefix.get(key[:length])
@@ -56,7 +56,7 @@ class ParkedPolls:
 
     def add(self, poll: Poll) -> None:
         prefix, is_exact = poll.body.filter.prefix, poll.body.filter.is_exact
-        index = self._by_key if is_exact else self._by_prefix
+        index = self.by_key if is_exact else self._by_prefix
         polls = index.get(prefix)
         if polls is None:
             polls = index[prefix] = {}
@@ -68,7 +68,7 @@ class ParkedPolls:
 
     def remove(self, poll: Poll) -> None:
         prefix, is_exact = poll.body.filter.prefix, poll.body.filter.is_exact
-        index = self._by_key if is_exact else self._by_prefix
+        index = self.by_key if is_exact else self._by_prefix
         polls = index[prefix]
         del polls[poll]
         self.count -= 1

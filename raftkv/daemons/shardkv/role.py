@@ -26,6 +26,7 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.exports import ExportRequests
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
+from raftkv.daemons.shardkv.lock_listing import LockListing
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.moves import Moves
 from raftkv.daemons.shardkv.outgoing_sizes import OutgoingSizes
@@ -135,6 +136,7 @@ class ShardKvRole:
         self.inspections: dict[int, Verb] = {InspectOp.HOT: HotKeys(machine.shards, tasks).handle}
         """The handlers of the INSPECT operations that concern shards."""
         self.inspections[InspectOp.SIZES] = Sizes(options, machine, store, serving, tasks).handle
+        self.inspections.update(LockListing(machine, serving, self.watches, tasks).inspections)
 
     def attach(self, replica: Replica) -> None:
         replica.writes.background = _BACKGROUND

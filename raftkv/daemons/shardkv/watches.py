@@ -11,11 +11,13 @@ One timer checks the deadlines of all waiting requests, and starts the read barr
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from typing import Any, Final
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.key_waits import KeyWait, KeyWaits
+from raftkv.daemons.shardkv.lock_holders import LockHolders
 from raftkv.daemons.shardkv.lock_queues import LockQueues, Waiter
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.polls import Polls
@@ -28,7 +30,7 @@ from raftkv.machines.records import Found
 from raftkv.protocol.errors import Busy, Malformed, RaftKVError, ShuttingDown
 from raftkv.protocol.limits import NUMBER_MAX, SHARDS_MAX, WATCH_POLLS_MAX, WATCH_WAIT_MS_MAX
 from raftkv.protocol.messages import FOLLOWER_OK
-from raftkv.protocol.watch_messages import DELETE, EXPIRE, PollBody, WatchOp, decode_filter, number
+from raftkv.protocol.watch_messages import DELETE, EXPIRE, TTL, PollBody, WatchOp, decode_filter, number
 
 TICK_S: Final = 0.25
 _POLL: Final = int(WatchOp.POLL)
@@ -55,7 +57,11 @@ class Watches:
         self.progress = WatchProgress(machine, rng)
         self.polls = Polls(machine, serving, self.progress, self._start_timer)
         self.lock_queues = LockQueues(self._is_held)
+        self.lock_holders = LockHolders()
         self._key_waits = KeyWaits(self._read)
+        self.changed_s = -math.inf
+        """When the replica's role or its set of shards last changed, in loop time."""
+        self._shard_changes = machine.shards.changes
 
     def __len__(self) -> int:
         """The number of waiting requests."""
@@ -89,7 +95,7 @@ class Watches:
         if is_no_lock or (found.value is None and key not in self.lock_queues.queues):
             client.reply(request_id, [is_no_lock])
         else:
-            self.lock_queues.add(shard, key, Waiter(client, request_id, self._loop.time() + wait_ms / 1000))
+            self.lock_queues.add(shard, key, Waiter(client, request_id, self._loop.time(), wait_ms))
             self._start_timer()
 
     def _read(self, shard: int, key: bytes) -> Found:
@@ -116,7 +122,11 @@ class Watches:
         self._end = position_after(self._serving.require_replica().applier.index)
         if history.floor == UNKNOWN:
             history.floor = self._end
-        if not self.polls.parked.count and not self.lock_queues.queues and not self._key_waits.by_key:
+        if self._shard_changes != self._machine.shards.changes:
+            self._shard_changes, self.changed_s = self._machine.shards.changes, self._loop.time()
+            self.lock_holders.keep_shards(self._machine.shards.serving)
+        has_locks = self.lock_queues.queues or self.lock_holders.by_key
+        if not self.polls.parked.count and not has_locks and not self._key_waits.by_key:
             return
         if position < history.floor:
             self._wake_all(position)
@@ -131,7 +141,9 @@ class Watches:
         self.polls.serve_ready()
 
     def role_changed(self, is_leader: bool) -> None:
+        self.changed_s = self._loop.time()
         if not is_leader:
+            self.lock_holders.by_key.clear()
             self._refuse_waiting(self._serving.require_replica().not_leader(), FOLLOWER_OK)
 
     def stop(self) -> None:
@@ -147,6 +159,8 @@ class Watches:
         key: bytes = record[KEY]
         if self.lock_queues.queues and (record[KIND] == DELETE or record[KIND] == EXPIRE):
             self.lock_queues.released(key)
+        if key in self.lock_holders.by_key and record[KIND] != TTL:
+            self.lock_holders.forget(key)
         if key in self._key_waits.by_key:
             self._key_waits.changed(key)
         matching = self.polls.parked.matching(key)

@@ -16,6 +16,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.client.recipes.lock import Lock
 from raftkv.client.watch.events import Change
 from raftkv.protocol.errors import Conflict, LockLost, LockTimeout
+from raftkv.protocol.lock_messages import Process
 from raftkv.sim.scenario import draw
 from raftkv.sim.watch.oracle import Oracle
 
@@ -46,8 +47,10 @@ class Contenders:
 
     async def hold(self, kv: RaftKV, rng: random.Random) -> None:
         """Acquire the lock, write, and release it. At times delete it meanwhile, as an operator may."""
+        lock = kv.lock(LOCK, ttl_s=draw(rng, TTL_S), wait_s=WAIT_S)
+        lock._process = Process("simulator", 1, "contender", "nobody")  # the real one would change the run's digest
         with suppress(LockLost, LockTimeout):
-            async with kv.lock(LOCK, ttl_s=draw(rng, TTL_S), wait_s=WAIT_S) as held:
+            async with lock as held:
                 self._acquired(held)
                 for _ in range(rng.randint(1, 2)):
                     await asyncio.sleep(draw(rng, HOLD_S))

@@ -6,7 +6,7 @@ ranges       Scan, Count, Delete --prefix
 key_hints    hints for an absent key that looks escaped or like a glob pattern
 expiry       Ttl, Expire, Persist
 transaction  Begin, Commit, Abort, Txn
-locks        Lock, Elect and Keep; locks_table has their entries
+locks        Lock, Elect and Keep, and locks_listing for Locks; locks_table has their entries
 watch        Watch, with watch_program (COMMAND) and watch_state (--state); watch_table has its entry
 importing    Import; bulk_writes counts its keys and lines, and rebuilds collections
 exporting    Export

@@ -13,14 +13,20 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, ProgramFailed
 from raftkv.cli.jobs.executables import check_program
 from raftkv.cli.jobs.job import TICK_S_MAX, Job, Wrapper, wrapping
 from raftkv.cli.jobs.signals import ENDING, SIGNALLED, Signals, die_of
+from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Emit, Feed, Nothing, Result
+from raftkv.client.recipes.holders import find_lock, holder_text
 from raftkv.client.recipes.kept_key import KeptKey
 from raftkv.client.recipes.lock import Lock
 from raftkv.client.recipes.observers import Leaders
-from raftkv.protocol.errors import LockLost, LockTimeout
+from raftkv.protocol.errors import LockLost, LockTimeout, show
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
+
+NOTICE_AFTER_S = 1.0
+NOTICE_INTERVAL_S = 5.0
+"""When a waiting command first names the holder, and how often it then checks for another one."""
 
 
 async def hold(session: Session, call: Call, held: KeptKey) -> Result:
@@ -42,8 +48,10 @@ async def _hold(session: Session, call: Call, held: KeptKey, wrapper: Wrapper) -
     signals = wrapper.signals
     expires = f"the key expires within {held.ttl_s:g} s"
     session.interrupt_advice = "the command was not started" if call.program else f"if it was stored, {expires}"
+    noticing = asyncio.get_running_loop().create_task(_name_holders(call, held), name="name the lock's holders")
     try:
         async with held:
+            noticing.cancel()
             session.interrupt_advice = f"unless it was deleted, {expires}"
             return await (_run_job(session, held, wrapper) if call.program else _idle(held, signals))
     except LockTimeout as error:
@@ -52,11 +60,26 @@ async def _hold(session: Session, call: Call, held: KeptKey, wrapper: Wrapper) -
         advice = "; the command may not have finished; check its work before running it again" if call.program else ""
         raise LocalFailure(f"{error}{advice}", ExitCode.LOCK_LOST) from None
     finally:
+        noticing.cancel()
         task = asyncio.current_task()
         if task is not None and not task.cancelling():
             session.interrupt_advice = None
             if signals.ending and not session.one_shot:
                 await _reraise_signal(session, signals.ending)
+
+
+async def _name_holders(call: Call, held: KeptKey) -> None:
+    """Say on standard error who holds the lock, once for each holding process."""
+    named: list[object] = []
+    await asyncio.sleep(NOTICE_AFTER_S)
+    while isinstance(held, Lock):
+        if held._is_waiting:
+            lock = await find_lock(held._store._cluster, held.key)
+            process = lock and lock.holder and lock.holder.process
+            if not named or (process and named != [process]):
+                named = [process]
+                note(f"{call.command.name}: waiting for {show(held.key)}, which is held by {holder_text(lock)}")
+        await asyncio.sleep(NOTICE_INTERVAL_S if named else NOTICE_AFTER_S)
 
 
 async def _run_job(session: Session, held: KeptKey, wrapper: Wrapper) -> int:

@@ -1,4 +1,4 @@
-"""The command table entries of Lock, Elect and Keep. `locks.py` implements them, and is imported on first use."""
+"""The command table entries of Lock, Elect, Keep and Locks. Their implementations are imported on first use."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from raftkv.cli.output.results import Done, Result
 from raftkv.cli.words import escape_bytes
 
 if TYPE_CHECKING:
+    from raftkv.cli.commands.data.locks_listing import LockList
     from raftkv.cli.session import Session
     from raftkv.client.recipes.observers import Leader
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     """The name of an election, and its new leader."""
 
 TTL_S_DEFAULT = 10.0
+SEARCH_S_DEFAULT = 1.0
 KILL_MODES = ("group", "mixed")
 
 
@@ -65,6 +67,28 @@ async def keep(session: Session, call: Call) -> Result:
     check_kill_mode(call)
     key, value = call.words
     return await hold(session, call, session.kv(call.options).keep(key, value, ttl_s=_ttl_s(call)))
+
+
+async def locks(session: Session, call: Call) -> Result:
+    from raftkv.cli.commands.data.locks_listing import survey
+    from raftkv.protocol.lock_messages import SEARCH_MS_MAX
+
+    search_s = call.options.get("search", SEARCH_S_DEFAULT)
+    if search_s * 1000 > SEARCH_MS_MAX:
+        raise UsageError(f"Locks: --search must be at most {SEARCH_MS_MAX // 60_000}m")
+    return await survey(session.kv(call.options), call.words[0] if call.words else b"", search_s)
+
+
+def _lock_lines(result: LockList) -> list[str]:
+    from raftkv.cli.commands.data.locks_listing import lines
+
+    return lines(result)
+
+
+def _locks_object(result: LockList) -> dict[str, Any]:
+    from raftkv.cli.commands.data.locks_listing import json_object
+
+    return json_object(result)
 
 
 def check_kill_mode(call: Call) -> None:
@@ -146,6 +170,14 @@ KILL_MODE = Option(
     variable=False,
     choices=KILL_MODES,
 )
+_SEARCH = Option(
+    ("--search",),
+    "how long each group searches its expiring keys for the locks of dead holders",
+    _parse_wait,
+    "TIME",
+    f"{SEARCH_S_DEFAULT:g}s",
+    variable=False,
+)
 _TOPIC = "Locks and elections"
 
 LOCK_COMMANDS = (
@@ -209,5 +241,21 @@ LOCK_COMMANDS = (
         examples=("Keep web:host1 10.0.0.1:8080 -- ./server", "Keep maintenance on --ttl 30s"),
         topic=_TOPIC,
         takes_program=True,
+    ),
+    Command(
+        "Locks",
+        "list named locks and elections, and their holders",
+        locks,
+        (Argument("PREFIX", required=False, completes="keys"),),
+        (_SEARCH,),
+        details=(
+            "Shows the holder's host, process and user, the time since it acquired the lock, and the number of\n"
+            "waiters. Only locks whose keys you may read are listed. A holder of release 0.3.0 is shown as unknown.\n"
+            "Exits with 5 if a group's locks are missing. For the locks of transactions, see `raftkv-ctl Txns`."
+        ),
+        examples=("Locks", "Locks jobs/ -o json"),
+        forms=Forms(plain=_lock_lines, json=_locks_object),
+        in_transaction=InTransaction.BESIDE,
+        topic=_TOPIC,
     ),
 )

@@ -1,0 +1,149 @@
+"""Implements Locks: lists named locks and elections with their holders."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Self
+
+from raftkv.cli.output.forms import Row, json_bytes, printable, table, width_of
+from raftkv.cli.output.results import Survey, count
+from raftkv.client.recipes.holders import SILENT_MS, GroupLocks, age_text, holder_text, list_locks
+from raftkv.protocol.errors import BadRequest, Busy
+from raftkv.protocol.lock_messages import HeldLock, Stop
+
+if TYPE_CHECKING:
+    from raftkv.client.kv import RaftKV
+
+_HEADER = ("NAME", "KIND", "HOST", "PID", "PROGRAM", "USER", "AGE", "WAITERS")
+
+
+@dataclass(frozen=True, slots=True)
+class LockList(Survey):
+    """The locks by name. `unsearched` are the groups that haven't examined all their expiring keys."""
+
+    locks: Sequence[HeldLock]
+    unsearched: Sequence[int]
+
+
+async def survey(kv: RaftKV, prefix: bytes, search_s: float) -> LockList:
+    groups = await list_locks(kv._cluster, prefix, search_s)
+    return LockList(
+        sorted((lock for group in groups for lock in group.locks), key=lambda lock: lock.name),
+        [group.gid for group in groups if group.stopped == Stop.UNSEARCHED],
+        unanswered=[gap for group in groups if (gap := _gap(group))],
+    )
+
+
+def _gap(group: GroupLocks) -> str | None:
+    if isinstance(group.error, BadRequest):
+        return f"group {group.gid} can't list locks before release 0.4.0; upgrade its daemons ({group.error})"
+    if isinstance(group.error, Busy):
+        return f"group {group.gid} is busy, so its locks are missing; retry ({group.error})"
+    if group.error is not None:
+        return f"group {group.gid} did not answer, so its locks are missing; see `raftkv-ctl status`"
+    return f"group {group.gid} has too many locks to list; use a longer PREFIX" if group.stopped == Stop.FULL else None
+
+
+class _Line(Row):
+    """A line that is replaced by `texts` in a window that is narrower than `width`. Those are wrapped."""
+
+    _width: int
+    _texts: Sequence[str]
+
+    def __new__(cls, line: str, width: int, texts: Sequence[str]) -> Self:
+        row = str.__new__(cls, line)
+        row._width, row._texts = width, texts
+        return row
+
+    def in_window(self, columns: int) -> list[str]:
+        return [self] if self._width <= columns else [line for text in self._texts for line in _wrapped(text, columns)]
+
+
+def _wrapped(text: str, columns: int) -> Iterator[str]:
+    """Break at spaces, or else within a word. Further lines are indented."""
+    line = ""
+    for char in text:
+        if width_of(line + char) > columns:
+            head, _, word = line.rpartition(" ")
+            head, word = (head, word) if head.strip() and char != " " and width_of(word) < columns - 6 else (line, "")
+            yield head
+            line = f"    {word}{char.strip()}"
+        else:
+            line += char
+    yield line
+
+
+def _kind(lock: HeldLock) -> str:
+    return "election" if lock.is_election else "lock"
+
+
+def _cells(lock: HeldLock) -> list[str]:
+    described = ["unknown", "-", "-", "-", "-"]
+    if (holder := lock.holder) is not None:
+        host, pid, program, os_user = holder.process
+        texts = (host, str(pid), program, holder.user or os_user, age_text(holder.age_ms))
+        described = [text or "-" for text in texts]
+    return [printable(lock.name), _kind(lock), *described, str(lock.waiters)]
+
+
+def _paragraph(lock: HeldLock) -> list[str]:
+    holder = "an unknown client" if lock.holder is None else holder_text(lock)
+    return [printable(lock.name), f"    {_kind(lock)} held by {holder}; {count(lock.waiters, 'waiter')}"]
+
+
+def _notes(result: LockList) -> Iterator[str]:
+    for lock in result.locks:
+        name, expires = printable(lock.name), f"it expires in {age_text(lock.ttl_ms + 999)}"
+        if lock.holder is None and lock.watchers:
+            yield f"{name}: the holder may be of release 0.3.0; watched from {', '.join(lock.watchers)}"
+        elif lock.holder is None:
+            yield f"{name}: no holder is known to be alive, and it may be an ordinary key; {expires}"
+        elif lock.holder.silent_ms >= SILENT_MS:
+            yield f"{name}: the holder has been silent for {age_text(lock.holder.silent_ms)}; {expires}"
+    if result.unsearched:
+        groups = f"group{'s' * (len(result.unsearched) > 1)} {', '.join(map(str, result.unsearched))}"
+        yield (
+            f"Not all expiring keys of {groups} were searched, so locks of dead holders may be missing; "
+            "use a PREFIX, or a longer --search"
+        )
+
+
+def lines(result: LockList) -> list[str]:
+    shown: list[str] = []
+    if result.locks:
+        rows = table(_HEADER, map(_cells, result.locks))
+        width = max(map(width_of, rows))
+        paragraphs = [[], *map(_paragraph, result.locks)]
+        shown += [_Line(row, width, paragraph) for row, paragraph in zip(rows, paragraphs, strict=True)]
+    elif not result.unanswered:
+        shown.append("no locks")
+    notes = [_Line(note, width_of(note), [note]) for note in (*_notes(result), *result.gaps())]
+    return [*shown, *([""] if shown and notes else []), *notes]
+
+
+def json_object(result: LockList) -> dict[str, Any]:
+    return {
+        "locks": [_lock_object(lock) for lock in result.locks],
+        "unsearched": list(result.unsearched),
+        "unanswered": list(result.unanswered),
+    }
+
+
+def _lock_object(lock: HeldLock) -> dict[str, Any]:
+    holder = lock.holder
+    return {
+        "name": json_bytes(lock.name),
+        "kind": _kind(lock),
+        "host": holder and holder.process.host,
+        "pid": holder and holder.process.pid,
+        "program": holder and holder.process.program,
+        "os_user": holder and holder.process.os_user,
+        "user": (holder and holder.user) or None,
+        "address": (holder and holder.address) or None,
+        "age_s": holder and holder.age_ms / 1000,
+        "silent_s": holder and holder.silent_ms / 1000,
+        "ttl_s": lock.ttl_ms / 1000,
+        "waiters": lock.waiters,
+        "watched_from": lock.watchers,
+    }

@@ -1,0 +1,114 @@
+"""Who holds a named lock: the arguments of three INSPECT operations, which only a group's leader answers.
+
+    [HOLD, shard, key, holder_id, age_ms, host, pid, program, os_user]   → {}
+    [HOLDER, shard, key]                  → {"locks": [`HeldLock`], or [] if the key is not a lock}
+    [LOCKS, shard, prefix, search_ms]     → {"locks": [`HeldLock` …], "shards": […], "stopped": `Stop`}
+
+A holder sends HOLD when it has acquired its lock, and then every HOLD_INTERVAL_S. The leader keeps the description in
+memory only (docs/decisions/0034-lock-holders.md). LOCKS covers all `shards` that the group serves, which include
+`shard`, and omits the keys that the user may not read.
+
+Replies never contain any part of a key's value, not even the holder ID. This module must never do I/O.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Any, Final, NamedTuple
+
+from raftkv.protocol.errors import Malformed
+
+HOLD_INTERVAL_S: Final = 2.0
+SETTLE_S: Final = HOLD_INTERVAL_S + 0.25
+"""LOCKS waits until the replica has led, and served its shards, for this long. The holders have sent HOLD by then."""
+SEARCH_MS_MAX: Final = 600_000
+TEXT_CHARS_MAX: Final = 100
+"""The longest host, program or user name."""
+LISTED_MAX: Final = 5_000
+LISTED_BYTES_MAX: Final = 1024 * 1024
+"""The most locks in a reply, and the most bytes of their keys."""
+
+
+class Stop(IntEnum):
+    """Why a listing has ended."""
+
+    COMPLETE = 0
+    UNSEARCHED = 1
+    """The search of the expiring keys is incomplete, so locks that are not `is_claimed` may be missing."""
+    FULL = 2
+    """The reply has reached its limits."""
+
+
+class Process(NamedTuple):
+    """A holder's description of itself. Nothing verifies it."""
+
+    host: str
+    pid: int
+    program: str
+    os_user: str
+
+
+class Holder(NamedTuple):
+    """A described holder. `user` and `address` are those of its connection; they are empty without a login, or if
+    a daemon has relayed the request. `silent_ms` is the time since its last HOLD."""
+
+    process: Process
+    user: str
+    address: str
+    age_ms: int
+    silent_ms: int
+
+
+class HeldLock(NamedTuple):
+    """A lock or election. Without a `holder`, `watchers` has the addresses of a few clients that watch the key and
+    may write it: a live holder of release 0.3.0 is such a client."""
+
+    name: bytes
+    is_election: bool
+    ttl_ms: int
+    waiters: int
+    holder: Holder | None
+    watchers: list[str]
+
+    @property
+    def is_claimed(self) -> bool:
+        """Whether a client treats the key as a lock. Otherwise it may be an ordinary key, such as a cached hash."""
+        return bool(self.holder or self.watchers or self.waiters)
+
+
+def safe_text(text: str) -> str:
+    """Truncate an untrusted text, and escape its control characters."""
+    chars = [char if char.isprintable() else ascii(char)[1:-1] for char in text[:TEXT_CHARS_MAX]]
+    return "".join(chars)[:TEXT_CHARS_MAX]
+
+
+def decode_process(fields: Any) -> Process:
+    """Raise Malformed."""
+    match fields:
+        case [str(host), int(pid), str(program), str(os_user), *_]:
+            return Process(safe_text(host), int(pid), safe_text(program), safe_text(os_user))
+    raise Malformed("INSPECT: bad description of a process")
+
+
+def encode_lock(lock: HeldLock) -> list[Any]:
+    holder = lock.holder
+    described = None if holder is None else [list(holder.process), *holder[1:]]
+    return [lock.name, lock.is_election, lock.ttl_ms, lock.waiters, described, lock.watchers]
+
+
+def decode_lock(fields: Any) -> HeldLock:
+    """Raise Malformed."""
+    match fields:
+        case [bytes(name), bool(is_election), int(ttl_ms), int(waiters), holder, list(watchers), *_]:
+            addresses = [safe_text(str(address)) for address in watchers]
+            return HeldLock(name, is_election, ttl_ms, waiters, _decode_holder(holder), addresses)
+    raise Malformed("INSPECT: bad description of a lock")
+
+
+def _decode_holder(fields: Any) -> Holder | None:
+    match fields:
+        case None:
+            return None
+        case [process, str(user), str(address), int(age_ms), int(silent_ms), *_]:
+            return Holder(decode_process(process), safe_text(user), safe_text(address), age_ms, silent_ms)
+    raise Malformed("INSPECT: bad description of a holder")
