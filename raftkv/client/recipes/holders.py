@@ -25,10 +25,9 @@ from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.lock_messages import HOLD_INTERVAL_S, SETTLE_S, HeldLock, Process, Stop, decode_lock, safe_text
 from raftkv.protocol.messages import Verb
 
-HOLDER_TIMEOUT_S: Final = 0.5
-"""How long a waiter tries to learn the holder, which only improves a message."""
-LEADER_TIMEOUT_S: Final = 2.5
-"""How long a listing looks for a group's leader."""
+HOLDER_WITHIN: Final = 1 / 10
+LEADER_WITHIN: Final = 1 / 4
+"""The parts of the client's timeout in which a waiter tries to learn the holder, and a listing to find a leader."""
 SILENT_MS: Final = int(3 * 1000 * HOLD_INTERVAL_S)
 """A holder that hasn't described itself for this long is probably dead, paused or disconnected."""
 GROUPS_AT_ONCE: Final = 64
@@ -81,7 +80,7 @@ async def keep_describing(cluster: Cluster, key: bytes, holder_id: str, process:
 
 async def find_lock(cluster: Cluster, key: bytes) -> HeldLock | None:
     """Return the lock with this name; None if it is free, or if its leader doesn't tell in time."""
-    call = cluster.call("lock", key, timeout_s=HOLDER_TIMEOUT_S)
+    call = cluster.call("lock", key, timeout_s=cluster.timeout_s * HOLDER_WITHIN)
     try:
         return next(iter(_locks_of(await _ask_about(cluster, call, key, InspectOp.HOLDER, lambda: [key]))), None)
     except RaftKVError:
@@ -98,7 +97,7 @@ async def list_locks(cluster: Cluster, prefix: bytes, search_s: float) -> list[G
         stopped = Stop.COMPLETE
         while pending:  # during a migration, another group serves some of them
             wait_s = max(search_s, SETTLE_S)
-            call = cluster.call("locks", timeout_s=min(cluster.timeout_s, LEADER_TIMEOUT_S) + wait_s)
+            call = cluster.call("locks", timeout_s=cluster.timeout_s * LEADER_WITHIN + wait_s)
             call.wait_s = wait_s
             try:
                 reply = await _ask(cluster, call, min(pending), InspectOp.LOCKS, lambda: [prefix, int(search_s * 1000)])

@@ -41,9 +41,10 @@ from raftkv.protocol.lock_messages import (
 from raftkv.storage.engine import StorageEngine
 
 LISTINGS_MAX: Final = 4
-SLICE_ROWS: Final = 128
+SLICE_ROWS: Final = 64
 ROW_BYTES: Final = 4096
 """A slice ends after so many rows, which take about a millisecond. So many bytes of a value count as another row."""
+PAUSE_S: Final = 0.001
 UNCLAIMED_MAX: Final = 100
 """With so many unclaimed locks, the search ends, and they are taken for ordinary keys."""
 WATCHERS_SHOWN_MAX: Final = 3
@@ -160,11 +161,11 @@ class LockListing:
     async def _answer(self, listing: Listing, request_id: int, deadline_s: float) -> None:
         try:
             for _ in self._search(listing, deadline_s):
-                await asyncio.sleep(0)
+                await asyncio.sleep(PAUSE_S)
             await asyncio.sleep(self._watches.changed_s + SETTLE_S - self._loop.time())
             await self._confirm_leadership()
             for _ in self._add_known(listing):
-                await asyncio.sleep(0)
+                await asyncio.sleep(PAUSE_S)
         except RaftKVError as error:
             listing.client.refuse(request_id, error)
         else:

@@ -95,7 +95,8 @@ def test_a_held_lock_and_commands_that_cannot_run_are_reported(shared_cluster, k
         ran = shared_cluster.kv("--keep-going", stdin=script.encode())
     held, missing, bad = ran.err.splitlines()
     assert (ran.code, ran.out, kv.get("free")) == (1, b"", None)
-    assert "held by another client; waited 0 s; the command was not started" in held
+    assert f"(PID {os.getpid()}, user " in held
+    assert "; waited 0 s; the command was not started" in held
     assert missing.endswith("can't run nonexistent: command not found")
     assert bad.endswith("a script needs a #! line")
 
