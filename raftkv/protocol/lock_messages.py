@@ -17,7 +17,9 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from raftkv.protocol.errors import Malformed
+from raftkv.protocol.limits import ID_BYTES
 
+HOLDER_ID_BYTES: Final = 2 * ID_BYTES
 HOLD_INTERVAL_S: Final = 2.0
 SETTLE_S: Final = HOLD_INTERVAL_S + 0.25
 """LOCKS waits until the replica has led, and served its shards, for this long. The holders have sent HOLD by then."""
@@ -74,6 +76,13 @@ class HeldLock(NamedTuple):
     def is_claimed(self) -> bool:
         """Whether a client treats the key as a lock. Otherwise it may be an ordinary key, such as a cached hash."""
         return bool(self.holder or self.watchers or self.waiters)
+
+
+def holder_id_of(value: bytes) -> str | None:
+    """Return the ID with which a lock's value begins; None for any other value. An election's goes on after a space."""
+    holder_id, _, _ = value[: HOLDER_ID_BYTES + 1].partition(b" ")
+    is_id = len(holder_id) == HOLDER_ID_BYTES and not holder_id.strip(b"0123456789abcdef")
+    return holder_id.decode() if is_id else None
 
 
 def safe_text(text: str) -> str:

@@ -13,13 +13,14 @@ from typing import Any, Final, Self
 
 from raftkv.client.recipes.holders import find_lock, holder_text, keep_describing, this_process
 from raftkv.client.recipes.kept_key import RETRY_S, TRANSIENT, KeptKey, Store
-from raftkv.client.recipes.observers import HOLDER_ID_BYTES, decode_holder
+from raftkv.client.recipes.observers import decode_holder
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.values import as_value
 from raftkv.client.watch.polls import TICK_SLACK_S, WAIT_S_MAX
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, LockTimeout, VersionMismatch, show
 from raftkv.protocol.limits import ID_BYTES
+from raftkv.protocol.lock_messages import HOLDER_ID_BYTES
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.watch_messages import WatchOp
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from raftkv.client.watch.events import Changes, Event, Reset, Synced
 from raftkv.protocol.errors import BadRequest, show
-from raftkv.protocol.limits import ID_BYTES
-
-HOLDER_ID_BYTES: Final = 2 * ID_BYTES
+from raftkv.protocol.lock_messages import HOLDER_ID_BYTES, holder_id_of
 
 
 class Leader(NamedTuple):
@@ -67,7 +65,5 @@ class Leaders:
 
 def decode_holder(value: bytes) -> Leader | None:
     """Decode the value of a lock's key. Return None for any other value."""
-    holder_id, _, published = value.partition(b" ")
-    if len(holder_id) != HOLDER_ID_BYTES or holder_id.strip(b"0123456789abcdef"):
-        return None
-    return Leader(published, holder_id.decode())
+    holder_id = holder_id_of(value)
+    return None if holder_id is None else Leader(value[HOLDER_ID_BYTES + 1 :], holder_id)

@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final
 
-from raftkv.client.recipes.observers import HOLDER_ID_BYTES, decode_holder
 from raftkv.daemons.access.logins import name_of
 from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.shardkv.lock_holders import Description
@@ -29,6 +28,7 @@ from raftkv.protocol.errors import Busy, Malformed, RaftKVError
 from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.limits import KEY_BYTES_MAX
 from raftkv.protocol.lock_messages import (
+    HOLDER_ID_BYTES,
     LISTED_BYTES_MAX,
     LISTED_MAX,
     SEARCH_MS_MAX,
@@ -37,6 +37,7 @@ from raftkv.protocol.lock_messages import (
     Stop,
     decode_process,
     encode_lock,
+    holder_id_of,
 )
 from raftkv.storage.engine import StorageEngine
 
@@ -255,7 +256,4 @@ class LockListing:
 
 def _holder_id(found: Found) -> str | None:
     """Return None unless the key has the form of a lock."""
-    if found.value is None or found.kind or not found.expires_ms:
-        return None
-    leader = decode_holder(found.value[: HOLDER_ID_BYTES + 1])
-    return None if leader is None else leader.holder_id
+    return None if found.value is None or found.kind or not found.expires_ms else holder_id_of(found.value)
