@@ -20,7 +20,7 @@ from raftkv.client.rpc.retry import Call
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import BadRequest, Busy, Malformed, RaftKVError, Unavailable
+from raftkv.protocol.errors import BadRequest, Busy, Denied, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.lock_messages import HOLD_INTERVAL_S, SETTLE_S, HeldLock, Process, Stop, decode_lock, safe_text
 from raftkv.protocol.messages import Verb
@@ -101,7 +101,7 @@ async def list_locks(cluster: Cluster, prefix: bytes, search_s: float) -> list[G
             call.wait_s = wait_s
             try:
                 reply = await _ask(cluster, call, min(pending), InspectOp.LOCKS, lambda: [prefix, int(search_s * 1000)])
-            except (Unavailable, Busy, BadRequest) as error:
+            except (Unavailable, Busy, BadRequest, Denied) as error:  # Denied: only an admin's request is relayed
                 return GroupLocks(gid, locks, stopped, error)
             match reply:
                 case {"shards": list(shards), "stopped": int(stop)} if 0 <= stop <= max(Stop):

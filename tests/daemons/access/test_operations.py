@@ -110,7 +110,7 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (READERS, (Verb.WATCH, [WatchOp.START, 0, b"k/", 0])),
         (READERS, (Verb.WATCH, [WatchOp.POLL, 0, b"k/", 0, 0, 0, 1, b"\x01", [], [], []])),
         (WRITERS, (Verb.WATCH, [WatchOp.TURN, 0, b"k/free", 0, 0])),
-        (WITH_A_GRANT, (Verb.INSPECT, [InspectOp.LOCKS, 0, b"", 0])),
+        (USERS, (Verb.INSPECT, [InspectOp.LOCKS, 0, b"", 0])),
         (READERS, (Verb.INSPECT, [InspectOp.HOLDER, 0, K])),
         (WRITERS, (Verb.INSPECT, [InspectOp.HOLD, 0, K, "", 0, "host", 1, "program", "user"])),
         (WRITERS, txn(op.TXN_COMMIT, txid(), parts)),

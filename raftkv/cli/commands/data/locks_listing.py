@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Self
 from raftkv.cli.output.forms import Row, json_bytes, printable, table, width_of
 from raftkv.cli.output.results import Survey, count
 from raftkv.client.recipes.holders import SILENT_MS, GroupLocks, age_text, holder_text, list_locks
-from raftkv.protocol.errors import BadRequest, Busy
+from raftkv.protocol.errors import BadRequest, Busy, Denied
 from raftkv.protocol.lock_messages import HeldLock, Stop
 
 if TYPE_CHECKING:
@@ -40,6 +40,8 @@ def _gap(group: GroupLocks) -> str | None:
         return f"group {group.gid} can't list locks before release 0.4.0; upgrade its daemons ({group.error})"
     if isinstance(group.error, Busy):
         return f"group {group.gid} is busy, so its locks are missing; retry ({group.error})"
+    if isinstance(group.error, Denied):
+        return f"the leader of group {group.gid} can't be reached from here, so its locks are missing; retry"
     if group.error is not None:
         return f"group {group.gid} did not answer, so its locks are missing; see `raftkv-ctl status`"
     return f"group {group.gid} has too many locks to list; use a longer PREFIX" if group.stopped == Stop.FULL else None
