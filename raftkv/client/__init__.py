@@ -31,7 +31,7 @@ Multiple keys:
     ranges             scans and counts whole groups, from cluster version 3
     pins               takes a snapshot, and routes its reads
     deleting           deletes the keys with a prefix
-    batches            groups writes by shard
+    batches            groups writes by shard or group
 
 Transactions:
 

@@ -32,6 +32,7 @@ from raftkv.client.txn.advisory_locks import AdvisoryLocks, Found
 from raftkv.client.txn.commit import Commit
 from raftkv.client.txn.locking import Locks
 from raftkv.client.txn.scanned import ADVICE, ScannedRanges, ScanOptions, list_range
+from raftkv.client.txn.versions import current_versions
 from raftkv.client.values import (
     Collection,
     ExpiringValue,
@@ -720,17 +721,9 @@ class Transaction:
 
         If no version has changed, all values were there together at one instant. Nothing is logged.
         """
-        by_shard: dict[int, list[bytes]] = {}
-        for key in sorted(self._versions):
-            by_shard.setdefault(shard_of(key, self._shards), []).append(key)
-
-        async def changed(shard: int, keys: list[bytes]) -> list[bytes]:
-            call = self._call("validation of a transaction's reads", None)
-            versions = await self._read_at(call, shard, ReadOp.CHECK, [keys], lambda body: _versions(body, len(keys)))
-            return [key for key, version in zip(keys, versions, strict=True) if version != self._versions[key]]
-
-        found = await gather_ordered([changed(shard, by_shard[shard]) for shard in sorted(by_shard)], CHECKS_AT_ONCE)
-        conflicts = sorted(key for keys in found for key in keys)
+        new_call = partial(self._call, "validation of a transaction's reads", None)
+        current = await current_versions(self._cluster, self._read_at, new_call, sorted(self._versions), self._shards)
+        conflicts = sorted(key for key, version in current.items() if version != self._versions[key])
         if conflicts:
             raise Conflict(conflicts[:CONFLICT_KEYS_MAX])
         if self._ranges:
@@ -747,10 +740,4 @@ def _may_reveal_reads(error: BaseException | None) -> bool:
 def _array(body: Any) -> list[Any]:
     if type(body) is not list:
         raise bad_reply("a get")
-    return body
-
-
-def _versions(body: Any, count: int) -> list[int]:
-    if type(body) is not list or len(body) != count or not all(type(version) is int for version in body):
-        raise bad_reply("a version check")
     return body

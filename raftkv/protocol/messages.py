@@ -32,6 +32,7 @@ Bodies by verb (each decoder returns exactly this form, or raises Malformed):
                                                                      in the shard; if it is prepared there, also the gid
                                                                      of its coordinators
     READ      [config_num, flags, CHECK, shard, keys]              → [version …]
+    READ      [config_num, flags, VERSIONS, shard, keys]           → [version …], for some of the keys or all
     READ      [config_num, flags, EXISTS, shard, keys]             → [whether it exists …], for some of the keys or all
     READ      [config_num, flags, QUEUE, shard, txid, keys]        → answers as to a GET, for some of the keys or all,
                                                                      once their advisory locks are granted; until then
@@ -155,6 +156,7 @@ __all__ = [
     "ScanBody",
     "ShardsBody",
     "Verb",
+    "VersionsBody",
     "credentials_in",
     "decode_config_body",
     "decode_config_reply",
@@ -280,6 +282,8 @@ class ReadOp(IntEnum):
     """A page of the merged keys of several shards of one group, or their number. Sent from cluster version 3."""
     CHECK_RANGE = 13
     """Validates a RANGE of a transaction that writes nothing. Sent from cluster version 3."""
+    VERSIONS = 14
+    """Like CHECK, for keys in several shards of one group. Sent from cluster version 3."""
 
 
 # Hello ---------------------------------------------------------------------------------------------
@@ -586,6 +590,15 @@ class CheckBody(NamedTuple):
     keys: list[bytes]
 
 
+class VersionsBody(NamedTuple):
+    """Asks for the versions of several keys of one group. `shard` is as in `GetsBody`."""
+
+    config_num: int
+    flags: int
+    shard: int
+    keys: list[bytes]
+
+
 class ShardsBody(NamedTuple):
     """Asks which shards the group has. `shard` is always 0."""
 
@@ -623,7 +636,7 @@ class NodesBody(NamedTuple):
 
 ReadBody = (
     GetBody | GetsBody | ExistsBody | ScanBody | PagesBody | OutcomeBody | CheckBody | ShardsBody | QueueBody
-    | QueryBody | NodesBody | RangeBody | CheckRangeBody
+    | QueryBody | NodesBody | RangeBody | CheckRangeBody | VersionsBody
 )  # fmt: skip
 
 
@@ -631,6 +644,7 @@ _KEYS_BODIES: dict[int, Callable[[int, int, int, list[bytes]], ReadBody]] = {
     ReadOp.CHECK: CheckBody,
     ReadOp.GETS: GetsBody,
     ReadOp.EXISTS: ExistsBody,
+    ReadOp.VERSIONS: VersionsBody,
 }
 """What is asked of several keys."""
 

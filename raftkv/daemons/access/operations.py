@@ -167,6 +167,7 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     (Verb.READ, ReadOp.GETS): Operation("get", USER, _all_at(4, READ)),
     (Verb.READ, ReadOp.EXISTS): Operation("exists", USER, _all_at(4, READ)),
     (Verb.READ, ReadOp.CHECK): Operation("check", USER, _all_at(4, READ)),
+    (Verb.READ, ReadOp.VERSIONS): Operation("check", USER, _all_at(4, READ)),
     (Verb.READ, ReadOp.CHECK_RANGE): Operation("check", USER, _at(4, READ)),
     (Verb.READ, ReadOp.QUERY): Operation("read", USER, _at(4, READ)),
     (Verb.READ, ReadOp.NODES): Operation("read", USER, _at(4, READ)),

@@ -42,6 +42,7 @@ from raftkv.protocol.messages import (
     QueueBody,
     RangeBody,
     ReadBody,
+    VersionsBody,
     decode_read_body,
 )
 from raftkv.storage.store import Store
@@ -85,7 +86,7 @@ class ReadRequests:
             self._handle_advisory(client, request_id, request)
             return
         reading = (client, request_id, request, 0.0)
-        if type(request) is ExistsBody or type(request) is CheckBody:
+        if type(request) is ExistsBody or type(request) is CheckBody or type(request) is VersionsBody:
             rows = rows_of_keys(self._machine.shards, request.keys)
             self._prefetch.add(rows, 2 * sum(map(len, request.keys)), partial(self._pass_barrier, reading))
         else:
@@ -123,6 +124,8 @@ class ReadRequests:
                 answer = self._values_of(request.keys, request.flags)
             elif type(request) is ExistsBody:
                 answer = [each.value is not None for each, _ in self._get_all(request.keys, TYPED, self._header)]
+            elif type(request) is VersionsBody:
+                answer = [each.version for each, _ in self._get_all(request.keys, TYPED, self._header)]
             elif type(request) is CheckBody:
                 answer = self._machine.reads.versions(self._store.engine, request.shard, request.keys)
             else:

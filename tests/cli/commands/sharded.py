@@ -21,12 +21,17 @@ T = TypeVar("T")
 class Sharded(Simulated):
     """One controller, and groups 1, 2, … on hosts named like g1r0."""
 
-    def __init__(self, shards: int, groups: int, replicas: int) -> None:
+    def __init__(self, shards: int, groups: int, replicas: int, has_coordinator: bool = False) -> None:
         self.world, self.daemons, self._level = SmallWorld(), {}, PRESENT.highest
         peers = {0: CONTROLLERS[0]}
         common = DaemonOptions("controller", 0, peers[0], peers, "data", shards=shards, wal_segment_bytes=1 << 16)
         common = replace(common, **WITH_KEY)
         self.start(common)
+        if has_coordinator:
+            peers = {0: "t0:7000"}
+            self.start(
+                replace(common, role="coordinator", gid=1, listen=peers[0], peers=peers, controllers=CONTROLLERS)
+            )
         joining = []
         for gid in range(1, groups + 1):
             peers = {number: f"g{gid}r{number}:7000" for number in range(replicas)}

@@ -102,6 +102,7 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (WITH_A_GRANT, (Verb.COORDINATE, [CoordinateOp.SNAPSHOT])),
         (NODES, (Verb.COORDINATE, [CoordinateOp.DEFER, 0])),
         (READERS, read(ReadOp.GETS, [b"k/x/1", K])),
+        (READERS, read(ReadOp.VERSIONS, [b"k/x/1", K])),
         (READERS, read(ReadOp.EXISTS, [b"k/x/1", K])),
         (READERS, read(ReadOp.CHECK, [b"k/x/1", K])),
         (READERS, read(ReadOp.QUEUE, txid(), [b"k/x/1", b"k/queued"])),

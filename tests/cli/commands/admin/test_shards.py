@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -157,3 +158,12 @@ def test_long_names_fit_80_columns() -> None:
     rows = [ShardRow(0, 1, ShardLoad(1e6, 1e6), size), ShardRow(1, 2, ShardLoad(0, 0), ShardSize(0, 0, None, None))]
     lines = SHARDS.forms.lines(ShardReport(1, [1, 2], 1, rows, [size.key]), "table", columns=80)
     assert max(width_of(line) for each in lines for line in each.decode().split("\n")) <= 80
+
+
+def test_an_existing_cluster_ignores_the_shard_count_of_the_templates() -> None:
+    with sharded(shards=4, groups=1) as cluster:
+        controller = cluster.daemons["c0"]
+        controller.kill()
+        controller.options = replace(controller.options, shards=32)
+        controller.start()
+        assert len(cluster.json("shards")["shards"]) == 4

@@ -1,0 +1,62 @@
+"""With dozens of shards, bulk writes and the validation of reads send requests per group. Simulated cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from raftkv.client.kv import RaftKV
+from raftkv.client.txn.commit import Commit
+from raftkv.protocol.errors import Conflict
+from raftkv.protocol.messages import ReadOp
+from tests.cli.commands.secured import WITH_KEY, command
+from tests.cli.commands.sharded import Sharded
+
+KEYS = [b"key%d" % number for number in range(500)]
+
+
+@pytest.fixture
+def cluster() -> Iterator[Sharded]:
+    with closing(Sharded(64, 2, 1, has_coordinator=True)) as made:
+        yield made
+
+
+def test_put_many_bundles_shards_and_survives_their_separation(
+    cluster: Sharded, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commits, run = [], Commit.run
+    monkeypatch.setattr(Commit, "run", lambda self, *more: (commits.append(self), run(self, *more))[1])
+
+    async def main(kv: RaftKV) -> list[bytes]:
+        await kv.put_many(dict.fromkeys(KEYS, b"old"))
+        assert len(commits) == 16
+        assert (await command("move 0 2", WITH_KEY)).code == 0  # `kv` still has the old map
+        await kv.put_many([(key, value) for value in (b"1", b"2") for key in KEYS])
+        return [value.value async for _, value in kv.scan(b"")]
+
+    assert cluster.with_kv(main) == [b"2"] * len(KEYS)
+
+
+def test_reads_are_validated_per_group_and_per_shard_after_a_migration(
+    cluster: Sharded, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ops, read = [], RaftKV._read
+    monkeypatch.setattr(RaftKV, "_read", lambda *args: (ops.append(args[3]), read(*args))[1])
+
+    async def main(kv: RaftKV) -> None:
+        async with kv.transaction() as txn:
+            await txn.read_ahead(KEYS)
+            ops.clear()
+        assert ops == [ReadOp.VERSIONS] * 2
+        with pytest.raises(Conflict) as conflict:
+            async with kv.transaction() as txn:
+                await txn.read_ahead(KEYS)
+                await command("move 5 2", WITH_KEY)
+                await command("put key99 new", WITH_KEY, program="kv")
+                await command("put key98 new", WITH_KEY, program="kv")
+        assert list(conflict.value.keys) == [b"key98", b"key99"] and ReadOp.CHECK in ops
+
+    cluster.fill(dict.fromkeys(KEYS, b"v"))
+    cluster.with_kv(main)
