@@ -74,7 +74,7 @@ def test_the_groups_differ_in_their_names_only() -> None:
 
     def common(group: str) -> Any:
         text = (FOLDER / f"{group}.yaml").read_text(encoding="utf-8")
-        text = re.sub(r"^#.*\n|^ +- \{name: RAFTKV_GID, .*\n|^ +args: .*\n", "", text, flags=re.MULTILINE)
+        text = re.sub(r"^#.*\n|^ +- \{name: RAFTKV_(?:GID|SHARDS), .*\n|^ +args: .*\n", "", text, flags=re.MULTILINE)
         peers, controllers = re.findall(r'value: ("0=(?:.|\n)+?")|value: ("raftkv-controller-(?:.|\n)+?")', text)
         return text.replace(peers[0], "").replace(controllers[1], "").replace(f"raftkv-{group}", "NAME")
 
