@@ -1,14 +1,14 @@
-"""Bulk writes for `put_many` and Import: key-value pairs are batched, and each batch is one transaction.
+"""Bulk writes for `put_many` and Import: key-value pairs are batched by shard, and each batch is one transaction.
 
-A batch has the keys of one *bundle*: a shard, or several shards of one group, so it needs no coordinator. The batches
-of a bundle run sequentially, so the values of a key are written in input order.
+A single-shard transaction needs no coordinator. The batches of a shard run sequentially, so the values of a key are
+written in input order.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence, Set
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
 from types import TracebackType
 from typing import Generic, Protocol, TypeVar, runtime_checkable
@@ -132,42 +132,27 @@ def chunks(pairs: ByKey[bytes | str] | Pairs) -> Iterator[list[tuple[bytes, byte
         yield chunk
 
 
-def bundles_of(owners: Sequence[int]) -> list[int]:
-    """Return the bundle of each shard, such that there are about as many bundles as full batches may be in flight."""
-    of_group = max(1, IN_FLIGHT // BATCH_PAIRS // len(set(owners)))
-    seen: Counter[int] = Counter()
-    bundles = []
-    for gid in owners:
-        bundles.append(gid * of_group + seen[gid] % of_group)
-        seen[gid] += 1
-    return bundles
-
-
 class _Batch(Generic[R]):
-    """Some records of one bundle. `task` stores them once they are sent."""
+    """Some records of one shard. `task` stores them once they are sent."""
 
-    __slots__ = ("bundle", "records", "size_bytes", "task")
+    __slots__ = ("records", "shard", "size_bytes", "task")
 
-    def __init__(self, bundle: int) -> None:
-        self.bundle = bundle
+    def __init__(self, shard: int) -> None:
+        self.shard = shard
         self.records: list[R] = []
         self.size_bytes = 0
         self.task: asyncio.Task[None] | None = None
 
 
 class BatchWriter(Generic[R]):
-    """Has `store` write records in batches. `last` is the last record that is stored with all those added before it.
+    """Has `store` write records in batches. `last` is the last record that is stored with all those added before it."""
 
-    Without `bundles`, each shard is one.
-    """
-
-    def __init__(self, store: Callable[[list[R]], Awaitable[None]], shards: int, bundles: Sequence[int] = ()) -> None:
+    def __init__(self, store: Callable[[list[R]], Awaitable[None]], shards: int) -> None:
         self.last: R | None = None
         self._store = store
         self._shards = shards
-        self._bundles = bundles or range(shards)
         self._filling: dict[int, _Batch[R]] = {}
-        self._last_of_bundle: dict[int, asyncio.Task[None]] = {}
+        self._last_of_shard: dict[int, asyncio.Task[None]] = {}
         self._waiting: deque[tuple[R, int, _Batch[R]]] = deque()  # in the order of `add`
         self._waiting_bytes = 0
 
@@ -189,10 +174,10 @@ class BatchWriter(Generic[R]):
         """Take a record to be stored. Wait while too many are in flight. Raise the error of an earlier one."""
         while len(self._waiting) >= IN_FLIGHT or self._waiting_bytes > IN_FLIGHT_BYTES:
             await self._finish_first()
-        bundle = self._bundles[shard_of(key, self._shards)]
-        batch = self._filling.get(bundle)
+        shard = shard_of(key, self._shards)
+        batch = self._filling.get(shard)
         if batch is None:
-            batch = self._filling[bundle] = _Batch(bundle)
+            batch = self._filling[shard] = _Batch(shard)
         batch.records.append(record)
         batch.size_bytes += size_bytes
         self._waiting.append((record, size_bytes, batch))
@@ -226,17 +211,17 @@ class BatchWriter(Generic[R]):
         """Cancel the batches in flight, and advance `last`."""
         with suppress(Exception, asyncio.CancelledError):
             self.settle()
-        tasks = list(self._last_of_bundle.values())
+        tasks = list(self._last_of_shard.values())
         tasks += [batch.task for _, _, batch in self._waiting if batch.task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _send(self, batch: _Batch[R]) -> None:
-        del self._filling[batch.bundle]
-        before = self._last_of_bundle.get(batch.bundle)
+        del self._filling[batch.shard]
+        before = self._last_of_shard.get(batch.shard)
         batch.task = asyncio.get_running_loop().create_task(self._store_after(before, batch.records))
-        self._last_of_bundle[batch.bundle] = batch.task
+        self._last_of_shard[batch.shard] = batch.task
 
     async def _finish_first(self) -> None:
         _, _, batch = self._waiting[0]

@@ -26,7 +26,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from raftkv.client import writes
-from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, bundles_of, chunks
+from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks
 from raftkv.client.deleting import PrefixDeletion
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.rpc.retry import Call
@@ -578,18 +578,7 @@ class RaftKV:
         return found
 
     async def _put_chunk(self, bulk: BulkWrite, chunk: list[tuple[bytes, bytes]], ttl_s: float | None) -> None:
-        router = self._cluster.router
-
         async def store(batch: list[tuple[bytes, bytes]]) -> None:
-            if not router.has_map_after(shard_map.num):
-                return await commit(batch)
-            by_shard: dict[int, list[tuple[bytes, bytes]]] = {}
-            for key, value in batch:
-                by_shard.setdefault(shard_of(key, shard_map.shards), []).append((key, value))
-            for together in by_shard.values() if router.span_groups(list(by_shard)) else [batch]:
-                await commit(together)
-
-        async def commit(batch: list[tuple[bytes, bytes]]) -> None:
             async def put_all(txn: Transaction) -> int:
                 for key, value in batch:
                     txn._write(key, expiring(value, ttl_s, None))
@@ -599,10 +588,7 @@ class RaftKV:
 
         call = self._cluster.call(bulk.name, is_write=True)
         with self._cluster.unsettled(call):
-            shard_map = await router.shard_map(call)
-            # A migration can separate the shards of a batch that is in flight. Only coordinators can commit it then.
-            bundles = bundles_of(shard_map.owners) if router.coordinator_gids else ()
-            writer = BatchWriter(store, shard_map.shards, bundles)
+            writer = BatchWriter(store, (await self._cluster.router.shard_map(call)).shards)
             call.unknown = bulk.has_begun = True
             try:
                 for pair in chunk:

@@ -1,4 +1,4 @@
-"""With dozens of shards, bulk writes and the validation of reads send requests per group. Simulated cluster."""
+"""With dozens of shards, the validation of reads sends one request per group. Simulated cluster."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from contextlib import closing
 import pytest
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.txn.commit import Commit
 from raftkv.protocol.errors import Conflict
 from raftkv.protocol.messages import ReadOp
 from tests.cli.commands.secured import WITH_KEY, command
@@ -21,22 +20,6 @@ KEYS = [b"key%d" % number for number in range(500)]
 def cluster() -> Iterator[Sharded]:
     with closing(Sharded(64, 2, 1, has_coordinator=True)) as made:
         yield made
-
-
-def test_put_many_bundles_shards_and_survives_their_separation(
-    cluster: Sharded, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    commits, run = [], Commit.run
-    monkeypatch.setattr(Commit, "run", lambda self, *more: (commits.append(self), run(self, *more))[1])
-
-    async def main(kv: RaftKV) -> list[bytes]:
-        await kv.put_many(dict.fromkeys(KEYS, b"old"))
-        assert len(commits) == 16
-        assert (await command("move 0 2", WITH_KEY)).code == 0  # `kv` still has the old map
-        await kv.put_many([(key, value) for value in (b"1", b"2") for key in KEYS])
-        return [value.value async for _, value in kv.scan(b"")]
-
-    assert cluster.with_kv(main) == [b"2"] * len(KEYS)
 
 
 def test_reads_are_validated_per_group_and_per_shard_after_a_migration(

@@ -191,9 +191,6 @@ class Router:
         """Whether `freshen_map_time` would do nothing. Any thread may call this."""
         return now < self._freshen_due
 
-    def has_map_after(self, num: int) -> bool:
-        return self._map is not None and self._map.num > num
-
     def span_groups(self, shards: Sequence[int]) -> bool:
         """Whether the cached map has these shards at several groups, and none is known to be migrating."""
         return self._map is not None and not self._holders and len({self._map.owners[shard] for shard in shards}) > 1
