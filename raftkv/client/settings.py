@@ -183,6 +183,18 @@ DAEMON_KEYS = {
 # ---- values
 
 
+def age_text(age_ms: int) -> str:
+    """Format a duration with its two largest units: `7s`, `5m12s`, `3h05m`, `2d04h`."""
+    minutes, seconds = divmod(age_ms // 1000, 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    if days:
+        return f"{days}d{hours:02}h"
+    if hours:
+        return f"{hours}h{minutes:02}m"
+    return f"{minutes}m{seconds:02}s" if minutes else f"{seconds}s"
+
+
 def parse_seconds(text: str) -> float:
     """Convert a time such as `10`, `0.5`, `10s` or `500ms` to seconds.
 

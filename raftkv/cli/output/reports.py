@@ -1,10 +1,10 @@
-"""Cells and rows that the reports on hot keys, slow requests and clients share."""
+"""Cells and rows that the reports on shards, hot keys, slow requests and clients share."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from raftkv.cli.output.forms import Row, as_typed, table, width_of
+from raftkv.cli.output.forms import Paragraph, Row, as_typed, table, width_of
 
 HIDDEN = "(hidden)"
 LAST_COLUMNS_MIN = 16
@@ -13,14 +13,6 @@ LAST_COLUMNS_MIN = 16
 def key_cell(key: bytes | None) -> str:
     """Return a key as it would be typed. A daemon sends None for a key that the user may not read."""
     return HIDDEN if key is None else as_typed(key)
-
-
-def age_text(age_s: float) -> str:
-    """Format a duration in its largest unit: `40s`, `12m`, `5h`, `3d`."""
-    for unit, unit_s in (("d", 86_400), ("h", 3_600), ("m", 60)):
-        if age_s >= 2 * unit_s:
-            return f"{int(age_s // unit_s)}{unit}"
-    return f"{int(age_s)}s"
 
 
 def clipped(text: str, columns: int) -> str:
@@ -46,19 +38,7 @@ class ClippedRow(Row):
         return [Row([clipped(cell, max(1, width)) for cell, width in zip(self._cells, widths, strict=True)], widths)]
 
 
-class Sentence(Row):
-    """A line of text below a table, which is word-wrapped in a window."""
-
-    def __new__(cls, text: str) -> Sentence:
-        return super().__new__(cls, [text], [0])
-
-    def in_window(self, columns: int) -> list[str]:
-        from raftkv.cli.output.folding import fold
-
-        return fold(str(self), columns).split("\n")
-
-
 def report(header: Sequence[str], rows: Sequence[Sequence[str]], sentences: Iterable[str]) -> list[str]:
     """Return a table, unless it has no rows, and the sentences below it."""
     lines = [ClippedRow(row._cells, row._widths) for row in table(header, rows)]
-    return [*([*lines, ""] if rows else []), *map(Sentence, sentences)]
+    return [*([*lines, ""] if rows else []), *map(Paragraph, sentences)]

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.retry import Call
+from raftkv.client.settings import age_text
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
@@ -151,15 +152,3 @@ def holder_text(lock: HeldLock | None) -> str:
     text = f"{process.program} (PID {process.pid}, user {holder.user or process.os_user}) on {process.host}"
     silence = f", silent for {age_text(holder.silent_ms)}" if holder.silent_ms >= SILENT_MS else ""
     return f"{text} for {age_text(holder.age_ms)}{silence}"
-
-
-def age_text(age_ms: int) -> str:
-    """Format a duration with its two largest units: `7s`, `5m12s`, `3h05m`, `2d04h`."""
-    minutes, seconds = divmod(age_ms // 1000, 60)
-    hours, minutes = divmod(minutes, 60)
-    days, hours = divmod(hours, 24)
-    if days:
-        return f"{days}d{hours:02}h"
-    if hours:
-        return f"{hours}h{minutes:02}m"
-    return f"{minutes}m{seconds:02}s" if minutes else f"{seconds}s"

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raftkv.cli.command_table import Call, Command, Option, parse_count
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import Forms
-from raftkv.cli.output.reports import age_text, report
+from raftkv.cli.output.reports import report
 from raftkv.cli.output.results import Result, Survey, count
+from raftkv.client.settings import age_text
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -84,8 +85,8 @@ def _lines(result: Clients) -> list[str]:
             one_line(each.address),
             each.replica,
             one_line(each.user) or "-",
-            age_text(each.age_s),
-            age_text(each.idle_s),
+            age_text(int(1000 * each.age_s)),
+            age_text(int(1000 * each.idle_s)),
             str(each.requests),
             one_line(_release_cell(each)),
         ]

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raftkv.cli.command_table import Call, Command, Option, parse_count
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import Forms, json_bytes
-from raftkv.cli.output.reports import age_text, key_cell, report
+from raftkv.cli.output.reports import key_cell, report
 from raftkv.cli.output.results import Result, Survey, count
+from raftkv.client.settings import age_text
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -104,7 +105,7 @@ def _request(replica: str, slow: SlowRequest) -> Request:
 def _lines(result: SlowRequests) -> list[str]:
     rows = [
         [
-            age_text(each.age_s),
+            age_text(int(1000 * each.age_s)),
             each.replica,
             f"{each.total_ms:.0f}",
             *(f"{time_ms:.0f}" for time_ms in each.phases_ms.values()),
@@ -131,7 +132,7 @@ def _findings(result: SlowRequests) -> Iterator[str]:
     for disk in result.disks:
         yield (
             f"slow disk: {disk.replica} at {one_line(disk.address)}: {count(disk.writes, 'log write')} took up to "
-            f"{disk.longest_ms} ms, the last {age_text(disk.age_s)} ago"
+            f"{disk.longest_ms} ms, the last {age_text(int(1000 * disk.age_s))} ago"
         )
 
 

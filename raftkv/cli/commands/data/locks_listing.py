@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 from raftkv.cli.output.forms import Row, json_bytes, printable, table, width_of
 from raftkv.cli.output.results import Survey, count
-from raftkv.client.recipes.holders import SILENT_MS, GroupLocks, age_text, holder_text, list_locks
+from raftkv.client.recipes.holders import SILENT_MS, GroupLocks, holder_text, list_locks
+from raftkv.client.settings import age_text
 from raftkv.protocol.errors import BadRequest, Busy, Denied
 from raftkv.protocol.lock_messages import HeldLock, Stop
 

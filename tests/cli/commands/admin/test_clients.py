@@ -41,7 +41,7 @@ def test_clients_lists_open_connections_of_users_but_not_those_of_daemons_or_its
 @pytest.mark.parametrize("key", [b"k" * 8000 + b"end", "鍵".encode() * 99 + b"end", b"\x1b\n" * 99 + b"end"])
 def test_a_report_fits_the_window_and_keeps_the_end_of_a_key(key):
     forms = Forms(plain=lambda _: report(["ADDRESS", "KEY"], [["a" * 70, key_cell(key)]], ["word " * 40]), json=None)
-    lines = [line.decode() for line in forms.lines(None, "table", columns=80)]
+    lines = b"\n".join(forms.lines(None, "table", columns=80)).decode().split("\n")
     assert max(map(width_of, lines)) <= 80 and all(map(str.isprintable, lines))
     assert lines[1].rstrip('"').endswith("end") and " ".join(lines[3:]).split() == ["word"] * 40
     assert key_cell(key).encode() in b"".join(forms.lines(None, "plain"))
