@@ -222,7 +222,7 @@ class KvMachine(SessionedMachine):
             result = self._sessions.answer_once(view, session_key, horizon_ms, command, self.writes.execute, shard)
             if command[NUMBER] == op.OPERATE:
                 result = self.collection_writes.with_replies(view, shard, command, result)
-        if self.shards.samples.active:
+        if self.shards.samples.active and command[NUMBER] not in (op.CLEAR, op.DELETE_SLICE):
             self.shards.samples.applied([key], [key] if result[CODE] in _CONFLICTS else [])
         return result
 

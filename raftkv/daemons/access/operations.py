@@ -17,7 +17,6 @@ from raftkv.machines.txn_commands import IS_COMMIT, LOCK_SHARD, PAIR_KEY, PARTS,
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import Malformed, RaftKVError
 from raftkv.protocol.inspect_messages import InspectOp
-from raftkv.protocol.limits import KEY_BYTES_MAX
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import PINNED, READ_FLAGS, ReadOp, Verb
 from raftkv.protocol.pin_messages import PinOp
@@ -294,6 +293,6 @@ def first_key(verb: int, body: list[Any]) -> tuple[str, bytes | None]:
         operation = operation_of(verb, fields)
         needs = _parts if operation in _VOTES else operation.needs
         for permission, key in needs(fields) if needs is not None else ():
-            if permission != NODE and len(key) <= KEY_BYTES_MAX:
+            if permission != NODE:
                 return operation.name, key
     return operation.name, None

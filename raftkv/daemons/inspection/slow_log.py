@@ -15,6 +15,7 @@ from raftkv.daemons.inspection.traces import Clock, Trace
 from raftkv.daemons.replica.timeline import PENDING, Timeline
 from raftkv.protocol.errors import BY_CODE
 from raftkv.protocol.inspect_messages import SlowReply, SlowRequest
+from raftkv.protocol.limits import KEY_BYTES_MAX
 from raftkv.protocol.messages import Verb
 
 if TYPE_CHECKING:
@@ -111,6 +112,8 @@ class SlowLog:
     ) -> None:
         now_s = self.clock()
         phases = self._phases(began_s, now_s, lock_s)
+        if key is not None and len(key) > KEY_BYTES_MAX:  # the request was refused, or only declared the key
+            key = None
         self.records.appendleft(
             SlowRecord(
                 self._added, now_s, request, key, login.address, name_of(login), error, phases, client_name, arguments

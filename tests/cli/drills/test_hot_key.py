@@ -63,6 +63,11 @@ def test_hot_lists_a_key_that_causes_conflicts_although_others_are_busier(cluste
     assert (contended["key"], contended["conflicts"]) == ("stock", pytest.approx(10, abs=1))
 
 
+def test_hot_does_not_list_a_deleted_prefix_as_a_key(cluster):
+    ran = cluster.beside("hot --duration 0.3", paced(lambda kv, n: kv.delete_prefix("tmp:"), 20))
+    assert ran.out == "0 reads, 0 writes, 0 conflicts in 0.3 s\n"
+
+
 def test_hot_hides_the_keys_that_the_user_may_not_read(cluster):
     cluster.user("root", "admin")
     monitor, nobody = cluster.user("mon", "monitor", "read pub/"), cluster.user("app", "read pub/")

@@ -5,14 +5,16 @@ import time
 
 import pytest
 
+from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.access.logins import Login
 from raftkv.daemons.inspection.slow_log import RECORDS_DEFAULT, RECORDS_PER_S_MAX, SlowLog
 from raftkv.daemons.inspection.traces import Trace
+from raftkv.daemons.redis.execution.jobs import PipelineJob
 from raftkv.daemons.replica.timeline import LATE_S, PROBE_S, Timeline
 from raftkv.machines.group.key_samples import KeySample
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.users import Permissions
-from tests.daemons.redis.rig import decoded, many, on_a_leader
+from tests.daemons.redis.rig import admitted, decoded, many, on_a_leader
 from tests.virtual import run_virtual
 
 
@@ -78,6 +80,20 @@ def test_config_set_changes_the_threshold_and_the_length():
         assert "between 0 and 1024" in errors[0] and errors[1] == "ERR count should be greater than or equal to -1"
 
     on_a_leader(script)
+
+
+def test_a_key_beyond_the_limit_is_not_kept():
+    async def script(rig):
+        await rig.call("CONFIG SET slowlog-log-slower-than 0", ["WATCH", "k" * 9_000])
+        assert (rig.gateway.slow_log.records[0].request, rig.gateway.slow_log.records[0].key) == ("WATCH", None)
+
+    on_a_leader(script)
+
+
+def test_a_sample_counts_each_answered_command_of_a_forwarded_pipeline():
+    commands = [admitted(request) for request in ("INCR a", "GET a", "INCR a", "INCR b", "INCR a")]
+    job = PipelineJob(commands, CancelScope(0.0), print)
+    assert job.uses([1, b"1", 2]) == [(b"a", True), (b"a", False), (b"a", True)]
 
 
 def test_a_sample_counts_each_command_of_a_redis_batch():

@@ -21,6 +21,9 @@ DEVIATIONS = 5
 CANDIDATES_MAX = 64
 TARGETS_MAX = 8
 """These limits on the shards and groups that one step considers keep the search fast with thousands of shards."""
+STALL_STEPS_PER_GROUP = 4
+STALL_GAIN = 0.001
+"""The search ends if so many steps gain less than this, as they do when one shard exceeds a group's share."""
 
 
 class Move(NamedTuple):
@@ -74,10 +77,11 @@ def _improved(
     if before <= TOLERATED * mean:
         return None
     swaps, peaks = [], [before]
+    window = STALL_STEPS_PER_GROUP * len(gids)
     for swap in _search(owners, totals, weights):
         swaps.append(swap)
         peaks.append(max(totals.values()))
-        if peaks[-1] <= SLACK * mean:
+        if peaks[-1] <= SLACK * mean or (len(peaks) > window and peaks[-1] > (1 - STALL_GAIN) * peaks[-1 - window]):
             break
     best = peaks[-1]
     reaches_goal = best <= GOAL * mean < before

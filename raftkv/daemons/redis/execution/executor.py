@@ -103,7 +103,7 @@ class Executor:
             else:
                 self._handle(batch, error)
         queue, results = batch.queue, batch.results
-        if self.local.samples.active and error is None and not isinstance(batch.first, WorkerJob):
+        if self.local.samples.active and error is None:
             self._sample_batched(batch)
         if len(results) < len(batch.jobs):
             queue.waiting = [job for job in batch.jobs if job not in results] + queue.waiting
@@ -118,11 +118,14 @@ class Executor:
             job.deliver(job.token, result)
 
     def _sample_batched(self, batch: Batch) -> None:
-        """Count the further jobs of a batch, which has reached the keys' groups as one request."""
+        """Count a batch's further uses of each key. The key's group has counted only one."""
         samples = self.local.samples
-        for job in list(batch.results)[1:]:
-            for key in job.keys:
-                if job.may_write:
+        seen: set[bytes] = set()
+        for job, result in batch.results.items():
+            for key, may_write in job.uses(result):
+                if key not in seen:
+                    seen.add(key)
+                elif may_write:
                     samples.write(key)
                 else:
                     samples.read(key)

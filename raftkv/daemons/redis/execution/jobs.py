@@ -61,6 +61,10 @@ class Job:
         """Execute the job. Each attempt calls this with a new view, so it must have no other effect."""
         raise NotImplementedError
 
+    def uses(self, result: Any) -> list[tuple[bytes, bool]]:
+        """Return each use of a key in a job that has ended with `result`, and whether it may write."""
+        return [(key, self.may_write) for key in self.keys]
+
     def watch_has_failed(self, found: dict[bytes, Found]) -> bool:
         return bool(self.watched) and any(has_changed(state, found[key]) for key, state in self.watched.items())
 
@@ -155,6 +159,10 @@ class PipelineJob(Job):
                 size_bytes += view.sent_bytes + sum(view.written_bytes(key) for key in command.keys)
         return replies
 
+    def uses(self, result: Any) -> list[tuple[bytes, bool]]:
+        answered = self.commands[: len(result)] if isinstance(result, list) else []
+        return [(key, command.spec.may_write) for command in answered for key in command.keys]
+
 
 class WatchJob(Job):
     """Finds the `State` of each key. Its view has no values if it comes from the remote store."""
@@ -212,3 +220,6 @@ class WorkerJob(Job):
         self.weight = max(8, sum(command.size_bytes for command in commands) // 1_024)
         self.has_moved = False
         """Whether the job has changed queues. It does so at most once, since it goes to the other queue's end."""
+
+    def uses(self, result: Any) -> list[tuple[bytes, bool]]:
+        return [(key, not self.is_reader) for key in dict.fromkeys(self.prefetch)]

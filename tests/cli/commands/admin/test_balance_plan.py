@@ -6,6 +6,7 @@ import random
 from collections import Counter
 from collections.abc import Sequence
 
+from raftkv.cli.commands.admin import balance_plan
 from raftkv.cli.commands.admin.balance_plan import Move, plan_moves, totals_of
 from raftkv.machines.control.balance import rebalance
 from raftkv.machines.slots import shard_of
@@ -71,6 +72,13 @@ def test_a_small_gain_moves_nothing() -> None:
     assert plan_moves([1, 1, 2, 2], [1, 2], [100, 3, 1, 1]) == []
     assert plan_moves([1, 1, 2, 2], [1, 2], [54, 54, 46, 46]) == []
     assert plan_moves([1, 1, 2, 2], [1, 2], [0, 0, 0, 0]) == []
+
+
+def test_the_search_ends_soon_if_one_shard_exceeds_a_groups_share(monkeypatch) -> None:
+    rng, gids, steps, swaps = random.Random(1), range(1, 21), [], balance_plan._swaps
+    monkeypatch.setattr(balance_plan, "_swaps", lambda *args: (steps.append(1), swaps(*args))[1])
+    assert plan_moves(rebalance([0] * 400, gids), gids, [1e6, *(rng.random() for _ in range(399))]) == []
+    assert len(steps) < 300
 
 
 def test_an_interrupted_swap_is_completed_with_one_move() -> None:
