@@ -76,10 +76,10 @@ async def inspect_all(
     for group, address, reply in asked:
         if isinstance(reply, RaftKVError):
             failed.setdefault((group, _reason(reply)), []).append(address)
-    gaps = [
-        f"{group}{'' if len(addresses) == len(group.addresses) else ' at ' + ', '.join(addresses)} {reason}"
-        for (group, reason), addresses in failed.items()
-    ]
+    gaps = []
+    for (group, reason), addresses in failed.items():
+        is_whole = len(addresses) == len(group.addresses)
+        gaps += [f"{group} {reason}"] if is_whole else [f"the replica of {group} at {at} {reason}" for at in addresses]
     return Answers(answers, gaps)
 
 

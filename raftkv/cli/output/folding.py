@@ -29,11 +29,17 @@ def folded(text: str, stream: IO[Any]) -> str:
 
 def fold(line: str, columns: int) -> str:
     """Wrap one line, as `folded` does."""
-    wide = sum(east_asian_width(char) in "WF" for char in line)  # textwrap counts these as one column
-    columns = max(columns - wide, 2 * TEXT_COLUMNS_MIN)
+    columns = max(columns, 2 * TEXT_COLUMNS_MIN)
     if len(line) <= columns:
         return line
     before = _BEFORE_TEXT.match(line)
     assert before is not None
     indent = before.end() if before.end() <= columns - TEXT_COLUMNS_MIN else 6
-    return textwrap.fill(line, columns, subsequent_indent=" " * indent, break_on_hyphens=False)
+    return fill(line, columns, indent)
+
+
+def fill(line: str, columns: int, indent: int) -> str:
+    """Word-wrap a line with a hanging indent. textwrap counts a wide character as one column, so it gets a filler."""
+    padded = "".join(f"{char}\0" if east_asian_width(char) in "WF" else char for char in line)
+    columns -= padded != line  # a break may separate the two
+    return textwrap.fill(padded, columns, subsequent_indent=" " * indent, break_on_hyphens=False).replace("\0", "")

@@ -172,9 +172,9 @@ class Paragraph(Row):
 
     def in_window(self, columns: int) -> list[str]:
         """Wrap the text with a hanging indent. It stays one string, so that it gets one colour."""
-        import textwrap
+        from raftkv.cli.output.folding import fill
 
-        return [textwrap.fill(self, max(columns, 20), subsequent_indent="    ", break_on_hyphens=False)]
+        return [fill(self, max(columns, 20), 4)]
 
 
 class PairRow(Row):

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 
 from raftkv.cli.output.forms import Paragraph, Row, as_typed, table, width_of
+from raftkv.protocol.levels import DATABASES_PREFIX
 
 HIDDEN = "(hidden)"
 LAST_COLUMNS_MIN = 16
+_IN_DATABASE = re.compile(re.escape(DATABASES_PREFIX) + rb"([1-9][0-9]?):(.*)", re.DOTALL)
 
 
 def key_cell(key: bytes | None) -> str:
-    """Return a key as it would be typed. A daemon sends None for a key that the user may not read."""
-    return HIDDEN if key is None else as_typed(key)
+    """Return a key as it would be typed, with its Redis database unless that is 0. None is a key that is hidden."""
+    if key is None:
+        return HIDDEN
+    if in_database := _IN_DATABASE.fullmatch(key):
+        database, name = in_database.groups()
+        return f"{as_typed(name)} (db {int(database)})"
+    return f'"{HIDDEN}"' if key == HIDDEN.encode() else as_typed(key)
 
 
 def clipped(text: str, columns: int) -> str:

@@ -59,8 +59,8 @@ def top(**options: Any) -> int:
     Keys: q quits, p pauses, s changes the sort column, r reverses the order, + and - change the interval, the arrow
     keys scroll, a shows all problems, and ? explains the keys and columns.
 
-    PER S is the number of log entries that a group commits per second; concurrent writes share an entry, and reads
-    create none. READS/S and WRITES/S count keys, and the bars compare their sum. MS is a daemon's response time. A
+    COMMIT/S (PER S in a pipe) counts the log entries that a group commits; concurrent writes share an entry, and reads
+    create none. READS/S and WRITES/S count keys, and the bars compare their sum. RTT MS is a daemon's response time. A
     daemon that does not respond within a second is shown as down.
     """
     controllers = options["controllers"] or local_controllers()

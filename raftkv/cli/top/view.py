@@ -27,7 +27,7 @@ Keys
   q         quit
   ?         show or hide this help
   a         show all problems, or only the first lines
-  s         sort replicas by group, state, lag, rate (PER S) or ms
+  s         sort replicas by group, state, lag, rate (COMMIT/S) or ms
   r         reverse the order
   p, Space  pause or resume
   + -       poll less or more often
@@ -37,10 +37,9 @@ Columns
   TERM      Raft term; it increases with each election
   COMMIT    index of the last committed log entry
   LAG       entries that the leader has committed and this replica not applied
-  PER S     log entries that the group commits per second; concurrent writes
+  COMMIT/S  log entries that the group commits per second; concurrent writes
             share an entry, and reads need none
-  MS        round-trip time of top's status request, in milliseconds
-  WHICH     the numbers of the group's shards
+  RTT MS    round-trip time of top's status request, in milliseconds
   READS/S   keys read per second; WRITES/S likewise
   LOAD      both together, relative to the busiest group or shard"""
 BUSIEST_SHARDS = 5
@@ -166,15 +165,18 @@ class _Problems:
         yield from lines
 
 
-def _table(*columns: str, numbers: Sequence[str] = ()) -> Table:
+def _table(*columns: str, numbers: Sequence[str] = (), is_terminal: bool = False) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="bold")
     for name in columns:
         gives = name in _GIVE_WAY
         overflow: OverflowMethod = "fold" if name == "WHICH" else "ellipsis"
-        table.add_column(name, justify="right" if name in numbers else "left", no_wrap=not gives, overflow=overflow)
+        heading = _ON_TERMINAL.get(name, name) if is_terminal else name
+        table.add_column(heading, justify="right" if name in numbers else "left", no_wrap=not gives, overflow=overflow)
     return table
 
 
+_ON_TERMINAL = {"PER S": "COMMIT/S", "MS": "RTT MS", "WHICH": "SHARD IDS"}
+"""Scripts may rely on the original headings."""
 _GIVE_WAY = ("ADDRESS", "WAITS FOR", "WHICH")
 """Columns that become narrower if there isn't room for all."""
 
@@ -187,7 +189,7 @@ def _replicas(now: Sample, speed: Mapping[Group, float], view: View) -> Table:
     numbers = ("ID", "TERM", "COMMIT", "LAG", "PER S", "MS")
     left_out = ("TERM", "COMMIT", "MS") if view.columns < NARROW else ()
     names = ("GROUP", "ID", "ADDRESS", "STATE", "TERM", "COMMIT", "LAG", "PER S", "MS")
-    table = _table(*(name for name in names if name not in left_out), numbers=numbers)
+    table = _table(*(name for name in names if name not in left_out), numbers=numbers, is_terminal=view.is_terminal)
     for replica in _sorted(now, speed, view):
         latency_s = now.latencies_s.get(replica.address)
         leads = replica.state == "leader"
@@ -228,7 +230,8 @@ def _sorted(now: Sample, speed: Mapping[Group, float], view: View) -> list[Repli
 
 def _shards(now: Sample, speed: Mapping[Group, float], loads: Mapping[int, ShardLoad], view: View) -> Table:
     more = _LOAD_COLUMNS if view.columns >= NARROW else ()
-    table = _table("GROUP", "SHARDS", "STATE", "PER S", "WHICH", *more, numbers=("SHARDS", "PER S", *_RATE_COLUMNS))
+    numbers = ("SHARDS", "PER S", *_RATE_COLUMNS)
+    table = _table("GROUP", "SHARDS", "STATE", "PER S", "WHICH", *more, numbers=numbers, is_terminal=view.is_terminal)
     by_group: dict[tuple[int, str], list[int]] = {}
     for shard in now.health.shards:
         by_group.setdefault((shard.gid, shard.state), []).append(shard.shard)

@@ -86,7 +86,7 @@ def test_the_answer_is_marked_partial_while_a_group_is_down(cluster):
     cluster.daemons[follower].pause()
     for line in ("hot --duration 0.1", "slow", "clients"):
         ran = cluster.ctl(line)
-        gaps = [f"group 1 at {follower}:7000 did not respond", "group 2 did not respond"]
+        gaps = [f"the replica of group 1 at {follower}:7000 did not respond", "group 2 did not respond"]
         assert (ran.code, ran.out.splitlines()[-2:]) == (5, [f"PARTIAL: {gap}" for gap in gaps])
         assert json.loads(cluster.ctl(f"{line} -o json").out)["unanswered"] == gaps
 

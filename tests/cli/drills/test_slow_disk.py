@@ -3,10 +3,12 @@
 import asyncio
 import json
 import logging
+import re
 from contextlib import closing
 
 import pytest
 
+from raftkv.cli.commands.admin import slow
 from raftkv.client.kv import RaftKV
 from raftkv.machines.slots import shard_of
 from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, Simulated
@@ -73,10 +75,16 @@ def test_slow_disks_of_followers_are_named_beside_the_time_in_replication(cluste
 def test_a_read_that_waits_for_a_quorum_spends_its_time_in_replication(cluster):
     key, leader = key_in(cluster, 1), cluster.leader()
     followers = [each for host, each in cluster.daemons.items() if host.startswith("g1") and each is not leader]
-    for follower in followers:
-        follower.pause()
-        cluster.world.scheduler.after(0.3, follower.resume)
-    assert cluster.kv(f"get {key}").code == 4
+
+    async def main():
+        async with RaftKV(CONTROLLERS, **WITH_KEY) as kv:
+            await kv.get(key)  # finds the leader
+            for follower in followers:
+                follower.pause()
+                cluster.world.scheduler.after(0.3, follower.resume)
+            await kv.get(key)
+
+    cluster.run(main)
     (get,) = requests(cluster)
     assert (get["request"], get["key"], get["phases_ms"]["disk"]) == ("get", key, 0)
     assert get["phases_ms"]["replication"] > 0.95 * get["total_ms"] > 200
@@ -112,6 +120,17 @@ def test_a_slow_commit_appears_at_the_coordinator_and_at_the_group_that_delayed_
     found = {(each["replica"], each["request"]): each for each in requests(cluster)}
     assert found["coordinator/0", "txn_commit"]["phases_ms"]["other"] > 290
     assert found["2/0", "txn_vote"]["key"] == keys[1] and found["2/0", "txn_vote"]["phases_ms"]["disk"] > 290
+    assert re.search(r"spent (9\d|100)% of the time waiting for the disk", cluster.ok("slow"))
+
+
+@pytest.mark.parametrize(("put_age_s", "cause"), [(1.4, "waiting for locks"), (9.0, "executing")])
+def test_the_time_of_a_redis_command_is_explained_by_the_requests_during_it(put_age_s, cause):
+    def request(name, age_s, phase, took_ms):
+        phases_ms = dict.fromkeys(("queue", "lock", "disk", "replication", "other"), 0) | {phase: took_ms}
+        return slow.Request("1/0", age_s, name, True, b"k", "h:1", "", None, took_ms, phases_ms)
+
+    found = [request("INCR", 1.0, "other", 900), request("put", put_age_s, "lock", 400)]
+    assert f"of the time {cause}" in slow.SLOW.forms.plain(slow.SlowRequests(found, 2, []))[-1]
 
 
 def test_slow_names_the_user_and_hides_the_keys_that_the_operator_may_not_read(cluster):

@@ -18,7 +18,7 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_
 from raftkv.cli.output.results import count, size_text
 from raftkv.client.inspection import inspect
 from raftkv.client.shard_load import POLL_TIMEOUT_S, Layout, poll_layout
-from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
+from raftkv.protocol.errors import BadRequest, Denied, RaftKVError, Unavailable
 from raftkv.protocol.inspect_messages import InspectOp
 
 if TYPE_CHECKING:
@@ -132,6 +132,8 @@ async def balance(session: Session, call: Call) -> BalanceReport:
             await wait_for_step(client, label, move.shard, config_num, timeout_s)
         except (LocalFailure, RaftKVError) as error:
             session.interrupt_advice = None
+            if isinstance(error, Denied) and not done:
+                raise
             raise LocalFailure(
                 f"Balance: stopped: {error}; {so_far}, and the shard map is valid; to continue, {again}",
                 exit_code_of(error),

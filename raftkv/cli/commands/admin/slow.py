@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 REQUESTS_DEFAULT = 20
 SYNC_AGE_S_MAX = 600
 """A disk counts as slow for this long after its last slow log write."""
+AGE_SKEW_S = 0.1
+"""The daemons answer at slightly different times, so their ages may differ by this much."""
 _CAUSES = {
     "queue": "in the queue for the log; `Hot` and `Shards` show the load",
     "lock": "waiting for locks; `Txns` lists their holders, and `Hot` the contended keys",
@@ -43,6 +45,12 @@ class Request(NamedTuple):
     error: str | None
     total_ms: float
     phases_ms: Mapping[str, float]
+
+    @property
+    def may_forward(self) -> bool:
+        """Whether this is a Redis command that wasn't answered from its own group's log, or a coordinator's request."""
+        is_local = self.phases_ms["disk"] + self.phases_ms["replication"] > 0
+        return self.replica.startswith("coordinator") or (self.request.isupper() and not is_local)
 
 
 class SlowDisk(NamedTuple):
@@ -119,10 +127,17 @@ def _lines(result: SlowRequests) -> list[str]:
     return report(header, rows, [*_findings(result), *result.gaps()])
 
 
+def _has_waited_for_another(request: Request, shown: Sequence[Request]) -> bool:
+    """Whether a request may have passed work on to another one that is shown, whose phases are then the cause."""
+    latest_s, earliest_s = request.age_s - AGE_SKEW_S, request.age_s + request.total_ms / 1000
+    return request.may_forward and any(not each.may_forward and latest_s <= each.age_s <= earliest_s for each in shown)
+
+
 def _findings(result: SlowRequests) -> Iterator[str]:
     shown = result.requests
     if shown:
         times_ms = {phase: sum(each.phases_ms[phase] for each in shown) for phase in _CAUSES}
+        times_ms["other"] -= sum(each.phases_ms["other"] for each in shown if _has_waited_for_another(each, shown))
         longest = max(times_ms, key=times_ms.__getitem__)
         which = count(result.kept, "slow request")
         which = which if len(shown) == result.kept else f"the latest {len(shown)} of {which}"
@@ -147,12 +162,16 @@ def _object(result: SlowRequests) -> Mapping[str, Any]:
     }
 
 
+def _parse_limit(text: str) -> int:
+    return parse_count(text, most=1_000)
+
+
 SLOW = Command(
     "Slow",
     "list recent slow requests, and their causes",
     _slow,
     (),
-    (Option(("--limit",), "list the latest N requests", parse_count, "N", str(REQUESTS_DEFAULT), variable=False),),
+    (Option(("--limit",), "list the latest N requests", _parse_limit, "N", str(REQUESTS_DEFAULT), variable=False),),
     "Each daemon keeps its latest requests and log writes that took at least its --slow-threshold. The times are\n"
     "in ms. JSON also has each request's client and user. Keys that you may not read are hidden.\n"
     "Exit code 5 if the answer is partial, because a daemon did not respond.",

@@ -6,7 +6,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 
-from raftkv.cli.output.forms import Row, json_bytes, printable, table, width_of
+from raftkv.cli.output.folding import fill
+from raftkv.cli.output.forms import Row, json_bytes, table, width_of
+from raftkv.cli.output.reports import clipped, key_cell
 from raftkv.cli.output.results import Survey, count
 from raftkv.client.recipes.holders import SILENT_MS, GroupLocks, holder_text, list_locks
 from raftkv.client.settings import age_text
@@ -16,6 +18,7 @@ from raftkv.protocol.lock_messages import HeldLock, Stop
 if TYPE_CHECKING:
     from raftkv.client.kv import RaftKV
 
+NAME_COLUMNS_MAX = 72
 _HEADER = ("NAME", "KIND", "HOST", "PID", "PROGRAM", "USER", "AGE", "WAITERS")
 
 
@@ -38,7 +41,7 @@ async def survey(kv: RaftKV, prefix: bytes, search_s: float) -> LockList:
 
 def _gap(group: GroupLocks) -> str | None:
     if isinstance(group.error, BadRequest):
-        return f"group {group.gid} can't list locks before release 0.4.0; upgrade its daemons ({group.error})"
+        return f"group {group.gid} can't list locks before release 0.4.0; upgrade its daemons"
     if isinstance(group.error, Busy):
         return f"group {group.gid} is busy, so its locks are missing; retry ({group.error})"
     if isinstance(group.error, Denied):
@@ -60,25 +63,17 @@ class _Line(Row):
         return row
 
     def in_window(self, columns: int) -> list[str]:
-        return [self] if self._width <= columns else [line for text in self._texts for line in _wrapped(text, columns)]
-
-
-def _wrapped(text: str, columns: int) -> Iterator[str]:
-    """Break at spaces, or else within a word. Further lines are indented."""
-    line = ""
-    for char in text:
-        if width_of(line + char) > columns:
-            head, _, word = line.rpartition(" ")
-            head, word = (head, word) if head.strip() and char != " " and width_of(word) < columns - 6 else (line, "")
-            yield head
-            line = f"    {word}{char.strip()}"
-        else:
-            line += char
-    yield line
+        if self._width <= columns:
+            return [self]
+        return [line for text in self._texts for line in fill(text, columns, 4).split("\n")]
 
 
 def _kind(lock: HeldLock) -> str:
     return "election" if lock.is_election else "lock"
+
+
+def _short_name(lock: HeldLock) -> str:
+    return clipped(key_cell(lock.name), NAME_COLUMNS_MAX)
 
 
 def _cells(lock: HeldLock) -> list[str]:
@@ -87,17 +82,17 @@ def _cells(lock: HeldLock) -> list[str]:
         host, pid, program, os_user = holder.process
         texts = (host, str(pid), program, holder.user or os_user, age_text(holder.age_ms))
         described = [text or "-" for text in texts]
-    return [printable(lock.name), _kind(lock), *described, str(lock.waiters)]
+    return [key_cell(lock.name), _kind(lock), *described, str(lock.waiters)]
 
 
 def _paragraph(lock: HeldLock) -> list[str]:
     holder = "an unknown client" if lock.holder is None else holder_text(lock)
-    return [printable(lock.name), f"    {_kind(lock)} held by {holder}; {count(lock.waiters, 'waiter')}"]
+    return [_short_name(lock), f"    {_kind(lock)} held by {holder}; {count(lock.waiters, 'waiter')}"]
 
 
 def _notes(result: LockList) -> Iterator[str]:
     for lock in result.locks:
-        name, expires = printable(lock.name), f"it expires in {age_text(lock.ttl_ms + 999)}"
+        name, expires = _short_name(lock), f"it expires in {age_text(lock.ttl_ms + 999)}"
         if lock.holder is None and lock.watchers:
             yield f"{name}: the holder may be of release 0.3.0; watched from {', '.join(lock.watchers)}"
         elif lock.holder is None:

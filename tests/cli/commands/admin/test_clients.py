@@ -45,3 +45,8 @@ def test_a_report_fits_the_window_and_keeps_the_end_of_a_key(key):
     assert max(map(width_of, lines)) <= 80 and all(map(str.isprintable, lines))
     assert lines[1].rstrip('"').endswith("end") and " ".join(lines[3:]).split() == ["word"] * 40
     assert key_cell(key).encode() in b"".join(forms.lines(None, "plain"))
+
+
+def test_a_key_shows_its_redis_database_and_never_looks_hidden():
+    keys = [None, b"(hidden)", b"\xffredis-db3:a b"]
+    assert list(map(key_cell, keys)) == ["(hidden)", '"(hidden)"', '"a b" (db 3)']
