@@ -25,6 +25,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import ConnectionLost
+from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX
 from raftkv.protocol.messages import Hello, ReadOp, Verb, decode_reply, encode_hello, encode_request
 from raftkv.protocol.transport.channel import settle
 from raftkv.protocol.transport.connection import Connection
@@ -80,6 +81,7 @@ class LoadPlan:
     key_bytes: int
     run: int
     rate: float | None
+    timestamp_ms: int
 
     @asynccontextmanager
     async def load(self) -> AsyncIterator[Timeline]:
@@ -101,7 +103,7 @@ class LoadPlan:
                     break
             client.seq += 1
             if is_put := self.operation == "put" or (self.operation == "mixed" and rng.random() < 0.5):
-                command = [PUT, shard, client.client_id, client.seq, client.seq, 1 << 50, key, VALUE, None]
+                command = [PUT, shard, client.client_id, client.seq, client.seq, self.timestamp_ms, key, VALUE, None]
                 request = encode_request(client.seq, Verb.WRITE, [config_num, msgpack.packb(command)])
             else:
                 request = encode_request(client.seq, Verb.READ, [config_num, 0, ReadOp.GET, shard, key])
@@ -164,12 +166,24 @@ class Workload:
         """Load during the block: in a closed loop, or with Poisson arrivals at `rate` per second and process."""
         run, plans = next(_RUNS), list[LoadPlan]()
         for gid in self.cluster.groups:
-            address = self.cluster.leader(gid).address
+            leader = self.cluster.leader(gid)
+            timestamp_ms = leader.status()["map_time_ms"] + TIMESTAMP_AHEAD_MS_MAX // 2  # valid for a long run
             for _ in range(self.processes):
                 first = len(plans) * 10_000
                 numbers = range(first, first + connections // self.processes)
                 plans.append(
-                    LoadPlan(address, gid, self.shard_map, operation, numbers, self.keys, self.key_bytes, run, rate)
+                    LoadPlan(
+                        leader.address,
+                        gid,
+                        self.shard_map,
+                        operation,
+                        numbers,
+                        self.keys,
+                        self.key_bytes,
+                        run,
+                        rate,
+                        timestamp_ms,
+                    )
                 )
         timeline = Timeline()
         with in_processes(*(plan.load for plan in plans)) as parts:

@@ -77,9 +77,9 @@ async def inspect_all(
         if isinstance(reply, RaftKVError):
             failed.setdefault((group, _reason(reply)), []).append(address)
     gaps = []
-    for (group, reason), addresses in failed.items():
-        is_whole = len(addresses) == len(group.addresses)
-        gaps += [f"{group} {reason}"] if is_whole else [f"the replica of {group} at {at} {reason}" for at in addresses]
+    for (group, reason), silent in failed.items():
+        is_whole = len(silent) == len(group.addresses)
+        gaps += [f"{group} {reason}"] if is_whole else [f"the replica of {group} at {at} {reason}" for at in silent]
     return Answers(answers, gaps)
 
 

@@ -187,8 +187,8 @@ def test_long_names_fit_a_window():
     shown = [line.decode() for line in Forms(lines, json_object).lines(result, "table", columns=80)]
     assert max(map(width_of, shown)) == 80
     assert shown[0].startswith(r'"\x1b鍵')
-    assert shown[2:5] == [
-        "    election held by report.py (PID 41, user jobs) on",
-        "    " + "h" * 76,
-        "    " + "h" * 24 + " for 5m12s; 1 waiter",
+    assert shown[1:4] == [
+        "    election held by report.py (PID 41, user jobs) on " + "h" * 26,
+        "    " + "h" * 74,
+        "    for 5m12s; 1 waiter",
     ]
