@@ -11,16 +11,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftkv.machines.collections.editor import generation_of
-from raftkv.machines.group.keyspace import SKIPS_MAX
-from raftkv.machines.rows import (
-    KIND_PAGE,
-    VALUE_FLAGS_OFFSET,
-    VALUE_HEADER_BYTES,
-    kind_of,
-    owner_id,
-    prefix_end,
-    unpack_value,
-)
+from raftkv.machines.group.keyspace import SKIPS_MAX, key_of
+from raftkv.machines.rows import KIND_PAGE, owner_id, prefix_end
 from raftkv.machines.slots import hash_tag
 from raftkv.protocol.size_messages import LARGEST_KEYS, SizeReply
 
@@ -65,8 +57,8 @@ class Census:
         self.shard = shard
         self._keyspace = keyspace
         self._may_see = may_see
-        self._start = shard.value_prefix
-        self._end = prefix_end(shard.value_prefix)
+        self._start: bytes | None = b""
+        """The key at which the scan continues; None at its end."""
         self._collection: _Collection | None = None
         self._budget_bytes = 0
         self._keys = 0
@@ -78,13 +70,13 @@ class Census:
 
     @property
     def is_done(self) -> bool:
-        return self._start == self._end
+        return self._start is None
 
     def step(self, engine: RowSource) -> None:
         self._budget_bytes = STEP_BYTES
-        while self._budget_bytes > 0 and not self.is_done:
+        while self._budget_bytes > 0 and self._start is not None:
             if self._collection is None:
-                self._scan_values(engine)
+                self._scan_values(engine, self._start)
             else:
                 self._scan_pages(engine, self._collection)
 
@@ -100,34 +92,33 @@ class Census:
                 reply["tag"] = name if is_visible else None, tag.keys, tag.size_bytes, tag.is_exact
         return reply
 
-    def _seek(self, engine: RowSource, start: bytes, end: bytes) -> bytes:
-        """Charge for a scan of [start, end). Return where it must stop, so as not to skip too many deleted rows."""
-        stop, skips = engine.reach(start, end, SKIPS_MAX // 2)
+    def _charge_seek(self, skips: int) -> None:
         self._budget_bytes -= SEEK_COST_BYTES + skips * SKIP_COST_BYTES
-        return stop or end
 
-    def _scan_values(self, engine: RowSource) -> None:
-        shard, key_offset = self.shard, len(self.shard.value_prefix)
-        stop = self._seek(engine, self._start, self._end)
-        for row_key, row in engine.scan(self._start, stop):
-            key = row_key[key_offset:]
+    def _scan_values(self, engine: RowSource, start: bytes) -> None:
+        shard, keyspace = self.shard, self._keyspace
+        stop, skips = keyspace.reach(engine, shard, b"", start, None, SKIPS_MAX // 2)
+        self._charge_seek(skips)
+        for row_key, row in keyspace.rows(engine, shard, b"", start, stop):
+            key = key_of(shard, row_key)
             self._budget_bytes -= ROW_COST_BYTES + len(key) + len(row)
-            if not row[VALUE_FLAGS_OFFSET]:
-                self._count(key, len(key) + len(row) - VALUE_HEADER_BYTES)
-            elif self._keyspace.is_live(shard, row):
-                value, _ = unpack_value(row)
-                if kind_of(row) and generation_of(value):
+            if keyspace.is_live(shard, row):
+                found = keyspace.decode(shard, key, row)
+                value = found.value or b""
+                if found.kind and generation_of(value):
                     pages = shard.prefix + KIND_PAGE + owner_id(key, generation_of(value))
                     self._collection = _Collection(key, len(key) + len(value), pages, prefix_end(pages))
                 else:
                     self._count(key, len(key) + len(value))
             if self._budget_bytes <= 0 or self._collection is not None:
-                self._start = row_key + b"\0"
+                self._start = key + b"\0"
                 return
         self._start = stop
 
     def _scan_pages(self, engine: RowSource, collection: _Collection) -> None:
-        stop = self._seek(engine, collection.start, collection.end)
+        reached, skips = engine.reach(collection.start, collection.end, SKIPS_MAX // 2)
+        self._charge_seek(skips)
+        stop = reached or collection.end
         for row_key, page in engine.scan(collection.start, stop):
             collection.size_bytes += len(page)
             self._budget_bytes -= ROW_COST_BYTES + len(page)

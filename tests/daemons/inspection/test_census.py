@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
 
 from raftkv.daemons.inspection.census import TAGS_KEPT, Census
 from raftkv.machines.group.shards import Shard
-from raftkv.machines.rows import KIND_PAGE, Incarnation, ShardMeta, expiry_of, owner_id, pack_u64, pack_value
+from raftkv.machines.kv import KvMachine
+from raftkv.machines.rows import KIND_PAGE, Incarnation, ShardMeta, owner_id, pack_u64, pack_value
 from raftkv.machines.shard_states import ShardState
 from raftkv.storage.rocks import RocksEngine
 
 SHARD = Shard(0, ShardMeta(ShardState.SERVING, Incarnation(1, 0), 0, 0, 0), 3)
-KEYSPACE = cast("Any", SimpleNamespace(is_live=lambda shard, row: not 0 < expiry_of(row) <= 100))
+KEYSPACE = KvMachine(1).keyspace
+KEYSPACE._shards.time_ms = 100
 
 
 @pytest.fixture
