@@ -86,8 +86,9 @@ def test_follower_with_a_backlog_delays_neither_writes_nor_an_election() -> None
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("scenario", "seed"), [("snapshots", 1), ("disks", 1)])
-def test_pauses_and_backlogs_are_safe_under_faults(scenario: str, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("scenario", ["snapshots", "disks"])
+def test_pauses_and_backlogs_are_safe_under_faults(scenario: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Any change to a message shifts the histories, so seeds run until one has had a backlog."""
     seen, report_durable = Counter(), replica_module.Replica._report_durable
 
     def take_pause_s(engine: SimEngine) -> float:
@@ -101,9 +102,13 @@ def test_pauses_and_backlogs_are_safe_under_faults(scenario: str, seed: int, mon
     monkeypatch.setattr(replica_module, "BACKLOG_BYTES_MAX", 0)
     monkeypatch.setattr(replica_module.Replica, "_report_durable", noting)
     monkeypatch.setattr(SimEngine, "take_pause_s", take_pause_s)
-    report = run_seed(seed, load(scenario))
-    assert report.passed, report.violations
-    assert seen["released"] and seen["applied"] > 50 and report.faults_by_kind["stalled_engine"]
+    for seed in range(1, 11):
+        seen.clear()
+        report = run_seed(seed, load(scenario))
+        assert report.passed, (seed, report.violations)
+        if seen["released"] and seen["applied"] > 50 and report.faults_by_kind.get("stalled_engine"):
+            return
+    pytest.fail("no seed had a stalled engine and a backlog")
 
 
 @pytest.mark.usefixtures("small_backlog")

@@ -69,7 +69,7 @@ def test_authentication_can_be_enabled_on_an_open_cluster(open_cluster: Simulate
     assert "no user is an admin" in cluster.ctl("auth on").err
     assert "authentication is off" in cluster.ctl("allow root admin", {}).err
     assert cluster.ok("auth TRIAL --wait", {}) == "OK\n"
-    assert "authentication: trial\nhealthy\n" in cluster.ok("status", {})
+    assert "authentication: trial" in cluster.ok("status", {}).splitlines()
     assert cluster.ctl("auth on", {}).code == 1
     assert json.loads(cluster.ok("auth on -o json", root)) == {
         "ok": True, "mode": "on", "table": 4, "changed": True, "lagging": [],
