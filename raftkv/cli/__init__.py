@@ -20,6 +20,7 @@ From arguments to an exit code:
 
 Other commands of `raftkv`:
 
+    node           all daemons of one machine
     daemons        controller, shardkv and coordinator; daemon_health implements `health`
     local/         a complete cluster on this machine
     secure/        certificates, the cluster key and settings for real hosts

@@ -9,7 +9,7 @@ from typing import Any
 from raftkv.cli.exit_codes import UsageError
 from raftkv.client.settings import DAEMON, BadSettings, path_of, read_file
 
-DAEMONS = ("controller", "shardkv", "coordinator")
+DAEMONS = ("node", "controller", "shardkv", "coordinator")
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,12 +22,13 @@ from raftkv.daemons.options import (
     SNAPSHOT_BYTES_DEFAULT,
     SNAPSHOT_BYTES_PER_S_DEFAULT,
     SNAPSHOT_ENTRIES_DEFAULT,
-    BadOptions,
     DaemonOptions,
 )
 from raftkv.protocol.credentials import ClusterKey
-from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.errors import BadRequest, Malformed
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
+from raftkv.protocol.node_messages import Supervision
+from raftkv.protocol.typed import unpack
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -163,6 +164,7 @@ def _replica_options(function: F) -> F:
             help="Minimum level of the log messages written to standard error.",
         ),
         option("--log-format", type=click.Choice(["text", "json"]), default="text", help="Log format."),
+        option("--supervision", hidden=True),
         option("--cluster-key", metavar="FILE", help="Key that daemons prove to each other; see `raftkv secure`."),
         option("--audit-log", metavar="FILE", help="Append audit records to this file instead of the log."),
         option(
@@ -265,22 +267,29 @@ def coordinator(**options: Any) -> int:
     return _run(role="coordinator", **options)
 
 
-def _run(
-    *, tls_cert: str | None, tls_key: str | None, tls_ca: str | None, cluster_key: str | None, **options: Any
-) -> int:
+def _run(*, supervision: str | None, **options: Any) -> int:
     """Run the daemon to its end, and return its exit status."""
     try:
-        key = ClusterKey.load(cluster_key) if cluster_key else None
-        tls = daemon_tls(tls_cert, tls_key, tls_ca, options["tls_clients"] == "optional")
-        checked = DaemonOptions(**options, tls=tls, cluster_key=key)
-    except (BadOptions, BadRequest, UsageError) as error:
+        checked = daemon_options(
+            **options, supervision=unpack(Supervision, bytes.fromhex(supervision)) if supervision else None
+        )
+    except (ValueError, BadRequest, Malformed, UsageError) as error:
         raise UsageError(f"{options['role']}: {error}") from None
     from raftkv.daemons.process import run_daemon
 
-    return int(run_daemon(checked, on_ready=_say, key_file=cluster_key))
+    return int(run_daemon(checked, on_ready=say_ready, key_file=options["cluster_key"]))
 
 
-def _say(line: str) -> None:
+def daemon_options(
+    *, tls_cert: str | None, tls_key: str | None, tls_ca: str | None, cluster_key: str | None, **options: Any
+) -> DaemonOptions:
+    """Read the files that the options name. Raise BadOptions, BadRequest or UsageError."""
+    key = ClusterKey.load(cluster_key) if cluster_key else None
+    tls = daemon_tls(tls_cert, tls_key, tls_ca, options["tls_clients"] == "optional")
+    return DaemonOptions(**options, tls=tls, cluster_key=key)
+
+
+def say_ready(line: str) -> None:
     """Print the line that says that the daemon accepts connections. The daemon runs on if standard output is closed."""
     try:
         print(f"{line}\n", end="", flush=True)  # one write, also without buffering: the log may go there too

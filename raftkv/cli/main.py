@@ -65,8 +65,9 @@ def _run(program: str, arguments: Sequence[str]) -> None:
     sys.exit(status)
 
 
-_DAEMONS = (["controller"], ["shardkv"], ["coordinator"])
+_DAEMONS = (["node"], ["controller"], ["shardkv"], ["coordinator"])
 _COMMANDS = {  # name: module, its click command, summary; without a module, `raftkv()` has dealt with it before click
+    "node": ("raftkv.cli.node", "node", "Run all daemons of one machine, in a cluster that repairs itself."),
     "controller": ("raftkv.cli.daemons", "controller", "Run one controller replica."),
     "shardkv": ("raftkv.cli.daemons", "shardkv", "Run one replica of a group that serves shards."),
     "coordinator": ("raftkv.cli.daemons", "coordinator", "Run one transaction coordinator replica."),

@@ -15,7 +15,7 @@ Public API (imported from `raftkv`; see docs/python.md):
     values             read results, and argument validation
 
 Administration: users (changes users, and waits for the replicas to confirm), inspection (operators' questions to
-one daemon), shard_load and shard_sizes (measure the shards).
+one daemon), shard_load and shard_sizes (measure the shards), nodes (creates and changes a cluster of nodes).
 
 Single requests:
 

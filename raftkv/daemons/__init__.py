@@ -1,6 +1,7 @@
 """The daemons: the asyncio runtime around the Raft core and the state machines.
 
     process       the operating-system process: event loop, signals, exit status
+    lifecycle     the signals and exit statuses that daemons and nodes share
     daemon        assembles store, peers, replica and role
     founding      a replica's first start: the cluster ID and its first membership
     status        the reply to STATUS
@@ -23,6 +24,12 @@ The three roles, and their helpers:
     announcement  announces a replacement controller's address to all groups
     group_calls   sends requests to the leader of another group
     redis/        the Redis gateway of a shardkv
+
+Nodes:
+
+    node/         `raftkv node`, which runs the daemons that the controllers assign to a machine
+    supervised    a daemon's connection to its node
+    reconciler    places and repairs replicas, on the controllers' leader
 
 Supporting modules:
 

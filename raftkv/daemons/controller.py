@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgpack
@@ -16,6 +17,7 @@ from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.map_deltas import MapEncoder
 from raftkv.daemons.map_follower import seats_of
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.reconciler import Reconciler
 from raftkv.daemons.replica.proposals import caught_up, raise_level
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
@@ -23,7 +25,7 @@ from raftkv.machines.commands import AUTH, INIT_CLOSED
 from raftkv.machines.controller import INIT, ShardMapMachine
 from raftkv.protocol import messages
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable
-from raftkv.protocol.levels import USERS_LEVEL
+from raftkv.protocol.levels import NODES_LEVEL, USERS_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.losses import encode_losses
 from raftkv.protocol.messages import decode_config_body, decode_control_body, decode_level_body
@@ -76,14 +78,16 @@ class ControllerRole:
         self._announced = 0, 0
         self._encoder = MapEncoder()
         self._tick_timer: asyncio.TimerHandle | None = None
+        self.reconciler = Reconciler(options, store, self.machine, tasks)
         self.verbs: dict[int, Verb] = {
+            messages.Verb.NODES: self.reconciler.handle,
             messages.Verb.CONFIG: self._config,
             messages.Verb.CONTROL: self._control,
             messages.Verb.LEVEL: self._raise_level,
         }
 
     def attach(self, replica: Replica) -> None:
-        self._replica = replica
+        self._replica = self.reconciler.replica = replica
         self.applied()
 
     def replicas(self) -> list[str]:
@@ -94,6 +98,7 @@ class ControllerRole:
         return list(dict.fromkeys(address for addresses in known for address in addresses))
 
     def stop(self) -> None:
+        self.reconciler.stop()
         for timer in self._parked.values():
             timer.cancel()
         self._parked.clear()
@@ -113,6 +118,7 @@ class ControllerRole:
     # ---- events of the replica
 
     def role_changed(self, role: str, term: int, leader: int | None) -> None:
+        self.reconciler.role_changed(role)
         if self._tick_timer is not None:
             self._tick_timer.cancel()
             self._tick_timer = None
@@ -156,6 +162,11 @@ class ControllerRole:
                 await asyncio.sleep(FOUNDING_PAUSE_S)
         if self.machine.cluster_id:
             return
+        while self._options.supervision is not None and self._store.level.number < NODES_LEVEL:
+            with suppress(RaftKVError):
+                level = self._store.release.level(self._replica.known_by_all() or NODES_LEVEL)
+                await raise_level(self._replica, level, new_cluster=True)
+            await asyncio.sleep(FOUNDING_PAUSE_S)
         while self._options.auth == "on" and self._store.level.number < USERS_LEVEL:
             await self._try_highest_level(USERS_LEVEL)
         deadline_s = self._loop.time() + FOUNDING_WAIT_S
@@ -238,6 +249,7 @@ class ControllerRole:
                 f"release {store.release.name} supports cluster versions up to {store.release.highest}, not {number}"
             )
         else:
+            self.reconciler.check_level(store.release.level(number))
             replica.propose_level(store.release.level(number), client.deliver, request_id)
 
     def _config(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:

@@ -27,7 +27,7 @@ from raftkv.daemons.founding import Founding
 from raftkv.daemons.inspection.requests import InspectRequests
 from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.inspection.traces import Clock
-from raftkv.daemons.last_words import ForGood, last_words
+from raftkv.daemons.last_words import DataDamaged, ForGood, last_words
 from raftkv.daemons.options import ELECTION_TIMEOUT_MS_FOR_LEASES, DaemonOptions
 from raftkv.daemons.relay import Relay
 from raftkv.daemons.replica.backups import Backups
@@ -40,6 +40,7 @@ from raftkv.daemons.replica.scrub import Scrub
 from raftkv.daemons.service import Service
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.status import PUBLIC_STATUS, StatusReporter
+from raftkv.daemons.supervised import share_redis_port
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.addresses import parse_address
@@ -148,11 +149,12 @@ class Daemon:
         the address for Redis clients, the error has it as `filename`.
         """
         options = self.options
+        cluster_id = b"" if options.supervision is None else options.supervision.cluster_id
         store = Store.open(
             self._disk,
             options.data_dir,
             self._engine_factory,
-            Identity(options.role, options.gid, options.replica, tuple(sorted(options.peers))),
+            Identity(options.role, options.gid, options.replica, tuple(sorted(options.peers)), cluster_id),
             wal_segment_bytes=options.wal_segment_bytes,
             release=self._release,
             open_read_only=self._open_read_only,
@@ -189,7 +191,7 @@ class Daemon:
             self._tasks,
             formed=not store.is_fresh,
             on_formed=lambda membership, hello: founding.group_formed(membership, hello),
-            fatal=lambda text: self._fatal(ForGood(text)),
+            fatal=lambda text: self._fatal(text if isinstance(text, ForGood) else ForGood(text)),
         )
         founding: Founding = Founding(options, store, self._peers, self._tasks, self._rng, self._begin)
         self._members = Members(options, store, self._peers, self._tasks)
@@ -287,6 +289,9 @@ class Daemon:
             await self._redis.listen(self.strangers)
         except OSError as error:
             raise OSError(error.errno, error.strerror or str(error), self.options.redis_listen) from None
+        supervision = self.options.supervision
+        if supervision is not None and supervision.shared_redis is not None:
+            self._tasks.start(share_redis_port(self, self._redis, supervision.shared_redis), "redis-port")
 
     def _begin(self) -> None:
         """Begin to take part in the group: make the `Replica` from the stored state, and start it."""
@@ -537,7 +542,7 @@ class Daemon:
             is_repeated = self._store.integrity.damage is not None
             self._store.note_failure(error)
             if is_repeated and isinstance(error, EngineFailed) and error.is_bad_sector:
-                self._fatal(ForGood(f"{self.options.name}: {error.reason}; the replica must be replaced"))
+                self._fatal(DataDamaged(f"{self.options.name}: {error.reason}; the replica must be replaced"))
         self._fatal(last_words(self.options.name, error))
 
     def _task_crashed(self, name: str, error: BaseException) -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from raftkv.protocol.node_messages import Fault
 from raftkv.raft.errors import SafetyViolation
-from raftkv.storage.errors import StorageError
+from raftkv.storage.errors import DAMAGE_ERRORS, StorageError
 
 
 class ForGood(str):
@@ -13,15 +14,38 @@ class ForGood(str):
     """
 
     __slots__ = ()
+    fault = Fault.MISCONFIGURED
+
+
+class DataDamaged(ForGood):
+    __slots__ = ()
+    fault = Fault.DAMAGED
+
+
+class Rejected(ForGood):
+    __slots__ = ()
+    fault = Fault.REJECTED
+
+
+class Contradicted(ForGood):
+    __slots__ = ()
+    fault = Fault.CONTRADICTED
+
+
+def fault_of(text: str) -> Fault:
+    """Return the kind of failure that a daemon's last words stand for. A node rebuilds only for some kinds."""
+    return text.fault if isinstance(text, ForGood) else Fault.CRASHED
 
 
 def last_words(who: str, error: StorageError | SafetyViolation) -> str:
     """Return the line with which the daemon called `who` ends because of its own or its group's data."""
     if isinstance(error, SafetyViolation):
-        return ForGood(
+        return Contradicted(
             f"{who}: the group contradicts this replica's log ({error}); another replica's disk probably lost data or "
             "was rolled back; keep this data directory, which may hold the only copy of acknowledged writes, and see "
             "docs/integrity.md"
         )
     text = f"{who}: {error}"
-    return ForGood(text) if error.is_for_good else text
+    if not error.is_for_good:
+        return text
+    return DataDamaged(text) if isinstance(error, DAMAGE_ERRORS) else ForGood(text)

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
     from raftkv.protocol.certificates import Expiry
     from raftkv.protocol.credentials import ClusterKey
+    from raftkv.protocol.node_messages import Supervision
     from raftkv.protocol.tls import Tls
 
 SNAPSHOT_BYTES_DEFAULT = 16 * 1024 * 1024
@@ -81,6 +82,7 @@ class DaemonOptions:
     - Requests and log writes that take `slow_threshold_s` or longer are recorded as slow.
     - With `accept_log_tail` a replica whose log is doubtful votes like any other.
     - `zone` names the machine's failure domain. The daemon only reports it.
+    - `supervision` is set if a node runs the daemon.
     - `code` says whether the daemon's code is compiled or interpreted, for the log and the status.
     """
 
@@ -122,6 +124,7 @@ class DaemonOptions:
     accept_log_tail: bool = False
     scrub_interval_s: float = SCRUB_INTERVAL_S_DEFAULT
     scrub_bytes_per_s: int = SCRUB_BYTES_PER_S_DEFAULT
+    supervision: Supervision | None = None
 
     def __post_init__(self) -> None:
         if self.role not in ("controller", "shardkv", "coordinator"):

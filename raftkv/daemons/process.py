@@ -1,10 +1,7 @@
 """Runs a daemon as an operating-system process: event loop, signals, exit status.
 
-- On SIGTERM or SIGINT the daemon transfers leadership, finishes in-flight requests and exits with status 0. A second
-  signal makes it exit immediately.
-- SIGHUP is ignored, so that a daemon outlives its terminal.
-- On a disk failure the process exits immediately, with one line on stderr. The status is 1, or EX_CONFIG (78) if a
-  restart would fail in the same way.
+In a graceful shutdown (`lifecycle.py`) the daemon transfers leadership and finishes in-flight requests. On a disk
+failure the process exits immediately, with one line on stderr.
 
 The process exits even if shutdown fails: `os._exit` waits neither for threads nor for a stalled disk.
 """
@@ -16,7 +13,6 @@ import contextlib
 import logging
 import os
 import platform
-import signal
 import stat
 import time
 from collections.abc import Callable
@@ -31,9 +27,11 @@ from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import from_environment
 from raftkv.daemons.last_words import ForGood, last_words
-from raftkv.daemons.logs import configure_logging, flush, open_audit_log, say_last
+from raftkv.daemons.lifecycle import before_end, end, fill_standard_descriptors, handle_signals
+from raftkv.daemons.logs import configure_logging, flush, open_audit_log
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.service_manager import ServiceManager
+from raftkv.daemons.supervised import NodePipes
 from raftkv.protocol.transport.descriptors import raise_limit
 from raftkv.protocol.transport.strangers import Strangers
 from raftkv.raft import core
@@ -58,27 +56,22 @@ def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None], key_file
     `on_ready` gets a line that says that the daemon is ready. It is called in a thread of its own, because it may write
     to a pipe that nobody reads. `key_file` is the path that the cluster key was read from.
     """
-    _fill_standard_descriptors()
+    fill_standard_descriptors()
+    pipes = None if options.supervision is None else NodePipes()
+    if pipes is not None:
+        before_end.append(pipes.tell_end)
     who = {"role": options.role, "gid": options.gid, "replica": options.replica}
     configure_logging(options.log_level, options.log_format, who)
     if options.audit_log is not None:
         try:
             open_audit_log(options.audit_log, options.name)
         except OSError as error:
-            _end(ForGood(f"{options.name}: can't open {audit_file.problem(options.audit_log, error)}"))
+            end(ForGood(f"{options.name}: can't open {audit_file.problem(options.audit_log, error)}"))
     if key_file:
         _warn_if_public(options.name, key_file)
     raise_limit()
     garbage.collect_rarely()
-    return _runner(_main(options, on_ready))
-
-
-def _fill_standard_descriptors() -> None:
-    """Open /dev/null in place of standard input, output or error if one of them is closed. Otherwise the next file that
-    is opened would get its number, and what is printed would go there."""
-    while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:
-        pass
-    os.close(descriptor)
+    return _runner(_main(options, on_ready, pipes))
 
 
 def _warn_if_public(name: str, key_file: str) -> None:
@@ -102,23 +95,23 @@ def _kind_of_code() -> str:
     return "interpreted" if str(core.__file__).endswith(".py") else "compiled"
 
 
-async def _main(options: DaemonOptions, on_ready: Callable[[str], None]) -> int:
+async def _main(options: DaemonOptions, on_ready: Callable[[str], None], pipes: NodePipes | None) -> int:
     options = replace(options, code=_kind_of_code())
     try:
-        await _serve(options, on_ready)
+        await _serve(options, on_ready, pipes)
     except StorageError as error:
-        _end(last_words(options.name, error))
+        end(last_words(options.name, error))
     except Exception as error:
         log.error("%s: failed", options.name, exc_info=error)
-        _end(f"{options.name}: failed with {error!r}; this is a bug in raftkv")
+        end(f"{options.name}: failed with {error!r}; this is a bug in raftkv")
 
 
-async def _serve(options: DaemonOptions, on_ready: Callable[[str], None]) -> NoReturn:
+async def _serve(options: DaemonOptions, on_ready: Callable[[str], None], pipes: NodePipes | None) -> NoReturn:
     """Start the daemon, say that it is ready, and stop it after a signal."""
     try:
-        failpoints = from_environment(lambda text: _end(f"{options.name}: {text}"))
+        failpoints = from_environment(lambda text: end(f"{options.name}: {text}"))
     except ValueError as error:
-        _end(str(error))
+        end(str(error))
     meters: Meters | None = None
     if options.metrics_listen is not None:
         from raftkv.daemons.metrics.meters import Meters
@@ -129,7 +122,7 @@ async def _serve(options: DaemonOptions, on_ready: Callable[[str], None]) -> NoR
         options,
         disk,
         partial(RocksEngine if meters is None else meters.engine.engine, cache_bytes=options.cache_bytes),
-        _end,
+        end,
         os.getpid(),
         failpoints,
         ClientConnection if meters is None else meters.requests.client,
@@ -156,11 +149,14 @@ async def _serve(options: DaemonOptions, on_ready: Callable[[str], None]) -> NoR
         where = f"{options.redis_listen} for Redis clients" if is_redis else options.listen
         _cant_listen(options.name, where, error)
     log.info("%s: raftkv %s, %s, Python %s", options.name, __version__, options.code, platform.python_version())
-    stopping = _handle_signals(options.name)  # until here a signal ends the process at once: there is nothing to finish
+    stopping = handle_signals(options.name)  # until here a signal ends the process at once: there is nothing to finish
     await daemon.introduce()
     garbage.keep_what_is_there()
     garbage.GrowthWatch().start()
-    Worker("ready").submit(on_ready, (f"raftkv {options.name} is ready on {options.listen}",), _said)
+    if pipes is None:
+        Worker("ready").submit(on_ready, (f"raftkv {options.name} is ready on {options.listen}",), _said)
+    else:
+        pipes.attach(daemon, stopping)
     manager = ServiceManager(os.environ.get("NOTIFY_SOCKET", ""), partial(_status, daemon))
     manager.tell("READY=1")
     await stopping.wait()
@@ -175,23 +171,6 @@ async def _serve(options: DaemonOptions, on_ready: Callable[[str], None]) -> NoR
     os._exit(0)
 
 
-def _handle_signals(name: str) -> asyncio.Event:
-    """Let the loop handle signals, and return an event that is set when the daemon has to stop."""
-    loop = asyncio.get_running_loop()
-    stopping = asyncio.Event()
-
-    def stop(signal_name: str) -> None:
-        if stopping.is_set():
-            _end(f"{name}: received a second signal; exiting immediately")
-        log.info("%s: received %s; transferring leadership and shutting down", name, signal_name)
-        stopping.set()
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop, number.name)
-    loop.add_signal_handler(signal.SIGHUP, log.info, "%s: ignoring SIGHUP; send SIGTERM to stop the daemon", name)
-    return stopping
-
-
 def _status(daemon: Daemon) -> str:
     """Return the one-line status for systemd: the first failing readiness check, or "ready" if all pass."""
     return next((problem for _, problem in daemon.readiness() if problem is not None), "ready")
@@ -203,11 +182,11 @@ def _said(result: Any, error: Exception | None) -> None:
 
 def _end_later(name: str) -> None:
     time.sleep(STOP_S_MAX)
-    _end(f"{name}: shutdown timed out after {STOP_S_MAX:g} s; exiting immediately; no acknowledged write is lost")
+    end(f"{name}: shutdown timed out after {STOP_S_MAX:g} s; exiting immediately; no acknowledged write is lost")
 
 
 def _cant_listen(name: str, where: str, error: OSError) -> NoReturn:
-    _end(f"{name}: can't listen on {where}: {error.strerror or error}")
+    end(f"{name}: can't listen on {where}: {error.strerror or error}")
 
 
 def _unexpected(daemon: Daemon, loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
@@ -220,19 +199,11 @@ def _unexpected(daemon: Daemon, loop: asyncio.AbstractEventLoop, context: dict[s
     if isinstance(error, StorageError):
         daemon.storage_failed(error)
     if isinstance(error, SafetyViolation):
-        _end(last_words(name, error))
+        end(last_words(name, error))
     if isinstance(error, OSError) and str(context.get("message")).startswith("Future exception was never"):
         # uvloop goes on looking up a host's name after the dial has timed out. The dial has reported its error itself.
         log.debug("%s: %s", name, error)
     elif isinstance(error, BaseException):
         log.error("%s: %s", name, context.get("message"), exc_info=error)
     if isinstance(error, Exception) and not isinstance(error, OSError):
-        _end(f"{name}: failed with {error!r}; this is a bug in raftkv")
-
-
-def _end(text: str) -> NoReturn:
-    """Log `text`, which says why, and end the process without cleaning up, as a crash would."""
-    try:
-        say_last(text)
-    finally:
-        os._exit(os.EX_CONFIG if isinstance(text, ForGood) else 1)
+        end(f"{name}: failed with {error!r}; this is a bug in raftkv")

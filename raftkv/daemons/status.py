@@ -138,12 +138,12 @@ def _membership(replica: Replica, peers: Peers) -> MembershipStatus:
         ],
         "plan": None
         if plan is None
-        else {"joins": plan.joins, "leaves": plan.leaves, "waits_for": _plan_waits_for(replica)},
+        else {"joins": plan.joins, "leaves": plan.leaves, "waits_for": plan_waits_for(replica)},
         "waiting": [{"place": each.replica_id, "address": each.address} for each in peers.join_requests.pending()],
     }
 
 
-def _plan_waits_for(replica: Replica) -> str:
+def plan_waits_for(replica: Replica) -> str:
     """Clients of all releases time out unless this text keeps changing, so it must show the progress of long steps."""
     if replica.is_leader and replica.snapshots.verified_bytes:
         return f"the leader verifies its snapshot: {replica.snapshots.verified_bytes >> 20} MiB read"

@@ -5,6 +5,7 @@ The three state machines:
     kv             a shard group: connects the modules of group/, and dispatches commands
     controller     the controllers: the numbered configurations; control/ has their other state
     coordinator    the coordinators: the records of cross-group transactions
+    nodes/         the controllers' node table, and the planner that places and repairs replicas
 
 What they share:
 

@@ -41,6 +41,7 @@ The following fields need explanation. `_ms` stands for milliseconds, and a gid 
     stores             a group's initial members: an array of [replica ID, store ID], ascending
     index              the log index of a group's membership
     seats              the addresses of a group's members: an array of [replica ID, address], ascending
+    revision, change   the node table's revision, and a bin with a `Change` (`protocol/node_records.py`)
 
     txid               the transaction ID, 16 bytes: the cluster time at which the client created it, and 8 random bytes
     age                when this transaction, or an earlier attempt at it, first requested a lock; encoded like a txid
@@ -136,6 +137,7 @@ DENY: Final = 99
 REMOVE_USER: Final = 100
 ADD_USER: Final = 101  # create a user from a backup, unless it exists
 AUTH: Final = 102  # set the authentication mode
+PLACE: Final = 103  # change the node table, if it and the shard map are still as the leader saw them
 
 # Coordinators, beside MAP_TIME, LOCATED and USERS
 BEGIN: Final = 80
@@ -302,6 +304,7 @@ CONTROLLER_COMMANDS: Final[CommandTable] = table_of(
         CommandSpec(REMOVE_USER, "REMOVE_USER", (*_HEADER, "name"), _CLIENT, 2),
         CommandSpec(ADD_USER, "ADD_USER", (*_HEADER, "name", "credentials", "grants"), _CLIENT, 2),
         CommandSpec(AUTH, "AUTH", (*_HEADER, "mode"), _CLIENT, 2),
+        CommandSpec(PLACE, "PLACE", ("revision", "config_num", "change"), _LEADER, 3),
     )
 )
 

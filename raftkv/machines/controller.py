@@ -1,7 +1,7 @@
 """The controllers' state machine: the numbered configurations of the shard map, and the commands that change it.
 
 Every configuration is kept. A rejected change never creates one. Outside the configurations, the controllers also store
-the user table, the coordinators' addresses and a `Directory` of each group's initial members and current addresses.
+the user table, the node table, the coordinators' addresses and a `Directory` of each group's members.
 Applying a command from the log must never raise, unless the command is from a newer release.
 """
 
@@ -18,6 +18,7 @@ from raftkv.machines.commands import (
     BACKED_UP,
     CONTROLLER_COMMANDS,
     INIT_CLOSED,
+    PLACE,
     RESTORE_BEGIN,
     RESTORE_END,
     RESTORE_MARK,
@@ -42,9 +43,11 @@ from raftkv.machines.control.restore_book import RestoreBook
 from raftkv.machines.control.user_changes import USER_OPS, UserChanges, refuse_user_fields
 from raftkv.machines.header import CLIENT_ID, NUMBER, SHARD, header_problem
 from raftkv.machines.machine import Command, SessionedMachine
+from raftkv.machines.nodes.book import NodeBook
 from raftkv.machines.restore_commands import BACKUP_OPS, refuse_backup_fields
 from raftkv.machines.results import (
     BAD_SHARD,
+    BUSY,
     CODE,
     DRAIN_OVER,
     GROUP_EXISTS,
@@ -75,7 +78,9 @@ from raftkv.machines.users import UserTable
 from raftkv.protocol import errors
 from raftkv.protocol.limits import GID_MAX, ID_BYTES, NUMBER_MAX, SHARDS_MAX
 from raftkv.protocol.losses import Loss, Losses, loss_problem
+from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, GroupId, GroupState
 from raftkv.protocol.restores import CLOSED, Restore
+from raftkv.protocol.typed import unpack
 from raftkv.protocol.users import Mode
 from raftkv.raft.entry import Entry, EntryKind
 
@@ -109,7 +114,8 @@ class ShardMapMachine(SessionedMachine):
     ) -> None:
         super().__init__(CONTROLLER_COMMANDS, session_lifetime_ms, cache_weight)
         self._engine: StorageEngine | None = None
-        self._system = {INIT: self._found, INIT_CLOSED: self._found_closed}
+        self._system = {INIT: self._found, INIT_CLOSED: self._found_closed, PLACE: self._place}
+        self.nodes = NodeBook()
         self.users = UserTable()
         self._user_changes = UserChanges(self.users)
         self._restores = RestoreBook()
@@ -129,7 +135,7 @@ class ShardMapMachine(SessionedMachine):
         """The handlers of the commands that change more or less than the shard map, by the command's number. They get
         the view, for what they change, and the fields behind the header."""
         self._changes: dict[int, Callable[..., Result | ShardMap]] = {
-            JOIN: _join,
+            JOIN: self._join_unless_ended,
             LEAVE: _leave,
             GIVE_UP: self._give_up,
             LEAVE_DRAINED: self._leave_drained,
@@ -149,6 +155,7 @@ class ShardMapMachine(SessionedMachine):
         self._cluster_id = b""
         self._coordinators: dict[int, tuple[str, ...]] = {}
         self.users.load(engine)
+        self.nodes.load(engine)
         self._drains.load(engine)
         self._directory.load(engine)
         self._losses.load(engine)
@@ -211,6 +218,12 @@ class ShardMapMachine(SessionedMachine):
         """The addresses of each group of coordinators, by gid, ascending."""
         return self._coordinators
 
+    @property
+    def known_groups(self) -> list[tuple[str, int]]:
+        """The role and gid of every group that has bootstrapped, or that is in the latest configuration."""
+        joined = [] if self._latest is None else [(SHARDKV, gid) for gid in self._latest.groups]
+        return [*self._directory.groups, *joined]
+
     def losses(self, config_num: int) -> Losses:
         """Return what groups have to know of losses when they take a configuration."""
         return self._losses.as_of(config_num)
@@ -265,6 +278,8 @@ class ShardMapMachine(SessionedMachine):
             return bad_request("unknown command")
         if number in (INIT, INIT_CLOSED):
             return _refuse_init(command)
+        if number == PLACE:
+            return _refuse_place(command)
         problem = header_problem(command, items)
         if problem is not None:
             return bad_request(problem)
@@ -351,6 +366,36 @@ class ShardMapMachine(SessionedMachine):
         self._keep(view, outcome)
         return [OK, outcome.num]
 
+    def _join_unless_ended(self, latest: ShardMap, groups: list[Any]) -> Result | ShardMap:
+        for gid, _ in groups:
+            if self.nodes.state_of(SHARDKV, gid) is GroupState.ENDED:
+                return bad_request(f"group {gid} has ended and is being deleted; add groups with `raftkv-ctl scale`")
+        return _join(latest, groups)
+
+    def _place(self, view: Overlay, revision: int, config_num: int, encoded: bytes) -> Result:
+        """Apply one decision of the reconciler, with its Join or Leave, unless it was made for an earlier state."""
+        latest, change = self._latest, unpack(Change, encoded)
+        if latest is None or not self.is_current(revision, config_num):
+            return [BUSY, "the node table or the shard map has changed"]
+        groups = dict(latest.groups)
+        for group, state in change.groups:
+            if group.role == COORDINATOR and state is GroupState.ENDED and group.gid in self._coordinators:
+                return [BUSY, "the coordinators have registered"]
+            if group.role == SHARDKV and state is GroupState.ACTIVE:
+                groups.setdefault(group.gid, self.nodes.table.addresses_of(group))
+            elif group.role == SHARDKV and state is GroupState.LEAVING:
+                groups.pop(group.gid, None)
+        changes_map = groups.keys() != latest.groups.keys()
+        if changes_map and (self.restore.is_on or not 0 < len(groups) <= GROUPS_MAX):
+            return [BUSY, "the shard map can't be changed now"]
+        self.nodes.write(view, change, self._map_time_ms)
+        if changes_map:
+            self._keep(view, _rebalanced(latest, groups))
+        return [OK, self.nodes.table.revision]
+
+    def is_current(self, revision: int, config_num: int) -> bool:
+        return (revision, config_num) == (self.nodes.table.revision, self.config_num)
+
     def _drain(self, view: Overlay, gids: list[int], config_num: int) -> Result:
         """Begin a drain, which lets `gids` leave although no other group remains, and return [0, its number].
 
@@ -402,7 +447,9 @@ class ShardMapMachine(SessionedMachine):
             view.put(COORDINATORS_KEY, msgpack.packb(list(self._coordinators.items())))
 
     def _refuse_one_more(self, role: str, gid: int) -> Result | None:
-        """Refuse a group that isn't known yet if there is no room for it."""
+        """Refuse a group that isn't known yet if there is no room for it, and coordinators that have ended."""
+        if role == COORDINATOR and self.nodes.state_of(role, gid) is GroupState.ENDED:
+            return bad_request(f"coordinator group {gid} has ended")
         if role == "coordinator" and gid not in self._coordinators and len(self._coordinators) >= COORDINATORS_MAX:
             return bad_request(f"the cluster can't have more than {COORDINATORS_MAX} coordinator groups")
         if self._directory.is_full(role, gid):
@@ -451,6 +498,7 @@ class ShardMapMachine(SessionedMachine):
             self._coordinators = {gid: at for gid, at in self._coordinators.items() if gid not in gids}
             view.put(COORDINATORS_KEY, msgpack.packb(list(self._coordinators.items())))
             self._let_found_again(view, role, gids)
+            self.nodes.declare_lost(view, [GroupId(role, gid) for gid in gids], self._map_time_ms)
             return [OK, latest.num]
         if latest.num != config_num:
             return bad_request("the shard map changed after the lost shards were determined; try again")
@@ -464,6 +512,7 @@ class ShardMapMachine(SessionedMachine):
         if len(groups) < len(latest.groups):
             config = _rebalanced(latest, groups)
         self._losses.record(view, config.num, Loss(map_time_ms, gids, shards, kept))
+        self.nodes.declare_lost(view, [GroupId(role, gid) for gid in gids], self._map_time_ms)
         self._keep(view, config)
         self._let_found_again(view, role, gids)
         return [OK, config.num]
@@ -503,6 +552,7 @@ class ShardMapMachine(SessionedMachine):
         view.put(CONFIG_NUM_KEY, pack_u64(config.num))
         self._latest = config
         self._remember(config)
+        self.nodes.follow_map(view, config, self._map_time_ms)
 
     def _remember(self, config: ShardMap) -> None:
         self._recent[config.num] = config
@@ -562,6 +612,16 @@ def _refuse_init(command: Command) -> Result | None:
     return None
 
 
+def _refuse_place(command: Command) -> Result | None:
+    if [type(field) for field in command] != [int, int, int, bytes]:
+        return bad_request("malformed command: expected two numbers and a change")
+    try:
+        unpack(Change, command[-1])
+    except errors.Malformed as error:
+        return bad_request(f"malformed change: {error}")
+    return None
+
+
 def _refuse_join(groups: Any) -> Result | None:
     if type(groups) is not list or not all(type(group) is list and len(group) == 2 for group in groups):
         return bad_request("the groups are not an array of [gid, addresses]")
@@ -575,7 +635,7 @@ def _refuse_join(groups: Any) -> Result | None:
             return bad_request(f"group {gid} has no addresses")
         if len(addresses) > ADDRESSES_MAX:
             return bad_request(f"group {gid} has more than {ADDRESSES_MAX} addresses")
-        if not all(type(address) is str and _is_address(address) for address in addresses):
+        if not all(type(address) is str and is_address(address) for address in addresses):
             return bad_request(f"an address of group {gid} is not HOST:PORT")
         if len(set(addresses)) != len(addresses):
             return bad_request(f"group {gid} has a duplicate address")
@@ -638,7 +698,7 @@ def _refuse_gids(gids: Any) -> Result | None:
     return None
 
 
-def _is_address(text: str) -> bool:
+def is_address(text: str) -> bool:
     """Whether the text is HOST:PORT in ASCII. Python versions may disagree on other characters; replicas must not."""
     match = _ADDRESS.fullmatch(text) if len(text) <= ADDRESS_CHARACTERS_MAX else None
     return match is not None and 0 < int(match[1]) < 65_536

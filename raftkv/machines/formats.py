@@ -29,6 +29,7 @@ FORMATS: Final = (
     Since("storage.wal_format.ENTRY", 3),
     Since("storage.checkpoint.MAGIC", b"RKVSNAP\x01"),
     Since("storage.rocks.TABLE_FORMAT_VERSION", 6),
+    Since("daemons.node.directory.VERSION", 1, 3),
     # kinds of entries
     Since("raft.entry.EntryKind.COMMANDS", 0),
     Since("raft.entry.EntryKind.NOOP", 1),
@@ -65,6 +66,7 @@ FORMATS: Final = (
     Since("machines.rows.SAFE_POINT_KEY", b"gp", 2),
     Since("machines.rows.USER_PREFIX", b"gu", 2),
     Since("machines.rows.AUTH_KEY", b"gv", 2),
+    Since("machines.rows.NODE_TABLE_PREFIX", b"gq", 3),
     Since("machines.rows.META_PREFIX", b"m"),
     Since("machines.rows.DATA_PREFIX", b"s"),
     Since("machines.rows.KIND_VALUE", b"k"),
@@ -161,6 +163,7 @@ LIMITS: Final = (
     Since("machines.group.locks.LOCK_MS", 6000),
     Since("machines.group.locks.LOCKS_MAX", 100000, 1),
     Since("machines.group.range_checks.EXPIRED_ROWS_MAX", 1000, 3),
+    Since("machines.nodes.table.DECISIONS_MAX", 20, 3),
     Since("machines.revisions.REVISIONS_PER_MS", 1024, 1),
     Since("machines.group.participants.OUTCOME_LIFETIME_MS", 3600000),
     Since("machines.group.participants.CONFLICT_KEYS_MAX", 100),

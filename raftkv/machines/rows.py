@@ -21,6 +21,7 @@ migration copies all rows under the shard's prefix (`s`) except the change list 
     g b                                                the part of the loss records that a group must keep
     g z                                                the latest restore; at the controllers also the last backup
     g u NAME | g v                                     a user; the user table's numbers and authentication mode
+    g q h | g q n ID | g q g ID | g q a ID             the node table: policy, a node, a group, an assignment
     m SHARD                                            the shard's meta row
     m SHARD i | m SHARD x | m SHARD r CONFIG_NUM       progress of an import, an export's change list, a release that
                                                        the source hasn't acknowledged
@@ -70,6 +71,7 @@ BEGAN_KEY: Final = b"gb"
 RESTORE_KEY: Final = b"gz"
 USER_PREFIX: Final = b"gu"
 AUTH_KEY: Final = b"gv"
+NODE_TABLE_PREFIX: Final = b"gq"
 META_PREFIX: Final = b"m"
 META_END: Final = b"n"
 DATA_PREFIX: Final = b"s"

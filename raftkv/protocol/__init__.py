@@ -16,6 +16,8 @@ Messages:
     backup_messages   backup requests: write barriers, and reading a group's copy
     watch_messages    polls for changes, and the queues of named locks
     lock_messages     who holds a named lock
+    node_messages     nodes' reports and orders, and operators' commands for them
+    node_records      the rows of the node table; typed decodes such records
     users             users, permissions, and requests for the user table
     credentials       secrets, the cluster key, and their part of the handshake
     restores          the progress of a restore

@@ -88,6 +88,9 @@ REBUILD_LEVEL: Final = 3
 WHOLE_TXN_LEVEL: Final = 3
 """From this version on, a transaction that has begun its work on collections may exceed its entry's work budget."""
 
+NODES_LEVEL: Final = 3
+"""From this version on, the controllers have a node table. Every daemon that a node runs supports it."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

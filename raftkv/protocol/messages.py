@@ -65,6 +65,7 @@ Bodies by verb (each decoder returns exactly this form, or raises Malformed):
     WATCH     watches, and the queues of named locks: `watch_messages`
     PIN       the states that snapshots read: `pin_messages`
     INSPECT   operators' questions to one daemon: `inspect_messages`
+    NODES     nodes' reports, and operators' commands for them: `node_messages`
     GATEWAY   between the Redis gateways: `daemons/redis/pubsub/bus.py`
 
 In a CONFIG reply, the first group list is the coordinators, and `level` is the controllers' cluster version.
@@ -258,6 +259,7 @@ class Verb(IntEnum):
     WATCH = 19
     PIN = 20
     INSPECT = 21
+    NODES = 22
 
 
 class ReadOp(IntEnum):

@@ -157,6 +157,12 @@ class Plans:
             f"start replica {silent[0]} again, or replace it, first"
         )
 
+    def unheard(self, now_ms: int) -> list[int]:
+        """Return the members that haven't answered this leader at all, or not for so long that they count as dead."""
+        node = self.node
+        oldest_ms = max(node.replication.base_ms, now_ms - DEAD_TIMEOUTS * node.config.election_timeout_ms_min)
+        return [p.replica for p in node.progress.values() if p.regressed or p.last_heard_ms <= oldest_ms]
+
     def _answers(self, replica: int) -> bool:
         """Whether a member has answered this leader within the longest election timeout, with all that it had."""
         node = self.node

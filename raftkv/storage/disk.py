@@ -261,6 +261,15 @@ class Disk(ABC):
             self.remove_tree(join(path, name))
         self.remove_directory(path)
 
+    def tree_bytes(self, path: str) -> int:
+        """Return the size of all files in and below `path`, without those that disappear meanwhile."""
+        try:
+            if not self.is_directory(path):
+                return self.size(path)
+            return sum([self.tree_bytes(join(path, name)) for name in self.list(path)])
+        except FileNotFoundError:
+            return 0
+
     def sync_tree(self, path: str) -> None:
         """Make the names in `path` and in all directories below it durable, but not the files' contents."""
         for name in self.list(path):

@@ -225,3 +225,7 @@ class WriteStall(StorageError):
         super().__init__(
             f"write stall: engine {path} is behind with its background work and temporarily refuses writes"
         )
+
+
+DAMAGE_ERRORS = (DirectoryDamaged, Corruption, Damaged, StateLost, EngineUnreadable, EngineFailed)
+"""If such an error `is_for_good`, the replica's data is damaged, and only another replica can restore it."""

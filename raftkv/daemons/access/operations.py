@@ -19,6 +19,7 @@ from raftkv.protocol.errors import Malformed, RaftKVError
 from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import PINNED, READ_FLAGS, ReadOp, Verb
+from raftkv.protocol.node_messages import NodesOp
 from raftkv.protocol.pin_messages import PinOp
 from raftkv.protocol.txn_messages import CoordinateOp
 from raftkv.protocol.users import ADMIN, BACKUP, MONITOR, NODE, READ, USER, WRITE, Mode, UsersOp, name_problem, names_of
@@ -46,6 +47,8 @@ class Operation(NamedTuple):
 
     If the reply `is_filtered` by the user's permissions, only admins may send the request inside a RELAY: the leader
     takes the relay for a daemon, and shows it everything. That also keeps anonymous clients from using up the relay.
+
+    If the daemon has a cluster key, a request that `needs_key` must prove it even while authentication is off.
     """
 
     name: str
@@ -55,6 +58,7 @@ class Operation(NamedTuple):
     needs_grant: bool = False
     renews: Callable[[list[Any]], Any] | None = None
     is_filtered: bool = False
+    needs_key: bool = False
 
 
 def _at(index: int, permission: int) -> Callable[[list[Any]], Iterator[Need]]:
@@ -227,6 +231,15 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
         (Verb.MEMBERS, each): Operation(f"{each.name.lower()}_replica", ADMIN, details=_named(1, "replica", "at"))
         for each in MemberOp
     },
+    # nodes
+    (Verb.NODES, NodesOp.DESCRIBE): Operation("init", NODE, needs_key=True),
+    (Verb.NODES, NodesOp.START): Operation("init", NODE, needs_key=True),
+    (Verb.NODES, NodesOp.CREATE): Operation("init", NODE, details=_NO_DETAILS, needs_key=True),
+    (Verb.NODES, NodesOp.REPORT): Operation("node_report", NODE, needs_key=True),
+    (Verb.NODES, NodesOp.OVERVIEW): Operation("nodes", MONITOR),
+    (Verb.NODES, NodesOp.SCALE): Operation("scale", ADMIN, details=_named(1, "groups")),
+    (Verb.NODES, NodesOp.DECOMMISSION): Operation("decommission", ADMIN, details=_named(1, "node_and_cancel")),
+    (Verb.NODES, NodesOp.REPAIR): Operation("repair", ADMIN, details=_named(1, "is_on_and_after_ms")),
     # users
     **_control(ADMIN, _secret, op.SECRET),
     **_control(ADMIN, _grant, op.ALLOW, op.DENY),

@@ -62,12 +62,36 @@ class RedisListener:
         )
         self._holdings = holdings
         self._server: asyncio.Server | None = None
+        self._shared: asyncio.Server | None = None
+        """Listens at the Redis address of the daemon's node, while this daemon has it."""
 
     async def listen(self, strangers: Strangers | None = None) -> None:
         """Begin to accept clients. Raise OSError if the address can't be used."""
+        gateway = self.gateway
+        assert gateway.options.redis_listen is not None
+        self._server = await self._bind(gateway.options.redis_listen, strangers)
+        gateway.tasks.start(gateway.executor.local.watch_log(), "redis-log")
+        gateway.tasks.start(gateway.bus.watch(), "redis-bus")
+        gateway.tasks.start(gateway.pool.watch(), "redis-pool")
+        if gateway.nodes is not None:
+            gateway.tasks.start(gateway.nodes.watch(), "redis-nodes")
+
+    @property
+    def is_sharing(self) -> bool:
+        return self._shared is not None
+
+    async def listen_shared(self, address: str, strangers: Strangers | None) -> None:
+        """Accept clients at the node's address too. Raise OSError if another daemon has it."""
+        self._shared = await self._bind(address, strangers)
+
+    def release_shared(self) -> None:
+        if self._shared is not None:
+            self._shared.close()
+            self._shared = None
+
+    async def _bind(self, address: str, strangers: Strangers | None) -> asyncio.Server:
         gateway, options = self.gateway, self.gateway.options
-        assert options.redis_listen is not None
-        host, port = parse_address(options.redis_listen)
+        host, port = parse_address(address)
 
         def factory() -> asyncio.BaseProtocol:
             connection = RedisConnection(gateway, self._holdings, strangers)
@@ -80,14 +104,10 @@ class RedisListener:
             )
 
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(factory, listening_hosts(host), port, backlog=backlog())
-        gateway.tasks.start(gateway.executor.local.watch_log(), "redis-log")
-        gateway.tasks.start(gateway.bus.watch(), "redis-bus")
-        gateway.tasks.start(gateway.pool.watch(), "redis-pool")
-        if gateway.nodes is not None:
-            gateway.tasks.start(gateway.nodes.watch(), "redis-nodes")
+        return await loop.create_server(factory, listening_hosts(host), port, backlog=backlog())
 
     def stop_listening(self) -> None:
+        self.release_shared()
         if self._server is not None:
             self._server.close()
 

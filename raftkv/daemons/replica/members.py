@@ -24,7 +24,7 @@ from raftkv.machines.controller import ADDRESSES_MAX
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, RaftKVError, Unavailable
 from raftkv.protocol.levels import MEMBERS_LEVEL, too_old
-from raftkv.protocol.member_messages import MemberOp, MembersBody, decode_members_body
+from raftkv.protocol.member_messages import MANAGED, MemberOp, MembersBody, decode_members_body
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.transport.channel import Channel, settle
 from raftkv.raft.changes import RecordSeats
@@ -81,6 +81,8 @@ class Members:
         """Handle a MEMBERS request, whose body and answer are described in `member_messages`."""
         request = decode_members_body(body)
         replica = self.replica
+        if self._options.supervision is not None and not request.store:
+            raise BadRequest(MANAGED)
         if replica is None:
             raise Unavailable("the group has not bootstrapped yet")
         if not replica.is_leader:
@@ -99,8 +101,9 @@ class Members:
             client.reply(request_id, answer)
 
     async def _remove(self, replica: Replica, request: MembersBody) -> list[Any]:
-        present = _settled(replica).at(request.place)
-        if not present:
+        membership = _settled(replica)
+        present, joins = membership.at(request.place), membership.plan and membership.store_of(membership.plan.joins)
+        if not present or request.store not in (b"", joins):
             return [NOBODY_JOINS, True]
         self._check_seen(replica, request)
         await self._begin(replica, lambda now_ms: replica.raft.dismiss(request.place, now_ms))
@@ -125,6 +128,8 @@ class Members:
             address = self._peers.directory.address_of(present[0])
             assert address is not None
         waiting = await self._who_waits(address, request.place)
+        if request.store not in (b"", waiting.store_id):
+            raise BadRequest(f"the daemon at {address} has another data directory than the one to admit")
         membership = _settled(replica)
         present, plan = membership.at(request.place), membership.plan
         number = membership.replica_of(waiting.store_id)

@@ -88,6 +88,11 @@ class Directory:
     def knows(self, role: str, gid: int) -> bool:
         return (role, gid) in self._listings
 
+    @property
+    def groups(self) -> list[tuple[str, int]]:
+        """The role and gid of all groups, including former ones."""
+        return list(self._listings)
+
     # ---- changes
 
     def is_full(self, role: str, gid: int) -> bool:

@@ -13,6 +13,7 @@ past_owners        finds, for Status, the former owners that still hold a shard'
 open_transactions  Txns
 hot, slow, clients Hot, Slow and Clients
 members            Replace, Add, Remove and Lead
+nodes              Init, Nodes, Scale, Decommission and Repair; nodes_table has their entries, node_report the output
 upgrade            Upgrade
 verify             Verify
 backup, restore    Backup and Restore; backup_table has their entries

@@ -10,6 +10,7 @@ from raftkv.cli.commands.admin.arguments import parse_gids, parse_groups, parse_
 from raftkv.cli.commands.admin.backup_table import BACKUP, RESTORE
 from raftkv.cli.commands.admin.clients import CLIENTS
 from raftkv.cli.commands.admin.hot import HOT
+from raftkv.cli.commands.admin.nodes_table import NODE_COMMANDS
 from raftkv.cli.commands.admin.shards_table import BALANCE, BY, DURATION, SHARDS
 from raftkv.cli.commands.admin.slow import SLOW
 from raftkv.cli.commands.admin.users_table import USER_COMMANDS
@@ -274,6 +275,7 @@ _MEMBERS = (
 _WAITS = "Waits until the migrated shards are served by their new owners. --timeout limits the time without progress."
 
 COMMANDS = (
+    *NODE_COMMANDS,
     Command(
         "Join",
         "add groups and rebalance the shards",

@@ -39,8 +39,11 @@ class Bootstrap:
     def may_form(self) -> bool:
         """Whether a new group may form. Controllers create the cluster, and other roles must know its ID first.
 
-        A replica that an existing group has admitted learns the ID from the members.
+        A replica that an existing group has admitted learns the ID from the members. Under a node, only initial members
+        may form a group.
         """
+        if self._options.supervision is not None and not self._options.supervision.is_initial:
+            return False
         return self._options.role == "controller" or bool(self._store.identity.cluster_id)
 
     def missing(self) -> tuple[int, ...]:

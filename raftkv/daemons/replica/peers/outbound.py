@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable
 from functools import partial
 
+from raftkv.daemons.last_words import Rejected
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.bootstrap import Bootstrap
 from raftkv.daemons.replica.peers.directory import Directory
@@ -126,7 +127,7 @@ class Outbound:
         if isinstance(error, ReplicaMustBeReplaced) and self._bootstrap.in_progress:
             self._bootstrap.on_refused(peer, str(error))
         elif isinstance(error, ReplicaMustBeReplaced):
-            self._fatal(f"{self._options.name}: refused by {who}: {error}")
+            self._fatal(Rejected(f"{self._options.name}: refused by {who}: {error}"))
         elif isinstance(error, WrongCluster) and self._is_foreign_to_all(peer):
             self._fatal(f"{self._options.name}: refused by all other replicas: {error}, and --data-dir")
         elif links[peer].address != self._options.address:  # otherwise this replica has replaced the peer

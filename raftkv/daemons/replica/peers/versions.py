@@ -8,7 +8,7 @@ from __future__ import annotations
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.directory import Directory
 from raftkv.daemons.replica.peers.transport import Transport
-from raftkv.protocol.levels import too_old
+from raftkv.protocol.levels import NODES_LEVEL, too_old
 from raftkv.raft.level import Level
 from raftkv.storage.store import Store
 
@@ -44,6 +44,8 @@ class Versions:
 
     def lagging(self, version: Level) -> str | None:
         """Return a message that names a member that is silent or doesn't support `version`; None if there is none."""
+        if self._options.supervision is not None and version.number <= NODES_LEVEL:
+            return None  # otherwise a new group that loses a member at once could never replace it
         directory = self._directory
         assert directory.replica is not None
         now_ms = directory.replica.now_ms()

@@ -1,0 +1,139 @@
+"""`raftkv-ctl Init`, `Nodes`, `Scale`, `Decommission` and `Repair`.
+
+The controllers do the work, so interrupting a command that waits never undoes anything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from raftkv.cli.commands.admin.arguments import parse_number
+from raftkv.cli.commands.admin.node_report import NodeReport
+from raftkv.cli.commands.progress import progress
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
+from raftkv.cli.output.printers import note
+from raftkv.cli.output.results import Done, Result
+from raftkv.client import nodes as sdk
+from raftkv.protocol.errors import Busy, Unavailable
+
+if TYPE_CHECKING:
+    from raftkv.cli.command_table import Call
+    from raftkv.cli.session import Session
+    from raftkv.protocol.node_messages import Overview
+
+POLL_S = 0.25
+STALL_S = 120.0
+"""How long a command waits without progress. The reconciler needs about a minute to retry a failed move."""
+CONTINUES = "the work continues, and `raftkv-ctl nodes` shows its progress"
+
+
+async def init(session: Session, call: Call) -> Result:
+    client = session.controllers(call.options)
+    given = {
+        name: call.options[name] for name in ("groups", "replicas", "shards") if call.options.get(name) is not None
+    }
+    session.interrupt_advice = "run the same command again to resume"
+    try:
+        await sdk.initialize(client, **given)
+    except sdk.AlreadyInitialized as error:
+        if not await _is_resumable(session, call, given):
+            raise LocalFailure(f"Init: {error}; nothing was changed; `raftkv-ctl nodes` shows it") from None
+    finally:
+        if not _is_cancelled():
+            session.interrupt_advice = None
+    overview = await _wait(session, call, lambda overview: overview.is_scaled and _all_joined(overview))
+    return Done({"nodes": len(overview.nodes), "groups": overview.policy.groups})
+
+
+async def _is_resumable(session: Session, call: Call, given: dict[str, int]) -> bool:
+    """Whether an earlier Init with the same options has created the cluster, and no group has joined yet."""
+    client = session.controllers(call.options)
+    try:
+        overview, config = await sdk.overview(client), await client.query()
+    except Unavailable:
+        return False
+    actual = {"groups": overview.policy.groups, "replicas": overview.policy.replicas, "shards": config.shards}
+    return config.num == 0 and given.items() <= actual.items()
+
+
+def _all_joined(overview: Overview) -> bool:
+    return all(each.state != "unknown" for each in overview.nodes)
+
+
+async def nodes(session: Session, call: Call) -> Result:
+    return NodeReport(await sdk.overview(session.controllers(call.options)))
+
+
+async def scale(session: Session, call: Call) -> Result:
+    groups = parse_number("GROUPS", call.words[0])
+    await sdk.scale(session.controllers(call.options), groups)
+
+    def is_done(overview: Overview) -> bool:
+        if overview.policy.groups != groups:
+            raise LocalFailure(f"{call}: another client has changed the scale to {overview.policy.groups}")
+        return overview.is_scaled
+
+    if not call.options.get("no_wait"):
+        await _wait(session, call, is_done)
+    return Done({"groups": groups})
+
+
+async def decommission(session: Session, call: Call) -> Result:
+    name, cancel = call.words[0].decode(errors="replace"), bool(call.options.get("cancel"))
+    leaving = await sdk.decommission(session.controllers(call.options), name, cancel=cancel)
+
+    def is_done(overview: Overview) -> bool:
+        states = {each.state for each in overview.nodes if each.node.id in leaving}
+        if states - {"leaving"}:
+            raise LocalFailure(f"{call}: another client has cancelled it")
+        return not states
+
+    if not cancel and not call.options.get("no_wait"):
+        await _wait(session, call, is_done)
+        note(f"{session.settings.program}: {name} has no replicas any more, and can be shut down")
+    return Done({"node": name})
+
+
+async def repair(session: Session, call: Call) -> Result:
+    word, after_ms = call.words[0].lower() if call.words else None, call.options.get("after")
+    if word not in (b"off", b"on") and (word is not None or after_ms is None):
+        raise UsageError("Repair: specify off, on or --after TIME; `Nodes` shows the current setting")
+    await sdk.set_repair(session.controllers(call.options), None if word is None else word == b"on", after_ms)
+    return Done()
+
+
+async def _wait(session: Session, call: Call, is_done: Callable[[Overview], bool]) -> Overview:
+    """Poll until `is_done`, through elections among the controllers. Raise LocalFailure if there is no progress."""
+    client, loop = session.controllers(call.options), asyncio.get_running_loop()
+    stall_s = max(STALL_S, session.timeout_s(call.options))
+    deadline_s, waits = loop.time() + stall_s, ["the controllers are not responding"]
+    seen: set[str] = set()
+    session.interrupt_advice = CONTINUES
+    try:
+        with progress(str(call), None, counted=False) as show:
+            while loop.time() < deadline_s:
+                try:
+                    overview = await sdk.overview(client)
+                except (Unavailable, Busy) as error:
+                    waits = [str(error)]
+                else:
+                    if is_done(overview):
+                        return overview
+                    waits = list(overview.waits)
+                    # A move that fails again and again repeats its lines.
+                    if not seen.issuperset(waits):
+                        deadline_s, seen = loop.time() + stall_s, seen.union(waits)
+                show(0, "\n".join(waits[:1]))
+                await asyncio.sleep(POLL_S)
+    finally:
+        if not _is_cancelled():
+            session.interrupt_advice = None
+    raise LocalFailure(f"{call}: no progress for {stall_s:g} s: {'; '.join(waits)}; {CONTINUES}", ExitCode.UNAVAILABLE)
+
+
+def _is_cancelled() -> bool:
+    """After Ctrl-C the advice has to stay, so that the message can include it."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0

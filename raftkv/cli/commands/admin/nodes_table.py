@@ -1,0 +1,102 @@
+"""The command table entries for a cluster of nodes. Their handlers and output formats are imported on demand."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftkv.cli.command_table import Argument, Call, Command, Handler, Option, parse_count, parse_lifetime
+from raftkv.cli.output.forms import Forms
+
+if TYPE_CHECKING:
+    from raftkv.cli.output.results import Result
+    from raftkv.cli.session import Session
+
+_TOPIC = "Nodes"
+_NO_WAIT = Option(("--no-wait",), "return once the request is committed", variable=False)
+_WAITS = "Returns when done, or fails after two minutes without progress (or --timeout, if longer); the work continues."
+
+
+def _handler(name: str) -> Handler:
+    async def run(session: Session, call: Call) -> Result:
+        from raftkv.cli.commands.admin import nodes
+
+        handler: Handler = getattr(nodes, name)
+        return await handler(session, call)
+
+    return run
+
+
+def _parse_delay(text: str) -> int:
+    try:
+        return round(1000 * parse_lifetime(text))
+    except ValueError:
+        raise ValueError(f"{text!r} is not a duration; use 30s, 10m or 1h") from None
+
+
+NODE_COMMANDS = (
+    Command(
+        "Init",
+        "create a cluster on the nodes, once",
+        _handler("init"),
+        (),
+        (
+            Option(("--groups",), "number of shard groups", parse_count, "N", "one per three nodes", variable=False),
+            Option(("--replicas",), "replicas per group: 1, 3, 5 or 7", parse_count, "N", "3", variable=False),
+            Option(("--shards",), "number of shards", parse_count, "N", "32", variable=False),
+        ),
+        "All nodes in --join must be running with the same --join. If they have a cluster key, use --cluster-key.\n"
+        "The numbers of replicas and shards are permanent. A rerun resumes an interrupted Init, and is refused after\n"
+        "a complete one. Never run it at boot: with unmounted disks, it could create a second cluster.",
+        ("Init", "Init --groups 4 --shards 64"),
+        writes=True,
+        topic=_TOPIC,
+    ),
+    Command(
+        "Nodes",
+        "list the nodes, and what repair is waiting for",
+        _handler("nodes"),
+        details="Shows each node's replicas, with * for leaders, the work in progress, and the latest decisions.",
+        examples=("Nodes", "Nodes -o json"),
+        forms=Forms(plain=lambda report: report.lines(), json=lambda report: report.json()),
+        topic=_TOPIC,
+    ),
+    Command(
+        "Scale",
+        "set the number of shard groups",
+        _handler("scale"),
+        (Argument("GROUPS"),),
+        (_NO_WAIT,),
+        f"Adds or removes groups, and migrates shards online. Refused if the replicas can't be placed.\n{_WAITS}",
+        ("Scale 4",),
+        writes=True,
+        topic=_TOPIC,
+    ),
+    Command(
+        "Decommission",
+        "move all replicas off a node, and remove it",
+        _handler("decommission"),
+        (Argument("NODE"),),
+        (Option(("--cancel",), "keep the node; moves in progress finish", variable=False), _NO_WAIT),
+        "NODE is its HOST:PORT, or its ID if two nodes have that address. Keep it running until the command returns.\n"
+        f"A dead node's replicas are replaced without the repair delay. Refused if they can't be placed.\n{_WAITS}",
+        ("Decommission 10.0.0.2:7000", "Decommission 10.0.0.2:7000 --cancel"),
+        writes=True,
+        topic=_TOPIC,
+    ),
+    Command(
+        "Repair",
+        "turn automatic repair and balancing off or on",
+        _handler("repair"),
+        (Argument("off|on", required=False, choices=("off", "on")),),
+        (
+            Option(
+                ("--after",), "replace a replica that is silent this long", _parse_delay, "TIME", "5m", variable=False
+            ),
+        ),
+        "Turn repair off for maintenance that takes longer than the delay. Moves in progress finish, and Scale and\n"
+        "Decommission still work. A damaged replica is rebuilt without the delay.",
+        ("Repair off", "Repair on --after 10m"),
+        writes=True,
+        topic=_TOPIC,
+    ),
+)

@@ -1,0 +1,172 @@
+"""Operators' commands for a cluster of nodes (`protocol/node_messages.py`). Each returns once it is committed."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from raftkv.client.rpc.calls import Route
+from raftkv.client.rpc.replicas import Replicas
+from raftkv.client.rpc.retry import Call
+from raftkv.client.rpc.routing import LATEST
+from raftkv.machines.nodes.operations import check_creation
+from raftkv.machines.placement import host_of
+from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.node_messages import Creation, Departure, Description, NodesOp, Overview, Repair
+from raftkv.protocol.node_records import CONTROLLER, Node
+from raftkv.protocol.typed import decode
+
+if TYPE_CHECKING:
+    from raftkv.client.controllers import Controllers
+
+REPLICAS_DEFAULT: Final = 3
+SHARDS_DEFAULT: Final = 32
+STARTUP_S: Final = 60.0
+"""How long `initialize` waits for the new controllers to start, unless the client's timeout is longer."""
+RETRY_S: Final = 0.2
+
+
+class AlreadyInitialized(BadRequest):
+    pass
+
+
+async def overview(client: Controllers) -> Overview:
+    """Raise BadRequest if the cluster was started by hand."""
+    return decode(Overview, await _ask_leader(client, NodesOp.OVERVIEW, None))
+
+
+async def scale(client: Controllers, groups: int) -> None:
+    """Set the number of shard groups. Raise BadRequest if their replicas can't be placed."""
+    await _ask_leader(client, NodesOp.SCALE, groups)
+
+
+async def decommission(client: Controllers, node: str, *, cancel: bool = False) -> list[bytes]:
+    """Start to empty the nodes with this address or ID, and return their IDs. They leave the overview when done."""
+    return list(await _ask_leader(client, NodesOp.DECOMMISSION, Departure(node, cancel)))
+
+
+async def set_repair(client: Controllers, is_on: bool | None, after_ms: int | None = None) -> None:
+    await _ask_leader(client, NodesOp.REPAIR, Repair(is_on, after_ms))
+
+
+async def initialize(
+    client: Controllers, groups: int | None = None, replicas: int = REPLICAS_DEFAULT, shards: int = SHARDS_DEFAULT
+) -> None:
+    """Create a cluster on the nodes in the `--join` of the client's addresses. This resumes an interrupted call.
+
+    Raise AlreadyInitialized, or BadRequest or Unavailable if the nodes don't fit or respond. Nothing has changed then,
+    unless the error comes from starting the controllers.
+    """
+    nodes = await _examine(client)
+    groups = min(math.ceil(len(nodes) / max(1, replicas)), shards) if groups is None else groups
+    creation = Creation(_controllers_first([each.node for each in nodes], replicas), replicas, groups, shards)
+    check_creation(creation)
+    addresses = tuple(each.address for each in creation.controllers)
+    for each in nodes:
+        if each.controllers and (each.controllers, each.shards) != (addresses, shards):
+            raise BadRequest(
+                f"an earlier `init` has started a controller on {each.node}, with --replicas {len(each.controllers)} "
+                f"--shards {each.shards}; repeat that command, or stop the nodes and empty their data directories"
+            )
+    timeout_s = max(STARTUP_S, client._cluster.timeout_s)
+    for address in addresses:
+        await _ask_node(client, address, NodesOp.START, creation, timeout_s)
+    route = Route(LATEST, Replicas(CONTROLLER, 0, addresses, client._cluster.rng))
+
+    async def route_of(call: Call) -> Route:
+        return route
+
+    call = client._cluster.call("init", timeout_s=timeout_s)
+    await client._cluster.caller.ask(call, route_of, Verb.NODES, [NodesOp.CREATE, creation], lambda reply: reply)
+
+
+async def _examine(client: Controllers) -> list[Description]:
+    """Return the descriptions of the nodes in `--join`, if all agree and none knows of a cluster."""
+    given = await _describe(client, client._cluster.addresses)
+    first = next(iter(given.values()))
+    join = sorted(set(first.join))
+    described = given | await _describe(client, [address for address in join if address not in given])
+    for address, each in described.items():
+        if sorted(set(each.join)) != join:
+            raise BadRequest(
+                f"the nodes disagree on --join: {first.node} has {','.join(first.join)}, but {each.node} has "
+                f"{','.join(each.join)}; restart them with the same list"
+            )
+        if address in join and each.node.address != address:
+            raise BadRequest(f"--join lists {address}, but that node's address is {each.node}; use the same spelling")
+        if each.has_key != first.has_key:
+            raise BadRequest(f"only one of {first.node} and {each.node} has --cluster-key; give all nodes the same key")
+        if each.foreign:
+            raise BadRequest(
+                f"{each.foreign} belongs to an existing cluster, and is looking for its controllers on {each.node}; "
+                "mount the missing data directories, or stop that cluster's nodes before creating a new one"
+            )
+    return [described[address] for address in join]
+
+
+async def _describe(client: Controllers, addresses: Sequence[str]) -> dict[str, Description]:
+    async def one(address: str) -> Description:
+        reply = await _ask_node(client, address, NodesOp.DESCRIBE, None, client._cluster.timeout_s)
+        description = decode(Description, reply)
+        if description.is_initialized:
+            raise AlreadyInitialized(f"{description.node} already belongs to a cluster")
+        return description
+
+    tasks = [asyncio.ensure_future(one(address)) for address in addresses]
+    try:
+        return dict(zip(addresses, await asyncio.gather(*tasks), strict=True))
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _controllers_first(nodes: list[Node], replicas: int) -> tuple[Node, ...]:
+    """Move nodes on different hosts to the front, from different zones if possible."""
+    rest = list(nodes)
+    chosen: list[Node] = []
+    while rest and len(chosen) < replicas:
+        hosts, zones = [host_of(node.address) for node in chosen], [node.zone for node in chosen if node.zone]
+        _, _, position = min(
+            (host_of(node.address) in hosts, zones.count(node.zone), at) for at, node in enumerate(rest)
+        )
+        chosen.append(rest.pop(position))
+    return (*chosen, *rest)
+
+
+async def _ask_node(client: Controllers, address: str, op: NodesOp, record: Any, timeout_s: float) -> Any:
+    """Retry until the timeout, because the node may be starting, or handing its address to a controller."""
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + timeout_s
+    while True:
+        try:
+            return await client._ask_one(client._cluster.call("init"), address, Verb.NODES, [op, record])
+        except Unavailable as error:
+            if loop.time() + RETRY_S >= deadline_s:
+                raise Unavailable(
+                    f"no node is responding at {address} ({error}); all nodes in --join must be running"
+                ) from None
+        except BadRequest as error:
+            raise _explained(error, address) from None
+        await asyncio.sleep(RETRY_S)
+
+
+async def _ask_leader(client: Controllers, op: NodesOp, record: Any) -> Any:
+    cluster = client._cluster
+    is_write = op is not NodesOp.OVERVIEW
+    call = cluster.call(op.name.lower() if is_write else "nodes", is_write=is_write)
+    try:
+        return await cluster.caller.ask(
+            call, cluster.router.controllers_route, Verb.NODES, [op, record], lambda reply: reply
+        )
+    except BadRequest as error:
+        raise _explained(error, "the controller") from None
+
+
+def _explained(error: BadRequest, who: str) -> RaftKVError:
+    if "does not support request type" not in str(error):
+        return error
+    return BadRequest(f"{who} is a daemon that was started by hand, not a node; see `raftkv node --help`")

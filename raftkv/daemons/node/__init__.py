@@ -1,0 +1,14 @@
+"""`raftkv node`: runs the daemons that the controllers assign to one machine (docs/decisions/0036-nodes.md).
+
+    node       the node: reports to the controllers, and follows their orders
+    options    its validated options, and those of each daemon
+    directory  its data directory: what it has recorded, and the replicas' directories
+    children   starts, restarts, stops and deletes the replicas
+    front      answers at the node's address while no controller runs there
+    seeds      finds out what is wrong with the addresses in `--join`
+    launcher   starts daemons as child processes
+    process    the operating-system process: signals, ports, exit status
+
+The other ends are `daemons/supervised.py`, in each child, and `daemons/reconciler.py`, in the controllers' leader.
+A node decides nothing about placement, and never imports the storage engine.
+"""

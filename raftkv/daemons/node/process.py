@@ -1,0 +1,94 @@
+"""Runs a node as an operating-system process, with the signals and exit statuses in `daemons/lifecycle.py`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import NoReturn
+
+from raftkv import __version__
+from raftkv.daemons.last_words import last_words
+from raftkv.daemons.lifecycle import end, fill_standard_descriptors, handle_signals
+from raftkv.daemons.logs import configure_logging, flush
+from raftkv.daemons.node.children import Launch
+from raftkv.daemons.node.node import NodeDaemon
+from raftkv.daemons.node.options import NodeOptions
+from raftkv.daemons.service_manager import ServiceManager
+from raftkv.protocol.addresses import format_address, parse_address
+from raftkv.protocol.node_records import NODE_PORTS
+from raftkv.protocol.transport.descriptors import raise_limit
+from raftkv.protocol.transport.strangers import Strangers
+from raftkv.storage.disk import OsDisk, Worker
+from raftkv.storage.errors import DiskFailed, StorageError
+
+log = logging.getLogger("raftkv.daemons.node")
+
+
+def run_node(options: NodeOptions, launch: Launch, on_ready: Callable[[str], None]) -> NoReturn:
+    """Run until a signal or a failure ends the process. `on_ready` is called in a thread, as in `run_daemon`."""
+    fill_standard_descriptors()
+    configure_logging(options.shared.log_level, options.shared.log_format, {"role": "node"})
+    raise_limit()
+    try:
+        asyncio.run(_serve(options, launch, on_ready))
+    except StorageError as error:
+        end(last_words(options.name, error))
+    except Exception as error:
+        log.error("%s: failed", options.name, exc_info=error)
+        end(f"{options.name}: failed with {error!r}; this is a bug in raftkv")
+
+
+async def _serve(options: NodeOptions, launch: Launch, on_ready: Callable[[str], None]) -> NoReturn:
+    shared = options.shared
+    is_guarded = shared.tls is not None or shared.cluster_key is not None
+    try:
+        node = NodeDaemon(options, OsDisk(), launch, end, Strangers(time.perf_counter) if is_guarded else None)
+    except OSError as error:
+        raise DiskFailed.of(error, shared.data_dir) from None
+    if node.file.is_unused:
+        _check_ports(options)
+    try:
+        await node.start()
+    except OSError as error:
+        if error.filename is not None:
+            raise DiskFailed.of(error, shared.data_dir) from None
+        end(f"{options.name}: can't listen on {shared.listen}: {_reason(error)}")
+    stopping = handle_signals(options.name, partial(_kill_children, node))
+    log.info("%s: raftkv %s, node ID %s, ports %s", options.name, __version__, node.file.id.hex(), options.ports)
+    Worker("ready").submit(on_ready, (f"raftkv {options.name} is ready",), lambda result, error: None)
+    manager = ServiceManager(os.environ.get("NOTIFY_SOCKET", ""), lambda: "; ".join(node.problems()) or "ready")
+    manager.tell("READY=1")
+    await stopping.wait()
+    manager.tell("STOPPING=1")
+    await node.stop()
+    log.info("%s: stopped", options.name)
+    flush()
+    os._exit(0)
+
+
+def _kill_children(node: NodeDaemon) -> None:
+    for child in node.all_children:
+        if child.process is not None:
+            child.process.kill()
+
+
+def _check_ports(options: NodeOptions) -> None:
+    """Before a node is first used, exit if another program has one of its ports. Later only one daemon would suffer."""
+    host, first = parse_address(options.shared.listen)
+    wanted = [(host, port, f"; a node needs the ports {options.ports}") for port in range(first, first + NODE_PORTS)]
+    if options.shared.redis_listen is not None:
+        wanted.append((*parse_address(options.shared.redis_listen), " (--redis-listen)"))
+    for host, port, remark in wanted:
+        try:
+            socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
+        except OSError as error:
+            end(f"{options.name}: can't listen on {format_address(host, port)}: {_reason(error)}{remark}")
+
+
+def _reason(error: OSError) -> str:
+    return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)

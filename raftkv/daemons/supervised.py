@@ -1,0 +1,102 @@
+"""The part of a daemon that runs under a node: its status, the pipes to the node, and the node's Redis port."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import os
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgpack
+
+from raftkv.daemons.last_words import fault_of
+from raftkv.daemons.replica.readiness import CONFIGURATION
+from raftkv.daemons.shardkv.role import ShardKvRole
+from raftkv.daemons.status import plan_waits_for
+from raftkv.protocol.node_messages import ChildMessage, LeaderView, ReplicaStatus
+
+if TYPE_CHECKING:
+    from raftkv.daemons.daemon import Daemon
+    from raftkv.daemons.redis.listener import RedisListener
+    from raftkv.daemons.replica.replica import Replica
+
+STATUS_S: Final = 0.25
+REDIS_RETRY_S: Final = 0.25
+TEXT_CHARACTERS_MAX: Final = 400
+_STDIN, _STDOUT, _STDERR = range(3)
+
+
+def replica_status(daemon: Daemon) -> ReplicaStatus:
+    """Return what the reconciler needs to know of a daemon that has started."""
+    replica, store = daemon.replica, daemon.store
+    problem = next((problem for name, problem in daemon.readiness() if problem and name != CONFIGURATION), None)
+    is_established = replica is not None and replica.is_leader and replica.raft.node.changes.may_change()
+    return ReplicaStatus(
+        0 if replica is None else replica.raft.term,
+        store.level.number,
+        problem and problem[:TEXT_CHARACTERS_MAX],
+        store.integrity.damage is not None,
+        _leader_view(daemon, replica) if replica is not None and is_established else None,
+    )
+
+
+def _leader_view(daemon: Daemon, replica: Replica) -> LeaderView:
+    raft = replica.raft
+    index = raft.membership_index if raft.membership_index <= raft.commit_index else -1
+    unheard = tuple(raft.node.plans.unheard(replica.now_ms()))
+    view = LeaderView(raft.committed_membership.encode(), index, unheard, plan_waits_for(replica))
+    if not isinstance(daemon.role, ShardKvRole):
+        return view
+    machine = daemon.role.machine
+    shards = machine.shards
+    is_settled = shards.here.keys() == shards.serving.keys() == shards.ours and not machine.imports.releases
+    return view._replace(
+        config_num=machine.config_num, is_settled=is_settled, imported_bytes=machine.imports.imported_bytes
+    )
+
+
+async def share_redis_port(daemon: Daemon, listener: RedisListener, address: str) -> None:
+    """Compete with the node's other shardkv daemons for its Redis port. A pool of connections then sees one daemon."""
+    role = daemon.role
+    assert isinstance(role, ShardKvRole)
+    while True:
+        await asyncio.sleep(REDIS_RETRY_S)
+        config, replica = role.machine.config, daemon.replica
+        if config is None or role.machine.gid not in config.groups or replica is None or not replica.raft.node.is_voter:
+            listener.release_shared()
+        elif not listener.is_sharing and not any(problem for _, problem in daemon.readiness()):
+            with suppress(OSError):
+                await listener.listen_shared(address, daemon.strangers)
+
+
+class NodePipes:
+    """The child's ends of the pipes that `node/launcher.py` describes. Whatever else is printed goes to the log."""
+
+    def __init__(self) -> None:
+        self._output = os.dup(_STDOUT)
+        os.dup2(_STDERR, _STDOUT)
+        os.set_blocking(self._output, False)
+
+    def attach(self, daemon: Daemon, stopping: asyncio.Event) -> None:
+        """Send the daemon's status from now on, and set `stopping` when the node closes its pipe."""
+        loop = asyncio.get_running_loop()
+
+        def on_closed() -> None:
+            loop.remove_reader(_STDIN)
+            stopping.set()
+
+        def send_status() -> None:
+            if daemon.serving:
+                self._send(ChildMessage(replica_status(daemon)))
+                loop.call_later(STATUS_S, send_status)
+
+        loop.add_reader(_STDIN, on_closed)
+        send_status()
+
+    def tell_end(self, text: str) -> None:
+        self._send(ChildMessage(None, fault_of(text), text[:TEXT_CHARACTERS_MAX].encode(errors="replace").decode()))
+
+    def _send(self, message: ChildMessage) -> None:
+        with suppress(OSError):  # the node is gone, or isn't reading
+            os.write(self._output, b"\n" + base64.b64encode(msgpack.packb(message)) + b"\n")

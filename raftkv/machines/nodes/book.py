@@ -1,0 +1,116 @@
+"""The node table in the controllers' state machine.
+
+A shardkv group of the table is active exactly while it is in the shard map. When an operator changes the map, the
+table and the policy follow in the same entry, so the reconciler never undoes a Join or a Leave.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+import msgpack
+
+from raftkv.machines.nodes.table import Table
+from raftkv.machines.rows import NODE_TABLE_PREFIX, prefix_end
+from raftkv.protocol.node_records import (
+    SHARDKV,
+    Assignment,
+    Change,
+    Decision,
+    Group,
+    GroupId,
+    GroupState,
+    Node,
+    Policy,
+)
+from raftkv.protocol.typed import unpack
+
+if TYPE_CHECKING:
+    from raftkv.machines.shard_map import ShardMap
+    from raftkv.storage.engine import Overlay, StorageEngine
+
+_HEAD: Final = NODE_TABLE_PREFIX + b"h"
+_NODE: Final = NODE_TABLE_PREFIX + b"n"
+_GROUP: Final = NODE_TABLE_PREFIX + b"g"
+_ASSIGNMENT: Final = NODE_TABLE_PREFIX + b"a"
+
+Row = TypeVar("Row", Node, Group, Assignment)
+
+
+class _Head(NamedTuple):
+    revision: int
+    policy: Policy
+    decisions: tuple[Decision, ...]
+
+
+class NodeBook:
+    def __init__(self) -> None:
+        self.table = Table()
+
+    def load(self, engine: StorageEngine | None) -> None:
+        row = None if engine is None else engine.get(_HEAD)
+        if engine is None or row is None:
+            self.table = Table()
+            return
+        self.table = Table(
+            *unpack(_Head, row),
+            {each.id: each for each in _rows(engine, _NODE, Node)},
+            {each.id: each for each in _rows(engine, _GROUP, Group)},
+            {each.id: each for each in _rows(engine, _ASSIGNMENT, Assignment)},
+        )
+
+    def state_of(self, role: str, gid: int) -> GroupState | None:
+        """Return None for a group that the nodes don't run."""
+        group = self.table.groups.get(GroupId(role, gid))
+        return None if group is None else group.state
+
+    def write(self, view: Overlay, change: Change, time_ms: int) -> None:
+        self.table = table = self.table.after(change, time_ms)
+        view.put(_HEAD, msgpack.packb(_Head(table.revision, table.policy, table.decisions)))
+        assignments = [each._replace(revision=table.revision) for each in change.assignments]
+        for prefix, written, dropped in (
+            (_NODE, change.nodes, change.dropped_nodes),
+            (_GROUP, change.groups, change.dropped_groups),
+            (_ASSIGNMENT, assignments, change.dropped_assignments),
+        ):
+            for row in written:
+                view.put(prefix + msgpack.packb(row.id), msgpack.packb(row))
+            for key in dropped:
+                view.delete(prefix + msgpack.packb(key))
+
+    def follow_map(self, view: Overlay, config: ShardMap, time_ms: int) -> None:
+        """Follow a new configuration. This does nothing if the reconciler has made it."""
+        groups = [group for group in self.table.groups.values() if group.id.role == SHARDKV]
+        if config.given_up_ms:
+            self.declare_lost(view, [group.id for group in groups if group.state is not GroupState.FORMING], time_ms)
+            return
+        for group in groups:
+            is_joined, policy = group.id.gid in config.groups, self.table.policy
+            if is_joined == (group.state is GroupState.ACTIVE):
+                continue
+            if group.state is not GroupState.FORMING:
+                policy = policy._replace(groups=max(0, policy.groups + (1 if is_joined else -1)))
+            reason = f"an operator made {group.id} {'join' if is_joined else 'leave'}; the scale is {policy.groups}"
+            state = GroupState.ACTIVE if is_joined else GroupState.LEAVING
+            self.write(view, Change(reason, policy, groups=(Group(group.id, state),)), time_ms)
+
+    def declare_lost(self, view: Overlay, lost: Iterable[GroupId], time_ms: int) -> None:
+        """End these groups. Their assignments are dropped rather than deleted, so the nodes keep the directories."""
+        for group in lost:
+            state, policy = self.state_of(*group), self.table.policy
+            if state in (None, GroupState.ENDED):
+                continue
+            if group.role == SHARDKV and state is GroupState.ACTIVE:
+                policy = policy._replace(groups=max(0, policy.groups - 1))
+            change = Change(
+                f"an operator gave up {group}; its directories are kept",
+                policy,
+                groups=(Group(group, GroupState.ENDED),),
+                dropped_assignments=tuple(each.id for each in self.table.of_group(group)),
+            )
+            self.write(view, change, time_ms)
+
+
+def _rows(engine: StorageEngine, prefix: bytes, kind: type[Row]) -> list[Row]:
+    return sorted(unpack(kind, row) for _, row in engine.scan(prefix, prefix_end(prefix)))

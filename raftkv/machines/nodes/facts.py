@@ -1,0 +1,224 @@
+"""The planner's input: the node table, joined with the nodes' reports and the observer's timers.
+
+A report may be several seconds old, and its leader deposed. Whatever is irreversible must therefore rest on facts that
+stay true, such as a committed removal.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from raftkv.machines.nodes.table import Table
+from raftkv.machines.placement import host_of
+from raftkv.protocol.node_messages import ChildReport, Fault, LeaderView, ReplicaStatus, Report
+from raftkv.protocol.node_records import Assignment, AssignmentState, GroupId, GroupState, Node, NodeState, Policy
+from raftkv.raft.membership import Membership
+
+SILENT_S: Final = 5.0
+"""A node that hasn't reported for this long is silent."""
+STALLED_S: Final = 30.0
+"""A new replica that doesn't respond for this long has failed."""
+CALM_S: Final = 30.0
+"""Balancing waits this long after a disturbance, and between leadership transfers, unless the repair delay is less."""
+FREE_BYTES_MIN: Final = 256 << 20
+"""The free space that a copy must leave. A full disk would stop all daemons of the node."""
+
+_DATA_FAULTS: Final = {
+    Fault.DAMAGED: "is damaged",
+    Fault.LOST: "has lost its directory",
+    Fault.REJECTED: "has lost data",
+}
+
+
+class ClusterFacts(NamedTuple):
+    """The controllers' other state. `known` has every group that has ever bootstrapped or joined.
+
+    `unsettled` are the gids of hand-started groups in the shard map that may still be migrating shards.
+    """
+
+    config_num: int
+    shards: int
+    level: int
+    is_restoring: bool = False
+    coordinators: frozenset[int] = frozenset()
+    known: frozenset[GroupId] = frozenset()
+    unsettled: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFacts:
+    """`report` is None unless it is recent. A node `is_shunned` for a while after a new replica has failed there."""
+
+    node: Node
+    report: Report | None
+    silent_s: float
+    is_shunned: bool = False
+
+    @property
+    def host(self) -> str:
+        return host_of(self.node.address)
+
+    @property
+    def is_silent(self) -> bool:
+        return self.silent_s >= SILENT_S
+
+    @property
+    def is_unknown(self) -> bool:
+        """Whether it is too early to tell whether the node is alive."""
+        return self.report is None and not self.is_silent
+
+    def __str__(self) -> str:
+        return self.node.address
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaFacts:
+    """One assignment. If it is joining, or its group is forming, `stalled_s` says how long it has not responded."""
+
+    assignment: Assignment
+    node: NodeFacts
+    child: ChildReport | None
+    stalled_s: float = 0.0
+
+    @property
+    def status(self) -> ReplicaStatus | None:
+        return None if self.child is None else self.child.status
+
+    @property
+    def damage(self) -> str | None:
+        """Why its data can't be used any more, if that is known."""
+        if self.status is not None and self.status.is_damaged:
+            return _DATA_FAULTS[Fault.DAMAGED]
+        return None if self.child is None else _DATA_FAULTS.get(self.child.fault)
+
+    def failure(self, policy: Policy) -> str | None:
+        """Return why a new replica has to be given up; None if it may still succeed."""
+        report = self.node.report
+        if self.damage is not None:
+            return f"it {self.damage}"
+        if self.node.silent_s >= min(STALLED_S, repair_delay_s(policy)):
+            return "its node is silent"
+        if report is not None and report.free_bytes < FREE_BYTES_MIN // 2:
+            return "its disk is nearly full"
+        if self.stalled_s >= STALLED_S:
+            return f"it has not responded for {STALLED_S:g} s" + self.cause
+        return None
+
+    @property
+    def cause(self) -> str:
+        """What its node says of a daemon that isn't running, in parentheses; else empty."""
+        return f" ({self.child.problem})" if self.child is not None and self.child.problem else ""
+
+    def __str__(self) -> str:
+        return f"{self.assignment} on {self.node}"
+
+
+@dataclass(frozen=True, slots=True)
+class MemberFacts:
+    """A member of a group's committed membership. `unheard_s` is None while the leader hears it."""
+
+    number: int
+    replica_id: int
+    address: str
+    store: bytes
+    votes: bool
+    unheard_s: float | None
+    replica: ReplicaFacts | None
+
+    @property
+    def is_heard(self) -> bool:
+        return self.unheard_s is None
+
+    @property
+    def damage(self) -> str | None:
+        if self.replica is None or self.replica.child is None:
+            return None
+        return self.replica.damage if self.replica.child.store in (b"", self.store) else _DATA_FAULTS[Fault.LOST]
+
+    @property
+    def is_healthy(self) -> bool:
+        return self.votes and self.is_heard and self.damage is None
+
+
+class Leadership(NamedTuple):
+    """A group's leader, and what it has reported."""
+
+    replica: ReplicaFacts
+    view: LeaderView
+    level: int
+    membership: Membership
+    members: tuple[MemberFacts, ...]
+
+    @property
+    def voters(self) -> list[MemberFacts]:
+        return [member for member in self.members if member.votes]
+
+    @property
+    def is_changing(self) -> bool:
+        return self.view.seen < 0 or self.membership.plan is not None
+
+
+@dataclass(frozen=True, slots=True)
+class GroupFacts:
+    id: GroupId
+    state: GroupState
+    replicas: tuple[ReplicaFacts, ...]
+    leader: Leadership | None
+
+    @property
+    def live(self) -> list[ReplicaFacts]:
+        return [each for each in self.replicas if each.assignment.is_live]
+
+    @property
+    def joining(self) -> ReplicaFacts | None:
+        return next((each for each in self.replicas if each.assignment.state is AssignmentState.JOINING), None)
+
+    @property
+    def placed(self) -> list[ReplicaFacts]:
+        """The replicas that remain once the move in progress is complete."""
+        return list({each.assignment.replica: each for each in self.live}.values())
+
+    @property
+    def is_in_service(self) -> bool:
+        return self.state in (GroupState.ACTIVE, GroupState.LEAVING)
+
+    @property
+    def healthy(self) -> int:
+        return 0 if self.leader is None else sum(member.is_healthy for member in self.leader.members)
+
+    def is_repaired(self, policy: Policy) -> bool:
+        return self.leader is not None and not self.leader.is_changing and self.healthy >= policy.replicas
+
+    def is_settled(self, config_num: int) -> bool:
+        return self.leader is not None and self.leader.view.is_settled and self.leader.view.config_num == config_num
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """`strangers` have reported, but aren't registered. `calm_s` is the time since the last disturbance."""
+
+    table: Table
+    cluster: ClusterFacts
+    nodes: tuple[NodeFacts, ...]
+    groups: tuple[GroupFacts, ...]
+    strangers: tuple[Node, ...] = ()
+    is_paused: bool = False
+    calm_s: float = 0.0
+    since_transfer_s: float = 0.0
+
+    @property
+    def policy(self) -> Policy:
+        return self.table.policy
+
+    @property
+    def active_nodes(self) -> list[NodeFacts]:
+        return [each for each in self.nodes if each.node.state is NodeState.ACTIVE]
+
+    def groups_in(self, role: str, *states: GroupState) -> list[GroupFacts]:
+        return [group for group in self.groups if group.id.role == role and group.state in states]
+
+
+def repair_delay_s(policy: Policy) -> float:
+    """A repair never starts before a partition could have been recognized, however short the policy's delay is."""
+    return max(policy.repair_after_ms / 1000, SILENT_S + 1)

@@ -1,0 +1,291 @@
+"""The steps that move replicas: to repair groups, to empty a node, and to balance the nodes.
+
+A move assigns a new replica, waits for its empty daemon, and asks the group's leader to admit it. `raft/plans.py` does
+the rest, and `bookkeeping` retires the old replica. A group has one move at a time. This module must never remove a
+voter other than by replacing it, and does nothing for a group without a leader.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from enum import IntEnum
+from typing import NamedTuple
+
+from raftkv.machines.nodes.facts import (
+    Facts,
+    GroupFacts,
+    Leadership,
+    MemberFacts,
+    NodeFacts,
+    ReplicaFacts,
+    repair_delay_s,
+)
+from raftkv.machines.nodes.steps import MembersRequest, Step, Wait
+from raftkv.machines.nodes.targets import Targets, is_seed
+from raftkv.protocol.member_messages import MemberOp, MembersBody
+from raftkv.protocol.node_records import (
+    CONTROLLER,
+    SHARDKV,
+    Assignment,
+    AssignmentState,
+    Change,
+    GroupState,
+    NodeState,
+    Peer,
+    slot_address,
+)
+
+
+class Urgency(IntEnum):
+    REPAIR = 0
+    DECOMMISSION = 1
+    BALANCE = 2
+
+
+class Need(NamedTuple):
+    """A replica to replace, or to add if there is no `member`. Only a damaged one `may_stay` on its node."""
+
+    group: GroupFacts
+    replica_id: int
+    member: MemberFacts | None
+    urgency: Urgency
+    reason: str
+    may_stay: bool = False
+
+    @property
+    def name(self) -> str:
+        return f"{self.group.id.label}/{self.replica_id}"
+
+    @property
+    def source(self) -> NodeFacts | None:
+        return None if self.member is None or self.member.replica is None else self.member.replica.node
+
+    @property
+    def others(self) -> list[NodeFacts]:
+        return other_nodes(self.group, self.replica_id)
+
+
+def other_nodes(group: GroupFacts, replica_id: int) -> list[NodeFacts]:
+    return [each.node for each in group.placed if each.assignment.replica != replica_id]
+
+
+def size_of(group: GroupFacts) -> int:
+    return max((each.child.size_bytes for each in group.live if each.child is not None), default=0)
+
+
+# ---- moves in progress
+
+
+def in_progress(facts: Facts) -> Iterator[Step]:
+    for group in facts.groups:
+        if not group.is_in_service:
+            continue
+        leader, target = group.leader, group.joining
+        if leader is None:
+            yield Wait(f"{group.id} has no leader; it can't be repaired until a majority of its replicas is back")
+            continue
+        plan = leader.membership.plan
+        admitted = next((member for member in leader.members if plan and member.number == plan.joins), None)
+        if admitted is not None and (target is None or admitted.store != target.assignment.store):
+            yield Wait(f"{group.id} is dropping a replica whose move was cancelled")
+            yield from _ask(group, leader, MemberOp.REMOVE, admitted.replica_id, admitted.address, admitted.store)
+        elif target is not None:
+            yield from _continue(facts, group, leader, target, is_admitted=admitted is not None)
+
+
+def _continue(
+    facts: Facts, group: GroupFacts, leader: Leadership, target: ReplicaFacts, *, is_admitted: bool
+) -> Iterator[Step]:
+    row = target.assignment
+    failure = target.failure(facts.policy)
+    if failure is None and any(other.host == target.node.host for other in other_nodes(group, row.replica)):
+        failure = "its host has another replica of the group"
+    if failure is not None and is_admitted:
+        yield Wait(f"cancelling the new {target}, because {failure}")
+        yield from _ask(group, leader, MemberOp.REMOVE, row.replica, row.address, row.store)
+    elif failure is not None:
+        retired = row._replace(state=AssignmentState.RETIRED)
+        yield Change(f"cancel the new {target}, because {failure}", assignments=(retired,))
+    elif is_admitted:
+        yield Wait(f"the new {target} is joining: {leader.view.waits_for or 'it is catching up'}")
+    elif not row.store or target.status is None:
+        yield Wait(f"the new {target} is starting{target.cause}")
+    else:
+        yield Wait(f"the new {target} is waiting to be admitted")
+        op = MemberOp.REPLACE if leader.membership.at(row.replica) else MemberOp.ADD
+        yield from _ask(group, leader, op, row.replica, row.address, row.store)
+
+
+def _ask(
+    group: GroupFacts, leader: Leadership, op: MemberOp, replica_id: int, address: str, store: bytes
+) -> Iterator[Step]:
+    if leader.view.seen >= 0:
+        body = MembersBody(op, replica_id, address, leader.view.seen, store)
+        yield MembersRequest(group.id, leader.replica.assignment.address, body)
+
+
+# ---- repair and decommissioning
+
+
+def necessary(facts: Facts, targets: Targets) -> Iterator[Step]:
+    needs: list[Need] = []
+    for group in facts.groups:
+        if group.is_in_service and group.leader is not None and not group.leader.is_changing and not group.joining:
+            for found in _needs(facts, group, group.leader):
+                if isinstance(found, Need):
+                    needs.append(found)
+                else:
+                    yield found
+    for need in sorted(needs, key=lambda need: (need.urgency, need.group.healthy)):
+        yield _meet(facts, targets, need)
+
+
+def _needs(facts: Facts, group: GroupFacts, leader: Leadership) -> Iterator[Need | Wait]:
+    all_heard = all(voter.is_heard for voter in leader.voters)
+    for voter in sorted(leader.voters, key=lambda voter: voter.is_heard):
+        node = None if voter.replica is None else voter.replica.node
+        name = f"{group.id.label}/{voter.replica_id} on {node or voter.address}"
+        if node is not None and node.node.state is NodeState.LEAVING:
+            if voter.is_heard and group.state is GroupState.LEAVING:
+                continue
+            if voter.is_heard and not all_heard:
+                yield Wait(f"{name} stays until the other replicas of {group.id} respond")
+            else:
+                urgency = Urgency.DECOMMISSION if voter.is_heard else Urgency.REPAIR
+                yield Need(group, voter.replica_id, voter, urgency, f"{node} is being decommissioned")
+        elif voter.damage is not None:
+            # A controller's successor on the same node needs its address, and so costs the group a vote at first.
+            may_stay = group.id.role != CONTROLLER or all_heard or not voter.is_heard
+            yield Need(group, voter.replica_id, voter, Urgency.REPAIR, f"it {voter.damage}", may_stay)
+        elif is_dead(facts, voter):
+            reason = f"its leader has not heard it for {repair_delay_s(facts.policy):g} s"
+            yield Need(group, voter.replica_id, voter, Urgency.REPAIR, reason)
+        elif voter.unheard_s is not None and not facts.is_paused:
+            left_s = math.ceil(repair_delay_s(facts.policy) - voter.unheard_s)
+            outlook = f"it will be replaced in {left_s} s" if facts.policy.repairs else "repair is off"
+            yield Wait(f"{name} is not responding{voter.replica.cause if voter.replica else ''}; {outlook}")
+    if all_heard and len(leader.voters) < facts.policy.replicas:
+        missing = min(set(range(facts.policy.replicas)) - {voter.replica_id for voter in leader.voters})
+        yield Need(group, missing, None, Urgency.REPAIR, f"{group.id} has only {len(leader.voters)} voters")
+
+
+def is_dead(facts: Facts, voter: MemberFacts) -> bool:
+    """Only the group's leader can tell. A node that is silent may merely be cut off from the controllers."""
+    return voter.unheard_s is not None and voter.unheard_s >= repair_delay_s(facts.policy)
+
+
+def _meet(facts: Facts, targets: Targets, need: Need) -> Step:
+    group, source = need.group, need.source
+    assert group.leader is not None
+    problem = f"{need.name}{f' on {source}' if source else ''} must be replaced, because {need.reason}"
+    if source is None or source.node.state is not NodeState.LEAVING:
+        if not facts.policy.repairs:
+            return Wait(f"{problem}, but repair is off")
+        if facts.is_paused:
+            return Wait(f"{problem}, but repair is paused")
+    if group.leader.replica.damage is not None:
+        return Wait(f"{problem}, but the leader is damaged; if no replica is intact, see docs/integrity.md")
+    role, size_bytes = group.id.role, size_of(group)
+    able = [
+        node for node in targets.ranked(role, need.others, size_bytes, source) if need.may_stay or node is not source
+    ]
+    if not able:
+        return Wait(f"{problem}, but {targets.explain(role, [*need.others, *filter(None, [source])], size_bytes)}")
+    target = next((node for node in able if not targets.is_busy(node)), None)
+    if target is None:
+        return Wait(f"{problem}; it is queued behind another copy")
+    return _begin(facts, need, target)
+
+
+def _begin(facts: Facts, need: Need, target: NodeFacts) -> Change:
+    group, policy = need.group, facts.policy
+    assert group.leader is not None
+    slot = Targets(facts).reserve(target, group.id.role, policy.next_assignment)
+    addresses = {voter.replica_id: voter.address for voter in group.leader.voters}
+    addresses[need.replica_id] = slot_address(target.node.address, slot)
+    peers = tuple(Peer(*pair) for pair in sorted(addresses.items()))
+    row = Assignment(
+        policy.next_assignment, target.node.id, group.id, need.replica_id, slot, peers, False, AssignmentState.JOINING
+    )
+    if need.source is None or need.source is target:
+        action = f"rebuild {need.name} on {target}"
+    else:
+        action = f"move {need.name} from {need.source} to {target}"
+    return Change(f"{action}, because {need.reason}", policy._replace(next_assignment=row.id + 1), assignments=(row,))
+
+
+# ---- balancing
+
+
+def optional(facts: Facts, targets: Targets) -> Change | None:
+    """Return a move that improves the placement in a healthy cluster."""
+    movable = [
+        Need(group, voter.replica_id, voter, Urgency.BALANCE, "")
+        for group in facts.groups
+        if group.state is GroupState.ACTIVE and group.leader and not group.leader.is_changing and not group.joining
+        for voter in sorted(group.leader.voters, key=lambda voter: bool(_leads(voter)))
+        if voter.replica is not None
+    ]
+    for find in (_for_failure_domains, _for_seeds, _for_counts):
+        for need, target in find(facts, targets, movable):
+            if target is not need.source and not targets.is_busy(target):
+                return _begin(facts, need, target)
+    return None
+
+
+def _leads(voter: MemberFacts) -> bool:
+    return voter.replica is not None and voter.replica.status is not None and voter.replica.status.leader is not None
+
+
+def _ranked(targets: Targets, need: Need) -> list[NodeFacts]:
+    return targets.ranked(need.group.id.role, need.others, size_of(need.group), need.source)
+
+
+def _for_failure_domains(facts: Facts, targets: Targets, movable: list[Need]) -> Iterator[tuple[Need, NodeFacts]]:
+    for need in movable:
+        assert need.source is not None
+        if targets.conflict(need.source, need.others) is not None:
+            reason = f"the loss of one host or zone would cost {need.group.id} its quorum"
+            yield from ((need._replace(reason=reason), node) for node in _ranked(targets, need)[:1])
+
+
+def _for_seeds(facts: Facts, targets: Targets, movable: list[Need]) -> Iterator[tuple[Need, NodeFacts]]:
+    """Clients are given the addresses in `--join`, and those of older releases need a controller there."""
+    for need in movable:
+        if need.group.id.role == CONTROLLER and need.source is not None and not is_seed(need.source):
+            moved = need._replace(reason="controllers belong on the nodes in --join")
+            yield from ((moved, node) for node in _ranked(targets, need)[:1] if is_seed(node))
+
+
+def _for_counts(facts: Facts, targets: Targets, movable: list[Need]) -> Iterator[tuple[Need, NodeFacts]]:
+    """Even out the counts of shardkv replicas, then of the others, then the totals.
+
+    Each move lowers the sums of their squares, in that order, so balancing ends.
+    """
+    counts, nodes = targets.counts, facts.active_nodes
+
+    def load(node: NodeFacts, role: str) -> tuple[int, int]:
+        return counts.like(node, role), counts.total(node)
+
+    def improves(source: NodeFacts, target: NodeFacts, role: str) -> bool:
+        like, total = load(target, role)
+        return (like + 1, total + 1) < load(source, role)
+
+    def urgency(need: Need) -> tuple[bool, int, int]:
+        assert need.source is not None
+        like, total = load(need.source, need.group.id.role)
+        return need.group.id.role == SHARDKV, -like, -total
+
+    roles = {need.group.id.role for need in movable} - {CONTROLLER}
+    emptiest = {role: min(nodes, key=lambda node: load(node, role)) for role in sorted(roles)}
+    for need in sorted(movable, key=urgency):
+        role, source = need.group.id.role, need.source
+        if source is None or role == CONTROLLER or not improves(source, emptiest[role], role):
+            continue
+        for target in _ranked(targets, need)[:1]:
+            if improves(source, target, role):
+                kind = "replicas of shard groups" if role == SHARDKV else "controllers and coordinators"
+                (like, total), (fewer, fewer_total) = load(source, role), load(target, role)
+                reason = f"they have {like} and {fewer} {kind}, and {total} and {fewer_total} replicas in all"
+                yield need._replace(reason=reason), target

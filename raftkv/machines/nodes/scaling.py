@@ -1,0 +1,138 @@
+"""The steps that create, join, remove and end groups, until the cluster has those of the policy.
+
+A group that has left may hold the only copy of a shard. It must keep running until every migration is complete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import count
+
+from raftkv.machines.nodes.facts import Facts, GroupFacts
+from raftkv.machines.nodes.steps import Step, Wait
+from raftkv.machines.nodes.targets import Targets
+from raftkv.protocol.node_records import (
+    COORDINATOR,
+    SHARDKV,
+    AssignmentState,
+    Change,
+    Group,
+    GroupId,
+    GroupState,
+    initial_assignments,
+)
+
+FORMING, ACTIVE, LEAVING, ENDED = GroupState
+
+
+def steps(facts: Facts, targets: Targets) -> Iterator[Step]:
+    yield from _coordinators(facts, targets)
+    yield from _shard_groups(facts, targets)
+    migrations = list(_migrations(facts))
+    yield from migrations
+    for group in facts.groups_in(SHARDKV, LEAVING):
+        if may_end(group, migrations):
+            yield _end(group, f"end {group.id}, because it has left and all its shards have migrated")
+
+
+def is_scaled(facts: Facts) -> bool:
+    """Whether the groups of the policy serve their shards, and no other group is in service."""
+    shard_groups = facts.groups_in(SHARDKV, FORMING, ACTIVE, LEAVING)
+    return (
+        len(shard_groups) == facts.policy.groups
+        and all(group.state is ACTIVE and group.is_settled(facts.cluster.config_num) for group in shard_groups)
+        and any(group.leader is not None for group in facts.groups_in(COORDINATOR, ACTIVE))
+    )
+
+
+def may_end(group: GroupFacts, migrations: Sequence[Wait]) -> bool:
+    """The destinations must be settled too: they repeat their releases until the source has answered."""
+    return not migrations
+
+
+def _migrations(facts: Facts) -> Iterator[Wait]:
+    """Yield a line for each group that may still send or receive shards."""
+    config_num = facts.cluster.config_num
+    for group in facts.groups_in(SHARDKV, ACTIVE, LEAVING):
+        if group.leader is None:
+            yield Wait(f"{group.id} has no leader; it can't be repaired until a majority of its replicas is back")
+        elif not group.is_settled(config_num):
+            imported_mib = group.leader.view.imported_bytes >> 20
+            progress = f"; it has received {imported_mib} MiB" if imported_mib else ""
+            yield Wait(f"{group.id} is migrating shards for configuration {config_num}{progress}")
+    for gid in facts.cluster.unsettled:
+        yield Wait(f"the hand-started group {gid} has not confirmed that its migrations are complete")
+
+
+def _coordinators(facts: Facts, targets: Targets) -> Iterator[Step]:
+    if not facts.groups_in(COORDINATOR, FORMING, ACTIVE):
+        yield _create(facts, targets, COORDINATOR, "transactions need coordinators")
+    for group in facts.groups_in(COORDINATOR, FORMING):
+        if group.id.gid in facts.cluster.coordinators:
+            yield Change(f"{group.id} has registered", groups=(Group(group.id, ACTIVE),))
+        else:
+            yield _await_forming(facts, group)
+
+
+def _shard_groups(facts: Facts, targets: Targets) -> Iterator[Step]:
+    forming, active = facts.groups_in(SHARDKV, FORMING), facts.groups_in(SHARDKV, ACTIVE)
+    wanted = facts.policy.groups
+    reason, surplus = f"the scale is {wanted}", len(forming) + len(active) - wanted
+    if surplus > 0 and forming:
+        yield _end(forming[-1], f"abandon the new {forming[-1].id}, because {reason}")
+        return
+    if surplus < 0:
+        yield _create(facts, targets, SHARDKV, reason)
+    unready = [group for group in forming if not is_ready(facts, group)]
+    yield from (_await_forming(facts, group) for group in unready)
+    if surplus <= 0 and (unready or not forming):  # joining together, groups migrate each shard at most once
+        return
+    if facts.cluster.is_restoring:
+        yield Wait("groups can't join or leave until the restore is complete")
+    elif surplus > 0:
+        yield _change_map(active[wanted:], LEAVING, f"remove {_names(active[wanted:])}, because {reason}")
+    else:
+        yield _change_map(forming, ACTIVE, f"join {_names(forming)}, because {reason}")
+
+
+def is_ready(facts: Facts, group: GroupFacts) -> bool:
+    """A group gets shards only with all its replicas, and at the cluster version."""
+    return group.is_repaired(facts.policy) and group.leader is not None and group.leader.level >= facts.cluster.level
+
+
+def _await_forming(facts: Facts, group: GroupFacts) -> Step:
+    for replica in group.replicas:
+        if (failure := replica.failure(facts.policy)) is not None:
+            return _end(group, f"abandon the new {group.id}, because {replica} failed: {failure}")
+    down = next((replica for replica in group.replicas if replica.status is None), None)
+    return Wait(f"{group.id} is forming" + ("" if down is None else f"; {down} is starting{down.cause}"))
+
+
+def _create(facts: Facts, targets: Targets, role: str, reason: str) -> Step:
+    policy = facts.policy
+    slots = targets.reserve_group(role, policy.next_assignment)
+    if isinstance(slots, str):
+        return Wait(f"another {role} group is needed, because {reason}, but {slots}")
+    candidates = (GroupId(role, gid) for gid in count(policy.next_gid if role == SHARDKV else 1))
+    group = next(each for each in candidates if each not in facts.cluster.known and each not in facts.table.groups)
+    rows = initial_assignments(group, policy.next_assignment, [(node.node, slot) for node, slot in slots])
+    next_gid = group.gid + 1 if role == SHARDKV else policy.next_gid
+    return Change(
+        f"create {group} on {', '.join(str(node) for node, _ in slots)}, because {reason}",
+        policy._replace(next_gid=next_gid, next_assignment=rows[-1].id + 1),
+        groups=(Group(group, FORMING),),
+        assignments=rows,
+    )
+
+
+def _end(group: GroupFacts, reason: str) -> Change:
+    retired = tuple(each.assignment._replace(state=AssignmentState.RETIRED) for each in group.live)
+    return Change(reason, groups=(Group(group.id, ENDED),), assignments=retired)
+
+
+def _change_map(groups: Sequence[GroupFacts], state: GroupState, reason: str) -> Change:
+    return Change(reason, groups=tuple(Group(group.id, state) for group in groups))
+
+
+def _names(groups: Sequence[GroupFacts]) -> str:
+    return f"group{'s' if len(groups) > 1 else ''} {', '.join(str(group.id.gid) for group in groups)}"

@@ -1,0 +1,49 @@
+"""What the planner returns: changes of the table, requests to groups, and what it is waiting for."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raftkv.protocol.member_messages import MembersBody
+from raftkv.protocol.node_records import Change, GroupId
+
+
+class MembersRequest(NamedTuple):
+    """A MEMBERS request for the group's leader, which is at `leader`. Repeating it is harmless."""
+
+    group: GroupId
+    leader: str
+    body: MembersBody
+
+
+class Transfer(NamedTuple):
+    """Asks the group's leader, which is at `leader`, to transfer leadership to this replica ID."""
+
+    group: GroupId
+    leader: str
+    replica: int
+
+
+class Transfers(NamedTuple):
+    """Transfers that improve the balance only together. There are none if the leaders are balanced."""
+
+    transfers: tuple[Transfer, ...]
+    reason: str = ""
+
+
+class Wait(NamedTuple):
+    """One line for operators. It must change only with progress, because commands that wait time out without that."""
+
+    text: str
+
+
+Step = Change | MembersRequest | Transfers | Wait
+
+
+class Plan(NamedTuple):
+    """`change` is the most urgent one. It must be applied, and the rest planned again, before any other."""
+
+    change: Change | None = None
+    requests: tuple[MembersRequest, ...] = ()
+    transfers: Transfers | None = None
+    waits: tuple[str, ...] = ()

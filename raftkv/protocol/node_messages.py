@@ -1,0 +1,277 @@
+"""The verb NODES, and what a supervised daemon tells its node. A request is [op, record], and `typed` decodes both.
+
+    DESCRIBE      nil        → Description    answered by whatever listens at a node's address
+    START         Creation   → nil            the node starts an initial controller
+    CREATE        Creation   → nil            the controllers log the policy
+    REPORT        Report     → Orders         every node, every second
+    OVERVIEW      nil        → Overview
+    SCALE         groups     → nil
+    DECOMMISSION  Departure  → the IDs of the nodes
+    REPAIR        Repair     → nil
+
+From CREATE on, only the controllers' leader answers. If the cluster has a key, the first four need it in every
+authentication mode.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+from raftkv.protocol.errors import Malformed
+from raftkv.protocol.node_records import (
+    CONTROLLER_SLOT,
+    CONTROLLERS,
+    Assignment,
+    Decision,
+    GroupId,
+    GroupState,
+    Node,
+    NodeState,
+    Policy,
+    initial_assignments,
+)
+from raftkv.protocol.typed import decode
+
+NEEDS_KEY = "this request needs the cluster key; use --cluster-key with the same key as the nodes"
+NOT_INITIALIZED = "the cluster is not initialized; run `raftkv-ctl init`"
+
+
+class NodesOp(IntEnum):
+    DESCRIBE = 1
+    START = 2
+    CREATE = 3
+    REPORT = 4
+    OVERVIEW = 5
+    SCALE = 6
+    DECOMMISSION = 7
+    REPAIR = 8
+
+
+def decode_nodes_body(body: list[Any]) -> tuple[NodesOp, Any]:
+    """Return the operation, and its undecoded record. Raise Malformed."""
+    if len(body) != 2:
+        raise Malformed("the body of a NODES request is [op, record]")
+    op, record = body
+    return decode(NodesOp, op), record
+
+
+# ---- init
+
+
+class Description(NamedTuple):
+    """What `init` needs to know of a node.
+
+    `controllers` and `shards` are those of an earlier START, if any. `foreign` is the address of a node or daemon of
+    an existing cluster that has recently looked for its controllers here.
+    """
+
+    node: Node
+    join: tuple[str, ...]
+    has_key: bool
+    is_initialized: bool
+    controllers: tuple[str, ...] = ()
+    shards: int = 0
+    foreign: str = ""
+
+
+class Creation(NamedTuple):
+    """A new cluster. The first `replicas` of the `nodes` run the initial controllers."""
+
+    nodes: tuple[Node, ...]
+    replicas: int
+    groups: int
+    shards: int
+
+    @property
+    def controllers(self) -> tuple[Assignment, ...]:
+        return initial_assignments(CONTROLLERS, 1, [(node, CONTROLLER_SLOT) for node in self.nodes[: self.replicas]])
+
+
+# ---- between a node and its daemons
+
+
+class Supervision(NamedTuple):
+    """What a node tells a daemon beyond its ordinary options. `shared_redis` is the node's `--redis-listen`."""
+
+    node: bytes
+    join: tuple[str, ...]
+    cluster_id: bytes
+    is_initial: bool
+    shared_redis: str | None = None
+
+
+class Fault(IntEnum):
+    """Why a daemon is not running."""
+
+    NONE = 0
+    CRASHED = 1
+    MISCONFIGURED = 2
+    """A restart fails in the same way, but the data is intact: a missing key, an old release."""
+    DAMAGED = 3
+    LOST = 4
+    """Its directory is missing, or holds another store."""
+    REJECTED = 5
+    """Its group has removed it, or found that it lost acknowledged entries."""
+    CONTRADICTED = 6
+    """Its log contradicts its group's, and may be the only copy of acknowledged writes."""
+
+
+class LeaderView(NamedTuple):
+    """A leader's view of its group.
+
+    `membership` is the encoded committed one, and `seen` its log index, or -1 while a later one is uncommitted.
+    `unheard` are member IDs. A group `is_settled` if it holds exactly its shards of configuration `config_num`, and
+    owes no release. `imported_bytes` shows the progress of migrations.
+    """
+
+    membership: bytes
+    seen: int
+    unheard: tuple[int, ...]
+    waits_for: str
+    config_num: int = 0
+    is_settled: bool = True
+    imported_bytes: int = 0
+
+
+class ReplicaStatus(NamedTuple):
+    """A running daemon's state. `problem` is its first failing readiness check."""
+
+    term: int
+    level: int
+    problem: str | None
+    is_damaged: bool
+    leader: LeaderView | None
+
+
+class ChildMessage(NamedTuple):
+    """One line on a supervised daemon's standard output: its status, or why it exits."""
+
+    status: ReplicaStatus | None
+    fault: Fault = Fault.NONE
+    text: str = ""
+
+
+# ---- between a node and the controllers
+
+
+class ChildReport(NamedTuple):
+    """The state of one assignment, as of its `revision`.
+
+    `status` is None unless the daemon responds. `is_stopped` says that the assignment is retired and its process has
+    exited. Only then is `number` final: the member ID in its directory, or -1 if it has never joined.
+    """
+
+    id: int
+    revision: int
+    store: bytes
+    status: ReplicaStatus | None
+    is_stopped: bool = False
+    number: int = -1
+    fault: Fault = Fault.NONE
+    problem: str = ""
+    size_bytes: int = 0
+
+
+class Report(NamedTuple):
+    """A node's heartbeat.
+
+    `boot` identifies the process. `revision` is that of the orders that it has made durable. A node `is_seed` if it is
+    in its own `--join`. `kept` are the directories that it won't delete. `problem` says why it can't take orders.
+    """
+
+    node: Node
+    boot: bytes
+    revision: int
+    release: str
+    highest: int
+    is_seed: bool
+    free_bytes: int
+    children: tuple[ChildReport, ...]
+    kept: tuple[str, ...] = ()
+    problem: str = ""
+
+
+class Duties(NamedTuple):
+    """A node's part of the table at one revision, and the addresses at which it can find its cluster."""
+
+    revision: int
+    state: NodeState
+    assignments: tuple[Assignment, ...]
+    controllers: tuple[str, ...]
+    nodes: tuple[str, ...]
+
+
+class Orders(NamedTuple):
+    """The reply to a report. `duties` is None if the node has the latest ones, or isn't registered yet."""
+
+    cluster_id: bytes
+    leader: str
+    duties: Duties | None
+
+
+# ---- operators
+
+
+class Departure(NamedTuple):
+    """`node` is an address, which stands for all nodes there, or a node ID in hex."""
+
+    node: str
+    cancel: bool = False
+
+
+class Repair(NamedTuple):
+    """None leaves a setting unchanged."""
+
+    is_on: bool | None
+    after_ms: int | None = None
+
+
+class ReplicaSummary(NamedTuple):
+    """`state` is leader, follower, joining, down, damaged or retired."""
+
+    group: GroupId
+    replica: int
+    address: str
+    state: str
+    size_bytes: int
+    problem: str
+
+
+class NodeSummary(NamedTuple):
+    """`state` is up, unknown, silent, dead or leaving. `silent_ms` restarts with the controllers' leader."""
+
+    node: Node
+    state: str
+    silent_ms: int
+    release: str
+    free_bytes: int
+    replicas: tuple[ReplicaSummary, ...]
+    kept: tuple[str, ...]
+    problem: str
+
+
+class GroupSummary(NamedTuple):
+    """`healthy` counts the voters that the leader hears and that aren't damaged; 0 without a leader."""
+
+    id: GroupId
+    state: GroupState
+    healthy: int
+
+
+class Overview(NamedTuple):
+    """What `raftkv-ctl nodes` shows. `waits` has a line for all that is in progress or blocked.
+
+    `is_scaled` says that the groups of the policy serve all shards, and that no other group runs.
+    """
+
+    revision: int
+    time_ms: int
+    config_num: int
+    policy: Policy
+    nodes: tuple[NodeSummary, ...]
+    groups: tuple[GroupSummary, ...]
+    is_paused: bool
+    is_scaled: bool
+    waits: tuple[str, ...]
+    decisions: tuple[Decision, ...]
