@@ -19,6 +19,7 @@ import pytest
 
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.secure.directory import INSTALLED, daemon_settings
+from raftkv.daemons.node.children import KILL_AFTER_S
 from raftkv.daemons.process import STOP_S_MAX
 from raftkv.protocol.transport.descriptors import WANTED
 from tests.cli.clusters import BIN, clean_environment, until_it_works
@@ -30,6 +31,7 @@ pytestmark = pytest.mark.cluster
 
 FOLDER = ROOT / "deploy" / "systemd"
 UNIT = FOLDER / "raftkv@.service"
+NODE_UNIT = FOLDER / "raftkv-node.service"
 DROP_IN = FOLDER / "secure.conf"
 PROGRAM = "/opt/raftkv/bin/raftkv"
 NETWORK = f"127.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250 + 1}."
@@ -41,27 +43,27 @@ def settings(name: str, file: Path = UNIT) -> list[str]:
     return re.findall(rf"^{name}=(.*)$", file.read_text(encoding="utf-8"), re.MULTILINE)
 
 
-def verify(folder: Path, text: str) -> str:
+def verify(path: Path, text: str) -> str:
     """What systemd has to say against a unit."""
-    path = folder / UNIT.name
     path.write_text(text.replace(PROGRAM, sys.executable), encoding="utf-8")
     done = subprocess.run(["systemd-analyze", "verify", "--man=no", path], capture_output=True, text=True, check=False)
     return done.stderr + (f"exit status {done.returncode}" if done.returncode else "")
 
 
-def test_systemd_takes_the_unit(tmp_path: Path) -> None:
+@pytest.mark.parametrize("unit", [UNIT, NODE_UNIT], ids=["daemon", "node"])
+def test_systemd_takes_the_unit(tmp_path: Path, unit: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         reason = "systemd-analyze isn't installed: on Debian and Ubuntu it is in the package systemd"
         (pytest.fail if os.environ.get("RAFTKV_SYSTEMD") == "required" else pytest.skip)(reason)
-    text = UNIT.read_text(encoding="utf-8")
-    assert verify(tmp_path, text) == ""
-    assert "LimitNOFILES" in verify(tmp_path, text.replace("LimitNOFILE", "LimitNOFILES"))
-    drop_in = tmp_path / f"{UNIT.name}.d" / DROP_IN.name
+    path, text = tmp_path / unit.name, unit.read_text(encoding="utf-8")
+    assert verify(path, text) == ""
+    assert "LimitNOFILES" in verify(path, text.replace("LimitNOFILE", "LimitNOFILES"))
+    drop_in = tmp_path / f"{unit.name}.d" / DROP_IN.name
     drop_in.parent.mkdir()
     shutil.copy(DROP_IN, drop_in)
-    assert verify(tmp_path, text) == ""
+    assert verify(path, text) == ""
     drop_in.write_text(DROP_IN.read_text(encoding="utf-8").replace("LoadCredential", "LoadSecret"), encoding="utf-8")
-    assert "LoadSecret" in verify(tmp_path, text)
+    assert "LoadSecret" in verify(path, text)
 
 
 def test_the_drop_in_passes_the_files_of_raftkv_secure_as_credentials() -> None:
@@ -81,34 +83,57 @@ def test_script_workers_are_left_to_the_daemon() -> None:
     assert (settings("KillMode"), settings("OOMPolicy")) == (["mixed"], ["continue"])
 
 
-class Service:
-    """`systemctl start raftkv@NAME` on the machine 10.0.0.MACHINE, whose disk is `folder`.
+def test_node_unit_differs_only_in_its_command_files_and_timeouts() -> None:
+    daemon, node = (
+        {line for line in unit.read_text(encoding="utf-8").splitlines() if not line.startswith("#")}
+        for unit in (UNIT, NODE_UNIT)
+    )
+    assert {line.partition("=")[0] for line in daemon ^ node} == {
+        *("Description", "ExecStart", "Environment", "EnvironmentFile", "RequiresMountsFor", "StateDirectory"),
+        *("TimeoutStartSec", "TimeoutStopSec"),
+    }
+    (timeout_s,) = settings("TimeoutStopSec", NODE_UNIT)
+    assert int(timeout_s) > KILL_AFTER_S
 
-    With `credentials`, the host's folder from `raftkv secure`, the unit has the drop-in.
+
+class Service:
+    """`systemctl start raftkv@NAME`, or raftkv-node for the name "node", on 10.0.0.MACHINE, whose disk is `folder`.
+
+    With `credentials`, the host's folder from `raftkv secure`, the unit has the drop-in. `enabled` are the variables
+    that the operator has uncommented in NAME.env.
     """
 
     def __init__(
-        self, folder: Path, machine: int, name: str, network: str = NETWORK, credentials: Path | None = None
+        self,
+        folder: Path,
+        machine: int,
+        name: str,
+        network: str = NETWORK,
+        credentials: Path | None = None,
+        enabled: tuple[str, ...] = (),
     ) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         address = f"raftkv-test-{network}{machine}-{name}"
         self._socket.bind(f"\0{address}")
         self._socket.settimeout(HANG_S)
         variables = {"NOTIFY_SOCKET": f"@{address}"}
-        assigned = settings("Environment")
+        unit = NODE_UNIT if name == "node" else UNIT
+        assigned = settings("Environment", unit)
         if credentials is not None:
             assigned += [line.replace("%d", str(credentials)) for line in settings("Environment", DROP_IN)]
-        for path in settings("EnvironmentFile"):
-            assigned += (FOLDER / Path(path.replace("%i", name)).name).read_text(encoding="utf-8").splitlines()
+        for path in settings("EnvironmentFile", unit):
+            text = (FOLDER / Path(path.replace("%i", name)).name).read_text(encoding="utf-8")
+            text = re.sub(r"(?m)^(RAFTKV_ID=|#?(?:HOST|\w+_LISTEN)=10\.0\.0\.)1", rf"\g<1>{machine}", text)
+            assigned += [line[1:] if line[1:].partition("=")[0] in enabled else line for line in text.splitlines()]
         for line in assigned:
             if line and not line.startswith("#"):
                 variable, _, value = line.partition("=")
                 variables[variable] = value.replace("%S", str(folder)).replace("%i", name).replace("10.0.0.", network)
-        variables |= {"RAFTKV_ID": str(machine), "HOST": f"{network}{machine}"}
-        (command,) = settings("ExecStart")
+        (command,) = settings("ExecStart", unit)
         words = [re.sub(r"\$\{?(\w+)\}?", lambda found: variables[found[1]], word) for word in command.split()]
         assert words[0] == PROGRAM
         self.folder = folder
+        folder.mkdir(exist_ok=True)
         with (folder / f"{name}.log").open("ab") as log:
             self.process = subprocess.Popen(
                 [BIN / "raftkv", *words[1:]], env=clean_environment(**variables), stdout=log, stderr=log
@@ -139,6 +164,55 @@ def test_a_daemon_alone_says_what_it_waits_for(tmp_path: Path) -> None:
         assert f"waits for 2 at {NETWORK}2:7000, 3 at {NETWORK}3:7000" in ready["STATUS"]
     finally:
         assert service.stop() == 0
+
+
+def test_daemon_file_overrides_the_machines_replica_id(tmp_path: Path) -> None:
+    need_loopback()
+    service = Service(tmp_path, 4, "controller", enabled=("RAFTKV_ID",))
+    try:
+        assert f"waits for 1 at {NETWORK}1:7000, 3 at {NETWORK}3:7000" in service.hear()["STATUS"]
+    finally:
+        assert service.stop() == 0
+
+
+def test_node_starts_with_all_example_settings(tmp_path: Path) -> None:
+    need_loopback()
+    service = Service(tmp_path, 5, "node", enabled=("RAFTKV_ZONE", "RAFTKV_METRICS_LISTEN", "RAFTKV_REDIS_LISTEN"))
+    try:
+        ready = service.hear()
+        assert ready["READY"] == "1"
+        assert "controllers" in ready["STATUS"]
+        assert (tmp_path / "raftkv" / "node").exists()
+    finally:
+        assert service.stop() == 0
+
+
+@pytest.mark.release
+def test_three_secure_nodes_follow_the_steps_that_raftkv_secure_prints(tmp_path: Path) -> None:
+    need_loopback()
+    network = f"{NETWORK}2"
+    hosts = [f"{network}{machine}" for machine in (1, 2, 3)]
+    environment = clean_environment(PATH=f"{BIN}{os.pathsep}{os.environ['PATH']}")
+
+    def typed(line: str) -> str:
+        return until_it_works(f"cd {tmp_path}; {line}", environment)
+
+    steps = typed(f"raftkv secure pki --hosts {','.join(hosts)}").partition("\n  3. ")[2]
+    source, export, *commands = re.findall(r"(?m)^ {7}(.+)", steps)
+    export = f"{source}; {export.replace('HOST:PORT,…', ','.join(f'{host}:7000' for host in hosts))}"
+    folders = [tmp_path / "pki" / "hosts" / host for host in hosts]
+    started = [Service(tmp_path / f"disk{n}", n, "node", network, folder) for n, folder in enumerate(folders, 1)]
+    try:
+        assert [service.hear()["READY"] for service in started] == ["1"] * 3
+        for command in commands:
+            typed(f"{export}; {command}")
+        client = f"{export}; unset RAFTKV_CLUSTER_KEY"
+        assert typed(f"{client}; raftkv-kv --user admin --password-file admin.secret put k v") == "OK\n"
+        assert typed(f"{client}; raftkv-kv get k; echo $?") == "1\n"
+        while started[0].hear()["STATUS"] != "ready":
+            pass
+    finally:
+        assert [service.stop() for service in started] == [0] * 3
 
 
 @pytest.mark.release

@@ -21,15 +21,17 @@ _DIRECTORY = click.Path(file_okay=False, path_type=Path)
 _HOST_STEPS = """\
 Next steps:
   1. Copy each new folder in {dir}/hosts to its host, as {installed}. Copy {dir}/ca.key to no host.
-  2. Start the daemons with the environment in {installed}/daemon.env. They must be able to read the folder.
+  2. Start `raftkv node`, or each hand-started daemon, as a user who can read the folder, and with its settings:
+       set -a; . {installed}/daemon.env; set +a
      With systemd, install deploy/systemd/secure.conf instead."""
 _NEW_CLUSTER_STEPS = """\
-  3. Join the groups and create an administrator, with the cluster key:
+  3. Create the cluster and an administrator, with the cluster key:
        . {admin_env}
        export RAFTKV_CONTROLLERS=HOST:PORT,…
-       raftkv-ctl join …
+       raftkv-ctl init
        (umask 077; raftkv-ctl secret admin > admin.secret)
        raftkv-ctl allow admin admin
+     With hand-started daemons, run `raftkv-ctl join …` for each group instead of `init`.
   4. Give each client {dir}/ca.pem (RAFTKV_TLS_CA), a user (RAFTKV_USER) and its secret (RAFTKV_PASSWORD_FILE).
 These settings create a new cluster with authentication on. An existing cluster also needs `raftkv-ctl auth on`, and
 --tls-mode to enable TLS without downtime."""
@@ -39,10 +41,10 @@ For each new folder in {dir}/clients:
   2. Give the client the folder: ca.pem is its RAFTKV_TLS_CA, tls.pem RAFTKV_TLS_CERT, and tls.key RAFTKV_TLS_KEY."""
 _RENEWAL_STEPS = """\
 Next steps:
-  1. Copy each folder in {dir} to its host or client, and restart the daemons one at a time.
+  1. Copy each folder in {dir} to its host or client, and restart the nodes or daemons one at a time.
   2. Delete {old}. The CA and the cluster key are unchanged, and {dir} has them."""
 _ROTATION_STEPS = """\
-Next steps: in each round, copy the folders to their hosts and clients, and restart the daemons one at a time.
+Next steps: in each round, copy the folders to their hosts and clients, and restart the nodes or daemons one at a time.
 Finish a round everywhere before you start the next. A client without a certificate needs only the round's ca.pem.
   1. {dir}/step-1 trusts the old and the new CA and cluster key. Until round 3 is over, use its admin.env.
   2. {dir}/step-2 presents the new certificates.

@@ -149,7 +149,7 @@ def _all_files(directory: Path, trust: _Trust, pairs: Mapping[str, Pair]) -> dic
 
 
 def _folder_files(trust: _Trust, pairs: Mapping[str, Pair]) -> dict[str, bytes]:
-    daemon = f"# The environment of the daemons on a host that has this folder at {INSTALLED}.\n"
+    daemon = f"# The environment of the node or daemons on a host that has this folder at {INSTALLED}.\n"
     daemon += "".join(f"{name}={value}\n" for name, value in daemon_settings(INSTALLED).items())
     files: dict[str, bytes] = {}
     for folder, pair in pairs.items():
