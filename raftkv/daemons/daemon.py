@@ -40,7 +40,6 @@ from raftkv.daemons.replica.scrub import Scrub
 from raftkv.daemons.service import Service
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.status import PUBLIC_STATUS, StatusReporter
-from raftkv.daemons.supervised import share_redis_port
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.addresses import parse_address
@@ -291,7 +290,8 @@ class Daemon:
             raise OSError(error.errno, error.strerror or str(error), self.options.redis_listen) from None
         supervision = self.options.supervision
         if supervision is not None and supervision.shared_redis is not None:
-            self._tasks.start(share_redis_port(self, self._redis, supervision.shared_redis), "redis-port")
+            sharing = self._redis.share(supervision.shared_redis, self.readiness, self.strangers)
+            self._tasks.start(sharing, "redis-port")
 
     def _begin(self) -> None:
         """Begin to take part in the group: make the `Replica` from the stored state, and start it."""

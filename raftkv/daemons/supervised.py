@@ -1,4 +1,4 @@
-"""The part of a daemon that runs under a node: its status, the pipes to the node, and the node's Redis port."""
+"""The part of a daemon that runs under a node: its status, and the pipes to the node."""
 
 from __future__ import annotations
 
@@ -18,11 +18,9 @@ from raftkv.protocol.node_messages import ChildMessage, LeaderView, ReplicaStatu
 
 if TYPE_CHECKING:
     from raftkv.daemons.daemon import Daemon
-    from raftkv.daemons.redis.listener import RedisListener
     from raftkv.daemons.replica.replica import Replica
 
 STATUS_S: Final = 0.25
-REDIS_RETRY_S: Final = 0.25
 TEXT_CHARACTERS_MAX: Final = 400
 _STDIN, _STDOUT, _STDERR = range(3)
 
@@ -54,20 +52,6 @@ def _leader_view(daemon: Daemon, replica: Replica) -> LeaderView:
     return view._replace(
         config_num=machine.config_num, is_settled=is_settled, imported_bytes=machine.imports.imported_bytes
     )
-
-
-async def share_redis_port(daemon: Daemon, listener: RedisListener, address: str) -> None:
-    """Compete with the node's other shardkv daemons for its Redis port. A pool of connections then sees one daemon."""
-    role = daemon.role
-    assert isinstance(role, ShardKvRole)
-    while True:
-        await asyncio.sleep(REDIS_RETRY_S)
-        config, replica = role.machine.config, daemon.replica
-        if config is None or role.machine.gid not in config.groups or replica is None or not replica.raft.node.is_voter:
-            listener.release_shared()
-        elif not listener.is_sharing and not any(problem for _, problem in daemon.readiness()):
-            with suppress(OSError):
-                await listener.listen_shared(address, daemon.strangers)
 
 
 class NodePipes:

@@ -372,13 +372,13 @@ class ShardMapMachine(SessionedMachine):
                 return bad_request(f"group {gid} has ended and is being deleted; add groups with `raftkv-ctl scale`")
         return _join(latest, groups)
 
-    def _place(self, view: Overlay, revision: int, config_num: int, encoded: bytes) -> Result:
+    def _place(self, view: Overlay, revision: int, config_num: int, change: bytes) -> Result:
         """Apply one decision of the reconciler, with its Join or Leave, unless it was made for an earlier state."""
-        latest, change = self._latest, unpack(Change, encoded)
+        latest, decoded = self._latest, unpack(Change, change)
         if latest is None or not self.is_current(revision, config_num):
             return [BUSY, "the node table or the shard map has changed"]
         groups = dict(latest.groups)
-        for group, state in change.groups:
+        for group, state in decoded.groups:
             if group.role == COORDINATOR and state is GroupState.ENDED and group.gid in self._coordinators:
                 return [BUSY, "the coordinators have registered"]
             if group.role == SHARDKV and state is GroupState.ACTIVE:
@@ -388,7 +388,7 @@ class ShardMapMachine(SessionedMachine):
         changes_map = groups.keys() != latest.groups.keys()
         if changes_map and (self.restore.is_on or not 0 < len(groups) <= GROUPS_MAX):
             return [BUSY, "the shard map can't be changed now"]
-        self.nodes.write(view, change, self._map_time_ms)
+        self.nodes.write(view, decoded, self._map_time_ms)
         if changes_map:
             self._keep(view, _rebalanced(latest, groups))
         return [OK, self.nodes.table.revision]

@@ -205,6 +205,10 @@ NOT_REPLICATED: Final = frozenset(
         "machines.group.receipts.REPORTED_MAX",
         "machines.group.watch_reads.EXAMINED_MAX",
         "machines.group.watch_reads.LISTED_MAX",
+        "machines.nodes.facts.FREE_BYTES_MIN",
+        "machines.nodes.observer.SHUNNED_S_MAX",
+        "machines.nodes.operations.REPAIR_AFTER_MS_MAX",
+        "machines.nodes.operations.REPAIR_AFTER_MS_MIN",
     )
 )
-"""Limits that machines use for reads and caches only, so each replica may have its own."""
+"""Limits that machines use for reads, caches and plans only, so each replica may have its own."""

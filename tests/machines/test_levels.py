@@ -94,6 +94,7 @@ map_time_ms clock_ms
 2 CONTROLLER 100 REMOVE_USER … name
 2 CONTROLLER 101 ADD_USER … name credentials grants
 2 CONTROLLER 102 AUTH … mode
+3 CONTROLLER 103 PLACE revision config_num change
 0 COORDINATOR 33 MAP_TIME map_time_ms
 1 COORDINATOR 46 LOCATED controllers groups
 2 COORDINATOR 61 USERS since num mode revoked_num rows names

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.redis.admission import admit
@@ -28,12 +30,14 @@ if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Logins
     from raftkv.daemons.inspection.slow_log import SlowLog
     from raftkv.daemons.options import DaemonOptions
+    from raftkv.daemons.replica.readiness import Check
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
     from raftkv.protocol.transport.holdings import Holdings
     from raftkv.protocol.transport.strangers import Strangers
     from raftkv.storage.store import Store
 
+SHARE_RETRY_S = 0.25
 LACKS_MAX = 1_024
 """How many audited refusals of scripts a session remembers. A retry audits further ones again."""
 
@@ -60,6 +64,7 @@ class RedisListener:
         self.gateway = Gateway(
             options, role, store, logins, slow_log, tasks, rng, pid, launch, _answer_broadcast, _answer_worker
         )
+        self._role = role
         self._holdings = holdings
         self._server: asyncio.Server | None = None
         self._shared: asyncio.Server | None = None
@@ -76,15 +81,22 @@ class RedisListener:
         if gateway.nodes is not None:
             gateway.tasks.start(gateway.nodes.watch(), "redis-nodes")
 
-    @property
-    def is_sharing(self) -> bool:
-        return self._shared is not None
+    async def share(self, address: str, readiness: Callable[[], list[Check]], strangers: Strangers | None) -> None:
+        """Compete with the node's other shardkv daemons for its Redis address. Only a voter of a joined group holds it.
 
-    async def listen_shared(self, address: str, strangers: Strangers | None) -> None:
-        """Accept clients at the node's address too. Raise OSError if another daemon has it."""
-        self._shared = await self._bind(address, strangers)
+        With SO_REUSEPORT a client's pool would span daemons, but a SCAN cursor is valid in only one.
+        """
+        machine = self._role.machine
+        while True:
+            await asyncio.sleep(SHARE_RETRY_S)
+            replica, groups = self._role.replica, {} if machine.config is None else machine.config.groups
+            if machine.gid not in groups or replica is None or not replica.raft.node.is_voter:
+                self._release_shared()
+            elif self._shared is None and not any(problem for _, problem in readiness()):
+                with suppress(OSError):
+                    self._shared = await self._bind(address, strangers)
 
-    def release_shared(self) -> None:
+    def _release_shared(self) -> None:
         if self._shared is not None:
             self._shared.close()
             self._shared = None
@@ -107,7 +119,7 @@ class RedisListener:
         return await loop.create_server(factory, listening_hosts(host), port, backlog=backlog())
 
     def stop_listening(self) -> None:
-        self.release_shared()
+        self._release_shared()
         if self._server is not None:
             self._server.close()
 

@@ -29,6 +29,7 @@ from raftkv.protocol.frames import decode_body
 from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import ReadOp, Verb, decode_read_body, decode_write_body
+from raftkv.protocol.node_messages import NodesOp
 from raftkv.protocol.pin_messages import PinOp
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.txn_messages import CoordinateOp, decode_coordinate_body, decode_txn_body
@@ -145,6 +146,11 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (ADMINS, (Verb.TRANSFER, [9])),
         (ADMINS, (Verb.LEVEL, [1])),
         *[(ADMINS, (Verb.MEMBERS, [each, 9, None, 10**9])) for each in MemberOp],
+        *[(NODES, (Verb.NODES, [NodesOp[name], None])) for name in ("DESCRIBE", "START", "CREATE", "REPORT")],
+        (MONITORS, (Verb.NODES, [NodesOp.OVERVIEW, None])),
+        (ADMINS, (Verb.NODES, [NodesOp.SCALE, 2])),
+        (ADMINS, (Verb.NODES, [NodesOp.DECOMMISSION, ["a:7000", False]])),
+        (ADMINS, (Verb.NODES, [NodesOp.REPAIR, [True, 1000]])),
         (ADMINS, control(op.SECRET, "other", bytes(32), False)),
         (ADMINS, control(op.ALLOW, "other", READ, b"")),
         (ADMINS, control(op.DENY, "other", CHANNEL, b"")),
@@ -193,6 +199,7 @@ def test_every_operation_has_a_row() -> None:
         Verb.WATCH: WatchOp,
         Verb.PIN: PinOp,
         Verb.INSPECT: InspectOp,
+        Verb.NODES: NodesOp,
         Verb.RELAY: (),
     }
     assert set(OPERATIONS) == {(verb, number) for verb in Verb for number in numbers.get(verb, [WHOLE_VERB])}
@@ -222,7 +229,9 @@ class Shared:
 
     def ask(self, name: str, request: Request, *, is_relayed: bool = False) -> Any:
         rig, verb = self.rig, request[0]
-        group = rig.controllers if verb in (Verb.CONFIG, Verb.CONTROL, Verb.LEVEL, Verb.USERS) else rig.group
+        group = (
+            rig.controllers if verb in (Verb.CONFIG, Verb.CONTROL, Verb.LEVEL, Verb.USERS, Verb.NODES) else rig.group
+        )
         group = rig.cluster.groups[-1] if verb == Verb.COORDINATE else group
         process = rig.follower(group) if is_relayed else rig.leader(group)
         if name == "anonymous" or (name, process) not in self._channels:
