@@ -12,7 +12,6 @@ from raftkv.machines.header import KEY, NUMBER
 from raftkv.machines.txn_commands import SHARDS, TXID, are_shards, is_txid
 from raftkv.protocol.errors import BadRequest, Malformed, NotLeader, RaftKVError
 from raftkv.protocol.messages import GET_KEY, QUEUE_KEYS, READ_OP, RELAY_VERB, WRITE_COMMAND, ReadOp, Verb
-from raftkv.protocol.node_messages import NEEDS_KEY
 from raftkv.protocol.users import ADMIN, MONITOR, READ, WRITE, Mode, Permissions, UsersOp
 
 if TYPE_CHECKING:
@@ -46,8 +45,8 @@ def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, 
         verb, *body = body
     fields = fields_of(verb, body, client.decode)
     operation = operation_of(verb, fields)
-    if operation.needs_key and logins.key is not None and not login.is_node:
-        raise logins.failed(login, NEEDS_KEY)
+    if operation.needs_key:
+        logins.require_key(login, operation.name)
     if is_relayed:
         client.forget_command()
         operation = Operation(operation.name, ADMIN) if operation.is_filtered else operation

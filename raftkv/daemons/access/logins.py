@@ -15,6 +15,7 @@ from raftkv.daemons.access.audit import AuditLog
 from raftkv.daemons.access.node import ForwardingKey
 from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, Unavailable, show
+from raftkv.protocol.node_messages import NEEDS_KEY
 from raftkv.protocol.users import (
     ADMIN,
     BY_PREFIX,
@@ -231,6 +232,13 @@ class Logins:
         self.audit.refusal(self.record(login, "refusal", operation, "refused" if is_enforced else "trial", details))
         if is_enforced:
             raise _error(login, operation, permission, subject)
+
+    def require_key(self, login: Login, operation: str) -> None:
+        """Refuse a request without proof of the cluster key, in any mode, unless this daemon has no key."""
+        if self.key is not None and not login.is_node:
+            self.refusals += 1
+            self.audit.refusal(self.record(login, "refusal", operation, "refused", {"needs": _permission_name(NODE)}))
+            raise NotAuthenticated(NEEDS_KEY) if login.is_anonymous else Denied(NEEDS_KEY)
 
     def failed(self, login: Login, reason: str) -> NotAuthenticated:
         """Audit a failed login, and return its error."""

@@ -362,7 +362,9 @@ def outcome(grants: dict[bytes, int], verb: int, body: list[Any]) -> bool | type
     login = Login("h:1", None, lambda _: None)
     login.user, login.permissions = User((), grants), Permissions(grants)
     client = ClientConnection(cast(Any, SimpleNamespace(send=len)), login, SlowLog("test", 1.0, float))
-    logins = SimpleNamespace(is_ready=True, is_enforced=bool, refuse=refuse, locked_keys=lambda *_: ())
+    logins = SimpleNamespace(
+        is_ready=True, require_key=lambda *_: None, is_enforced=bool, refuse=refuse, locked_keys=lambda *_: ()
+    )
     try:
         return checks.check(cast(Any, logins), client, 1, verb, body) is not None
     except RaftKVError as error:
