@@ -13,6 +13,10 @@ from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.main import _root
 from raftkv.cli.programs import command_table
 from raftkv.cli.words import Word
+from raftkv.client.nodes import REPLICAS_DEFAULT, SHARDS_DEFAULT
+from raftkv.machines.nodes import facts
+from raftkv.machines.nodes.observer import SHUNNED_S_MAX
+from raftkv.protocol.node_records import NODE_PORTS, REPAIR_AFTER_MS_DEFAULT, Policy
 from tests.manual import ROOT, blocks, commands_in, read
 
 PAGES = sorted(path.relative_to(ROOT).as_posix() for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
@@ -88,14 +92,35 @@ def test_every_alert_has_something_to_do() -> None:
     assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == alerts
 
 
-def test_the_messages_under_troubleshooting_are_in_the_source() -> None:
-    section = read("docs/operations.md").split("\n## Troubleshooting\n")[1]
+@pytest.mark.parametrize(
+    ("page", "heading", "historical"),
+    [("docs/operations.md", "Troubleshooting", {"has format 2"}), ("docs/nodes.md", "Repair", set())],
+)
+def test_quoted_messages_are_in_the_source(page: str, heading: str, historical: set[str]) -> None:
+    section = read(page).split(f"\n## {heading}\n")[1].split("\n## ")[0]
     symptoms = " ".join(row.split(" | ")[0] for row in section.splitlines() if row.startswith("| "))
     quoted = [text for text in re.findall(r"`([^`]+)`", symptoms) if "…" in text]
     assert len(quoted) > 5
     source = re.sub(r'"\s+f?"', "", "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("raftkv/**/*.py")))
     fragments = {fragment.strip() for text in quoted for fragment in text.split("…")}
-    assert {fragment for fragment in fragments if fragment not in source} == {"has format 2"}  # from release 0.1.0
+    assert {fragment for fragment in fragments if fragment not in source} == historical
+
+
+def test_numbers_on_the_nodes_page_match_the_source() -> None:
+    text = " ".join(read("docs/nodes.md").split())
+    statements = (
+        f"`--replicas` ({REPLICAS_DEFAULT})",
+        f"(sizing.md#shards) ({SHARDS_DEFAULT})",
+        f"which is {REPAIR_AFTER_MS_DEFAULT // 60_000} minutes",
+        f"at least {facts.repair_delay_s(Policy(3, 1, repair_after_ms=0)):g} s",
+        f"silent for {facts.SILENT_S:g} s",
+        f"plus {facts.FREE_BYTES_MIN >> 20} MiB",
+        f"didn't respond for {facts.STALLED_S:g} s",
+        f"avoided for {facts.STALLED_S:g} s, doubling to {SHUNNED_S_MAX / 60:g} minutes",
+        f"after {facts.CALM_S:g} s without",
+        f"ports 7000-{7000 + NODE_PORTS - 1}",
+    )
+    assert [statement for statement in statements if statement not in text] == []
 
 
 def test_the_screens_are_those_of_the_tests() -> None:

@@ -20,6 +20,7 @@ from raftkv.protocol import errors, limits, messages
 from raftkv.protocol.credentials import Claim, decode_claim, hash_secret
 from raftkv.protocol.frames import FrameParser
 from raftkv.protocol.messages import GetBody, ReadOp, Verb
+from raftkv.protocol.node_messages import NodesOp
 from tests.manual import blocks, read
 
 PAGE = "docs/protocol.md"
@@ -123,6 +124,11 @@ def test_the_error_codes_and_actions() -> None:
             listed.add(error)
     assert len(listed) == 21
     assert {error for error in listed if not error.definite} == {errors.OutcomeUnknown, errors.ServerError}
+
+
+def test_node_operations_have_the_documented_numbers() -> None:
+    assert f"NODES (verb {Verb.NODES:d})" in TEXT
+    assert re.findall(r"\| (\d+) ([A-Z]+) \|", TEXT) == [(f"{op:d}", op.name) for op in NodesOp]
 
 
 def test_the_limits_and_other_numbers() -> None:
