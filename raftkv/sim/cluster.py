@@ -164,79 +164,16 @@ class Cluster:
         network.on_event = probes.hit
         self.world = World(scheduler, network, seed, disk_profile, plan.clock_step_ms / 1000, plan.probes_lag)
         self.violations: list[str] = []
-        controllers = {number: f"c{number}:{PORT}" for number in range(plan.controllers)}
-        self.controllers = tuple(controllers.values())
-        self.groups = [Group("the controllers", 0, controllers)]
-        for gid in range(1, plan.groups + 1):
-            size = 5 if gid == 1 and self.world.rng("size").random() < plan.five_share else plan.replicas
-            self.groups.append(
-                Group(f"group {gid}", gid, {number: f"g{gid}r{number}:{PORT}" for number in range(size)})
-            )
-        self.coordinators: Group | None = None
-        if plan.coordinators:
-            addresses = {number: f"t{number}:{PORT}" for number in range(plan.coordinators)}
-            self.coordinators = Group("the coordinators", 0, addresses)
-            self.groups.append(self.coordinators)
-        self.key = SeededKey(self.world.rng("cluster key")) if scenario.auth.probers else None
-        self.is_born_closed = self.key is not None and self.world.rng("auth").random() < scenario.auth.born_closed
-        """Whether authentication is on from the start."""
-        common = DaemonOptions(
-            role="controller",
-            replica=0,
-            listen=controllers[0],
-            peers=controllers,
-            data_dir="data",
-            shards=plan.shards,
-            reads=plan.reads,
-            snapshot_entries=max(1, int(draw(rng, plan.snapshot_entries))),
-            snapshot_bytes=int(draw(rng, plan.snapshot_kib) * 1024),
-            wal_segment_bytes=int(draw(rng, plan.wal_segment_kib)) * 1024,
-            move_bytes_per_s=int(draw(self.world.rng("move rate"), plan.move_kib_per_s)) * 1024,
-            cluster_key=self.key,
-        )
-        if scenario.watch.watchers:
-            history_bytes = round(draw(self.world.rng("history"), scenario.watch.history_bytes))
-            common = dataclasses.replace(common, watch_history_bytes=history_bytes)
         self._group_of: dict[DaemonProcess, Group] = {}
         self._invariants: dict[Group, GroupInvariants] = {}
         self._shards = ShardInvariants()
         self._ends = EndInvariant()
-        level = plan.level if self.world.rng("level").random() < plan.level_share else PRESENT.highest
-        for group in self.groups:
-            for number, address in group.addresses.items():
-                timeout_ms = round(draw(self.world.rng(f"election timeout of {address}"), plan.election_timeout_ms))
-                options = dataclasses.replace(
-                    common, replica=number, listen=address, peers=group.addresses, election_timeout_ms=timeout_ms
-                )
-                if group.gid:
-                    options = dataclasses.replace(options, role="shardkv", gid=group.gid, controllers=self.controllers)
-                    if scenario.workload.redis:
-                        options = dataclasses.replace(options, redis_listen=redis_address(address))
-                elif group is self.coordinators:
-                    options = dataclasses.replace(
-                        options, role="coordinator", gid=COORDINATORS_GID, controllers=self.controllers
-                    )
-                elif self.is_born_closed:
-                    options = dataclasses.replace(options, auth="on")
-                host = address.partition(":")[0]
-                process = DaemonProcess(self.world, host, options, self.failed, self._exited)
-                process.release = PRESENT._replace(first=PRESENT.first[: level + 1])
-                process.after_turn = self._after_turn
-                process.media.on_event = probes.hit
-                group.processes.append(process)
-                self._group_of[process] = group
-            by_number = dict(enumerate(group.processes))
-            self._invariants[group] = GroupInvariants(group.name, by_number, probes)
-        self.daemons = [process for group in self.groups for process in group.processes]
         self.upgrading = False
         self.upgrade_ordered = False
         """Whether an operator has asked for the next release's level. A daemon of the present release may then end
         itself, because it is too old."""
-        if plan.next_release:
-            rng = self.world.rng("releases")
-            for process in self.daemons:
-                process.beside_next = True
-                process.is_next = process is not self.daemons[0] and rng.random() < plan.next_release
+        self.coordinators: Group | None = None
+        self._create_daemons(rng)
         self.recorder = Recorder(self.world, probes)
         self.transactions = TxnRecorder(self.recorder, scenario.transactions, self.violate)
         self.expiry = ExpiryRecorder(self.recorder, scenario.expiry)
@@ -267,6 +204,73 @@ class Cluster:
         self.watch = WatchWorkload(self) if scenario.watch.watchers else None
         self.queues = QueueWorkload(self) if scenario.queues.users else None
         self.integrity = IntegrityChecker(self)
+
+    def _create_daemons(self, rng: random.Random) -> None:
+        scenario, plan, probes = self.scenario, self.scenario.cluster, self.probes
+        controllers = {number: f"c{number}:{PORT}" for number in range(plan.controllers)}
+        self.controllers = tuple(controllers.values())
+        self.groups = [Group("the controllers", 0, controllers)]
+        for gid in range(1, plan.groups + 1):
+            size = 5 if gid == 1 and self.world.rng("size").random() < plan.five_share else plan.replicas
+            self.groups.append(
+                Group(f"group {gid}", gid, {number: f"g{gid}r{number}:{PORT}" for number in range(size)})
+            )
+        if plan.coordinators:
+            addresses = {number: f"t{number}:{PORT}" for number in range(plan.coordinators)}
+            self.coordinators = Group("the coordinators", 0, addresses)
+            self.groups.append(self.coordinators)
+        self.key = SeededKey(self.world.rng("cluster key")) if scenario.auth.probers else None
+        self.is_born_closed = self.key is not None and self.world.rng("auth").random() < scenario.auth.born_closed
+        """Whether authentication is on from the start."""
+        common = DaemonOptions(
+            role="controller",
+            replica=0,
+            listen=controllers[0],
+            peers=controllers,
+            data_dir="data",
+            shards=plan.shards,
+            reads=plan.reads,
+            snapshot_entries=max(1, int(draw(rng, plan.snapshot_entries))),
+            snapshot_bytes=int(draw(rng, plan.snapshot_kib) * 1024),
+            wal_segment_bytes=int(draw(rng, plan.wal_segment_kib)) * 1024,
+            move_bytes_per_s=int(draw(self.world.rng("move rate"), plan.move_kib_per_s)) * 1024,
+            cluster_key=self.key,
+        )
+        if scenario.watch.watchers:
+            history_bytes = round(draw(self.world.rng("history"), scenario.watch.history_bytes))
+            common = dataclasses.replace(common, watch_history_bytes=history_bytes)
+        level = plan.level if self.world.rng("level").random() < plan.level_share else PRESENT.highest
+        for group in self.groups:
+            for number, address in group.addresses.items():
+                timeout_ms = round(draw(self.world.rng(f"election timeout of {address}"), plan.election_timeout_ms))
+                options = dataclasses.replace(
+                    common, replica=number, listen=address, peers=group.addresses, election_timeout_ms=timeout_ms
+                )
+                if group.gid:
+                    options = dataclasses.replace(options, role="shardkv", gid=group.gid, controllers=self.controllers)
+                    if scenario.workload.redis:
+                        options = dataclasses.replace(options, redis_listen=redis_address(address))
+                elif group is self.coordinators:
+                    options = dataclasses.replace(
+                        options, role="coordinator", gid=COORDINATORS_GID, controllers=self.controllers
+                    )
+                elif self.is_born_closed:
+                    options = dataclasses.replace(options, auth="on")
+                host = address.partition(":")[0]
+                process = DaemonProcess(self.world, host, options, self.failed, self._exited)
+                process.release = PRESENT._replace(first=PRESENT.first[: level + 1])
+                process.after_turn = self._after_turn
+                process.media.on_event = probes.hit
+                group.processes.append(process)
+                self._group_of[process] = group
+            by_number = dict(enumerate(group.processes))
+            self._invariants[group] = GroupInvariants(group.name, by_number, probes)
+        self.daemons = [process for group in self.groups for process in group.processes]
+        if plan.next_release:
+            rng = self.world.rng("releases")
+            for process in self.daemons:
+                process.beside_next = True
+                process.is_next = process is not self.daemons[0] and rng.random() < plan.next_release
 
     @property
     def all_hosts(self) -> list[str]:

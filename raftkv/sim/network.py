@@ -312,16 +312,19 @@ class SimTransport(asyncio.Transport):
 
 
 class Interface:
-    """What one process has of the network, from its start to its end: its listening sockets and its connections."""
+    """What one process has of the network, from its start to its end: its listening sockets and its connections.
 
-    def __init__(self, network: Network, host: str) -> None:
+    The processes of a machine that runs several share the ports and the power of its `kernel`, which has no loop.
+    """
+
+    def __init__(self, network: Network, host: str, kernel: Interface | None = None) -> None:
         self.network = network
         self.host = host
-        self.listeners: dict[int, Listener] = {}
+        self.listeners: dict[int, Listener] = {} if kernel is None else kernel.listeners
         self.transports: dict[SimTransport, None] = {}
         self.loop: SimLoop
         self.on = True
-        network.interfaces[host] = self
+        network.interfaces[host] = kernel or self
 
     def listen(self, factory: Callable[[], Any], host: str, port: int) -> Listener:
         if host != self.host:
@@ -356,7 +359,8 @@ class Interface:
 
     def process_ended(self, *, silently: bool) -> None:
         """Close all connections of a process that was killed; `silently` if its machine has lost its power."""
-        self.listeners.clear()
+        for listener in [each for each in self.listeners.values() if each.interface is self]:
+            listener.close()
         transports, self.transports = self.transports, {}
         for transport in transports:
             transport.gone = True
@@ -478,6 +482,7 @@ class Network:
             refused = ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
             self.scheduler.at(answered_at, self._fail, interface, connected, refused)
             return
+        target = listener.interface
         self._ephemeral_port = 32768 + (self._ephemeral_port + 1 - 32768) % 28000
         near = SimTransport(self, interface.loop, interface, (target.host, port))
         far = SimTransport(self, target.loop, target, (interface.host, self._ephemeral_port))

@@ -144,7 +144,45 @@ NAMED = (
     "verify: unverified",
 )
 
-KNOWN = tuple(dict.fromkeys((*LOGGED.values(), *NAMED, *(f"client got {name}" for name in ERRORS))))
+DECISIONS = {
+    "has not heard it": "nodes: dead replica replaced",
+    "because it is damaged": "nodes: damaged replica rebuilt",
+    "has lost its directory": "nodes: lost replica rebuilt",
+    "has only": "nodes: missing voter added",
+    "replicas in all": "nodes: replicas balanced",
+    "controllers belong": "nodes: controller moved to a seed",
+    "would cost": "nodes: failure domain restored",
+    "cancel the new": "nodes: move cancelled",
+    "abandon the new": "nodes: new group abandoned",
+    "all its shards have migrated": "nodes: group ended",
+    "it never joined": "nodes: unused directory deleted",
+    "is fully repaired": "nodes: replaced directory deleted",
+    "is dead": "nodes: node declared dead",
+    "is back": "nodes: dead node returned",
+    "forgot the previous node": "nodes: predecessor forgotten",
+    "is decommissioned": "nodes: node decommissioned",
+    "cancelled the decommissioning": "nodes: decommissioning cancelled",
+    " leave; ": "nodes: operator's Leave followed",
+    " join; ": "nodes: operator's Join followed",
+}
+"""Which probe a decision of the reconciler counts for, by a part of its reason."""
+
+OF_NODES = (
+    "nodes: init interrupted",
+    "nodes: leaders balanced",
+    "nodes: dead voter removed first",
+    "nodes: pause overridden",
+    "nodes: node restarted beside orphans",
+    "nodes: volume returned",
+    "nodes: returned after replacement",
+    "nodes: target died",
+    "nodes: forming member died",
+    "nodes: child exited as damaged",
+    "nodes: child exited as rejected",
+    *DECISIONS.values(),
+)
+
+KNOWN = tuple(dict.fromkeys((*LOGGED.values(), *NAMED, *OF_NODES, *(f"client got {name}" for name in ERRORS))))
 
 
 class Probes:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import Failpoints
+from raftkv.daemons.last_words import last_words
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.collections.operations import Operation
@@ -76,6 +77,8 @@ class Process:
         self.paused = False
         self.exit_text: str | None = None
         """Why the process ended of its own accord; None while it runs, or if it was killed."""
+        self.kernel: Interface | None = None
+        """Set if the process shares its machine with others."""
         self._past: list[SimLoop] = []
 
     @property
@@ -88,7 +91,7 @@ class Process:
         self.incarnation += 1
         self.exit_text = None
         self.paused = False
-        interface = Interface(self.world.network, self.host)
+        interface = Interface(self.world.network, self.host, self.kernel)
         loop = SimLoop(  # type: ignore[abstract]  # what daemons and clients don't use isn't there
             self.host, self.world.scheduler, self.clock, interface, self._exception
         )
@@ -345,10 +348,13 @@ class DaemonProcess(Process):
     def start(self) -> None:
         loop = self.launch(self._main)
         loop.after_turn = self._after_turn
-        self.disk = SimDisk(self.media, loop, self.lose_power)
+        self.disk = self._open_disk(loop)
         self.disk.power_lasts_steps, self.power_lasts_steps = self.power_lasts_steps, None
         self.daemon = None
         self.started = False
+
+    def _open_disk(self, loop: SimLoop) -> SimDisk:
+        return SimDisk(self.media, loop, self.lose_power)
 
     def lose_disk(self) -> None:
         """Let the machine lose its power and its disk, in whose place there is an empty one."""
@@ -380,7 +386,9 @@ class DaemonProcess(Process):
         )
         try:
             await daemon.start()
-        except (StorageError, OSError) as error:
+        except StorageError as error:
+            self._fatal(last_words(self.options.name, error))
+        except OSError as error:
             self._fatal(f"{self.options.name}: {error}")
         self.started = True
         await self._stopping.wait()

@@ -20,6 +20,8 @@ from raftkv.sim.check.transactions import check_transactions
 from raftkv.sim.check.verdict import Verdict
 from raftkv.sim.cluster import Cluster
 from raftkv.sim.nemesis import Nemesis
+from raftkv.sim.nodes.cluster import NodeCluster
+from raftkv.sim.nodes.nemesis import MachineNemesis
 from raftkv.sim.probes import Probes, listening
 from raftkv.sim.process import ClientProcess
 from raftkv.sim.salvage.workload import SalvageWorkload
@@ -89,7 +91,7 @@ def run_seed(
     probes = Probes()
     report = Report(seed, scenario.name)
     with _no_collections(), listening(probes, show):
-        cluster = Cluster(str(seed), scenario, probes)
+        cluster = (NodeCluster if scenario.has_nodes else Cluster)(str(seed), scenario, probes)
         if prepare is not None:
             prepare(cluster)
         run = _Run(cluster, report)
@@ -120,7 +122,8 @@ class _Run:
         self.cluster = cluster
         self.report = report
         self.scheduler = cluster.world.scheduler
-        self.nemesis = Nemesis(cluster, cluster.scenario.nemesis)
+        plan = cluster.scenario.nemesis
+        self.nemesis = MachineNemesis(cluster, plan) if isinstance(cluster, NodeCluster) else Nemesis(cluster, plan)
         cluster.on_exit = self.nemesis.process_exited
 
     def all_phases(self) -> None:

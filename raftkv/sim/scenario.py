@@ -235,6 +235,23 @@ class QueuePlan:
 
 
 @dataclass(frozen=True)
+class NodesPlan:
+    """With `machines`, each runs a node, and the controllers place the daemons (`nodes/`). The faults are those of
+    `nodes/faults.py`, and `cluster.groups` is the initial scale.
+
+    `zoned`, `keyed` and `interrupted_init` are the shares of the seeds with three zones, with a cluster key, and with
+    an `init` that is interrupted. The operator scales to at most `groups_max`.
+    """
+
+    machines: Range = (0.0, 0.0)
+    zoned: float = 0.0
+    keyed: float = 0.0
+    interrupted_init: float = 0.0
+    repair_after_s: Range = (2.0, 2.0)
+    groups_max: int = 3
+
+
+@dataclass(frozen=True)
 class NetworkPlan:
     latency_ms: Range = (0.5, 2.0)
     jitter_ms: Range = (0.1, 2.0)
@@ -288,9 +305,14 @@ class Scenario:
     auth: AuthPlan = field(default_factory=AuthPlan)
     watch: WatchPlan = field(default_factory=WatchPlan)
     queues: QueuePlan = field(default_factory=QueuePlan)
+    nodes: NodesPlan = field(default_factory=NodesPlan)
     network: NetworkPlan = field(default_factory=NetworkPlan)
     disk: DiskPlan = field(default_factory=DiskPlan)
     nemesis: NemesisPlan = field(default_factory=NemesisPlan)
+
+    @property
+    def has_nodes(self) -> bool:
+        return self.nodes.machines[1] > 0
 
     def with_seconds(self, virtual_seconds: float) -> Scenario:
         return dataclasses.replace(self, virtual_seconds=virtual_seconds)

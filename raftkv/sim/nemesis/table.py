@@ -69,6 +69,9 @@ def nothing() -> None:
 
 def check_faults(scenario: Scenario) -> None:
     """Raise ScenarioError if the scenario names a fault that isn't in the table."""
-    unknown = sorted(set(scenario.nemesis.faults) - set(FAULTS))
+    from raftkv.sim.nodes.nemesis import SCRIPTS  # it imports this module
+
+    known = sorted(SCRIPTS if scenario.has_nodes else FAULTS)
+    unknown = sorted(set(scenario.nemesis.faults) - set(known))
     if unknown:
-        raise ScenarioError(f"{scenario.name}: unknown fault {unknown[0]!r}; valid faults: {', '.join(sorted(FAULTS))}")
+        raise ScenarioError(f"{scenario.name}: unknown fault {unknown[0]!r}; valid faults: {', '.join(known)}")

@@ -1,0 +1,208 @@
+"""Faults that wait for a rare moment, or that combine several failures."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from raftkv.client import nodes
+from raftkv.client.controllers import Controllers
+from raftkv.daemons.controller import ControllerRole
+from raftkv.protocol.node_messages import Report
+from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, Assignment, AssignmentState, GroupId, GroupState
+from raftkv.sim.nodes.faults import Script, Stage, Until, add_machine, script
+from raftkv.sim.nodes.machine import ChildProcess, Machine
+
+LONG_S = 20.0
+"""Longer than anything that the reconciler or the invariants tolerate."""
+
+
+def _machine_of(stage: Stage, row: Assignment) -> Machine | None:
+    return next((each for each in stage.machines if each.node and each.node.file.id == row.node), None)
+
+
+def _strike(stage: Stage, rows: Callable[[], list[Assignment]]) -> Script:
+    """Wait for such an assignment. Soon after, destroy its machine if that is expendable, or else cut its power."""
+    yield stage.rng.choice((0.0, 1.0, 2.5)) * stage.rng.random()
+    if (row := stage.pick(rows())) and (machine := _machine_of(stage, row)):
+        stage.cluster.probes.hit("nodes: forming member died" if row.is_initial else "nodes: target died")
+        if stage.may_lose(machine) and stage.rng.random() < 0.5:
+            yield from stage.destroy(machine)
+        else:
+            yield from stage.outage([machine], stage.some_time())
+
+
+def _joining(stage: Stage) -> list[Assignment]:
+    return [row for row in stage.cluster.census.table.assignments.values() if row.state is AssignmentState.JOINING]
+
+
+def _await_move(stage: Stage) -> Script:
+    if not _joining(stage):
+        yield from add_machine(stage)
+    yield Until(partial(_joining, stage), 15.0)
+
+
+def _replicas_of(stage: Stage, group: GroupId) -> list[ChildProcess]:
+    """Return the group's running replicas, with the leader last."""
+    replicas = [child for child in stage.replicas if child.group == group]
+    return sorted(replicas, key=lambda child: child.replica is not None and child.replica.is_leader)
+
+
+@script
+def kill_target(stage: Stage) -> Script:
+    yield from _await_move(stage)
+    yield from _strike(stage, partial(_joining, stage))
+
+
+@script
+def kill_forming_member(stage: Stage) -> Script:
+    census = stage.cluster.census
+
+    def forming() -> list[Assignment]:
+        groups = [group.id for group in census.table.groups.values() if group.state is GroupState.FORMING]
+        return [row for row in census.table.assignments.values() if row.group in groups]
+
+    groups = census.table.policy.groups + 1
+    if not forming() and groups <= stage.cluster.scenario.nodes.groups_max:
+        stage.command(f"scale {groups}", partial(nodes.scale, groups=groups))
+    yield Until(forming, 5.0)
+    yield from _strike(stage, forming)
+
+
+@script
+def return_after_replacement(stage: Stage) -> Script:
+    if (machine := stage.pick(stage.machines)) and (node := machine.node):
+        census = stage.cluster.census
+
+        def is_replaced() -> bool:
+            return not any(row.is_live for row in census.table.of_node(node.file.id))
+
+        yield from stage.outage([machine], Until(is_replaced))
+        if is_replaced():
+            stage.cluster.probes.hit("nodes: returned after replacement")
+
+
+@script
+def late_request(stage: Stage) -> Script:
+    """A request to admit a replica arrives after its move was cancelled, while its daemon still runs."""
+    cluster = stage.cluster
+    yield from _await_move(stage)
+    if (row := stage.pick(_joining(stage))) and (machine := _machine_of(stage, row)) and (process := machine.process):
+        cluster.say(f"MEMBERS requests are delayed, and the node of {machine} is about to be paused")
+        cluster.delays_members = True
+        yield Until(lambda: any(each.id == row.id and each.store for each in _joining(stage)), 5.0)
+        yield 0.6
+        process.pause()
+        yield Until(lambda: all(each.id != row.id for each in _joining(stage)), LONG_S)
+        cluster.delays_members = False
+        yield stage.rng.uniform(0.0, 4.0)
+        process.resume()
+
+
+@script
+def late_reports(stage: Stage) -> Script:
+    """Reports from the time of a move arrive after it, as from a connection that a partition has held up."""
+    census = stage.cluster.census
+    yield from _await_move(stage)
+    reports: dict[Report, None] = {}
+
+    def collect() -> bool:
+        reports.update(dict.fromkeys(contact.report for contact in census.contacts.values()))
+        return not _joining(stage)
+
+    yield Until(collect, 10.0)
+    for report in stage.rng.sample(list(reports), min(len(reports), 20)):
+        for leader in _replicas_of(stage, CONTROLLERS)[-1:]:
+            assert leader.daemon is not None and isinstance(leader.daemon.role, ControllerRole)
+            observer = leader.daemon.role.reconciler._observer
+            if observer is not None and not stage.healed and census.contacts[report.node.id].report.boot == report.boot:
+                census.note_report(report)
+                observer.heard(report, leader.clock.local(leader.world.scheduler.now))
+        yield 0.2
+
+
+@script
+def lose_quorum(stage: Stage) -> Script:
+    """A follower stops, and a second one a little later. Long after, they return in the opposite order."""
+    gid = stage.pick(stage.cluster.census.joined)
+    if gid and len(replicas := _replicas_of(stage, GroupId(SHARDKV, gid))) == 3:
+        release_first = stage.hold_down(replicas[0])
+        yield 3.0
+        release_second = stage.hold_down(replicas[1])
+        yield LONG_S
+        release_second()
+        yield 5.0
+        release_first()
+
+
+@script
+def return_beside_outage(stage: Stage) -> Script:
+    """A machine returns after its replacement, while repair is off and another machine is down."""
+    census = stage.cluster.census
+    if (first := stage.pick(stage.machines)) is None or (node := first.node) is None:
+        return
+    stage.cluster.say(f"power failure of {first}")
+    stage.taken.add(first)
+    first.power_off()
+    yield Until(lambda: not any(row.is_live for row in census.table.of_node(node.file.id)))
+    yield stage.command("repair off", partial(nodes.set_repair, is_on=False))
+    second = stage.pick(stage.machines)
+    outage = stage.outage([second] if second else [], 12.0)
+    yield next(outage)
+    first.boot()
+    stage.taken.remove(first)
+    yield 5.0
+    yield from outage
+    yield stage.command("repair on", partial(nodes.set_repair, is_on=True))
+
+
+@script
+def clone_machine(stage: Stage) -> Script:
+    """A copy of a machine's disk boots at another address."""
+    cluster = stage.cluster
+    if machine := stage.pick(stage.machines):
+        clone = cluster.add_machine(machine.zone)
+        cluster.say(f"a clone of {machine} boots as {clone}")
+        clone.volume.media.replace(machine.volume.media.copy())
+        stage.taken.add(clone)
+        clone.boot()
+        yield 3.0
+        clone.power_off()
+        cluster.machines.remove(clone)
+
+
+# ---- faults that need a scenario of their own
+
+
+@script
+def init_unmounted_seeds(stage: Stage) -> Script:
+    """All nodes in --join boot without their volumes, and the operator runs `init`. Another node must be running."""
+    cluster = stage.cluster
+    volumes = {each: stage.mount(each, None) for each in stage.machines if each.address in cluster.controllers}
+    cluster.say("the nodes in --join boot without their volumes")
+    for machine in volumes:
+        machine.boot()
+    yield 8.0
+    outcome = cluster.human.run("init", cluster.human.init, cluster.controllers)
+    yield Until(lambda: outcome.is_done)
+    for machine, volume in volumes.items():
+        stage.mount(machine, volume)
+        machine.boot()
+    yield 8.0
+
+
+@script
+def give_up_group(stage: Stage) -> Script:
+    """The operator stops a group and declares it lost. That discards its shards, so there must be no clients."""
+    cluster = stage.cluster
+    if len(cluster.census.joined) < 2 or (gid := stage.pick(cluster.census.joined)) is None:
+        return
+
+    async def give_up(client: Controllers) -> None:
+        await client.give_up_lost(await client.foresee_loss([gid]))
+        cluster.invariants.given_up.add(GroupId(SHARDKV, gid))
+
+    releases = [stage.hold_down(child) for child in _replicas_of(stage, GroupId(SHARDKV, gid))]
+    yield stage.command(f"leave {gid} --lost", give_up)
+    for release in releases:
+        release()

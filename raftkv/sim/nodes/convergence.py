@@ -1,0 +1,93 @@
+"""The placement that a cluster of nodes must reach, and keep, once the faults have ended."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from raftkv.daemons.node.directory import DAMAGED_SUFFIX
+from raftkv.protocol.node_records import SHARDKV, AssignmentState, GroupState, NodeState
+from raftkv.sim.nodes.machine import ChildProcess
+
+if TYPE_CHECKING:
+    from raftkv.sim.nodes.cluster import NodeCluster
+
+QUIET_S = 3.0
+"""How long there must be no decision, beyond the time that balancing waits."""
+
+
+def problems(cluster: NodeCluster) -> Iterator[str]:
+    """Yield what is still wrong, under the name of its invariant. Only the first item is meaningful."""
+    census = cluster.census
+    if cluster.world.scheduler.now - census.decided_s < census.table.policy.repair_after_ms / 1000 + QUIET_S:
+        yield "DecisionsEnd: the reconciler is still making decisions"
+    yield from (f"FullRedundancy: {text}" for text in missing_replicas(cluster))
+    yield from (f"ScaleIsReached: {text}" for text in _wrong_groups(cluster))
+    yield from (f"NothingIsLeftOver: {text}" for text in _leftovers(cluster))
+    yield from (f"PlacementIsBalanced: {text}" for text in _imbalances(cluster))
+
+
+def missing_replicas(cluster: NodeCluster) -> Iterator[str]:
+    census = cluster.census
+    running = {child.store for child in cluster.children} - census.lost
+    for group_id, state in census.table.groups.values():
+        voters = census.group(group_id).voters
+        living = len(running.intersection(voters))
+        if state is not GroupState.ENDED and not living == len(voters) == census.table.policy.replicas:
+            yield f"{group_id} has {len(voters)} voters, of which {living} are intact and running"
+
+
+def _wrong_groups(cluster: NodeCluster) -> Iterator[str]:
+    census = cluster.census
+    if len(census.joined) != census.table.policy.groups or not census.coordinators:
+        yield f"groups {census.joined} and coordinators {census.coordinators} at scale {census.table.policy.groups}"
+    for group, state in census.table.groups.values():
+        if state is not GroupState.ACTIVE and (state is not GroupState.ENDED or group.role == SHARDKV):
+            yield f"{group} is {state.name.lower()}"
+
+
+def _leftovers(cluster: NodeCluster) -> Iterator[str]:
+    table = cluster.census.table
+    for row in table.assignments.values():
+        if row.state is not AssignmentState.ACTIVE:
+            yield f"{row.directory} on {table.nodes[row.node]} is {row.state.name.lower()}"
+    present = set()
+    for machine in cluster.machines:
+        node = machine.node
+        if node is None or node.file.id not in table.nodes:
+            yield f"the node of {machine} is not running, or not registered"
+            continue
+        present.add(node.file.id)
+        assigned = sorted(row.directory for row in table.of_node(node.file.id))
+        if (running := sorted(child.directory for child in machine.children)) != assigned:
+            yield f"{machine} runs {running}, but has the assignments {assigned}"
+        names = [name for name in machine.volume.data.entries if not name.endswith(DAMAGED_SUFFIX)]
+        known = {*assigned, *cluster.census.abandoned}
+        if stray := [name for name in names if name in machine.volume.launches and name not in known]:
+            yield f"{machine} still has {stray}"
+    for each in table.nodes.values():
+        if each.state is not NodeState.REMOVED and (each.state is not NodeState.ACTIVE or each.id not in present):
+            yield f"node {each} ({each.id.hex()}) is {each.state.name.lower()}"
+
+
+def _imbalances(cluster: NodeCluster) -> Iterator[str]:
+    """With three zones, each holds one replica of every group, so only the nodes of one zone are comparable."""
+    table, children = cluster.census.table, cluster.children
+    active = [node for node in table.nodes.values() if node.state is NodeState.ACTIVE]
+    is_zoned = len({node.zone for node in active}) >= 3 and table.policy.replicas >= 3
+    if is_zoned:
+        for (group, zone), count in Counter((child.group, child.machine.zone) for child in children).items():
+            if 2 * count > table.policy.replicas:
+                yield f"zone {zone} has {count} replicas of {group}"
+    kinds: dict[str, list[ChildProcess]] = {
+        "replicas": children,
+        "shardkv replicas": [child for child in children if child.group.role == SHARDKV],
+        "leaders": [child for child in children if child.replica is not None and child.replica.is_leader],
+    }
+    for kind, counted in kinds.items():
+        counts = Counter(child.machine.address for child in counted)
+        for zone in sorted({node.zone for node in active}) if is_zoned else [""]:
+            peers = {node.address: counts[node.address] for node in active if zone in ("", node.zone)}
+            if max(peers.values()) - min(peers.values()) > 1:
+                yield f"the numbers of {kind} are {peers}"

@@ -1,0 +1,253 @@
+"""The safety rules of placement, checked against the census at the moment of each action.
+
+A decision is checked when the reconciler proposes it, because it may be committed much later. Only its reason tells
+a repair from balancing; a move with an unknown reason has to meet the rules of balancing, which are the strictest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.node.directory import DAMAGED_SUFFIX
+from raftkv.daemons.reconciler import Reconciler
+from raftkv.machines.nodes.steps import MembersRequest, Transfers
+from raftkv.machines.nodes.table import Table
+from raftkv.protocol.levels import NODES_LEVEL
+from raftkv.protocol.node_messages import Orders, Report
+from raftkv.protocol.node_records import (
+    CONTROLLERS,
+    SHARDKV,
+    Assignment,
+    AssignmentState,
+    Change,
+    GroupId,
+    GroupState,
+    Node,
+    NodeState,
+)
+from raftkv.raft.invariants import violated
+from raftkv.sim.probes import DECISIONS
+
+if TYPE_CHECKING:
+    from raftkv.sim.nodes.cluster import NodeCluster
+    from raftkv.sim.nodes.machine import ChildProcess, Machine
+
+SILENT_S = 5.1
+DELAY_S_MIN = 6.0
+CALM_S_MAX = 30.0
+FREE_BYTES_MIN = 256 << 20
+SLACK_S = 0.1
+UNNOTICED_S = 10.0
+"""For this long the reconciler may take a dead voter for healthy: its leader waits, and the leader's report ages."""
+
+
+class PlacementInvariants:
+    """A violation ends the run through the cluster, because these checks run inside the daemons' tasks."""
+
+    def __init__(self, cluster: NodeCluster) -> None:
+        self._cluster = cluster
+        self._census = cluster.census
+        self._scheduler = cluster.world.scheduler
+        self._created: set[GroupId] = set()
+        self._transferred_s: dict[Reconciler, float] = {}
+        self.given_up: set[GroupId] = set()
+
+    def _require(self, holds: object, name: str, text: str) -> None:
+        if not holds:
+            self._cluster.violate(f"{name}: {text}")
+
+    def watch(self, reconciler: Reconciler) -> None:
+        """Intercept the reports that a new controller receives, its decisions and its requests."""
+        on_report, commit, transfer = reconciler._on_report, reconciler._commit, reconciler._transfer
+
+        change_members = reconciler._change_members
+
+        def observed_report(client: ClientConnection, report: Report) -> Orders:
+            orders = on_report(client, report)
+            self._census.note_report(report)
+            return orders
+
+        async def observed_commit(revision: int, config_num: int, change: Change) -> None:
+            if revision == self._census.table.revision:  # otherwise it will be refused
+                self._check_decision(self._census.table, change)
+            await commit(revision, config_num, change)
+
+        def observed_transfer(chain: Transfers) -> None:
+            if chain.transfers:
+                self._check_transfer(reconciler, chain)
+            transfer(chain)
+
+        async def delayed_request(request: MembersRequest) -> None:
+            while self._cluster.delays_members:  # noqa: ASYNC110
+                await asyncio.sleep(SLACK_S)
+            await change_members(request)
+
+        vars(reconciler).update(
+            _on_report=observed_report,
+            _commit=observed_commit,
+            _transfer=observed_transfer,
+            _change_members=delayed_request,
+        )
+
+    # ---- the committed table
+
+    def check_table(self, before: Table, table: Table) -> None:
+        """Raise InvariantViolation. This is called between the daemons' turns."""
+        for group in table.groups.values():
+            if group.id.role == SHARDKV and (group.state is GroupState.ACTIVE) != (group.id.gid in self._census.joined):
+                violated("TableFollowsMap", f"{group.id} is {group.state.name}; the map has {self._census.joined}")
+        if table.revision == before.revision:
+            return
+        reasons = [each.reason for each in table.decisions if each.revision > before.revision]
+        for reason in reasons:
+            self._cluster.say(f"decision: {reason}")
+            for words, probe in DECISIONS.items():
+                if words in reason:
+                    self._cluster.probes.hit(probe)
+        if self._census.group(CONTROLLERS).level < NODES_LEVEL:
+            violated("NodesHaveTheirVersion", "the cluster was created below the cluster version of nodes")
+        is_ordered = any(each.startswith("an operator") and ("scale" in each or "gave up" in each) for each in reasons)
+        if table.policy.groups != before.policy.groups and not is_ordered:
+            violated("OnlyOperatorsScale", f"the scale went from {before.policy.groups} to {table.policy.groups}")
+        for group_id in sorted(table.groups.keys() - before.groups.keys()):
+            if group_id in self._created:
+                violated("GidIsNeverReused", f"{group_id} is created again")
+            self._created.add(group_id)
+
+    # ---- decisions
+
+    def _check_decision(self, table: Table, change: Change) -> None:
+        if not table.revision:
+            return
+        for row in change.assignments:
+            before = table.assignments.get(row.id)
+            if before is None:
+                self._check_placement(table, change, row)
+                if row.state is AssignmentState.JOINING:
+                    self._check_move(table, change.reason, row)
+            elif before.state is AssignmentState.ACTIVE and not row.is_live and not change.groups:
+                voters = self._census.group(row.group).membership.voters
+                self._require(row.number not in voters, "VoterIsNeverRetired", change.reason)
+            elif row.state is AssignmentState.DELETING:
+                self._check_repaired(table, change.reason, row)
+        for group, state in change.groups:
+            if group.role == SHARDKV and state is GroupState.ACTIVE:
+                found = self._census.group(group)
+                is_complete = self._living_voters(group) >= table.policy.replicas and found.level >= NODES_LEVEL
+                self._require(is_complete, "GroupJoinsComplete", change.reason)
+
+    def _living_voters(self, group: GroupId) -> int:
+        since_s, ran_s = self._scheduler.now - UNNOTICED_S, self._census.ran_s
+        voted_s = self._census.group(group).voted_s
+        return sum(min(until_s, ran_s.get(store, -math.inf)) >= since_s for store, until_s in voted_s.items())
+
+    def _check_repaired(self, table: Table, reason: str, row: Assignment) -> None:
+        if row.number >= 0 and self._census.is_needed(self._census.group(row.group)):
+            self._require(self._living_voters(row.group) >= table.policy.replicas, "DeletedOnlyAfterRepair", reason)
+
+    def _check_placement(self, table: Table, change: Change, row: Assignment) -> None:
+        node, reason, census = table.nodes[row.node], change.reason, self._census
+        rows = [each for each in (*table.of_group(row.group), *change.assignments) if each.group == row.group]
+        others = [table.nodes[each.node] for each in rows if each.is_live and each.replica != row.replica]
+        self._require(all(other.address != node.address for other in others), "OneVoterPerHost", reason)
+        zones = {each.zone for each in table.nodes.values() if each.state in (NodeState.ACTIVE, NodeState.DEAD)} - {""}
+        if len(zones) >= 3 and table.policy.replicas >= 3:
+            in_zone = 1 + sum(other.zone == node.zone for other in others)
+            self._require(2 * in_zone < table.policy.replicas, "NoZoneHoldsAMajority", reason)
+        contact = census.contacts.get(node.id)
+        self._require(contact and contact.report.free_bytes >= FREE_BYTES_MIN, "RoomForTheCopy", reason)
+        for other in table.nodes.values():
+            if other.address == node.address and other.id != node.id and other.state is NodeState.ACTIVE:
+                is_dead = census.silent_s(other.id) >= _delay_s(table) - SLACK_S
+                is_empty = not any(each.is_live for each in table.of_node(other.id))
+                self._require(is_dead or is_empty, "LateMountGetsNothing", reason)
+
+    def _check_move(self, table: Table, reason: str, row: Assignment) -> None:
+        joining = [each for each in table.assignments.values() if each.state is AssignmentState.JOINING]
+        self._require(
+            all(row.node != each.node and row.group != each.group for each in joining), "OneCopyAtATime", reason
+        )
+        sources = [each for each in table.of_group(row.group) if each.replica == row.replica]
+        if any(table.nodes[each.node].state is NodeState.LEAVING for each in sources) and "decommissioned" in reason:
+            return
+        self._require(table.policy.repairs, "RepairOffIsRespected", reason)
+        self._require(not self._is_partitioned(table), "NoRepairDuringPartition", reason)
+        group = self._census.group(row.group)
+        numbers = [each.number for each in sources if each.is_live]
+        if "has not heard" in reason:
+            since_s = min((group.unheard[each].first_s for each in numbers if each in group.unheard), default=math.inf)
+            self._require(self._scheduler.now - since_s >= _delay_s(table) - SLACK_S, "RepairWaitsForTheDelay", reason)
+        elif "is damaged" in reason or "has lost" in reason:
+            stores = [group.membership.store_of(number) for number in numbers]
+            self._require(not self._census.lost.isdisjoint(stores), "OnlyDamageIsRebuiltAtOnce", reason)
+        elif "has only" not in reason:
+            self._check_calm(table, reason)
+
+    def _is_partitioned(self, table: Table) -> bool:
+        counted = [node for node in table.nodes.values() if node.state in (NodeState.ACTIVE, NodeState.LEAVING)]
+        return 3 * len({node.address for node in self._silent(table)}) > len({node.address for node in counted})
+
+    def _silent(self, table: Table) -> list[Node]:
+        active = (node for node in table.nodes.values() if node.state is NodeState.ACTIVE)
+        return [node for node in active if self._census.silent_s(node.id) >= SILENT_S]
+
+    def _check_calm(self, table: Table, reason: str) -> None:
+        booted_s = max(contact.booted_s for contact in self._census.contacts.values())
+        is_calm = not self._silent(table) and self._scheduler.now - booted_s >= _calm_s(table) - SLACK_S
+        in_service = [group.id for group in table.groups.values() if group.state is GroupState.ACTIVE]
+        is_healthy = all(self._living_voters(group) >= table.policy.replicas for group in in_service)
+        self._require(is_calm and is_healthy, "BalanceOnlyWhileHealthy", reason)
+
+    def _check_transfer(self, reconciler: Reconciler, chain: Transfers) -> None:
+        now_s, table = self._scheduler.now, reconciler._machine.nodes.table
+        self._cluster.say(f"decision: {chain.reason}")
+        self._cluster.probes.hit("nodes: leaders balanced")
+        self._require(table.policy.repairs, "RepairOffIsRespected", chain.reason)
+        since_s = now_s - self._transferred_s.get(reconciler, -math.inf)
+        self._require(since_s >= _calm_s(table) - SLACK_S, "TransfersAreSpaced", chain.reason)
+        self._transferred_s[reconciler] = self._census.decided_s = now_s
+        if table.revision == self._census.table.revision:
+            self._check_calm(table, chain.reason)
+
+    # ---- directories
+
+    def check_start(self, child: ChildProcess) -> None:
+        """Check a daemon that has opened its directory."""
+        assert child.daemon is not None
+        store = child.daemon.store.identity.store_id
+        is_same = child.volume.stores.get(child.directory, store) == store
+        self._require(is_same, "LostDirectoryIsNotRecreated", f"{child.directory} on {child.host} has a new store")
+
+    def check_deletion(self, machine: Machine, name: str) -> None:
+        """Check a name in a node's directory just before the node deletes it."""
+        census, what = self._census, f"{machine} deletes {name}"
+        self._cluster.say(what)
+        if name not in machine.volume.launches and name.removesuffix(DAMAGED_SUFFIX) not in machine.volume.launches:
+            self._require(False, "UnknownDirectoryStays", what)
+            return
+        role, gid, _ = name.split("-")
+        group = census.group(GroupId(role, int(gid)))
+        if name.endswith(DAMAGED_SUFFIX):
+            kept = Counter(
+                each.rpartition("-")[0] for each in machine.volume.data.entries if each.endswith(DAMAGED_SUFFIX)
+            )
+            self._require(kept[name.rpartition("-")[0]] > 1, "LatestDamagedDirectoryStays", what)
+            return
+        store = machine.volume.stores.get(name)
+        self._require(store not in census.condemned, "LatestDamagedDirectoryStays", what)
+        self._require(group.id not in self.given_up, "LostGroupsDirectoryStays", what)
+        if store in group.voters and census.is_needed(group):
+            shards = f", which holds shards {list(group.held)}" if group.held else ""
+            self._require(False, "NeededDirectoryStays", f"{what}, a voter of {group.id}{shards}")
+
+
+def _delay_s(table: Table) -> float:
+    return max(table.policy.repair_after_ms / 1000, DELAY_S_MIN)
+
+
+def _calm_s(table: Table) -> float:
+    return min(table.policy.repair_after_ms / 1000, CALM_S_MAX)

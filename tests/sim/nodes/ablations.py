@@ -1,0 +1,296 @@
+"""The safety rules of nodes and of the reconciler, each with a way to switch it off, and a seed that notices."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import pytest
+
+from raftkv.daemons import controller
+from raftkv.daemons.node import children, directory
+from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded
+from raftkv.daemons.node.front import Front
+from raftkv.daemons.replica.members import Members
+from raftkv.daemons.replica.peers.bootstrap import Bootstrap
+from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.nodes import bookkeeping, facts, moves, observer, planner, scaling, targets
+from raftkv.machines.nodes.book import NodeBook
+from raftkv.machines.nodes.facts import Facts, GroupFacts, ReplicaFacts
+from raftkv.machines.nodes.observer import Observer
+from raftkv.machines.nodes.targets import Targets
+from raftkv.protocol.node_messages import Fault
+from raftkv.protocol.node_records import AssignmentState, Change
+from raftkv.sim.nodes.machine import ChildProcess
+from raftkv.sim.scenario import Scenario, parse
+from tests.sim.ablations import Patch
+
+
+class Ablation(NamedTuple):
+    """`invariant` must catch the patch. `seed` is tried first; after a change of the product, others are searched."""
+
+    patch: Patch
+    scenario: Scenario
+    invariant: str
+    seed: int = 1
+
+
+def directed(
+    *faults: str, machines: int = 4, groups: int = 1, replicas: int = 3, seconds: float = 30, **nodes: Any
+) -> Scenario:
+    """Return a scenario without clients in which these faults recur, once the first groups have formed."""
+    document = {
+        "virtual_seconds": seconds,
+        "liveness_seconds": 45,
+        "cluster": {
+            "groups": groups,
+            "replicas": replicas,
+            "shards": 4,
+            "election_timeout_ms": 1000,
+            "wal_segment_kib": 32,
+        },
+        "nodes": {"machines": machines, "repair_after_s": 1, **nodes},
+        "workload": {"clients": 0, "keys": 2},
+        "nemesis": {"every_s": 1, "at_once": len(faults), "start_s": 10, "faults": dict.fromkeys(faults, 1)},
+    }
+    return parse(document, f"{' and '.join(faults) or 'no faults'} on {machines} machines")
+
+
+def setting(owner: Any, name: str, value: Any) -> Patch:
+    return lambda patch: patch.setattr(owner, name, value)
+
+
+def returning(owner: Any, name: str, value: Any) -> Patch:
+    return setting(owner, name, lambda *_: value)
+
+
+def both(*patches: Patch) -> Patch:
+    def patch_all(patch: pytest.MonkeyPatch) -> None:
+        for each in patches:
+            each(patch)
+
+    return patch_all
+
+
+# ---- the node
+
+
+def orders_not_recorded(patch: pytest.MonkeyPatch) -> None:
+    write = NodeDirectory.write
+    patch.setattr(NodeDirectory, "write", lambda self, file: write(self, file._replace(replicas=())))
+
+
+def orphans_keep_running(patch: pytest.MonkeyPatch) -> None:
+    stop = ChildProcess.stop
+    patch.setattr(ChildProcess, "stop", lambda self: self.machine.node and stop(self))
+
+
+def directory_has_no_address(patch: pytest.MonkeyPatch) -> None:
+    def read(self: NodeDirectory, address: str) -> NodeFile:
+        patch.setattr(directory, "_decode", lambda path, data: decode(path, data)._replace(address=address))
+        return strict_read(self, address)
+
+    decode, strict_read = directory._decode, NodeDirectory.read
+    patch.setattr(NodeDirectory, "read", read)
+
+
+def misconfiguration_is_damage(patch: pytest.MonkeyPatch) -> None:
+    patch.setitem(facts._DATA_FAULTS, Fault.MISCONFIGURED, "is damaged")
+
+
+def unknown_directories_deleted(patch: pytest.MonkeyPatch) -> None:
+    def delete(self: NodeDirectory, replicas: tuple[Recorded, ...]) -> list[str]:
+        for name in unknown(self, replicas):
+            self._disk.remove_tree(f"{self.path}/{name}")
+        return []
+
+    unknown = NodeDirectory.unknown
+    patch.setattr(NodeDirectory, "unknown", delete)
+
+
+def damaged_directory_deleted(patch: pytest.MonkeyPatch) -> None:
+    delete = NodeDirectory.delete
+    patch.setattr(NodeDirectory, "delete", lambda self, replica: delete(self, replica._replace(verdict=Fault.NONE)))
+
+
+# ---- the reconciler
+
+
+def removal_is_unconditional(patch: pytest.MonkeyPatch) -> None:
+    """`seen` and the store ID each make a repeated REMOVE harmless."""
+    remove = Members._remove
+    patch.setattr(Members, "_remove", lambda self, at, body: remove(self, at, body._replace(seen=-1, store=b"")))
+
+
+def silent_node_is_dead(patch: pytest.MonkeyPatch) -> None:
+    def is_dead(known: Facts, voter: facts.MemberFacts) -> bool:
+        return voter.replica is not None and voter.replica.node.silent_s >= facts.repair_delay_s(known.policy)
+
+    patch.setattr(moves, "is_dead", is_dead)
+
+
+def repair_off_ignored(patch: pytest.MonkeyPatch) -> None:
+    def always_on(known: Facts, *rest: Any) -> Any:
+        return meet(replace(known, table=replace(known.table, policy=known.policy._replace(repairs=True))), *rest)
+
+    meet = moves._meet
+    patch.setattr(moves, "_meet", always_on)
+
+
+def only_living_zones_count(patch: pytest.MonkeyPatch) -> None:
+    def create(self: Targets, known: Facts) -> None:
+        init(self, known)
+        if len({each.node.zone for each in known.nodes if each.report is not None}) < 3:
+            self.voters_per_zone = known.policy.replicas
+
+    init = Targets.__init__
+    patch.setattr(Targets, "__init__", create)
+
+
+def difference_of_one_balanced(patch: pytest.MonkeyPatch) -> None:
+    def for_counts(known: Facts, able: Targets, movable: list[moves.Need]) -> Iterator[Any]:
+        for need in movable:
+            for target in moves._ranked(able, need):
+                if need.source and able.counts.total(target) < able.counts.total(need.source):
+                    yield need._replace(reason="they differ"), target
+
+    patch.setattr(moves, "_for_counts", for_counts)
+
+
+def gids_reused(patch: pytest.MonkeyPatch) -> None:
+    """The policy's counter and the list of groups that have bootstrapped each prevent that."""
+    patch.setattr(scaling, "count", lambda start: itertools.count(1))
+    patch.setattr(ShardMapMachine, "known_groups", [])
+
+
+def late_admission_overlooked(patch: pytest.MonkeyPatch) -> None:
+    """A cancelled target that became a voter is revived, and the member ID in its directory keeps it until then."""
+    new_voter = bookkeeping._new_voter
+    patch.setattr(bookkeeping, "_new_voter", lambda members, row: new_voter(members, row) if row.is_live else None)
+    patch.setattr(children.Child, "_member_id", lambda self: -1)
+
+
+def lost_group_deleted(patch: pytest.MonkeyPatch) -> None:
+    def retire(self: NodeBook, view: Any, change: Change, time_ms: int) -> None:
+        if "gave up" in change.reason:
+            rows = (self.table.assignments[each] for each in change.dropped_assignments)
+            retired = tuple(row._replace(state=AssignmentState.RETIRED) for row in rows)
+            change = change._replace(assignments=retired, dropped_assignments=())
+        write(self, view, change, time_ms)
+
+    write = NodeBook.write
+    patch.setattr(NodeBook, "write", retire)
+
+
+def deleted_before_repair(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(GroupFacts, "is_repaired", lambda self, policy: self.is_in_service or self.healthy >= policy.replicas)
+
+
+SLOW_START = setting(controller, "FOUNDING_WAIT_S", 0.0)
+CALM = directed(seconds=15)
+GROWING = directed("add_machine", machines=3, groups=2)
+SCALING = directed("scale", groups=2, machines=3)
+LEAVES = directed("leave_group", "scale", groups=3, machines=3)
+LATE_REPORTS = directed("late_reports", machines=3, groups=2)
+OUTAGES = directed("power_loss", repair_after_s=8)
+
+ABLATIONS = {
+    "init ignores nodes that look for their controllers": Ablation(
+        setting(Front, "foreign", ""), directed("init_unmounted_seeds"), "GroupBootstrapsOnce"
+    ),
+    "a joining replica may bootstrap": Ablation(
+        setting(Bootstrap, "may_form", True), directed("decommission", machines=2, replicas=1), "GroupBootstrapsOnce"
+    ),
+    "lost directory recreated": Ablation(
+        returning(children, "is_lost", False), directed("delete_replica"), "LostDirectoryIsNotRecreated"
+    ),
+    "controllers don't wait for their cluster version": Ablation(
+        both(setting(controller, "NODES_LEVEL", 0), SLOW_START), CALM, "CommandsEnd"
+    ),
+    "orders not recorded": Ablation(orders_not_recorded, directed("power_all", seconds=15), "FullRedundancy"),
+    "children outlive their node": Ablation(orphans_keep_running, directed("kill_node"), "UnexpectedExit"),
+    "directory not bound to its address": Ablation(
+        directory_has_no_address, directed("clone_machine"), "OneProcessPerStore"
+    ),
+    "misconfigured replica rebuilt at once": Ablation(
+        misconfiguration_is_damage, directed("misconfigure_child"), "OnlyDamageIsRebuiltAtOnce"
+    ),
+    "unknown directory deleted": Ablation(unknown_directories_deleted, CALM, "UnknownDirectoryStays"),
+    "damaged directory deleted": Ablation(
+        damaged_directory_deleted, directed("damage_replica"), "LatestDamagedDirectoryStays"
+    ),
+    "lost group's directories deleted": Ablation(
+        lost_group_deleted, directed("give_up_group", groups=2), "LostGroupsDirectoryStays"
+    ),
+    "stale decision applied": Ablation(returning(ShardMapMachine, "is_current", True), LEAVES, "OnlyOperatorsScale"),
+    "table doesn't follow Join and Leave": Ablation(returning(NodeBook, "follow_map", None), LEAVES, "TableFollowsMap"),
+    "REMOVE without seen and store ID": Ablation(removal_is_unconditional, LATE_REPORTS, "GroupNeverShrinks"),
+    "no repair delay": Ablation(
+        setting(moves, "is_dead", lambda known, voter: not voter.is_heard), OUTAGES, "RepairWaitsForTheDelay"
+    ),
+    "silent node taken for dead": Ablation(silent_node_is_dead, directed("pause_node"), "RepairWaitsForTheDelay"),
+    "delay runs while the group has no leader": Ablation(
+        setting(observer, "ELECTION_GAP_S", math.inf), directed("lose_quorum", seconds=45), "RepairWaitsForTheDelay"
+    ),
+    "no pause when over a third is silent": Ablation(
+        returning(observer, "too_many_silent", False),
+        directed("isolate_over_a_third", machines=5),
+        "NoRepairDuringPartition",
+    ),
+    "repair off ignored": Ablation(repair_off_ignored, directed("repair_off", "bad_table"), "RepairOffIsRespected"),
+    "empty directory at a known address gets replicas": Ablation(
+        returning(Targets, "has_predecessor", False),
+        directed("late_mount", "scale", repair_after_s=15),
+        "LateMountGetsNothing",
+    ),
+    "several voters on one host": Ablation(returning(Targets, "conflict", None), CALM, "OneVoterPerHost"),
+    "zones ignored": Ablation(
+        returning(targets, "_in_zone", 0), directed(machines=4, seconds=15, zoned=1.0), "NoZoneHoldsAMajority"
+    ),
+    "silent nodes' zones don't count": Ablation(
+        only_living_zones_count, directed("return_after_replacement", zoned=1.0), "NoZoneHoldsAMajority"
+    ),
+    "several copies onto one node": Ablation(returning(Targets, "is_busy", False), GROWING, "OneCopyAtATime"),
+    "copy onto a full disk": Ablation(
+        setting(targets, "FREE_BYTES_MIN", 0), directed("low_disk", "scale"), "RoomForTheCopy"
+    ),
+    "move to a dead target not cancelled": Ablation(
+        returning(ReplicaFacts, "failure", None), directed("kill_target", machines=3, groups=2), "NothingIsLeftOver"
+    ),
+    "group with a dead initial member not abandoned": Ablation(
+        returning(ReplicaFacts, "failure", None), directed("kill_forming_member", seconds=15), "FullRedundancy"
+    ),
+    "balancing while a group is unhealthy": Ablation(
+        returning(planner, "is_healthy", True),
+        directed("lose_quorum", "reboot", groups=2, machines=3, seconds=40),
+        "BalanceOnlyWhileHealthy",
+    ),
+    "balancing right after a disturbance": Ablation(
+        setting(planner, "CALM_S", 0.0), GROWING, "BalanceOnlyWhileHealthy"
+    ),
+    "differences of one balanced": Ablation(difference_of_one_balanced, CALM, "DecisionsEnd"),
+    "leadership transfers not spaced": Ablation(
+        returning(Observer, "transferred", None), directed(groups=3, machines=3, repair_after_s=8), "TransfersAreSpaced"
+    ),
+    "new group joins before it has formed": Ablation(returning(scaling, "is_ready", True), CALM, "GroupJoinsComplete"),
+    "gids reused": Ablation(gids_reused, SCALING, "GidIsNeverReused"),
+    "group ends before its shards have migrated": Ablation(
+        returning(scaling, "may_end", True),
+        directed("scale", "power_loss", groups=2, machines=3),
+        "NeededDirectoryStays",
+    ),
+    "absence from a membership taken for removal": Ablation(
+        setting(bookkeeping, "is_removed", lambda membership, number: number not in membership.members),
+        LATE_REPORTS,
+        "VoterIsNeverRetired",
+    ),
+    "cancelled target deleted although it was admitted": Ablation(
+        late_admission_overlooked, directed("late_request", machines=3, groups=2), "NeededDirectoryStays"
+    ),
+    "replaced directory deleted before the group is repaired": Ablation(
+        deleted_before_repair, directed("return_beside_outage", seconds=50), "DeletedOnlyAfterRepair"
+    ),
+}

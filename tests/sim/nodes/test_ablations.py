@@ -1,0 +1,34 @@
+"""The simulation of nodes notices each safety rule that is switched off."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.sim.run import run_seed
+from tests.sim.nodes.ablations import ABLATIONS, SLOW_START
+
+SEEDS = 25
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("rule", ABLATIONS)
+def test_missing_rule_is_noticed(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    ablation = ABLATIONS[rule]
+    ablation.patch(monkeypatch)
+    violations: list[str] = []
+    for seed in sorted(range(1, SEEDS + 1), key=lambda seed: seed != ablation.seed):
+        violations += run_seed(seed, ablation.scenario).violations
+        if any(f"{ablation.invariant}: " in text for text in violations):
+            print(f"noticed with seed {seed}")
+            return
+    pytest.fail(f"no violation of {ablation.invariant} in {SEEDS} seeds; others: {violations}")
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("rule", ABLATIONS)
+def test_same_seed_passes_with_the_rule(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if ABLATIONS[rule].invariant == "CommandsEnd":
+        SLOW_START(monkeypatch)
+    report = run_seed(ABLATIONS[rule].seed, ABLATIONS[rule].scenario)
+    assert report.passed, report.violations
