@@ -386,8 +386,8 @@ class DaemonProcess(Process):
         )
         try:
             await daemon.start()
-        except StorageError as error:
-            self._fatal(last_words(self.options.name, error))
+        except StorageError as refusal:
+            self._fatal(last_words(self.options.name, refusal))
         except OSError as error:
             self._fatal(f"{self.options.name}: {error}")
         self.started = True

@@ -156,6 +156,8 @@ class Observer:
             if status.leader is None or status.term < term:
                 continue
             membership = Membership.decode(status.leader.membership)
+            if is_outdated(membership, replicas):
+                continue
             members = []
             for number in membership.members:
                 seat, store = membership.seat_of(number), membership.store_of(number) or b""
@@ -193,6 +195,11 @@ def too_many_silent(nodes: Sequence[NodeFacts]) -> bool:
     counted = [each for each in nodes if each.node.state is not NodeState.DEAD]
     silent = {each.node.address for each in counted if each.is_silent and each.node.state is NodeState.ACTIVE}
     return 3 * len(silent) > len({each.node.address for each in counted})
+
+
+def is_outdated(membership: Membership, replicas: Sequence[ReplicaFacts]) -> bool:
+    """Whether the table knows a later member. A delayed report would have the replaced voter replaced again."""
+    return any(each.assignment.number > membership.given for each in replicas)
 
 
 def _is_new(state: GroupState, assignment: Assignment) -> bool:

@@ -123,13 +123,15 @@ def late_reports(stage: Stage) -> Script:
 
 @script
 def lose_quorum(stage: Stage) -> Script:
-    """A follower stops, and a second one a little later. Long after, they return in the opposite order."""
+    """A follower stops, and a second one a little later. A machine is added. They return in the opposite order."""
     gid = stage.pick(stage.cluster.census.joined)
     if gid and len(replicas := _replicas_of(stage, GroupId(SHARDKV, gid))) == 3:
         release_first = stage.hold_down(replicas[0])
         yield 3.0
         release_second = stage.hold_down(replicas[1])
-        yield LONG_S
+        yield LONG_S / 2
+        yield from add_machine(stage)
+        yield LONG_S / 2
         release_second()
         yield 5.0
         release_first()

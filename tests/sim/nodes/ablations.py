@@ -166,6 +166,12 @@ def gids_reused(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ShardMapMachine, "known_groups", [])
 
 
+def absence_is_removal(patch: pytest.MonkeyPatch) -> None:
+    """The observer already discards a membership that is older than a voter of the table."""
+    patch.setattr(bookkeeping, "is_removed", lambda membership, number: number not in membership.members)
+    patch.setattr(observer, "is_outdated", lambda membership, replicas: False)
+
+
 def late_admission_overlooked(patch: pytest.MonkeyPatch) -> None:
     """A cancelled target that became a voter is revived, and the member ID in its directory keeps it until then."""
     new_voter = bookkeeping._new_voter
@@ -211,7 +217,9 @@ ABLATIONS = {
         both(setting(controller, "NODES_LEVEL", 0), SLOW_START), CALM, "CommandsEnd"
     ),
     "orders not recorded": Ablation(orders_not_recorded, directed("power_all", seconds=15), "FullRedundancy"),
-    "children outlive their node": Ablation(orphans_keep_running, directed("kill_node"), "UnexpectedExit"),
+    "children outlive their node": Ablation(
+        orphans_keep_running, directed("kill_node", seconds=12), "NothingIsLeftOver"
+    ),
     "directory not bound to its address": Ablation(
         directory_has_no_address, directed("clone_machine"), "OneProcessPerStore"
     ),
@@ -265,13 +273,15 @@ ABLATIONS = {
     ),
     "balancing while a group is unhealthy": Ablation(
         returning(planner, "is_healthy", True),
-        directed("lose_quorum", "reboot", groups=2, machines=3, seconds=40),
+        directed("lose_quorum", machines=3, seconds=40),
         "BalanceOnlyWhileHealthy",
     ),
     "balancing right after a disturbance": Ablation(
         setting(planner, "CALM_S", 0.0), GROWING, "BalanceOnlyWhileHealthy"
     ),
-    "differences of one balanced": Ablation(difference_of_one_balanced, CALM, "DecisionsEnd"),
+    "differences of one balanced": Ablation(
+        difference_of_one_balanced, replace(CALM, virtual_seconds=5, liveness_seconds=25), "DecisionsEnd"
+    ),
     "leadership transfers not spaced": Ablation(
         returning(Observer, "transferred", None), directed(groups=3, machines=3, repair_after_s=8), "TransfersAreSpaced"
     ),
@@ -279,13 +289,12 @@ ABLATIONS = {
     "gids reused": Ablation(gids_reused, SCALING, "GidIsNeverReused"),
     "group ends before its shards have migrated": Ablation(
         returning(scaling, "may_end", True),
-        directed("scale", "power_loss", groups=2, machines=3),
+        directed("scale", "lose_quorum", groups=3, machines=3),
         "NeededDirectoryStays",
     ),
-    "absence from a membership taken for removal": Ablation(
-        setting(bookkeeping, "is_removed", lambda membership, number: number not in membership.members),
-        LATE_REPORTS,
-        "VoterIsNeverRetired",
+    "absence from a membership taken for removal": Ablation(absence_is_removal, LATE_REPORTS, "VoterIsNeverRetired"),
+    "outdated membership trusted": Ablation(
+        returning(observer, "is_outdated", False), LATE_REPORTS, "OnlyDamageIsRebuiltAtOnce"
     ),
     "cancelled target deleted although it was admitted": Ablation(
         late_admission_overlooked, directed("late_request", machines=3, groups=2), "NeededDirectoryStays"
