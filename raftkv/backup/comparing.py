@@ -17,6 +17,7 @@ from raftkv.backup.requests import BackupClient
 from raftkv.client.members import Group, View, groups_of
 from raftkv.client.past_owners import look_back
 from raftkv.client.rpc.cluster import bad_reply
+from raftkv.client.status import SEE_NODES
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.sections import section_name
 from raftkv.protocol.backup_messages import BackupOp, DigestState
@@ -47,6 +48,8 @@ class Finding(NamedTuple):
 
 
 Digest = frozenset[Section]
+_REPLACE = "replace this replica"
+_REBUILD = "rebuild this replica, as docs/nodes.md describes"
 
 
 async def verify(client: BackupClient, show: Callable[[Group, int], None] = lambda *_: None) -> list[Finding]:
@@ -99,6 +102,7 @@ class _Attempt:
     ) -> None:
         self._client = client
         self._leader = view.leader_address
+        self._is_managed = view.is_managed
         self._show = show
         self._is_last = is_last
         self._number = client.number_above(max((each.get("halt", 0) for each in view.answers.values()), default=0))
@@ -129,7 +133,7 @@ class _Attempt:
         await self._client.tell(list(self._read_bytes), BackupOp.DROP, self._number)
 
     def findings(self) -> list[Finding]:
-        compared = compare(self._digests)
+        compared = compare(self._digests, self._is_managed)
         if len(compared) == 1 and self._failed:
             reason = "its files are intact, but no other replica could be compared with it"
             compared = [compared[0]._replace(verdict=Verdict.UNVERIFIED, reason=reason)]
@@ -162,7 +166,7 @@ class _Attempt:
                     self._digests[replica] = frozenset(decode_sections(encoded))
                     self._pending.remove(replica)
                 case [DigestState.DAMAGED, str(file), *_]:
-                    self._fail(replica, Verdict.DAMAGED, _damage_text(file))
+                    self._fail(replica, Verdict.DAMAGED, _damage_text(file, self._is_managed))
                 case [DigestState.READING, int(read_bytes), *_]:
                     if read_bytes > self._read_bytes[address]:
                         self._read_bytes[address], progress_s = read_bytes, loop.time()
@@ -189,16 +193,16 @@ def _replicas(group: Group, view: View) -> list[Finding]:
         elif len(answer.get("levels", ())) <= INTEGRITY_LEVEL:
             reason = f"it runs release {answer['version']}; upgrade it to {PRESENT.first[INTEGRITY_LEVEL]} or later"
         elif answer["damaged"]:
-            verdict, reason = Verdict.DAMAGED, _damage_text(answer["damaged"])
+            verdict, reason = Verdict.DAMAGED, _damage_text(answer["damaged"], view.is_managed)
         replicas.append(Finding(f"{group.name}/{member.place}", address, verdict, reason))
     return replicas
 
 
-def _damage_text(file: str) -> str:
-    return f"{file} is damaged; replace this replica"
+def _damage_text(file: str, is_managed: bool) -> str:
+    return f"{file} is damaged; {SEE_NODES if is_managed else _REPLACE}"
 
 
-def compare(digests: Mapping[Finding, Digest]) -> list[Finding]:
+def compare(digests: Mapping[Finding, Digest], is_managed: bool = False) -> list[Finding]:
     """Judge each replica by the digest that more than half of them have. Without such a digest, all differ."""
     counts = Counter(digests.values())
     agreed = next((digest for digest, count in counts.items() if 2 * count > len(digests)), None)
@@ -208,7 +212,9 @@ def compare(digests: Mapping[Finding, Digest]) -> list[Finding]:
             verdict, reason = Verdict.OK, ""
         elif agreed is not None:
             verdict = Verdict.DIFFERS
-            reason = f"it differs from the majority in {_named(digest ^ agreed)}; replace this replica"
+            reason = (
+                f"it differs from the majority in {_named(digest ^ agreed)}; {_REBUILD if is_managed else _REPLACE}"
+            )
         else:
             disputed = frozenset.union(*counts) - frozenset.intersection(*counts)
             verdict, reason = Verdict.DIFFERS, f"no majority agrees on {_named(disputed)}; keep its data directory"

@@ -161,7 +161,9 @@ def _click_command(command: click.Command, path: str, summary: str) -> CommandRo
     context = click.Context(command, info_name=path, help_option_names=["-h", "--help"])
     shown = inspect.cleandoc(command.help or "").replace("\b\n", "")
     params = command.get_params(context)
-    options = tuple(_click_option(param, context) for param in params if isinstance(param, click.Option))
+    options = tuple(
+        _click_option(param, context) for param in params if isinstance(param, click.Option) and not param.hidden
+    )
     words = tuple(_click_words(param.type) for param in params if isinstance(param, click.Argument))
     below: list[CommandRow] = []
     if isinstance(command, click.Group):

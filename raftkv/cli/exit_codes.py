@@ -120,6 +120,10 @@ def describe(error: BaseException, *, controllers: tuple[str, ...] = (), command
     names_address = bool(details.tried) or isinstance(error, errors.Unconfirmed)
     if exit_code_of(error) is ExitCode.UNAVAILABLE and controllers and not names_address:
         text = f"{text} (controllers {', '.join(controllers)})"
+    from raftkv.client.rpc.retry import is_uninitialized
+
+    if is_uninitialized(details.tried):
+        return text
     advice = _advice_if_nothing_listens(details) or _advice(error)
     if command == "Status" and isinstance(error, errors.Unavailable):
         advice = f"{advice}; if the controllers' disks are lost, see docs/recovery.md".removeprefix("; ")

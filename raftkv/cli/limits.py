@@ -322,10 +322,30 @@ _USERS = (
         "the cluster requires a user and a secret",
     ),
 )
+_NODES = (
+    Limit("protocol.node_records.NODES_MAX", "nodes (`raftkv node`) per cluster", "a cluster has at most"),
+    Limit("protocol.node_records.SLOTS_MAX", "replicas per node, besides a controller", "a node runs at most"),
+    Limit(
+        "protocol.node_records.NODE_PORTS",
+        "ports that a node uses, from that of its address; two nodes on one host can't share any",
+        "overlap; a node uses",
+    ),
+    Limit(
+        "machines.nodes.operations.REPAIR_AFTER_MS_MAX",
+        "repair delay (`Repair --after`) in milliseconds, which is 30 days",
+        "the repair delay must be from",
+    ),
+    Limit(
+        "machines.nodes.table.DECISIONS_MAX",
+        "decisions that `Nodes -o json` lists",
+        f"{NO_ERROR}older ones are only in the controllers' logs",
+    ),
+)
 SECTIONS = {
     "Data": _DATA,
     "Transactions": _TRANSACTIONS,
     "Users": _USERS,
+    "Nodes": _NODES,
     "Per daemon": _DAEMON,
     "Redis clients": _REDIS,
 }

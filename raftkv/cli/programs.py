@@ -108,6 +108,8 @@ _EXAMPLES = {
     ),
     "raftkv-ctl": (
         "raftkv-ctl status",
+        "raftkv-ctl nodes",
+        "raftkv-ctl scale 4",
         "raftkv-ctl query -o json",
         "raftkv-ctl join 3:10.0.0.7:7100,10.0.0.8:7100,10.0.0.9:7100",
         "raftkv-ctl leave 3",

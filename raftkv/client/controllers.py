@@ -60,6 +60,7 @@ from raftkv.protocol.errors import (
     Malformed,
     NoSuchGroup,
     NotAuthenticated,
+    NotLeader,
     RaftKVError,
     StatusWithheld,
     Unavailable,
@@ -295,6 +296,11 @@ class Controllers:
         call = self._cluster.call("query")
         return dict((await self._cluster.router.fetch(call, LATEST)).locations)
 
+    async def controller_addresses(self) -> tuple[str, ...]:
+        """Return the controllers' current addresses. The given ones may be outdated, or nodes that only redirect."""
+        call = self._cluster.call("query")
+        return (await self._cluster.router.fetch(call, LATEST)).controllers or tuple(self._cluster.addresses)
+
     async def status(self) -> dict[str, Status | RaftKVError]:
         """Return each controller's status by address, or the error for a controller that doesn't respond."""
 
@@ -304,9 +310,15 @@ class Controllers:
             except RaftKVError as error:
                 return error
 
-        addresses = self._cluster.addresses
-        answers = await gather_ordered([one(address) for address in addresses], STATUS_AT_ONCE)
-        return dict(zip(addresses, answers, strict=True))
+        async def ask(addresses: Sequence[str]) -> dict[str, Status | RaftKVError]:
+            answers = await gather_ordered([one(address) for address in addresses], STATUS_AT_ONCE)
+            return dict(zip(addresses, answers, strict=True))
+
+        given = await ask(self._cluster.addresses)
+        if any(isinstance(answer, NotLeader) for answer in given.values()):  # a node that runs no controller
+            with contextlib.suppress(Unavailable):
+                return await ask(await self.controller_addresses())
+        return given
 
     async def status_of(self, address: str) -> Status:
         """Return the status of the daemon at `address`, whatever its role.

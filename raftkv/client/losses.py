@@ -186,6 +186,9 @@ async def _check_gone(client: Asked, role: str, groups: Mapping[int, Sequence[st
         then = "if you accept losing its data"
         if role == "shardkv":
             then = "and save its data with `raftkv salvage` for `raftkv-ctl Restore --shards`; see docs/recovery.md"
+        status = await status_unless_dead(client, address)
+        if status is not None and "node_directory" in status:
+            then = f"(create the file {status['node_directory']}.down in its node's --data-dir) {then}"
         raise BadRequest(
             f"{name} responds at {address}, so its disks are not all lost; restart a majority of its replicas, or stop "
             f"this replica too {then}"

@@ -10,7 +10,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from raftkv.client.status import STATUS_TIMEOUT_S, UNFORMED, Poller, StatusSource, leader_address, leader_of, responding
+from raftkv.client.status import (
+    STATUS_TIMEOUT_S,
+    UNFORMED,
+    Poller,
+    StatusSource,
+    is_managed,
+    leader_address,
+    leader_of,
+    responding,
+)
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import RaftKVError
 
@@ -116,6 +125,11 @@ class View(NamedTuple):
         return leader_of(self.answers)
 
     @property
+    def is_managed(self) -> bool:
+        """Whether nodes run this group. False if no replica has responded."""
+        return is_managed(self.answers)
+
+    @property
     def members(self) -> Members | None:
         """The members as the leader knows them, or else the replica with the newest membership.
 
@@ -215,8 +229,9 @@ async def look(client: Asked, addresses: Iterable[str]) -> View:
     replica has an old user table or another cluster key, and is listed in `refusals`.
     """
     poller = Poller(client.status_of, STATUS_TIMEOUT_S)
-    answers = responding(await poller.poll(addresses))
-    asked = {*addresses, *(answer["address"] for answer in answers.values())}
+    polled = await poller.poll_group(client, addresses)
+    answers = responding(polled)
+    asked = {*polled, *(answer["address"] for answer in answers.values())}
     named = dict.fromkeys(member.address for answer in answers.values() for member in members_of(answer).members)
     answers |= responding(await poller.poll(address for address in named if address not in asked))
     view = View(answers, poller.refusals)

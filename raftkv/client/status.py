@@ -7,16 +7,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
-from raftkv.protocol.errors import Denied, HandshakeRefused, NotAuthenticated, RaftKVError
+from raftkv.protocol.errors import Denied, HandshakeRefused, NotAuthenticated, NotLeader, RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.protocol.status import StatusReply
 
 STATUS_TIMEOUT_S = 3.0
 """How long a replica may take to respond before it counts as down."""
+SEE_NODES = "`raftkv-ctl Nodes` shows what repair is waiting for"
+"""The advice about a replica that a node runs."""
 UNFORMED = "unformed"
 """The state of a daemon that belongs to no group yet."""
 
@@ -29,6 +31,7 @@ class StatusSource(Protocol):
     """The part of `Controllers` that is used here."""
 
     async def status_of(self, address: str) -> Mapping[str, Any]: ...
+    async def controller_addresses(self) -> Sequence[str]: ...
 
 
 async def read_status(client: StatusSource, address: str) -> StatusReply:
@@ -40,7 +43,7 @@ class Poller:
     """Polls daemons with `request`, which is a client's `status_of` or `health_of`.
 
     It records, by address, the errors of daemons that are running but reject this client: NotAuthenticated and Denied
-    in `refusals`, and other failed handshakes in `handshake_errors`.
+    in `refusals`, and other failed handshakes in `handshake_errors`. `redirectors` are nodes without a controller.
     """
 
     def __init__(self, request: Callable[[str], Awaitable[Mapping[str, Any]]], timeout_s: float | None) -> None:
@@ -48,6 +51,7 @@ class Poller:
         self._timeout_s = timeout_s
         self.refusals: dict[str, RaftKVError] = {}
         self.handshake_errors: dict[str, HandshakeRefused] = {}
+        self.redirectors: set[str] = set()
 
     async def poll(self, addresses: Iterable[str]) -> dict[str, StatusReply | None]:
         """Poll all addresses concurrently. The status is None if a daemon fails, refuses the client or times out."""
@@ -62,6 +66,18 @@ class Poller:
         wanted = tuple(addresses)
         return dict(zip(wanted, await asyncio.gather(*map(one, wanted)), strict=True))
 
+    async def poll_group(self, client: StatusSource, addresses: Iterable[str]) -> dict[str, StatusReply | None]:
+        """Like `poll`, for the addresses of one group. Use it for the controllers' addresses that a user has given.
+
+        Those may be nodes that only redirect, and they are omitted. If no other address responds then, the current
+        controllers are polled instead. Raise RaftKVError if those can't be found.
+        """
+        polled = await self.poll(addresses)
+        answers = {address: answer for address, answer in polled.items() if answer or address not in self.redirectors}
+        if len(answers) < len(polled) and not any(answers.values()):
+            return await self.poll(await client.controller_addresses())
+        return answers
+
     async def poll_one(self, address: str) -> StatusReply | None:
         """Return a daemon's status, or None if it fails or times out. NotAuthenticated and Denied are raised."""
         try:
@@ -71,6 +87,9 @@ class Poller:
             raise
         except HandshakeRefused as error:
             self.handshake_errors[address] = error
+            return None
+        except NotLeader:  # every daemon answers for itself
+            self.redirectors.add(address)
             return None
         except (RaftKVError, OSError, TimeoutError):
             return None
@@ -94,6 +113,11 @@ async def poll_status(
 def responding(answers: Answers) -> dict[str, StatusReply]:
     """Return the statuses of the daemons that responded."""
     return {address: answer for address, answer in answers.items() if answer is not None}
+
+
+def is_managed(answers: Answers) -> bool:
+    """Return whether a node runs any of the daemons that responded."""
+    return any(answer and "node_directory" in answer for answer in answers.values())
 
 
 def leader_address(answers: Answers) -> str | None:

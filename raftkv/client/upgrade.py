@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.client.members import Asked, Group, View, groups_of, look
+from raftkv.client.status import SEE_NODES
 from raftkv.protocol.levels import GROUND, too_old
 from raftkv.raft.level import Level
 
@@ -33,6 +34,7 @@ class DaemonRelease(NamedTuple):
     levels: tuple[str, ...] = (GROUND.release,)
     waits_for: str | None = None
     refuses: bool = False
+    is_managed: bool = False
 
     @property
     def group(self) -> str:
@@ -70,7 +72,7 @@ class Releases(NamedTuple):
             if daemon.refuses:
                 found.append(f"{daemon} {REFUSES}: check its log")
             elif daemon.release is None:
-                found.append(f"{daemon} is silent: start it again")
+                found.append(f"{daemon} is silent: {SEE_NODES if daemon.is_managed else 'start it again'}")
             elif len(daemon.levels) <= level.number:
                 found.append(f"{too_old(str(daemon), daemon.release, level)}: restart it with that")
         return found
@@ -110,7 +112,7 @@ async def _of_group(client: Asked, group: Group) -> list[DaemonRelease]:
 
 def _release(place: str, address: str, answer: StatusReply | None, view: View) -> DaemonRelease:
     if answer is None:
-        return DaemonRelease(place, address, refuses=address in view.refusals)
+        return DaemonRelease(place, address, refuses=address in view.refusals, is_managed=view.is_managed)
     levels = tuple(map(str, answer.get("levels", (GROUND.release,))))  # release 0.1.0 says nothing of them
     waits_for = answer.get("level_waits_for")
     return DaemonRelease(place, address, str(answer["version"]), int(answer.get("level", 0)), levels, waits_for)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import PurePath
 from typing import TYPE_CHECKING
 
 from raftkv.protocol.status import HealthReply, MembershipStatus, PeerStatus, RaftStatus, RoleStatus, StatusReply
@@ -66,6 +67,8 @@ class StatusReporter:
         }
         if options.certificate_expiry is not None:
             report["certificate_expiry"] = options.certificate_expiry.unix_s, options.certificate_expiry.what
+        if options.supervision is not None:
+            report["node_directory"] = PurePath(options.data_dir).name
         if replica is None:
             report["waits_for"] = list(peers.bootstrap.missing())
             report["admission"] = peers.bootstrap.admission

@@ -184,6 +184,7 @@ class StatusReply(HealthReply, RaftStatus, ControllerStatus, ShardKvStatus, Coor
     address: str
     redis: str | None  # the Redis gateway's address
     zone: NotRequired[str | None]  # the daemon's --zone; since 0.4.0
+    node_directory: NotRequired[str]  # only if a node runs the daemon: the name of its directory; since 0.4.0
     version: str
     code: NotRequired[str]  # whether the daemon is compiled or interpreted; since 0.2.0
     halt: NotRequired[int]  # the number of the write barrier; since 0.2.0

@@ -35,6 +35,8 @@ def find(paths: Sequence[Path]) -> list[Path]:
         if not below:
             names = os.listdir(path)  # noqa: PTH208
             what = "is not a data directory and contains none" if names else "is empty"
+            if _is_node(path):
+                raise BackupError(f"{path} belongs to a node without replicas: specify other nodes' data directories")
             is_backup = "reading.lock" in names
             advice = "restore a backup with `raftkv-ctl restore`" if is_backup else "specify a daemon's --data-dir"
             raise BackupError(f"{path} {what}: {advice}")
@@ -42,6 +44,15 @@ def find(paths: Sequence[Path]) -> list[Path]:
             status = directory.stat()
             found.setdefault((status.st_dev, status.st_ino), directory)
     return list(found.values())
+
+
+def _is_node(path: Path) -> bool:
+    return (path / "node").is_file() and (path / "LOCK").exists()
+
+
+def is_on_node(directory: Path) -> bool:
+    """Whether this replica's directory is inside a node's data directory."""
+    return _is_node(directory.absolute().parent)
 
 
 def _walk(path: Path, depth: int) -> Iterator[Path]:
@@ -65,11 +76,15 @@ def locked(disk: Disk, directories: Sequence[Path]) -> Iterator[list[Source]]:
                     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
                     stack.callback(os.close, descriptor)
                     if _is_held(descriptor):
-                        raise BackupError(
-                            f"data directory {directory} is in use: stop its daemon, or specify only the directories "
-                            "of stopped daemons"
-                        )
+                        raise _in_use(directory)
         yield [Source(disk, str(directory), _modified_ms(directory)) for directory in directories]
+
+
+def _in_use(directory: Path) -> BackupError:
+    advice = "stop its daemon, or specify"
+    if is_on_node(directory):
+        advice = f"stop its node, or stop this daemon with the file {directory.absolute()}.down and specify"
+    return BackupError(f"data directory {directory} is in use: {advice} only the directories of stopped daemons")
 
 
 def _is_held(descriptor: int) -> bool:

@@ -51,10 +51,10 @@ def salvage(
       raftkv salvage /var/lib/raftkv /mnt/machine2 --to /backups/salvaged
       raftkv-ctl restore /backups/salvaged             into a new cluster
 
-    Each DATA_DIR is a daemon's --data-dir, or a directory that contains some. They are never modified. The report
-    shows the best directory of each group, the source of each shard, and the transactions that may be partial. Given a
-    majority of each group's directories, no acknowledged write is missing; otherwise the latest writes may be. The logs
-    are replayed in $TMPDIR. See docs/recovery.md.
+    Each DATA_DIR is a daemon's or a node's --data-dir, or a directory that contains some. They are never modified. The
+    report shows the best directory of each group, the source of each shard, and the transactions that may be partial.
+    Given a majority of each group's directories, no acknowledged write is missing; otherwise the latest writes may be.
+    The logs are replayed in $TMPDIR. See docs/recovery.md.
     """
     if target is None and not dry_run:
         raise click.UsageError("specify --to BACKUP_DIR, or --dry-run for the report alone")

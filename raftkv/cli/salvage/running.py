@@ -186,7 +186,10 @@ def _closing_lines(findings: Findings, manifest: Path | None) -> list[str]:
     backup = shlex.quote(f"./{directory}" if directory.startswith("-") else directory)
     users = " --users" if findings.contents.users else ""
     held = findings.shards(Condition.COMPLETE, Condition.STALE, Condition.DAMAGED)
-    step = f"start a new cluster, join its groups, and run `raftkv-ctl restore {backup}{users}`"
+    create = "start a new cluster, join its groups"
+    if all(sources.is_on_node(Path(each.candidate.source.path)) for each in findings.survivors):
+        create = "start nodes with empty data directories, run `raftkv-ctl init`"
+    step = f"{create}, and run `raftkv-ctl restore {backup}{users}`"
     if findings.shards(Condition.OMITTED):
         step = f"declare the group lost, and run `raftkv-ctl restore {backup} --shards {ranges(held)}`"
     where = "" if manifest is None else f"{printable(os.fsencode(manifest))}: "

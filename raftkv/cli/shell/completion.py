@@ -148,6 +148,10 @@ def _argument(table: CommandTable, known: Known, argument: Argument, word: Typed
                 yield Candidate(word.start, str(shard), f"owned by group {gid}" if gid else "unassigned")
     elif argument.completes in ("places", "waiting"):
         yield from _replicas(known, word, is_waiting=argument.completes == "waiting")
+    elif argument.completes == "nodes":
+        yield from (
+            Candidate(word.start, at, state) for at, state in known.nodes.items() if at.encode().startswith(typed)
+        )
     elif argument.completes == "files":
         yield from _files(word, typed)
     elif argument.is_value and typed.startswith(b"@") and not typed.startswith(b"@@") and not word.quote:

@@ -29,6 +29,8 @@ class Known:
         self.shard_map: ShardMap | None = None
         self.members: dict[str, Members] = {}
         """Who belongs to each group and who waits to, by the group's name: 1, controller."""
+        self.nodes: dict[str, str] = {}
+        """The state of each node that the last `Nodes` listed, by address."""
         self._keys: dict[bytes, None] = {}
         self._txids: dict[str, None] = {}
         self._users: dict[bytes, None] = {}

@@ -32,6 +32,7 @@ from prompt_toolkit.utils import is_dumb_terminal
 
 from raftkv.cli.calls import run_call, with_values
 from raftkv.cli.command_table import Call, CommandTable, InTransaction, parse
+from raftkv.cli.commands.admin.node_report import NodeReport
 from raftkv.cli.commands.data.transaction import may_begin
 from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
@@ -388,6 +389,8 @@ class Shell:
             self._known.note_users([result.fields["user"]])
         elif isinstance(result, UserList):
             self._known.note_users(user.name for user in result.users)
+        elif isinstance(result, NodeReport):
+            self._known.nodes = {each.node.address: each.state for each in result.overview.nodes}
         elif isinstance(result, Configuration):
             known = self._known.shard_map
             if known is None or known.num < result.shard_map.num:

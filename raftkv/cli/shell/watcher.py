@@ -159,7 +159,12 @@ class Watcher:
 
     async def _ask(self, addresses: Sequence[str]) -> Answers:
         """Without `monitor`, the answers have no terms and no members. A replica may not know a new user yet."""
-        return await Poller(self._client.health_of, LEADER_TIMEOUT_S).poll(addresses)
+        from raftkv.protocol.errors import RaftKVError
+
+        try:
+            return await Poller(self._client.health_of, LEADER_TIMEOUT_S).poll_group(self._client, addresses)
+        except RaftKVError:  # `_follow_map` reports that
+            return {}
 
 
 def leader_among(answers: Answers) -> tuple[str | None, int]:

@@ -15,13 +15,15 @@ from typing import TYPE_CHECKING, Any, cast
 from raftkv.cli.commands.admin.replica_health import replicas_of
 from raftkv.cli.commands.admin.status import cluster_health
 from raftkv.cli.output.results import ClusterHealth
+from raftkv.client.nodes import overview
 from raftkv.client.shard_load import ShardLoad, loads_between
-from raftkv.client.status import Answers, leaders_of, poll_status, read_status
+from raftkv.client.status import Answers, is_managed, leaders_of, poll_status, read_status
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
+    from raftkv.protocol.node_messages import Overview
     from raftkv.protocol.status import StatusReply
 
 POLL_TIMEOUT_S = 1.0
@@ -55,6 +57,7 @@ class Sample:
     latencies_s: Mapping[str, float] = field(default_factory=dict)  # by address, of those that answered
     load: Load = Load()
     answers: Answers = field(default_factory=dict)
+    nodes: Overview | str | None = None  # a text says why they are unknown; None on a cluster without nodes
 
     def committed(self) -> dict[Group, int]:
         """Return how far the log of each group is committed: the highest commit index of its replicas."""
@@ -117,7 +120,19 @@ class Watch:
         self._map, self._coordinators = recorder.map, coordinators or self._coordinators
         health = replace(health, replicas=replicas, problems=problems, notices=notices)
         now_s = asyncio.get_running_loop().time()
-        return Sample(now_s, health, recorder.latencies_s, _load(recorder.answers), recorder.answers)
+        nodes = await self._nodes(recorder.answers)
+        return Sample(now_s, health, recorder.latencies_s, _load(recorder.answers), recorder.answers, nodes)
+
+    async def _nodes(self, answers: Answers) -> Overview | str | None:
+        if not is_managed(answers):
+            return None
+        try:
+            async with asyncio.timeout(self._poll_timeout_s):
+                return await overview(self._client)
+        except TimeoutError:
+            return "no leader of the controllers responds"
+        except RaftKVError as error:
+            return str(error)
 
 
 class _Recorder:

@@ -49,7 +49,7 @@ ENDING_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 @tls_options
 @credential_options
 def top(**options: Any) -> int:
-    """Monitor a cluster: leaders, terms, lag, rates, shards, migrations, transactions.
+    """Monitor a cluster: nodes, leaders, terms, lag, rates, shards, migrations, transactions.
 
     \b
       raftkv top

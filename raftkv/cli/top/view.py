@@ -12,6 +12,7 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
+from raftkv.cli.commands.admin.node_report import cells_of, needed_columns, summary
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.migration_progress import summary_lines
@@ -19,6 +20,7 @@ from raftkv.cli.output.results import MoveHealth, ReplicaHealth, count
 from raftkv.cli.top.poll import Group, Sample, rates, shard_loads
 from raftkv.client.shard_load import ShardLoad
 from raftkv.client.status import UNFORMED
+from raftkv.protocol.node_messages import Overview
 
 SORTS = ("group", "state", "lag", "rate", "ms")
 KEYS = "q quit  ? help  s sort  p pause  + - interval  ↑ ↓ scroll"
@@ -43,6 +45,7 @@ Columns
   READS/S   keys read per second; WRITES/S likewise
   LOAD      both together, relative to the busiest group or shard"""
 BUSIEST_SHARDS = 5
+WAITS_SHOWN = 3
 BAR_COLUMNS = 10
 LAG_MANY = 1000
 """A replica that is this many entries behind its leader is shown in yellow."""
@@ -132,6 +135,8 @@ def body(before: Sample | None, now: Sample, view: View) -> RenderableType:
     """Return what stands between head and foot: problems, tables, transactions and locks."""
     speed = rates(before, now)
     parts: list[RenderableType] = [_Problems(now.health.problems, view), Text()] if now.health.problems else []
+    if now.nodes is not None:
+        parts += [*_nodes(now.nodes, view), Text()]
     loads = shard_loads(before, now)
     parts += [_replicas(now, speed, view), Text(), _shards(now, speed, loads, view)]
     if now.health.moves:
@@ -160,7 +165,7 @@ class _Problems:
         lines = list(text.wrap(console, options.max_width))
         most = max(2, self.view.lines // 6)
         if len(lines) > most and not self.view.all_problems:
-            how = "press a to show all" if self.view.keys else "`raftkv-ctl status` shows all"
+            how = _how_to_see_all("status", self.view)
             lines[most - 1 :] = [Text(f"… {len(lines) - most + 1} more lines: {how}", "red")]
         yield from lines
 
@@ -183,6 +188,25 @@ _GIVE_WAY = ("ADDRESS", "WAITS FOR", "WHICH")
 
 NARROW = 72
 """A screen with fewer columns doesn't show all numbers of a replica."""
+
+
+def _nodes(overview: Overview | str, view: View) -> list[RenderableType]:
+    """Return the table of nodes, their summary, and what the reconciler is waiting for."""
+    if isinstance(overview, str):
+        return [Text(f"nodes: unknown: {one_line(overview)}", "yellow")]
+    names = [name for name in needed_columns(overview) if name != "MEMBERS"]
+    table = _table(*names, numbers=("FREE", "REPLICAS", "LEADERS"))
+    for node in overview.nodes:
+        colour, cells = {"up": "", "silent": "bold red", "dead": "bold red"}.get(node.state, "yellow"), cells_of(node)
+        table.add_row(*(Text(cells[name], colour if name == "STATE" else "") for name in names))
+    waits = [f"WAITING: {one_line(wait)}" for wait in overview.waits]
+    if len(waits) > WAITS_SHOWN and not view.all_problems:
+        waits[WAITS_SHOWN - 1 :] = [f"… {len(waits) - WAITS_SHOWN + 1} more: {_how_to_see_all('nodes', view)}"]
+    return [table, Text(summary(overview)), *(Text(wait, "yellow") for wait in waits)]
+
+
+def _how_to_see_all(command: str, view: View) -> str:
+    return "press a to show all" if view.keys else f"`raftkv-ctl {command}` shows all"
 
 
 def _replicas(now: Sample, speed: Mapping[Group, float], view: View) -> Table:

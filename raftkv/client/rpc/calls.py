@@ -158,7 +158,10 @@ class Caller:
             except RaftKVError as error:
                 self._note_failure(replicas, address, error, loop.time(), relayed=relayed)
                 step = call.judge(error, address)
-                if call.denial is not None and address in call.unreached:
+                if call.denial is not None and self._redirects_to_refusal(call, address, error):
+                    call.refused.add(address)
+                    _raise_if_all_refuse(call, replicas, call.denial)
+                elif call.denial is not None and address in call.unreached:
                     _raise_if_all_refuse(call, replicas, call.denial)
             else:
                 call.in_flight = False
@@ -207,6 +210,12 @@ class Caller:
             replicas.not_leader(address, None, now)
         elif error.final and not relayed:
             replicas.answered(address)
+
+    def _redirects_to_refusal(self, call: Call, address: str, error: RaftKVError) -> bool:
+        """Whether a node without a controller, which can't check logins, names a leader that has refused the client."""
+        channel = self.pool.ready(address)
+        is_redirector = channel is not None and not channel.server_hello.store_id
+        return is_redirector and isinstance(error, NotLeader) and error.leader_address in call.refused
 
     def _note_refusal(self, call: Call, replicas: Replicas, address: str, error: HandshakeRefused, now: float) -> None:
         """Record that the wrong node answers at this address, or that it refuses the client's TLS or login.

@@ -276,6 +276,9 @@ class Call:
             return self.judge_final(self.revocation)
         tried = tuple(self.tried.values())
         advice = ""
+        if not self.may_have_applied and is_uninitialized(tried):
+            problem = f"{tried[0].ending} once all nodes in --join are running (tried {', '.join(self.tried)})"
+            return Timeout(f"{self.what}: {problem}", details=self._details(problem)._replace(tried=tried))
         if self.silent_gid:
             problem, sought = f"no replica of group {self.silent_gid} answered", "replicas"
             advice = ": start a majority of them again"
@@ -291,6 +294,13 @@ class Call:
 
     def _details(self, problem: str) -> Details:
         return Details(self.command, self.key, problem)
+
+
+def is_uninitialized(tried: tuple[Tried, ...]) -> bool:
+    """Whether all addresses are nodes that wait for `init`. One such node may just have lost its disk."""
+    from raftkv.protocol.node_messages import NOT_INITIALIZED
+
+    return bool(tried) and all(one.ending == NOT_INITIALIZED for one in tried)
 
 
 def brief(error: RaftKVError) -> str:

@@ -14,6 +14,7 @@ open_transactions  Txns
 hot, slow, clients Hot, Slow and Clients
 members            Replace, Add, Remove and Lead
 nodes              Init, Nodes, Scale, Decommission and Repair; nodes_table has their entries, node_report the output
+node_notes         what Lead, Join and Leave add on a cluster of nodes
 upgrade            Upgrade
 verify             Verify
 backup, restore    Backup and Restore; backup_table has their entries

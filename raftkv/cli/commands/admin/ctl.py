@@ -32,12 +32,15 @@ async def join(session: Session, call: Call) -> Result:
     """Add groups to the shard map, so that shards migrate to them. Their addresses are checked first."""
     groups = parse_groups(call.words)
     from raftkv.cli.commands.admin.join_check import check_join, imbalance_of
+    from raftkv.cli.commands.admin.node_notes import note_scale, policy_of
     from raftkv.cli.commands.admin.redundancy import warn_after_change
 
     client = session.controllers(call.options)
     timeout_s = session.timeout_s(call.options)
     silent, omitted, placement = await check_join(client, session.settings.controllers, groups, timeout_s)
+    policy = await policy_of(session, call.options)
     config = await client.join(groups)
+    await note_scale(session, call.options, policy, config)
     if omitted:
         note(
             f"{session.settings.program}: joined, but the shard map omits the group's replicas at "
@@ -59,6 +62,8 @@ async def leave(session: Session, call: Call) -> Result:
 
     --force removes even the last group, with all data. --lost declares groups lost after their disks are gone.
     """
+    from raftkv.cli.commands.admin.node_notes import note_scale, policy_of
+
     if call.options.get("lost"):
         if call.options.get("force"):
             raise UsageError(
@@ -66,13 +71,15 @@ async def leave(session: Session, call: Call) -> Result:
             )
         from raftkv.cli.commands.admin.losses import declare_lost
 
+        policy = await policy_of(session, call.options)
         config, shards = await declare_lost(session, call)
+        await note_scale(session, call.options, policy, config)
         return Done({"config": config}) if shards is None else await _finish(session, call, config, also=shards)
     gids, force = parse_gids(call.words), bool(call.options.get("force"))
     from raftkv.protocol.errors import NoSuchGroup
 
     client = session.controllers(call.options)
-    before = await client.query() if force else None
+    before, policy = await client.query() if force else None, await policy_of(session, call.options)
     try:
         config = await client.leave(gids, force=force)
     except NoSuchGroup as error:
@@ -84,6 +91,7 @@ async def leave(session: Session, call: Call) -> Result:
     if before is not None and not before.groups.keys() - set(gids):
         lost = ranges([shard for shard, gid in enumerate(before.owners) if gid])
         note(f"{session.settings.program}: shards {lost} were declared lost, with all their data")
+    await note_scale(session, call.options, policy, config)
     return await _finish(session, call, config)
 
 
@@ -270,7 +278,8 @@ _REPLICA = Argument("GROUP/ID", completes="places")
 _MEMBERS = (
     "GROUP is a group ID, controller or coordinator; ID is the replica ID. The membership change is refused if it\n"
     "could leave the group without a quorum. Once started, it continues automatically, even if the leader changes.\n"
-    "Run the same command to resume waiting. --timeout limits the time without progress."
+    "Run the same command to resume waiting. --timeout limits the time without progress.\n"
+    "Refused for a group that nodes run: use Decommission or Scale."
 )
 _WAITS = "Waits until the migrated shards are served by their new owners. --timeout limits the time without progress."
 
@@ -300,7 +309,8 @@ COMMANDS = (
         _WAITS
         + "\nThe last group can leave only if it is empty. If it is lost, --force removes it and abandons all data;"
         + "\nthis is refused while any of its replicas responds."
-        + "\nWith --lost, GID may also be coordinator, or coordinator-3 for one of several coordinator groups.",
+        + "\nWith --lost, GID may also be coordinator, or coordinator-3 for one of several coordinator groups."
+        + "\nIf nodes run the group, the scale decreases by one, and they delete its replicas afterwards.",
         ("Leave 2", "Leave 2,3", "Leave 2 --lost", "Leave coordinator --lost", "Leave 2 --force --yes"),
         danger="don't stop a group's replicas before Leave returns: until then they hold its data",
         writes=True,
@@ -386,6 +396,7 @@ COMMANDS = (
         "transfer a group's leadership to a replica",
         lead,
         (_REPLICA,),
+        details="On a cluster of nodes, leader balancing may move the leadership again, unless repair is off.",
         examples=("Lead 1/2",),
         writes=True,
         topic="Replicas",

@@ -16,6 +16,7 @@ from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.results import count
 from raftkv.client.members import Group
 from raftkv.client.status import Poller, responding
+from raftkv.client.tasks import gather_ordered
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
@@ -44,9 +45,12 @@ async def check_join(
     client.
     """
     joining = [(gid, address) for gid, addresses in groups.items() for address in addresses]
-    polled = list(dict.fromkeys([*controllers, *(address for _, address in joining)]))
     poller = Poller(client.status_of, min(timeout_s, CHECK_TIMEOUT_S))
-    answers = responding(await poller.poll(polled))
+    controllers_polled, joining_polled = await gather_ordered(
+        [poller.poll_group(client, controllers), poller.poll(address for _, address in joining)], 2
+    )
+    controllers, polled = list(controllers_polled), controllers_polled | joining_polled
+    answers = responding(polled)
     has_controller = any(address in answers or address in poller.handshake_errors for address in controllers)
     for address in polled:  # one controller may have an old user table
         if address in poller.refusals and (address not in controllers or not has_controller):
@@ -59,6 +63,8 @@ async def check_join(
     for gid, address in joining:
         if address in poller.handshake_errors:
             raise _rejected(gid, address, str(poller.handshake_errors[address]))
+        if address in poller.redirectors:
+            raise _rejected(gid, address, "it is a node; add groups on nodes with `raftkv-ctl Scale`")
         answer = answers.get(address)
         if answer is None:
             silent.append(address)

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.cli.command_table import Call
+from raftkv.cli.commands.admin.node_notes import warn_of_balancing
 from raftkv.cli.commands.admin.redundancy import Voter, voter, voters_of, warn_after_change
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_of
@@ -19,13 +20,13 @@ from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Result, count
 from raftkv.cli.words import show_word
 from raftkv.client.members import Group, Members, View, groups_of, look
-from raftkv.client.status import STATUS_TIMEOUT_S, UNFORMED, Poller
+from raftkv.client.status import SEE_NODES, STATUS_TIMEOUT_S, UNFORMED, Poller
 from raftkv.machines.placement import failures_tolerated
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, OutcomeUnknown, Unavailable
 from raftkv.protocol.levels import MEMBERS_LEVEL
 from raftkv.protocol.limits import REPLICA_MAX
-from raftkv.protocol.member_messages import MemberOp
+from raftkv.protocol.member_messages import MANAGED, MemberOp
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -120,6 +121,8 @@ async def _lead(session: Session, what: str, target: ReplicaName, options: Mappi
             leader = view.leader
             _check_intact(what, target, view)
             if leader is not None and leader["replica"] == target.id:
+                if view.is_managed:
+                    await warn_of_balancing(session, options)
                 return Done({"replica": str(target), "addr": str(leader["address"])})
             if view.members is not None and not view.members.at(target.id):
                 raise LocalFailure(f"{what}: {_no_such_replica(group, target, view.members)}")
@@ -285,11 +288,13 @@ async def find_group(client: Controllers, controllers: tuple[str, ...], what: st
 
 
 async def _with_leader(client: Controllers, what: str, group: Group, timeout_s: float) -> View:
-    """Poll a group's replicas until one of them is the leader. Raises LocalFailure after `timeout_s`."""
+    """Poll a group's replicas until one is the leader. Raises LocalFailure after `timeout_s`, or if nodes run it."""
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_s
     while True:
         view = await look(client, group.addresses)
+        if view.is_managed:
+            raise LocalFailure(f"{what}: {MANAGED}")
         if view.leader is not None:
             return view
         if loop.time() > deadline_s:
@@ -382,6 +387,8 @@ def _check_intact(what: str, target: ReplicaName, view: View, address: str | Non
         return
     if members.voters == 1:
         advice = "it has the only copy, so keep its data directory, and see docs/recovery.md"
+    elif view.is_managed:
+        advice = SEE_NODES
     elif len(set(view.living) - {present[-1]}) < members.quorum:
         advice = (
             "its group needs it for a majority, so start a daemon with an empty data directory at another address, "
@@ -443,6 +450,9 @@ def _without_leader(what: str, group: Group, view: View) -> LocalFailure:
         answer = "respond" if len(view.living) > 1 else "responds"
         text = f"of the {count(members.voters, 'voting replica')} of {group}, {who} {answer}"
         text += f", but the group needs a quorum of {members.quorum}"
+    if view.is_managed:
+        advice = "`raftkv-ctl Nodes` shows which nodes to restart; if their disks are lost, see docs/recovery.md"
+        return LocalFailure(f"{what}: {text}: {advice}", ExitCode.UNAVAILABLE)
     text += ": restart the others with their existing data directories"
     if group.role == "shardkv":
         text += (

@@ -15,7 +15,8 @@ from raftkv.cli.commands.admin.shard_health import move_of
 from raftkv.cli.commands.progress import progress, shows_progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, exit_code_of
 from raftkv.cli.output.results import MoveHealth, count
-from raftkv.client.status import UNFORMED, leaders_of, poll_status
+from raftkv.client.status import UNFORMED, Poller, leaders_of, poll_status
+from raftkv.client.tasks import gather_ordered
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
@@ -99,7 +100,12 @@ async def wait_for_level(
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + min(timeout_s, UPGRADE_WAIT_S)
     while True:
-        answers = await poll_status(client, dict.fromkeys((*controllers, *addresses)), min(timeout_s, POLL_TIMEOUT_S))
+        poller = Poller(client.status_of, min(timeout_s, POLL_TIMEOUT_S))
+        of_controllers, of_groups = await gather_ordered(
+            [poller.poll_group(client, controllers), poller.poll(addresses)], 2
+        )
+        poller.raise_refusal()
+        answers = of_controllers | of_groups
         members = {address: answer for address, answer in answers.items() if answer and answer["state"] != UNFORMED}
         levels = {address: int(answer.get("level", 0)) for address, answer in members.items()}
         behind = [address for address in addresses if address in levels and levels[address] < max(levels.values())]

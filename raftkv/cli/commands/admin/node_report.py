@@ -1,7 +1,8 @@
-"""The output of `raftkv-ctl Nodes`."""
+"""The output of `raftkv-ctl Nodes`. `raftkv top` shares its cells."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -14,25 +15,28 @@ from raftkv.protocol.node_messages import NodeSummary, Overview, ReplicaSummary
 from raftkv.protocol.node_records import GroupState
 
 DECISIONS_SHOWN = 5
+COLUMNS = ("NODE", "ID", "ZONE", "STATE", "RELEASE", "FREE", "REPLICAS", "LEADERS", "MEMBERS")
 
 
 @dataclass(frozen=True, slots=True)
 class NodeReport(Survey):
     overview: Overview
 
-    def lines(self) -> list[str]:
+    def lines(self, is_terminal: bool = False) -> list[str]:
         overview = self.overview
-        header = ["NODE", "ID", "ZONE", "STATE", "RELEASE", "FREE", "REPLICAS", "LEADERS", "MEMBERS"]
+        header = needed_columns(overview) if is_terminal else COLUMNS
+        rows = [[cells[name] for name in header] for cells in map(cells_of, overview.nodes)]
+        decisions = [
+            f"{age_text(max(0, overview.time_ms - each.time_ms))} ago: {each.reason}"
+            for each in overview.decisions[-DECISIONS_SHOWN:]
+        ]
         sentences = [
-            *(
-                f"{age_text(overview.time_ms - each.time_ms)} ago: {each.reason}"
-                for each in overview.decisions[-DECISIONS_SHOWN:]
-            ),
+            *(["Latest decisions:", *(f"  {each}" for each in decisions), ""] if decisions else []),
             *(f"NOTE: {each.node}: {note}" for each in overview.nodes for note in _notes(each)),
             *(f"WAITING: {wait}" for wait in overview.waits),
             summary(overview),
         ]
-        return [*table(header, [_row(each) for each in overview.nodes]), "", *map(Paragraph, map(one_line, sentences))]
+        return [*table(header, rows), "", *map(Paragraph, map(one_line, sentences))]
 
     def json(self) -> Mapping[str, Any]:
         overview, policy = self.overview, self.overview.policy
@@ -61,14 +65,37 @@ def repair_state(overview: Overview) -> str:
 def summary(overview: Overview) -> str:
     """Return one line on the nodes, the scale, redundancy and repair."""
     policy = overview.policy
-    up = sum(each.state == "up" for each in overview.nodes)
+    up = sum(bool(each.release) for each in overview.nodes)  # a leaving node may be up, too
     degraded = sum(each.healthy < policy.replicas for each in overview.groups if each.state is not GroupState.FORMING)
     redundancy = f"{count(degraded, 'group')} degraded" if degraded else "all replicas healthy"
-    delay = f" after {age_text(policy.repair_after_ms)}" if repair_state(overview) == "on" else ""
+    delay = f" after {_delay_text(policy.repair_after_ms)}" if repair_state(overview) == "on" else ""
     return (
         f"{up} of {count(len(overview.nodes), 'node')} up; scale {policy.groups}, {count(policy.replicas, 'replica')} "
         f"per group; {redundancy}; repair {repair_state(overview)}{delay}"
     )
+
+
+def _delay_text(delay_ms: int) -> str:
+    """Format a duration as it is typed: `5m`, not `5m00s`."""
+    return re.sub(r"(?<=[a-z])00[a-z]$", "", age_text(delay_ms))
+
+
+def _capacity_text(size_bytes: int) -> str:
+    for unit, unit_bytes in (("TB", 10**12), ("GB", 10**9)):
+        if size_bytes >= unit_bytes:
+            return f"{size_bytes / unit_bytes:.1f} {unit}"
+    return size_text(size_bytes)
+
+
+def needed_columns(overview: Overview) -> tuple[str, ...]:
+    """Return the columns that tell these nodes apart, so that the table fits a terminal."""
+    nodes = overview.nodes
+    is_needed = {
+        "ID": len({each.node.address for each in nodes}) < len(nodes),
+        "ZONE": any(each.node.zone for each in nodes),
+        "RELEASE": len({each.release for each in nodes if each.release}) > 1,
+    }
+    return tuple(name for name in COLUMNS if is_needed.get(name, True))
 
 
 def members(node: NodeSummary) -> list[ReplicaSummary]:
@@ -80,20 +107,21 @@ def leaders(node: NodeSummary) -> int:
     return sum(replica.state == "leader" for replica in node.replicas)
 
 
-def _row(node: NodeSummary) -> list[str]:
+def cells_of(node: NodeSummary) -> dict[str, str]:
     marks = {"leader": "*", "follower": ""}
     names = [f"{each.group.label}/{each.replica}{marks.get(each.state, f'({each.state})')}" for each in members(node)]
-    return [
+    cells = [
         node.node.address,
         node.node.id.hex(),
         node.node.zone or "-",
         f"silent {age_text(node.silent_ms)}" if node.state == "silent" else node.state,
         one_line(node.release) or "-",
-        size_text(node.free_bytes) if node.release else "-",
+        _capacity_text(node.free_bytes) if node.release else "-",
         str(len(names)),
         str(leaders(node)),
         " ".join(names) or "-",
     ]
+    return dict(zip(COLUMNS, cells, strict=True))
 
 
 def _notes(node: NodeSummary) -> list[str]:

@@ -6,13 +6,14 @@ The controllers do the work, so interrupting a command that waits never undoes a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.arguments import parse_number
 from raftkv.cli.commands.admin.node_report import NodeReport
 from raftkv.cli.commands.progress import progress
-from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, one_line
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Result
 from raftkv.client import nodes as sdk
@@ -26,7 +27,9 @@ if TYPE_CHECKING:
 POLL_S = 0.25
 STALL_S = 120.0
 """How long a command waits without progress. The reconciler needs about a minute to retry a failed move."""
-CONTINUES = "the work continues, and `raftkv-ctl nodes` shows its progress"
+CONTINUES = "the work continues, and `raftkv-ctl Nodes` shows its progress"
+UNKNOWN = "the request may have been committed; `raftkv-ctl Nodes` shows that, and it is safe to run the command again"
+WAITS_SHOWN = 3
 
 
 async def init(session: Session, call: Call) -> Result:
@@ -34,15 +37,16 @@ async def init(session: Session, call: Call) -> Result:
     given = {
         name: call.options[name] for name in ("groups", "replicas", "shards") if call.options.get(name) is not None
     }
-    session.interrupt_advice = "run the same command again to resume"
     try:
-        await sdk.initialize(client, **given)
+        with (
+            _on_interrupt(session, "run the same command again to resume"),
+            progress("Init", None, counted=False) as show,
+        ):
+            show(0, "starting the controllers")
+            await sdk.initialize(client, **given)
     except sdk.AlreadyInitialized as error:
         if not await _is_resumable(session, call, given):
-            raise LocalFailure(f"Init: {error}; nothing was changed; `raftkv-ctl nodes` shows it") from None
-    finally:
-        if not _is_cancelled():
-            session.interrupt_advice = None
+            raise LocalFailure(f"Init: {error}; nothing was changed; `raftkv-ctl Nodes` shows it") from None
     overview = await _wait(session, call, lambda overview: overview.is_scaled and _all_joined(overview))
     return Done({"nodes": len(overview.nodes), "groups": overview.policy.groups})
 
@@ -68,7 +72,10 @@ async def nodes(session: Session, call: Call) -> Result:
 
 async def scale(session: Session, call: Call) -> Result:
     groups = parse_number("GROUPS", call.words[0])
-    await sdk.scale(session.controllers(call.options), groups)
+    if groups < 1:
+        raise UsageError(f"{call}: a cluster needs at least one group")
+    with _on_interrupt(session, UNKNOWN):
+        await sdk.scale(session.controllers(call.options), groups)
 
     def is_done(overview: Overview) -> bool:
         if overview.policy.groups != groups:
@@ -82,7 +89,8 @@ async def scale(session: Session, call: Call) -> Result:
 
 async def decommission(session: Session, call: Call) -> Result:
     name, cancel = call.words[0].decode(errors="replace"), bool(call.options.get("cancel"))
-    leaving = await sdk.decommission(session.controllers(call.options), name, cancel=cancel)
+    with _on_interrupt(session, UNKNOWN):
+        leaving = await sdk.decommission(session.controllers(call.options), name, cancel=cancel)
 
     def is_done(overview: Overview) -> bool:
         states = {each.state for each in overview.nodes if each.node.id in leaving}
@@ -100,7 +108,8 @@ async def repair(session: Session, call: Call) -> Result:
     word, after_ms = call.words[0].lower() if call.words else None, call.options.get("after")
     if word not in (b"off", b"on") and (word is not None or after_ms is None):
         raise UsageError("Repair: specify off, on or --after TIME; `Nodes` shows the current setting")
-    await sdk.set_repair(session.controllers(call.options), None if word is None else word == b"on", after_ms)
+    with _on_interrupt(session, UNKNOWN):
+        await sdk.set_repair(session.controllers(call.options), None if word is None else word == b"on", after_ms)
     return Done()
 
 
@@ -110,30 +119,32 @@ async def _wait(session: Session, call: Call, is_done: Callable[[Overview], bool
     stall_s = max(STALL_S, session.timeout_s(call.options))
     deadline_s, waits = loop.time() + stall_s, ["the controllers are not responding"]
     seen: set[str] = set()
-    session.interrupt_advice = CONTINUES
+    with _on_interrupt(session, CONTINUES), progress(str(call), None, counted=False) as show:
+        while loop.time() < deadline_s:
+            try:
+                overview = await sdk.overview(client)
+            except (Unavailable, Busy) as error:
+                waits = [str(error)]
+            else:
+                if is_done(overview):
+                    return overview
+                waits = list(overview.waits)
+                # A move that fails again and again repeats its lines.
+                if not seen.issuperset(waits):
+                    deadline_s, seen = loop.time() + stall_s, seen.union(waits)
+            show(0, "\n".join(["", *map(one_line, waits[:WAITS_SHOWN])]))
+            await asyncio.sleep(POLL_S)
+    reason = "; ".join(waits) or "no reason reported"
+    raise LocalFailure(f"{call}: no progress for {stall_s:g} s: {reason}; {CONTINUES}", ExitCode.UNAVAILABLE)
+
+
+@contextmanager
+def _on_interrupt(session: Session, advice: str) -> Iterator[None]:
+    """End the message with this advice if Ctrl-C cancels the block."""
+    session.interrupt_advice = advice
     try:
-        with progress(str(call), None, counted=False) as show:
-            while loop.time() < deadline_s:
-                try:
-                    overview = await sdk.overview(client)
-                except (Unavailable, Busy) as error:
-                    waits = [str(error)]
-                else:
-                    if is_done(overview):
-                        return overview
-                    waits = list(overview.waits)
-                    # A move that fails again and again repeats its lines.
-                    if not seen.issuperset(waits):
-                        deadline_s, seen = loop.time() + stall_s, seen.union(waits)
-                show(0, "\n".join(waits[:1]))
-                await asyncio.sleep(POLL_S)
-    finally:
-        if not _is_cancelled():
-            session.interrupt_advice = None
-    raise LocalFailure(f"{call}: no progress for {stall_s:g} s: {'; '.join(waits)}; {CONTINUES}", ExitCode.UNAVAILABLE)
-
-
-def _is_cancelled() -> bool:
-    """After Ctrl-C the advice has to stay, so that the message can include it."""
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
+        yield
+    except Exception:
+        session.interrupt_advice = None
+        raise
+    session.interrupt_advice = None

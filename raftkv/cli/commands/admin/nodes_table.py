@@ -55,9 +55,14 @@ NODE_COMMANDS = (
         "Nodes",
         "list the nodes, and what repair is waiting for",
         _handler("nodes"),
-        details="Shows each node's replicas, with * for leaders, the work in progress, and the latest decisions.",
+        details="Shows each node's replicas, with * for leaders, the latest decisions, and the work in progress.\n"
+        "On a terminal, IDs appear only if two nodes have one address, and releases only if they differ.",
         examples=("Nodes", "Nodes -o json"),
-        forms=Forms(plain=lambda report: report.lines(), json=lambda report: report.json()),
+        forms=Forms(
+            plain=lambda report: report.lines(),
+            json=lambda report: report.json(),
+            terminal=lambda report: report.lines(is_terminal=True),
+        ),
         topic=_TOPIC,
     ),
     Command(
@@ -75,7 +80,7 @@ NODE_COMMANDS = (
         "Decommission",
         "move all replicas off a node, and remove it",
         _handler("decommission"),
-        (Argument("NODE"),),
+        (Argument("NODE", completes="nodes"),),
         (Option(("--cancel",), "keep the node; moves in progress finish", variable=False), _NO_WAIT),
         "NODE is its HOST:PORT, or its ID if two nodes have that address. Keep it running until the command returns.\n"
         f"A dead node's replicas are replaced without the repair delay. Refused if they can't be placed.\n{_WAITS}",

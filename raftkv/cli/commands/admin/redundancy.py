@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftkv.cli.output.forms import ranges, shards_text
 from raftkv.cli.output.printers import note
 from raftkv.client.members import Group, View
+from raftkv.client.status import SEE_NODES, is_managed
 from raftkv.machines.placement import critical_domains, failures_tolerated, host_of, is_local
 from raftkv.protocol.errors import RaftKVError
 
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 NO_GROUP_JOINED = (
     "the cluster has no group, so it can't store keys; start `raftkv shardkv` replicas, and run `raftkv-ctl Join`"
 )
+NO_GROUP_YET = "the cluster has no group, so it can't store keys; see `raftkv-ctl Nodes`, or run `raftkv-ctl Scale 1`"
 NAMES_MAX = 12
 """A warning names at most this many replicas."""
 MAP_TIMEOUT_S = 3.0
@@ -36,6 +38,7 @@ class Voter(NamedTuple):
     name: str
     address: str
     zone: str | None
+    is_managed: bool = False
 
 
 Placement = Mapping[Group, Sequence[Voter]]
@@ -43,7 +46,8 @@ Placement = Mapping[Group, Sequence[Voter]]
 
 
 def voter(group: Group, replica_id: int, address: str, answer: StatusReply | None) -> Voter:
-    return Voter(f"{group.name}/{replica_id}", address, None if answer is None else answer.get("zone") or "")
+    zone = None if answer is None else answer.get("zone") or ""
+    return Voter(f"{group.name}/{replica_id}", address, zone, is_managed({address: answer}))
 
 
 def voters_of(group: Group, view: View) -> list[Voter]:
@@ -86,23 +90,25 @@ def redundancy_warnings(groups: Placement, shard_map: ShardMap | None, others: S
     redundant = {group: voters for group, voters in groups.items() if failures_tolerated(len(voters)) > 0}
     if not is_development:
         for host, lost in _losses(redundant, lambda each: host_of(each.address)).items():
-            warnings.append(
-                f"losing host {host} would {_outage(lost, shard_map)}: it runs {_names(lost)}; "
-                f"move replicas to other hosts with {_REPLACE}"
-            )
+            advice = SEE_NODES if _are_managed(lost) else f"move replicas to other hosts with {_REPLACE}"
+            warnings.append(f"losing host {host} would {_outage(lost, shard_map)}: it runs {_names(lost)}; {advice}")
     spellings = {each.zone.lower(): each.zone for voters in groups.values() for each in reversed(voters) if each.zone}
     for zone, lost in _losses(redundant, lambda each: spellings.get((each.zone or "").lower())).items():
-        warnings.append(
-            f"losing zone {zone} would {_outage(lost, shard_map)}: it has {_names(lost)}; "
-            f"spread each group over three zones with {_REPLACE}"
+        advice = (
+            "run nodes in three zones" if _are_managed(lost) else f"spread each group over three zones with {_REPLACE}"
         )
+        warnings.append(f"losing zone {zone} would {_outage(lost, shard_map)}: it has {_names(lost)}; {advice}")
     unlabelled = {group: [each for each in voters if each.zone == ""] for group, voters in groups.items()}
     if any(unlabelled.values()) and any(each.zone for voters in groups.values() for each in voters):
         warnings.append(
             f"the loss of a zone can't be fully checked: no zone is set for {_names(unlabelled)}; "
-            "restart each with --zone"
+            f"restart {'their nodes' if _are_managed(unlabelled) else 'each'} with --zone"
         )
     return warnings
+
+
+def _are_managed(groups: Placement) -> bool:
+    return any(each.is_managed for voters in groups.values() for each in voters)
 
 
 def _with_zones_of_hosts(groups: Placement) -> Placement:
@@ -131,9 +137,12 @@ def _too_few(groups: Placement, size: int, shard_map: ShardMap | None) -> list[s
     )
     has = "has" if len(small) == 1 and next(iter(small)).role == "shardkv" else "have"
     replicas, which = ("one replica", "it") if size == 1 else ("two voting replicas", "either")
+    advice = "grow to three with `raftkv-ctl Add GROUP/ID=HOST:PORT`"
+    if _are_managed(small):
+        advice = "for redundancy, restore a backup into a new cluster with --replicas 3" if size == 1 else SEE_NODES
     return [
         f"{_groups_text(small)} {has} only {replicas}{' each' if len(small) > 1 else ''} ({names}): losing {which} "
-        f"would stop {_services(small, shard_map)}; grow to three with `raftkv-ctl Add GROUP/ID=HOST:PORT`"
+        f"would stop {_services(small, shard_map)}; {advice}"
     ]
 
 

@@ -98,7 +98,7 @@ class _GroupReport:
             if self._leader is None:
                 raise refusal
             self._problem(f"a replica has an old user table or another cluster key: {refusal}")
-        elif change == "joins":
+        elif change == "joins" and not self._view.is_managed:
             advice = f"start it again, or end the change with `raftkv-ctl Remove {self._label}/{replica_id}`"
             self._problem(f"the replica at {address} is down; {advice}")
         elif change != "leaves":
@@ -144,6 +144,8 @@ class _GroupReport:
             is_alone = is_group_incomplete and all(each["state"] == UNFORMED for each in self._view.answers.values())
             if answer.get("admission") and is_alone:  # that advice came from members that no longer respond
                 reason = "its directory is empty, and no replica with the group's data answers that could admit it"
+            elif answer.get("admission") and self._view.is_managed:
+                reason = "its directory is empty, and it waits to be admitted"
             self._problem(f"the replica at {address} is no member; {reason}")
         stalled_disk = dict(answer.get("not_ready", ())).get("disk")
         if stalled_disk is not None:
@@ -178,7 +180,8 @@ class _GroupReport:
         if self._leader is None:
             self._problem("no leader")
             if _lacks_majority(self._view):
-                self._notice("no majority; restart the replicas, or see docs/recovery.md")
+                daemons = "the nodes that are down" if self._view.is_managed else "the replicas"
+                self._notice(f"no majority; restart {daemons}, or see docs/recovery.md")
         else:
             for problem in _replication_problems(self._leader, self._view):
                 self._problem(problem)
@@ -255,6 +258,8 @@ def _admission_text(label: str, replica_id: int, address: str, view: View) -> st
     waits = f"the daemon at {address} has an empty directory, and waits"
     if len(view.living) < members.quorum:
         return f"{waits}: nobody can admit it without a majority of the group's replicas; bring its own directory back"
+    if view.is_managed:
+        return f"{waits} for the controllers to make it {label}/{replica_id}"
     present = members.at(replica_id)
     if not present:
         return f"{waits}: `raftkv-ctl Add {label}/{replica_id}={address}` adds it"

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.notices import authentication_of, certificates_of, levels_of, note_backups
 from raftkv.cli.commands.admin.past_owners import holder_of, states_of, waiting_moves
-from raftkv.cli.commands.admin.redundancy import NO_GROUP_JOINED, redundancy_warnings, voters_of
+from raftkv.cli.commands.admin.redundancy import NO_GROUP_JOINED, NO_GROUP_YET, redundancy_warnings, voters_of
 from raftkv.cli.commands.admin.replica_health import replicas_of, view_of
 from raftkv.cli.commands.admin.shard_health import estimates_of, moves_of, shards_of
 from raftkv.cli.output.results import ClusterHealth, MoveHealth, ShardHealth
 from raftkv.client.members import Group, members_of
 from raftkv.client.past_owners import Past, look_back
-from raftkv.client.status import STATUS_TIMEOUT_S, Answers, Poller, leaders_of
+from raftkv.client.status import SEE_NODES, STATUS_TIMEOUT_S, Answers, Poller, is_managed, leaders_of
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, TlsRefused
 
 if TYPE_CHECKING:
@@ -37,8 +37,8 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
     poller = Poller(client.status_of, min(timeout_s, STATUS_TIMEOUT_S))
     poll = partial(_poll, poller, problems)
     replicas_in = partial(replicas_of, problems=problems, notices=notices, refusals=poller.refusals)
-    answers = await poll(controllers)
-    controllers = all_members(_without_former_members(controllers, answers), answers)
+    answers = await poller.poll_group(client, controllers)
+    controllers = all_members(_without_former_members(list(answers), answers), answers)
     answers |= await poll([address for address in controllers if address not in answers])
     if not any(answers.values()):
         poller.raise_refusal()
@@ -89,12 +89,15 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         replicas += replicas_in("coordinator", None, known, coordinator_answers, label=label)
         views[Group(label, "coordinator", gid, tuple(known))] = view_of(None, known, coordinator_answers)
     expiring = certificates_of(answers)
-    warnings = expiring + redundancy_warnings({each: voters_of(each, view) for each, view in views.items()}, shard_map)
+    placement = {each: voters_of(each, view) for each, view in views.items()}
+    warnings = expiring + redundancy_warnings(placement, shard_map)
     if shard_map is not None and not shard_map.groups:
-        warnings.append(NO_GROUP_JOINED)
+        warnings.append(NO_GROUP_YET if is_managed(answers) else NO_GROUP_JOINED)
     notices += expiring
     notices += levels_of(answers, len(replicas), problems)
     mode, lines = authentication_of({replica.address: answers.get(replica.address) for replica in replicas})
+    if problems and shard_map is not None and is_managed(answers):
+        lines.append(SEE_NODES)
     number = shard_map.num if shard_map else None
     return ClusterHealth(number, replicas, shards, moves, problems, notices + lines, mode, warnings)
 
