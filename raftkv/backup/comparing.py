@@ -187,7 +187,8 @@ def _replicas(group: Group, view: View) -> list[Finding]:
         address = next((at for at, each in view.answers.items() if each is answer), member.address)
         verdict, reason = Verdict.UNVERIFIED, ""
         if answer is None:
-            reason = str(view.refusals.get(address, "it does not respond, or has no data"))
+            advice = f"; {SEE_NODES}" if view.is_managed else ""
+            reason = str(view.refusals.get(address, f"it does not respond, or has no data{advice}"))
         elif not member.votes or member != view.members.at(member.place)[-1]:
             reason = "a membership change is in progress; retry when it is complete"
         elif len(answer.get("levels", ())) <= INTEGRITY_LEVEL:

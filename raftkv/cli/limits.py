@@ -339,6 +339,7 @@ _NODES = (
         "machines.nodes.table.DECISIONS_MAX",
         "decisions that `Nodes -o json` lists",
         f"{NO_ERROR}older ones are only in the controllers' logs",
+        3,
     ),
 )
 SECTIONS = {

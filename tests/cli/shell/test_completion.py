@@ -132,6 +132,12 @@ def test_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert texts("put k @@p") == []
 
 
+def test_nodes_of_the_last_listing_are_offered() -> None:
+    made = known()
+    made.nodes = {"a:7000": "up", "b:7000": "dead"}
+    assert [(found.text, found.meta) for found in candidates(CTL, made, "decommission b")] == [("b:7000", "dead")]
+
+
 def test_every_kind_of_word_in_the_tables_is_known_to_completion() -> None:
     kinds = {argument.completes for table in (KV, CTL) for row in table.commands for argument in row.arguments}
     assert kinds - {""} == {
@@ -143,6 +149,7 @@ def test_every_kind_of_word_in_the_tables_is_known_to_completion() -> None:
         "commands",
         "places",
         "waiting",
+        "nodes",
         "users",
         "permissions",
     }
