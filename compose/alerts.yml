@@ -122,3 +122,48 @@ groups:
         annotations:
           summary: "the cluster has never been backed up"
           action: "Schedule a nightly raftkv-ctl backup"
+
+      # The remaining alerts are for clusters of nodes. Only the controllers' leader exports their metrics.
+      - alert: RaftKVNodeSilent
+        expr: max(sum by (instance) (raftkv_nodes{state=~"silent|dead"})) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} node(s) have stopped reporting to the controllers"
+          action: "Run raftkv-ctl nodes to see which. Restart each one, or decommission it if it is lost"
+
+      - alert: RaftKVGroupDegraded
+        # The range bridges the gap in the series when the controllers change their leader.
+        expr: max by (group) (max_over_time(raftkv_group_missing_replicas[1m])) > 0
+        for: 2m
+        labels: {severity: info}
+        annotations:
+          summary: "group {{ $labels.group }} lacks {{ $value }} healthy replica(s)"
+          action: "Run raftkv-ctl nodes to follow the repair"
+
+      - alert: RaftKVRepairOverdue
+        # ALERTS_FOR_STATE is the time since which the group has been degraded. The 15 minutes are for copying a replica.
+        expr: >-
+          time() - max by (group) (ALERTS_FOR_STATE{alertname="RaftKVGroupDegraded"})
+          > scalar(max(max_over_time(raftkv_repair_delay_seconds[1m]))) + 15 * 60
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "group {{ $labels.group }} is still degraded 15 minutes after the repair delay"
+          action: "Run raftkv-ctl nodes to see what blocks the repair. It may need another node, or more free space"
+
+      - alert: RaftKVRepairPaused
+        expr: max(raftkv_repair_paused) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "repair is paused because too many nodes are silent"
+          action: "Check the network and the silent nodes. Decommission those that are lost"
+
+      - alert: RaftKVRepairOff
+        expr: max(max_over_time(raftkv_repair_enabled[1m])) == 0
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "repair has been off for 6 hours"
+          action: "Run raftkv-ctl repair on when the maintenance is over"

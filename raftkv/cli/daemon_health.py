@@ -18,7 +18,8 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_
 from raftkv.cli.tls_files import client_ssl
 from raftkv.daemons.replica.readiness import CONFIGURATION
 from raftkv.protocol.addresses import format_address, is_any_host, parse_address
-from raftkv.protocol.errors import BadRequest, RaftKVError, TlsRefused
+from raftkv.protocol.errors import BadRequest, NotLeader, RaftKVError, TlsRefused
+from raftkv.protocol.node_messages import NOT_INITIALIZED
 
 if TYPE_CHECKING:
     import ssl
@@ -46,6 +47,9 @@ def health(listen: str, timeout_s: float, tls_cert: str | None, tls_key: str | N
     with that leader, with 3 if it does not respond, and with 5 if it is unhealthy. A group that has never joined the
     cluster counts as healthy. If --listen is a wildcard address, the check connects to the loopback address.
     `raftkv-ctl status` checks the whole cluster.
+
+    At a node's address, it checks the node's controller, or else the node's contact with the controllers. /readyz at
+    the node's --metrics-listen checks all its daemons.
     """
     try:
         host, port = parse_address(listen)
@@ -56,7 +60,14 @@ def health(listen: str, timeout_s: float, tls_cert: str | None, tls_key: str | N
         answer = asyncio.run(_ask(address, timeout_s, client_ssl(tls_cert, tls_key, tls_ca)))
     except TlsRefused as error:  # its text is a sentence about the daemon
         raise LocalFailure(f"health: {error}", exit_code_of(error)) from None
+    except NotLeader as error:  # only a node without a controller redirects this request
+        if error.leader_address is None:
+            raise LocalFailure(f"node {address}: no contact with the controllers", ExitCode.UNHEALTHY) from None
+        click.echo(f"node {address}, in contact with the controllers; for its daemons, run `raftkv-ctl nodes`")
+        return
     except RaftKVError as error:
+        if NOT_INITIALIZED in str(error):
+            raise LocalFailure(f"node {address}: {NOT_INITIALIZED}", ExitCode.UNHEALTHY) from None
         code = exit_code_of(error)
         advice = (
             "; check that the daemon is running and listens on this address" if code is ExitCode.UNAVAILABLE else ""

@@ -89,6 +89,7 @@ def test_every_exit_code_is_explained() -> None:
 def test_every_alert_has_something_to_do() -> None:
     alerts = re.findall(r"- alert: (\w+)", read("compose/alerts.yml"))
     section = read("docs/operations.md").split("\n## Metrics and alerts\n")[1].split("\n## ")[0]
+    section += read("docs/metrics.md").split("\n### Alerts for nodes\n")[1].split("\n## ")[0]
     assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == alerts
 
 

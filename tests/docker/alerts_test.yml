@@ -280,3 +280,64 @@ tests:
             exp_annotations:
               summary: "a:9000 has not completed a scrub for a week"
               action: "Search the daemon's log for 'scrub', or raise --scrub-bytes-per-s"
+
+  - interval: 30s
+    name: a repair is overdue after the configured delay, across a leader change, unless the group recovers
+    input_series:
+      - {series: 'raftkv_group_missing_replicas{instance="a", group="1"}', values: 1x20 stale}
+      - {series: 'raftkv_group_missing_replicas{instance="b", group="1"}', values: _x22 1x80}
+      - {series: 'raftkv_group_missing_replicas{instance="a", group="2"}', values: 1x20 stale}
+      - {series: 'raftkv_group_missing_replicas{instance="b", group="2"}', values: _x22 1x20 0x60}
+      - {series: 'raftkv_repair_delay_seconds{instance="a"}', values: 1200x20 stale}
+      - {series: 'raftkv_repair_delay_seconds{instance="b"}', values: _x22 1200x80}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: RaftKVGroupDegraded}
+      - eval_time: 30m
+        alertname: RaftKVGroupDegraded
+        exp_alerts:
+          - exp_labels: {severity: info, group: "1"}
+            exp_annotations:
+              summary: "group 1 lacks 1 healthy replica(s)"
+              action: "Run raftkv-ctl nodes to follow the repair"
+      - {eval_time: 34m, alertname: RaftKVRepairOverdue}
+      - eval_time: 37m
+        alertname: RaftKVRepairOverdue
+        exp_alerts:
+          - exp_labels: {severity: critical, group: "1"}
+            exp_annotations:
+              summary: "group 1 is still degraded 15 minutes after the repair delay"
+              action: "Run raftkv-ctl nodes to see what blocks the repair. It may need another node, or more free space"
+
+  - interval: 30s
+    name: silent and dead nodes, and repair that is paused or off
+    input_series:
+      - {series: 'raftkv_nodes{instance="a", state="up"}', values: 5x9 3x10}
+      - {series: 'raftkv_nodes{instance="a", state="silent"}', values: 0x9 1x10}
+      - {series: 'raftkv_nodes{instance="a", state="dead"}', values: 0x9 1x10}
+      - {series: 'raftkv_repair_paused{instance="a"}', values: 0x9 1x10}
+      - {series: 'raftkv_repair_enabled{instance="a"}', values: 1x19 0x800}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: RaftKVNodeSilent}
+      - eval_time: 8m
+        alertname: RaftKVNodeSilent
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "2 node(s) have stopped reporting to the controllers"
+              action: "Run raftkv-ctl nodes to see which. Restart each one, or decommission it if it is lost"
+      - {eval_time: 4m, alertname: RaftKVRepairPaused}
+      - eval_time: 8m
+        alertname: RaftKVRepairPaused
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: "repair is paused because too many nodes are silent"
+              action: "Check the network and the silent nodes. Decommission those that are lost"
+      - {eval_time: 6h5m, alertname: RaftKVRepairOff}
+      - eval_time: 6h15m
+        alertname: RaftKVRepairOff
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "repair has been off for 6 hours"
+              action: "Run raftkv-ctl repair on when the maintenance is over"

@@ -64,6 +64,8 @@ def test_every_expression_names_metrics_and_labels_that_exist() -> None:
         for name, suffix in re.findall(r"\b(raftkv_\w+?)(_bucket|_sum|_count)\b", expression):
             assert name in BY_NAME and BY_NAME[name].kind == HISTOGRAM, f"{where}: {name}{suffix}"
         labels = {label for name in names & set(BY_NAME) for label in BY_NAME[name].labels} | {"le"} | TARGET_LABELS
+        if "ALERTS_FOR_STATE" in expression:
+            labels |= {"alertname", "group"}
         used = {label for group in re.findall(r"\bby \(([^)]*)\)", expression) for label in group.split(", ")}
         used |= {part for group in re.findall(r"\{([^}]*)\}", expression) for part in re.findall(r"(\w+)=", group)}
         used |= {part for group in re.findall(r"\{([^}]*)\}", expression) for part in re.findall(r"(\w+)!=", group)}
@@ -95,7 +97,7 @@ def test_the_page_about_metrics_has_the_table() -> None:
     """If this fails, put what `metrics_table.as_markdown()` gives into docs/metrics.md."""
     page = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
     assert as_markdown() in page
-    rows = re.findall(r"^\| `(\w+)` \|", page, re.MULTILINE)
+    rows = re.findall(r"^\| `([a-z]\w+)` \|", page, re.MULTILINE)
     assert sorted(rows) == sorted(BY_NAME)
 
 

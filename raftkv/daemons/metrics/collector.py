@@ -8,15 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator, Mapping
-from http import HTTPStatus
 from typing import Any
-from urllib.parse import parse_qs
-
-from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
-from prometheus_client.metrics_core import Metric as Family
-from prometheus_client.registry import Collector
 
 from raftkv import __version__
 from raftkv.daemons.controller import ControllerRole
@@ -24,22 +16,18 @@ from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.histogram import Histogram
 from raftkv.daemons.logs import audit_log, lines_lost
+from raftkv.daemons.metrics.exposition import Labels, metrics_handler, probe_answer
 from raftkv.daemons.metrics.http_server import Answer, HttpServer
 from raftkv.daemons.metrics.meters import MeteredEngine, Meters
-from raftkv.daemons.metrics.table import COUNTER, GAUGE, METRICS
+from raftkv.daemons.reconciler import Reconciler
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.machines.coordinator import TxnState
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.errors import BY_CODE
+from raftkv.protocol.errors import BY_CODE, NotLeader
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.node_records import GroupState
 from raftkv.protocol.users import Mode
-
-CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
-
-Labels = tuple[str, ...]
-Values = Mapping[Labels, "float | Histogram"]
-"""What one metric shows: a value for each combination of its labels' values, such as ("get", "ok")."""
 
 
 class MetricsServer:
@@ -48,9 +36,7 @@ class MetricsServer:
     def __init__(self, daemon: Daemon, meters: Meters) -> None:
         self._daemon = daemon
         self._meters = meters
-        self._registry = CollectorRegistry()
-        self._registry.register(DaemonCollector(daemon, meters))
-        ProcessCollector(registry=self._registry)
+        self._metrics = metrics_handler(DaemonCollector(daemon, meters).values)
         self._http = HttpServer({"/livez": self._livez, "/readyz": self._readyz, "/metrics": self._metrics})
 
     async def listen(self, address: str) -> None:
@@ -69,37 +55,14 @@ class MetricsServer:
         reports the failure.
         """
         has_failed = self._daemon.serving and self._daemon.store.wal.ended
-        return _report([("loop", None), ("store", "the log has failed" if has_failed else None)], query)
+        return probe_answer([("loop", None), ("store", "the log has failed" if has_failed else None)], query)
 
     def _readyz(self, query: str) -> Answer:
-        return _report(list(self._daemon.readiness()), query)
-
-    def _metrics(self, query: str) -> Answer:
-        return Answer(HTTPStatus.OK, generate_latest(self._registry), CONTENT_TYPE)
+        return probe_answer(list(self._daemon.readiness()), query)
 
 
-def _report(checks: list[tuple[str, str | None]], query: str) -> Answer:
-    """The answer to a probe, in the form that etcd and Kubernetes use: `ok`, or a line for each check that failed. With
-    ?verbose there is a line for each check. Those that ?exclude=NAME names are left out; a daemon may not have them."""
-    asked = parse_qs(query, keep_blank_values=True)
-    is_verbose = "verbose" in asked
-    checks = [check for check in checks if check[0] not in asked.get("exclude", ())]
-    failed = [name for name, problem in checks if problem is not None]
-    status = HTTPStatus.SERVICE_UNAVAILABLE if failed else HTTPStatus.OK
-    if not failed and not is_verbose:
-        return Answer(status, b"ok\n")
-    lines = [
-        f"[+]{name} ok" if problem is None else f"[-]{name} failed: {problem}"
-        for name, problem in checks
-        if is_verbose or problem is not None
-    ]
-    if is_verbose:
-        lines.append("not ok" if failed else "ok")
-    return Answer(status, "".join(f"{line}\n" for line in lines).encode())
-
-
-class DaemonCollector(Collector):
-    """One daemon's metrics, in the order of the table.
+class DaemonCollector:
+    """The values of one daemon's metrics.
 
     Before the daemon has started, there are only the metrics that say who it is and that it isn't ready.
     """
@@ -108,17 +71,7 @@ class DaemonCollector(Collector):
         self._daemon = daemon
         self._meters = meters
 
-    def describe(self) -> list[Family]:
-        return []  # without this method, `register` would call `collect`
-
-    def collect(self) -> Iterator[Family]:
-        values = self._values()
-        role = self._daemon.options.role
-        for metric in METRICS:
-            if role in metric.roles and metric.name in values:
-                yield _family(metric.name, metric.kind, metric.help, metric.labels, values[metric.name])
-
-    def _values(self) -> dict[str, Values]:
+    def values(self) -> dict[str, Any]:
         daemon = self._daemon
         options = daemon.options
         build = (__version__, options.role, str(options.gid), str(options.replica))
@@ -130,7 +83,7 @@ class DaemonCollector(Collector):
             expiry = options.certificate_expiry
             values["raftkv_tls_certificate_expiry_timestamp_seconds"] = math.inf if expiry is None else expiry.unix_s
             values |= self._requests() | self._access() | self._storage() | self._raft() | self._role()
-        return {name: value if isinstance(value, Mapping) else {(): value} for name, value in values.items()}
+        return values
 
     def _requests(self) -> dict[str, Any]:
         totals: dict[Labels, float] = {}
@@ -222,10 +175,33 @@ class DaemonCollector(Collector):
                 "raftkv_backup_age_seconds": -1 if machine.backup_age_ms is None else machine.backup_age_ms / 1000,
                 "raftkv_controller_shards": {(str(gid),): owners.count(gid) for gid in groups},
                 "raftkv_sessions": machine.sessions_in_memory,
-            }
+            } | _reconciler(role.reconciler)
         if isinstance(role, ShardKvRole):
             return _shardkv(role) | {"raftkv_redis_blocked_clients": self._daemon.blocked_clients}
         return _coordinator(role)
+
+
+def _reconciler(reconciler: Reconciler) -> dict[str, Any]:
+    try:
+        overview = reconciler.overview()
+    except NotLeader:
+        overview = None
+    if overview is None:
+        return {}
+    policy, states = overview.policy, [node.state for node in overview.nodes]
+    return {
+        "raftkv_nodes": {(state,): states.count(state) for state in ("up", "unknown", "silent", "dead", "leaving")},
+        "raftkv_group_missing_replicas": {
+            (group.id.label,): max(0, policy.replicas - group.healthy)
+            for group in overview.groups
+            if group.state is not GroupState.FORMING
+        },
+        "raftkv_repair_enabled": policy.repairs,
+        "raftkv_repair_paused": overview.is_paused,
+        "raftkv_repair_delay_seconds": policy.repair_after_ms / 1000,
+        "raftkv_reconciler_waits": len(overview.waits),
+        "raftkv_reconciler_decisions_total": reconciler.decisions,
+    }
 
 
 def _shardkv(role: ShardKvRole) -> dict[str, Any]:
@@ -271,21 +247,6 @@ def _coordinator(role: CoordinatorRole) -> dict[str, Any]:
             ("coordinated", "aborted"): role.ended.get(TxnState.ABORTED, 0),
         },
     }
-
-
-def _family(name: str, kind: str, text: str, labels: Labels, values: Values) -> Family:
-    if kind == GAUGE:
-        family: Any = GaugeMetricFamily(name, text, labels=labels)
-    elif kind == COUNTER:
-        family = CounterMetricFamily(name, text, labels=labels)
-    else:
-        family = HistogramMetricFamily(name, text, labels=labels)
-    for label_values, value in values.items():
-        if isinstance(value, Histogram):
-            family.add_metric(label_values, value.cumulative(), value.total)
-        else:
-            family.add_metric(label_values, float(value))
-    return family  # type: ignore[no-any-return]
 
 
 def _outcome(code: int) -> str:

@@ -8,6 +8,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 ALL = ("controller", "shardkv", "coordinator")
+NODE = ("node",)
+RECONCILER = ("reconciler",)
+"""The controllers' leader, in a cluster of nodes."""
 COUNTER = "counter"
 GAUGE = "gauge"
 HISTOGRAM = "histogram"
@@ -169,6 +172,36 @@ METRICS = (
         "raftkv_dropped_elements_total", COUNTER,
         "Elements of blocking pops that could not be put back, because their key had changed its type.",
         roles=("shardkv",),
+    ),
+    Metric("raftkv_nodes", GAUGE, "Nodes that are up, unknown, silent, dead or leaving.", ("state",), RECONCILER),
+    Metric(
+        "raftkv_group_missing_replicas", GAUGE,
+        "Healthy voters that a group lacks, or all of them if it has no leader; group is a gid, controller or "
+        "coordinator.",
+        ("group",), RECONCILER,
+    ),
+    Metric("raftkv_repair_enabled", GAUGE, "0 after `raftkv-ctl repair off`, otherwise 1.", roles=RECONCILER),
+    Metric("raftkv_repair_paused", GAUGE, "1 while too many nodes are silent, otherwise 0.", roles=RECONCILER),
+    Metric("raftkv_repair_delay_seconds", GAUGE, "Downtime after which a replica is replaced.", roles=RECONCILER),
+    Metric(
+        "raftkv_reconciler_waits", GAUGE, "Steps in progress or blocked, which `raftkv-ctl nodes` lists.",
+        roles=RECONCILER,
+    ),
+    Metric(
+        "raftkv_reconciler_decisions_total", COUNTER, "Placement and policy changes committed by this process.",
+        roles=RECONCILER,
+    ),
+    Metric("raftkv_node_ready", GAUGE, "1 if the node's /readyz returns 200, otherwise 0.", roles=NODE),
+    Metric("raftkv_node_daemon_up", GAUGE, "1 if the daemon responds to its node, otherwise 0.", ("role", "gid"), NODE),
+    Metric("raftkv_node_daemon_restarts_total", COUNTER, "Unrequested exits and failed starts.", ("role", "gid"), NODE),
+    Metric(
+        "raftkv_node_contact_age_seconds", GAUGE, "Time since the controllers responded, or since the node started.",
+        roles=NODE,
+    ),
+    Metric("raftkv_node_free_bytes", GAUGE, "Free space on the file system of the data directory.", roles=NODE),
+    Metric(
+        "raftkv_node_kept_directories", GAUGE, "Damaged or unknown directories that the node keeps; counts up to 16.",
+        roles=NODE,
     ),
 )  # fmt: skip
 

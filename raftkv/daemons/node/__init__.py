@@ -7,6 +7,7 @@
     front      answers at the node's address while no controller runs there
     seeds      finds out what is wrong with the addresses in `--join`
     launcher   starts daemons as child processes
+    metrics    its probes, metrics and Prometheus service discovery
     process    the operating-system process: signals, ports, exit status
 
 The other ends are `daemons/supervised.py`, in each child, and `daemons/reconciler.py`, in the controllers' leader.

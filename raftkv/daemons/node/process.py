@@ -9,7 +9,7 @@ import socket
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from raftkv import __version__
 from raftkv.daemons.last_words import last_words
@@ -25,6 +25,9 @@ from raftkv.protocol.transport.descriptors import raise_limit
 from raftkv.protocol.transport.strangers import Strangers
 from raftkv.storage.disk import OsDisk, Worker
 from raftkv.storage.errors import DiskFailed, StorageError
+
+if TYPE_CHECKING:
+    from raftkv.daemons.node.metrics import NodeMetrics
 
 log = logging.getLogger("raftkv.daemons.node")
 
@@ -50,6 +53,7 @@ async def _serve(options: NodeOptions, launch: Launch, on_ready: Callable[[str],
         node = NodeDaemon(options, OsDisk(), launch, end, Strangers(time.perf_counter) if is_guarded else None)
     except OSError as error:
         raise DiskFailed.of(error, shared.data_dir) from None
+    metrics = None if shared.metrics_listen is None else await _serve_metrics(node, shared.metrics_listen)
     if node.file.is_unused:
         _check_ports(options)
     try:
@@ -63,12 +67,27 @@ async def _serve(options: NodeOptions, launch: Launch, on_ready: Callable[[str],
     Worker("ready").submit(on_ready, (f"raftkv {options.name} is ready",), lambda result, error: None)
     manager = ServiceManager(os.environ.get("NOTIFY_SOCKET", ""), lambda: "; ".join(node.problems()) or "ready")
     manager.tell("READY=1")
+    if metrics is not None:
+        metrics.transition = None
     await stopping.wait()
+    if metrics is not None:
+        metrics.transition = "it is stopping"
     manager.tell("STOPPING=1")
     await node.stop()
     log.info("%s: stopped", options.name)
     flush()
     os._exit(0)
+
+
+async def _serve_metrics(node: NodeDaemon, address: str) -> NodeMetrics:
+    from raftkv.daemons.node.metrics import NodeMetrics  # prometheus_client is slow to import
+
+    metrics = NodeMetrics(node)
+    try:
+        await metrics.http.listen(*parse_address(address))
+    except OSError as error:
+        end(f"{node.options.name}: can't listen on {address}: {_reason(error)} (--metrics-listen)")
+    return metrics
 
 
 def _kill_children(node: NodeDaemon) -> None:

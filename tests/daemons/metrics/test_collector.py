@@ -12,7 +12,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.daemons.daemon import Daemon
-from raftkv.daemons.metrics.collector import MetricsServer, _outcome, _report
+from raftkv.daemons.metrics.collector import MetricsServer, _outcome
+from raftkv.daemons.metrics.exposition import probe_answer
 from raftkv.daemons.metrics.meters import Meters
 from raftkv.daemons.metrics.table import METRICS
 from raftkv.daemons.options import DaemonOptions
@@ -82,7 +83,7 @@ def test_a_life(tmp_path: Path) -> None:
 )
 def test_a_probe_may_leave_checks_out(query: str, status: int, text: str) -> None:
     checks: list[tuple[str, str | None]] = [("leader", "none"), ("disk", None), ("configuration", "unknown")]
-    assert _report(checks, query)[:2] == (status, text.encode())
+    assert probe_answer(checks, query)[:2] == (status, text.encode())
 
 
 def test_errors_have_names_as_labels() -> None:

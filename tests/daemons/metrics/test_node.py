@@ -1,0 +1,121 @@
+"""A node's HTTP endpoints, the reconciler's metrics, and `raftkv health` at a node's address."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftkv.daemons.metrics.table import METRICS, PROCESS_METRICS
+from raftkv.daemons.node.directory import Recorded
+from raftkv.daemons.node.metrics import NodeMetrics
+from raftkv.daemons.node.node import NodeDaemon
+from raftkv.daemons.node.options import NodeOptions
+from raftkv.daemons.options import DaemonOptions
+from raftkv.protocol.node_records import AssignmentState, GroupId, initial_assignments
+from raftkv.storage.disk import OsDisk
+from tests.cli.clusters import run
+from tests.ports import free_base_port, free_port
+from tests.system.cluster import Process
+from tests.system.test_metrics import fetch, scrape, total
+from tests.waiting import HANG_S, wait_until
+
+
+@pytest.mark.parametrize(
+    ("listen", "metrics", "target"),
+    [
+        ("10.0.0.1:7000", "0.0.0.0:9000", "10.0.0.1:7005"),
+        ("10.0.0.1:7000", "10.1.0.1:9000", "10.1.0.1:7005"),
+        ("[fd00::1]:7000", "[::]:9000", "[fd00::1]:7005"),
+    ],
+)
+def test_targets_are_the_live_replicas_at_a_reachable_host(
+    tmp_path: Path, listen: str, metrics: str, target: str
+) -> None:
+    async def targets() -> bytes:
+        shared = DaemonOptions("controller", 0, listen, {0: listen}, str(tmp_path), metrics_listen=metrics)
+        node = NodeDaemon(NodeOptions(shared, (listen,)), OsDisk(), pytest.fail, pytest.fail)  # never started
+        (live,) = initial_assignments(GroupId("shardkv", 4), 10, [(node.node, 1)])
+        retired = live._replace(id=11, slot=2, state=AssignmentState.RETIRED)
+        node.file = node.file._replace(replicas=(Recorded(live), Recorded(retired)))
+        paths = NodeMetrics(node).http.paths
+        assert paths["/readyz"]("")[:2] == (503, b"[-]node failed: it is starting\n")
+        return paths["/targets"]("").body
+
+    assert json.loads(asyncio.run(targets())) == [{"targets": [target], "labels": {"role": "shardkv", "gid": "4"}}]
+
+
+def test_node_with_metrics_does_not_import_the_storage_engine() -> None:
+    code = "import sys, raftkv.cli.node, raftkv.daemons.node.metrics; print('rocksdict' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", code]) == b"False\n"
+
+
+def node_at(folder: Path, port: int, first_port: int, metrics_port: int) -> Process:
+    address = f"127.0.0.1:{port}"
+    addresses = ["--listen", address, "--join", f"127.0.0.1:{first_port}"]
+    return Process(str(port), ["node", *addresses, "--metrics-listen", f"127.0.0.1:{metrics_port}"], address, folder)
+
+
+def test_busy_metrics_port_is_reported_before_the_directory_is_created(tmp_path: Path) -> None:
+    base, port = free_base_port(), free_port()
+    node = node_at(tmp_path, base, base, port)
+    with socket.create_server(("127.0.0.1", port)):
+        node.start()
+        assert node.wait() == 1
+    assert node.last_words().endswith(f"can't listen on 127.0.0.1:{port}: Address already in use (--metrics-listen)")
+    assert not node.data_dir.exists()
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+def test_metrics_probes_and_health_follow_the_cluster(tmp_path: Path) -> None:
+    base = free_base_port()
+    first, second = (node_at(tmp_path, port, base, free_port()) for port in (base, base + 100))
+
+    def health_has(text: str, code: int) -> bool:
+        ran = run("raftkv", "health", "--listen", second.address)
+        return ran.code == code and text in ran.out.decode() + ran.err
+
+    try:
+        for node in (first, second):
+            node.start()
+        wait_until(lambda: "is ready" in first.log() and "is ready" in second.log(), first.log)
+        assert (fetch(first, "/livez"), fetch(first, "/targets")) == ((200, "ok\n"), (200, "[]\n"))
+        assert fetch(first, "/readyz")[0] == 503
+        assert health_has("run `raftkv-ctl init`", 5)
+
+        arguments = ["init", "--replicas", "1", "--groups", "1", "--timeout", str(HANG_S)]
+        init = run("raftkv-ctl", *arguments, RAFTKV_CONTROLLERS=first.address)
+        assert init.code == 0, init.err
+        wait_until(lambda: fetch(first, "/readyz") == (200, "ok\n"), first.log)
+        wait_until(lambda: health_has("in contact with the controllers", 0), second.log)
+        expected = [metric for metric in METRICS if "node" in metric.roles] + list(PROCESS_METRICS)
+        assert {name for name, _ in scrape(first)} == {metric.name for metric in expected}
+
+        found = json.loads(fetch(first, "/targets")[1])
+        (target,) = (each["targets"][0] for each in found if each["labels"] == {"role": "controller", "gid": "0"})
+        controller = Process("controller", ["--metrics-listen", target], target, tmp_path)
+        wait_until(lambda: total([controller], "raftkv_nodes", state="up") == 2)
+        wait_until(lambda: total([controller], "raftkv_group_missing_replicas") == 0)
+        assert {name for name, _ in scrape(controller)} >= {m.name for m in METRICS if "reconciler" in m.roles}
+
+        (directory,) = tmp_path.glob("*/shardkv-1-*")
+        Path(f"{directory}.down").touch()
+        (owner,) = (node for node in (first, second) if node.data_dir == directory.parent)
+        wait_until(lambda: total([controller], "raftkv_group_missing_replicas", group="1") == 1)
+        wait_until(lambda: scrape(owner)["raftkv_node_daemon_up", (("gid", "1"), ("role", "shardkv"))] == 0)
+        wait_until(lambda: "keeps it stopped" in fetch(owner, "/readyz")[1])
+
+        first.popen.terminate()
+        assert first.wait() == 0
+        wait_until(lambda: health_has("no contact with the controllers", 5), second.log)
+    finally:
+        for node in (first, second):
+            if node.running:
+                node.popen.terminate()
+                node.wait()
