@@ -2,14 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 from raftkv.client import nodes
 from raftkv.client.controllers import Controllers
 from raftkv.daemons.controller import ControllerRole
 from raftkv.protocol.node_messages import Report
-from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, Assignment, AssignmentState, GroupId, GroupState
+from raftkv.protocol.node_records import (
+    CONTROLLERS,
+    SHARDKV,
+    Assignment,
+    AssignmentState,
+    GroupId,
+    GroupState,
+    initial_assignments,
+)
+from raftkv.sim.loop import SimLoop
+from raftkv.sim.network import cut_between
 from raftkv.sim.nodes.faults import Script, Stage, Until, add_machine, script
 from raftkv.sim.nodes.machine import ChildProcess, Machine
 
@@ -173,7 +185,59 @@ def clone_machine(stage: Stage) -> Script:
         cluster.machines.remove(clone)
 
 
+@script
+def keyless_machine(stage: Stage) -> Script:
+    """A node without the cluster key tries to join a cluster that has one."""
+    cluster = stage.cluster
+    if cluster.key is not None and (like := stage.pick(stage.machines)):
+        machine = cluster.add_machine(like.zone)
+        machine.options = replace(machine.options, shared=replace(machine.options.shared, cluster_key=None))
+        cluster.say(f"{machine} boots without the cluster key")
+        cluster.machines.remove(machine)
+        machine.boot()
+        yield 3.0
+        if any(node.address == machine.address for node in cluster.census.table.nodes.values()):
+            cluster.violate(f"OnlyKeyHoldersRegister: {machine} has joined")
+        machine.power_off()
+
+
+@script
+def bad_orders(stage: Stage) -> Script:
+    """For a while, the replies to a node have an assignment whose directory is outside the node's."""
+    cluster = stage.cluster
+    if (machine := stage.pick(stage.machines)) is None or (node := machine.node) is None:
+        return
+    cluster.say(f"{machine} gets bad orders")
+    table = cluster.census.table
+    bad = initial_assignments(GroupId("../other", 1), table.policy.next_assignment, [(node.node, 1)])
+    cluster.bad_duties[node.file.id] = table.duties_of(node.node)._replace(revision=1 << 30, assignments=bad)
+    yield 2.0
+    cluster.bad_duties.pop(node.file.id, None)
+    if node.file.revision > cluster.census.table.revision:
+        cluster.violate(f"BadOrdersAreIgnored: {machine} has recorded {bad[0].directory}")
+
+
 # ---- faults that need a scenario of their own
+
+
+@script
+def cut_client_from_leader(stage: Stage) -> Script:
+    """A client that knows a node without a controller, and a follower, must get through. All else must be calm."""
+    cluster = stage.cluster
+    hosts = [child.machine for child in _replicas_of(stage, CONTROLLERS)]
+    if len(hosts) < 3 or (front := stage.pick([each for each in stage.machines if each not in hosts])) is None:
+        return
+
+    async def query(client: Controllers) -> None:
+        loop = asyncio.get_running_loop()
+        assert isinstance(loop, SimLoop)
+        cut_between(cluster.world.network, [loop.name], [hosts[-1].host])
+        await client.query()
+
+    outcome = cluster.human.run("query", query, (front.address, hosts[0].address))
+    yield Until(lambda: outcome.is_done)
+    if outcome.error is not None:
+        cluster.violate(f"RedirectsLeadToAController: {outcome.error}")
 
 
 @script

@@ -9,7 +9,7 @@ from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.last_words import fault_of
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.options import HEARTBEAT_MS_MAX, HEARTBEATS_PER_TIMEOUT_MIN, DaemonOptions
-from raftkv.protocol.node_messages import Fault
+from raftkv.protocol.node_messages import Duties, Fault
 from raftkv.protocol.node_records import CONTROLLER, COORDINATOR, SHARDKV, GroupState
 from raftkv.sim.auth.credentials import SeededKey
 from raftkv.sim.cluster import PORT, Cluster, Group
@@ -41,6 +41,8 @@ class NodeCluster(Cluster):
         self.human = Operator(self)
         self.delays_members = False
         """Fault: the reconciler's MEMBERS requests are held up in the network."""
+        self.bad_duties: dict[bytes, Duties] = {}
+        """Fault: what the controllers' replies to these nodes contain."""
         self._machines_added = 0
         self._watched: set[ChildProcess] = set()
         rng, plan = self.world.rng("machines"), scenario.nodes

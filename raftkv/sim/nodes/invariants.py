@@ -69,7 +69,7 @@ class PlacementInvariants:
         def observed_report(client: ClientConnection, report: Report) -> Orders:
             orders = on_report(client, report)
             self._census.note_report(report)
-            return orders
+            return orders._replace(duties=self._cluster.bad_duties.get(report.node.id, orders.duties))
 
         async def observed_commit(revision: int, config_num: int, change: Change) -> None:
             if revision == self._census.table.revision:  # otherwise it will be refused

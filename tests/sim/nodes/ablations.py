@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 import pytest
 
 from raftkv.daemons import controller
-from raftkv.daemons.node import children, directory
+from raftkv.daemons.access import operations
+from raftkv.daemons.node import children, directory, node
 from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded
 from raftkv.daemons.node.front import Front
 from raftkv.daemons.replica.members import Members
@@ -22,7 +23,9 @@ from raftkv.machines.nodes.book import NodeBook
 from raftkv.machines.nodes.facts import Facts, GroupFacts, ReplicaFacts
 from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.targets import Targets
-from raftkv.protocol.node_messages import Fault
+from raftkv.protocol.errors import NotLeader
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.node_messages import Fault, NodesOp
 from raftkv.protocol.node_records import AssignmentState, Change
 from raftkv.sim.nodes.machine import ChildProcess
 from raftkv.sim.scenario import Scenario, parse
@@ -95,6 +98,11 @@ def directory_has_no_address(patch: pytest.MonkeyPatch) -> None:
 
     decode, strict_read = directory._decode, NodeDirectory.read
     patch.setattr(NodeDirectory, "read", read)
+
+
+def reports_need_no_key(patch: pytest.MonkeyPatch) -> None:
+    report = Verb.NODES, NodesOp.REPORT
+    patch.setitem(operations.OPERATIONS, report, operations.OPERATIONS[report]._replace(needs_key=False))
 
 
 def misconfiguration_is_damage(patch: pytest.MonkeyPatch) -> None:
@@ -201,6 +209,7 @@ GROWING = directed("add_machine", machines=3, groups=2)
 SCALING = directed("scale", groups=2, machines=3)
 LEAVES = directed("leave_group", "scale", groups=3, machines=3)
 LATE_REPORTS = directed("late_reports", machines=3, groups=2)
+BAD_ORDERS = directed("bad_orders", machines=3, seconds=15)
 OUTAGES = directed("power_loss", repair_after_s=8)
 
 ABLATIONS = {
@@ -223,6 +232,16 @@ ABLATIONS = {
     "directory not bound to its address": Ablation(
         directory_has_no_address, directed("clone_machine"), "OneProcessPerStore"
     ),
+    "reports accepted without the cluster key": Ablation(
+        reports_need_no_key, directed("keyless_machine", machines=3, keyed=1.0, seconds=15), "OnlyKeyHoldersRegister"
+    ),
+    "orders not validated": Ablation(returning(node, "_check_duties", None), BAD_ORDERS, "BadOrdersAreIgnored"),
+    "bad orders are fatal": Ablation(setting(node, "Malformed", ValueError), BAD_ORDERS, "UnexpectedExit"),
+    "redirect always names the leader": Ablation(
+        setting(Front, "_redirect", lambda self, verb: NotLeader(self._leader or None)),
+        directed("cut_client_from_leader", repair_after_s=30),
+        "RedirectsLeadToAController",
+    ),
     "misconfigured replica rebuilt at once": Ablation(
         misconfiguration_is_damage, directed("misconfigure_child"), "OnlyDamageIsRebuiltAtOnce"
     ),
@@ -233,7 +252,7 @@ ABLATIONS = {
     "lost group's directories deleted": Ablation(
         lost_group_deleted, directed("give_up_group", groups=2), "LostGroupsDirectoryStays"
     ),
-    "stale decision applied": Ablation(returning(ShardMapMachine, "is_current", True), LEAVES, "OnlyOperatorsScale"),
+    "stale decision applied": Ablation(returning(ShardMapMachine, "is_current", True), LEAVES, "OnlyOperatorsScale", 2),
     "table doesn't follow Join and Leave": Ablation(returning(NodeBook, "follow_map", None), LEAVES, "TableFollowsMap"),
     "REMOVE without seen and store ID": Ablation(removal_is_unconditional, LATE_REPORTS, "GroupNeverShrinks"),
     "no repair delay": Ablation(
@@ -259,7 +278,7 @@ ABLATIONS = {
         returning(targets, "_in_zone", 0), directed(machines=4, seconds=15, zoned=1.0), "NoZoneHoldsAMajority"
     ),
     "silent nodes' zones don't count": Ablation(
-        only_living_zones_count, directed("return_after_replacement", zoned=1.0), "NoZoneHoldsAMajority"
+        only_living_zones_count, directed("return_after_replacement", zoned=1.0), "NoZoneHoldsAMajority", 2
     ),
     "several copies onto one node": Ablation(returning(Targets, "is_busy", False), GROWING, "OneCopyAtATime"),
     "copy onto a full disk": Ablation(
@@ -291,6 +310,7 @@ ABLATIONS = {
         returning(scaling, "may_end", True),
         directed("scale", "lose_quorum", groups=3, machines=3),
         "NeededDirectoryStays",
+        5,
     ),
     "absence from a membership taken for removal": Ablation(absence_is_removal, LATE_REPORTS, "VoterIsNeverRetired"),
     "outdated membership trusted": Ablation(

@@ -1,0 +1,34 @@
+"""The scenario `nodes` is deterministic. tests/sim/test_seeds.py runs its seeds."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from raftkv.sim.nemesis import check_faults
+from raftkv.sim.run import run_seed
+from raftkv.sim.scenario import ScenarioError, load, parse
+
+SEED = 4
+SECONDS = 20
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+def test_trace_does_not_depend_on_the_process_or_its_hash_seed() -> None:
+    report = run_seed(SEED, load("nodes").with_seconds(SECONDS))
+    assert report.passed, report.violations
+    assert report.faults > 0 and report.operations > 0
+    arguments = ["--scenario", "nodes", "--seed", str(SEED), "--virtual-seconds", str(SECONDS)]
+    environment = {**os.environ, "PYTHONHASHSEED": "4242"}
+    output = subprocess.check_output([sys.executable, "-m", "raftkv.sim", *arguments], env=environment, text=True)
+    assert f"trace {report.trace_hash}" in output
+
+
+@pytest.mark.parametrize(("machines", "fault"), [(3, "kill_leader"), (0, "late_mount")])
+def test_fault_of_the_other_kind_of_cluster_is_refused(machines: int, fault: str) -> None:
+    with pytest.raises(ScenarioError, match=f"unknown fault '{fault}'"):
+        check_faults(parse({"nodes": {"machines": machines}, "nemesis": {"faults": {fault: 1}}}, "odd"))
