@@ -121,12 +121,21 @@ def decommission(facts: Facts, departure: Departure) -> Change | None:
     present = [node for node in nodes if node.state in (NodeState.ACTIVE, NodeState.DEAD)]
     if not present:
         return None
+    _check_unambiguous(facts, nodes)
     leaving = {node.id: node._replace(state=NodeState.LEAVING) for node in present}
     after = replace(
         facts, nodes=tuple(replace(each, node=leaving.get(each.node.id, each.node)) for each in facts.nodes)
     )
     _check_evacuation(after, address)
     return Change(f"an operator is decommissioning {address}", nodes=tuple(leaving.values()))
+
+
+def _check_unambiguous(facts: Facts, nodes: list[Node]) -> None:
+    """After a disk was replaced, its address stands for a lost node and for a healthy one."""
+    named = [each for each in facts.nodes if each.node in nodes]
+    if len({each.is_silent for each in named}) > 1:
+        listed = ", ".join(f"{each.node.id.hex()} is {'silent' if each.is_silent else 'up'}" for each in named)
+        raise BadRequest(f"{nodes[0]} has had several data directories: {listed}; specify one by its ID")
 
 
 def _check_evacuation(facts: Facts, address: str) -> None:

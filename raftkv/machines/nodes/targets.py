@@ -50,7 +50,7 @@ class Targets:
                     self._holding.add(row.node)
                 if row.state is AssignmentState.JOINING:
                     self._receiving.add(row.node)
-        zones = {each.node.zone for each in facts.nodes if each.node.state is not NodeState.LEAVING} - {""}
+        zones = counted_zones(facts.nodes)
         replicas = facts.policy.replicas
         self.voters_per_zone = failures_tolerated(replicas) if len(zones) >= 3 and replicas >= 3 else replicas
 
@@ -143,6 +143,13 @@ class Targets:
                 return self.explain(role, chosen)
             chosen.append(ranked[0])
         return [(node, self.reserve(node, role, first_id)) for node in chosen]
+
+
+def counted_zones(nodes: Sequence[NodeFacts]) -> set[str]:
+    """Return the cluster's zones. One that has no live node counts until an operator decommissions a node there."""
+    leaving = {each.node.zone for each in nodes if each.node.state is NodeState.LEAVING}
+    staying = (each for each in nodes if each.node.state is not NodeState.LEAVING)
+    return {each.node.zone for each in staying if not (each.is_silent and each.node.zone in leaving)} - {""}
 
 
 def is_seed(node: NodeFacts) -> bool:

@@ -72,3 +72,23 @@ def test_decommission_can_be_cancelled_until_it_is_complete():
 def test_the_repair_delay_has_limits():
     with pytest.raises(BadRequest, match="from 1 second to 30 days"):
         operations.set_repair(Model().facts(), Repair(True, 999))
+
+
+def test_the_nodes_of_a_lost_zone_can_be_decommissioned_one_by_one():
+    model = Model(6, 2, zones="abcabc").settle()
+    lost = model.machines[2::3]
+    for machine in lost:
+        machine.is_up = False
+    for machine in lost:
+        model.run(10)
+        model.decommission(machine)
+    assert all(group.healthy == 3 for group in model.settle().facts().groups)
+
+
+def test_an_address_with_a_lost_and_a_new_node_is_ambiguous():
+    model = Model(4).settle()
+    model.machines[2].is_up = False
+    model.add(address="n2:7000")
+    model.run(10)
+    with pytest.raises(BadRequest, match="0000000000000002 is silent, 0000000000000004 is up; specify one by its ID"):
+        operations.decommission(model.facts(), Departure("n2:7000"))
