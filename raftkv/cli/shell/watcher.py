@@ -101,7 +101,7 @@ class Watcher:
                 continue
             self._set_connected(True)
             before = self._known.shard_map  # a Query may have been faster
-            if before is None:
+            if before is None or latest.num == before.num:  # replicas move without a new configuration
                 self._known.shard_map = latest
             elif latest.num > before.num:
                 self._known.shard_map = latest

@@ -95,6 +95,16 @@ def test_another_leader() -> None:
     watch(story)
 
 
+def test_group_that_moves_without_a_new_configuration_is_followed() -> None:
+    async def story(world: World) -> None:
+        world.client.statuses["g2:9"] = says("leader", 2)
+        world.client.shard_map = ShardMap(4, (1, 1, 2, 2), {**GROUPS, 2: ("g2:9",)})
+        await world.until(lambda: world.said)
+        assert world.said == ["group 2: g2:9 is now the leader"]
+
+    watch(story)
+
+
 def test_no_leader_for_a_while() -> None:
     async def story(world: World) -> None:
         del world.client.statuses["g2:1"]
