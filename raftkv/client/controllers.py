@@ -296,7 +296,7 @@ class Controllers:
         call = self._cluster.call("query")
         return dict((await self._cluster.router.fetch(call, LATEST)).locations)
 
-    async def controller_addresses(self) -> tuple[str, ...]:
+    async def _controller_addresses(self) -> tuple[str, ...]:
         """Return the controllers' current addresses. The given ones may be outdated, or nodes that only redirect."""
         call = self._cluster.call("query")
         return (await self._cluster.router.fetch(call, LATEST)).controllers or tuple(self._cluster.addresses)
@@ -317,7 +317,7 @@ class Controllers:
         given = await ask(self._cluster.addresses)
         if any(isinstance(answer, NotLeader) for answer in given.values()):  # a node that runs no controller
             with contextlib.suppress(Unavailable):
-                return await ask(await self.controller_addresses())
+                return await ask(await self._controller_addresses())
         return given
 
     async def status_of(self, address: str) -> Status:

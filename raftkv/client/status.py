@@ -31,7 +31,7 @@ class StatusSource(Protocol):
     """The part of `Controllers` that is used here."""
 
     async def status_of(self, address: str) -> Mapping[str, Any]: ...
-    async def controller_addresses(self) -> Sequence[str]: ...
+    async def _controller_addresses(self) -> Sequence[str]: ...
 
 
 async def read_status(client: StatusSource, address: str) -> StatusReply:
@@ -75,7 +75,7 @@ class Poller:
         polled = await self.poll(addresses)
         answers = {address: answer for address, answer in polled.items() if answer or address not in self.redirectors}
         if len(answers) < len(polled) and not any(answers.values()):
-            return await self.poll(await client.controller_addresses())
+            return await self.poll(await client._controller_addresses())
         return answers
 
     async def poll_one(self, address: str) -> StatusReply | None:

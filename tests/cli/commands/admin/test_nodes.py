@@ -88,7 +88,7 @@ class NodeCluster(World):
         role = "shardkv" if status["gid"] else "controller"
         return {"role": role, "version": "0.4.0", "cluster_id": "", **status, "node_directory": f"{role}-1-13"}
 
-    async def controller_addresses(self) -> tuple[str, ...]:
+    async def _controller_addresses(self) -> tuple[str, ...]:
         return CONTROLLERS
 
     async def moved_away(self) -> dict[int, tuple[str, ...]]:
