@@ -45,7 +45,13 @@ class Launcher:
         environment |= {"RAFTKV_CONFIG": "", SUPERVISION_VARIABLE: msgpack.packb(options.supervision).hex()}
         # -P keeps the working directory out of the import path.
         command = [sys.executable, "-P", "-m", "raftkv", *_arguments(options), *self._shared_arguments[options.role]]
-        return ChildProcess(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment))
+        # Ctrl-C reaches the whole process group, and would abort a child that is starting. The child inherits the mask.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+        try:
+            process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        return ChildProcess(process)
 
 
 def _arguments(options: DaemonOptions) -> list[str]:
