@@ -93,7 +93,8 @@ def test_replies_of_all_roles_match_their_types() -> None:
     )
     records = [each for each in vars(status).values() if is_typeddict(each) and each not in parts]
     declared = {(record.__name__, name) for record in records for name in record.__annotations__}
-    assert declared - seen == {("StatusReply", "certificate_expiry")}, "all fields occurred, except that of TLS"
+    optional = {("StatusReply", "certificate_expiry"), ("StatusReply", "node_directory")}
+    assert declared - seen == optional, "all fields occurred, except those of TLS and of nodes"
 
 
 @pytest.mark.parametrize("changes", [{"extra": 1}, {"keys": [1]}, {"table": None}])
