@@ -22,7 +22,7 @@ from tests.nodes.network import Network, private_network
 from tests.system.damage import damage
 from tests.waiting import HANG_S, wait_until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("drill")]  # groups start first, and this takes minutes
 
 REPAIR_AFTER_S = 6
 OPTIONS = ("--election-timeout", "1", "--snapshot-entries", "200", "--scrub-interval", "15")
