@@ -9,6 +9,7 @@ import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftkv.daemons.node.node import NodeDaemon
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.nodes.facts import SILENT_S
@@ -74,6 +75,7 @@ class Census:
         self.joined: tuple[int, ...] = ()
         self.coordinators: tuple[int, ...] = ()
         self.contacts: dict[bytes, Contact] = {}
+        self._made_s: dict[Report, float] = {}
         self.listed_s: dict[bytes, float] = {}
         self.ran_s: dict[bytes, float] = {}
         self.lost: set[bytes] = set()
@@ -94,6 +96,11 @@ class Census:
     def silent_s(self, node: bytes) -> float:
         now_s = self._scheduler.now
         return now_s - (self.contacts[node].heard_s if node in self.contacts else self.listed_s.get(node, now_s))
+
+    def oldest_news_s(self) -> float:
+        """Return when the oldest report was made that the reconciler may rely on. The network may have delayed it."""
+        recent = (contact.report for node, contact in self.contacts.items() if self.silent_s(node) <= SILENT_S)
+        return min((self._made_s[report] for report in recent), default=self._scheduler.now)
 
     def is_needed(self, group: GroupCensus) -> bool:
         """Whether the group has, or may still get, data that no other group has."""
@@ -119,6 +126,16 @@ class Census:
         return [identity.store_id for name in volume.data.entries if (identity := volume.identity(name)) is not None]
 
     # ---- observations
+
+    def watch(self, node: NodeDaemon) -> None:
+        make_report = node._report
+
+        def dated_report() -> Report:
+            report = make_report()
+            self._made_s[report] = self._scheduler.now
+            return report
+
+        vars(node).update(_report=dated_report)
 
     def note_report(self, report: Report) -> None:
         now_s, before = self._scheduler.now, self.contacts.get(report.node.id)

@@ -41,8 +41,8 @@ DELAY_S_MIN = 6.0
 CALM_S_MAX = 30.0
 FREE_BYTES_MIN = 256 << 20
 SLACK_S = 0.1
-UNNOTICED_S = 10.0
-"""For this long the reconciler may take a dead voter for healthy: its leader waits, and the leader's report ages."""
+UNNOTICED_S = 5.0
+"""For this long a leader may report a dead voter as healthy."""
 
 
 class PlacementInvariants:
@@ -141,7 +141,7 @@ class PlacementInvariants:
                 self._require(is_complete, "GroupJoinsComplete", change.reason)
 
     def _living_voters(self, group: GroupId) -> int:
-        since_s, ran_s = self._scheduler.now - UNNOTICED_S, self._census.ran_s
+        since_s, ran_s = self._census.oldest_news_s() - UNNOTICED_S, self._census.ran_s
         voted_s = self._census.group(group).voted_s
         return sum(min(until_s, ran_s.get(store, -math.inf)) >= since_s for store, until_s in voted_s.items())
 

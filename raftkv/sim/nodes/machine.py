@@ -169,6 +169,7 @@ class NodeProcess(ClientProcess):
             if not isinstance(error, WrongDirectory):
                 self.world.scheduler.after(RESTART_S, machine.start_node)
             self.exit(str(error))
+        machine.cluster.census.watch(node)
         self.node = node
         await self.stopping.wait()
         await node.stop()
