@@ -74,7 +74,8 @@ class Bootstrap:
         """Record that the group exists without this replica, and log the reason if it has changed."""
         if self.admission != reason:
             self.admission = reason
-            log.warning("%s waits to be admitted: %s", self._options.name, reason)
+            level = logging.WARNING if self._options.supervision is None else logging.INFO
+            log.log(level, "%s waits to be admitted: %s", self._options.name, reason)
 
     def finish(self) -> None:
         self._formation = None

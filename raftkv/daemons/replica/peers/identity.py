@@ -165,6 +165,8 @@ class IdentityCheck:
         address = hello.address or "HOST:PORT"
         replica = self._directory.replica
         assert replica is not None
+        if self._options.supervision is not None:
+            return f"the controllers have not made the daemon at {address} a member of the group yet"
         if replica.raft.membership.at(hello.replica):
             text = (
                 f"the group knows {name} with another data directory than that at {address}, which is empty or foreign"
