@@ -29,8 +29,8 @@ STARTUP_S: Final = 60.0
 RETRY_S: Final = 0.2
 
 
-class AlreadyInitialized(BadRequest):
-    pass
+class AlreadyInitialized(Exception):
+    """A node belongs to a cluster. An earlier call may have created it."""
 
 
 async def overview(client: Controllers) -> Overview:
