@@ -15,6 +15,7 @@ from raftkv.daemons.replica.readiness import CONFIGURATION
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.status import plan_waits_for
 from raftkv.protocol.node_messages import ChildMessage, LeaderView, ReplicaStatus
+from raftkv.protocol.typed import encodable
 
 if TYPE_CHECKING:
     from raftkv.daemons.daemon import Daemon
@@ -33,7 +34,7 @@ def replica_status(daemon: Daemon) -> ReplicaStatus:
     return ReplicaStatus(
         0 if replica is None else replica.raft.term,
         store.level.number,
-        problem and problem[:TEXT_CHARACTERS_MAX],
+        problem and encodable(problem[:TEXT_CHARACTERS_MAX]),
         store.integrity.damage is not None,
         _leader_view(daemon, replica) if replica is not None and is_established else None,
     )
@@ -79,7 +80,7 @@ class NodePipes:
         send_status()
 
     def tell_end(self, text: str) -> None:
-        self._send(ChildMessage(None, fault_of(text), text[:TEXT_CHARACTERS_MAX].encode(errors="replace").decode()))
+        self._send(ChildMessage(None, fault_of(text), encodable(text[:TEXT_CHARACTERS_MAX])))
 
     def _send(self, message: ChildMessage) -> None:
         with suppress(OSError):  # the node is gone, or isn't reading

@@ -159,7 +159,8 @@ class ChildReport(NamedTuple):
     """The state of one assignment, as of its `revision`.
 
     `status` is None unless the daemon responds. `is_stopped` says that the assignment is retired and its process has
-    exited. Only then is `number` final: the member ID in its directory, or -1 if it has never joined.
+    exited. Only then is `number` final: the member ID in its directory, or -1 if it has never joined. It `is_starting`
+    from its first launch until its first status.
     """
 
     id: int
@@ -171,6 +172,7 @@ class ChildReport(NamedTuple):
     fault: Fault = Fault.NONE
     problem: str = ""
     size_bytes: int = 0
+    is_starting: bool = False
 
 
 class Report(NamedTuple):

@@ -35,6 +35,11 @@ def unpack(kind: type[T], encoded: bytes) -> T:
     return decode(kind, value)
 
 
+def encodable(text: str) -> str:
+    """Escape what msgpack can't encode: a text with a file name has surrogates if that isn't UTF-8."""
+    return text.encode(errors="backslashreplace").decode()
+
+
 @cache
 def _decoder(kind: Any) -> Decoder:
     if get_origin(kind) is UnionType:  # X | None

@@ -66,6 +66,13 @@ def test_idle_node_is_small_and_rarely_wakes(node: Node) -> None:
     assert wakeups / took_s < 50
 
 
+def test_unknown_file_is_listed_even_if_its_name_is_not_utf8(cluster: NodeCluster, node: Node) -> None:
+    stray = node.data_dir / os.fsdecode(b"caf\xe9")
+    stray.touch()
+    wait_until(lambda: "keeps caf" in cluster.ctl("nodes"))
+    stray.unlink()
+
+
 def test_redis_port_passes_to_another_daemon_when_its_holder_is_killed(cluster: NodeCluster, node: Node) -> None:
     host, port = parse_address(node.address)
 

@@ -14,6 +14,7 @@ from raftkv.daemons.node.directory import DOWN_SUFFIX, NodeDirectory, Recorded
 from raftkv.daemons.options import BadOptions, DaemonOptions
 from raftkv.protocol.node_messages import ChildMessage, ChildReport, Fault, ReplicaStatus
 from raftkv.protocol.node_records import Assignment
+from raftkv.protocol.typed import encodable
 from raftkv.raft.membership import NOBODY
 from raftkv.storage.errors import StorageError
 
@@ -59,6 +60,7 @@ class Child:
         self._directory = directory
         self._fault = recorded.verdict
         self._problem = ""
+        self._has_responded = False
         self._started_s = self._next_start_s = 0.0
         self._backoff_s = 0.0
         self._kill_s: float | None = None
@@ -77,6 +79,7 @@ class Child:
 
     def report(self) -> ChildReport:
         status = None if self.process is None else self.process.status()
+        self._has_responded |= status is not None
         _, number = self._retirement or (0, NOBODY)
         return ChildReport(
             self.assignment.id,
@@ -86,8 +89,9 @@ class Child:
             self.is_stopped,
             number,
             self._fault,
-            self._problem[:PROBLEM_CHARACTERS_MAX],
+            encodable(self._problem[:PROBLEM_CHARACTERS_MAX]),
             self.size_bytes,
+            self.process is not None and not self._has_responded and not self.restarts,
         )
 
     def tend(self, now_s: float, *, is_wanted: bool) -> bool:

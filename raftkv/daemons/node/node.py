@@ -24,7 +24,7 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.controller import is_address
 from raftkv.machines.nodes.operations import check_creation
 from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, ClusterKey
-from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError
+from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import Hello, Verb
@@ -43,7 +43,7 @@ from raftkv.protocol.node_records import (
     slot_address,
 )
 from raftkv.protocol.transport.strangers import Strangers
-from raftkv.protocol.typed import decode
+from raftkv.protocol.typed import decode, encodable
 from raftkv.storage.disk import Disk
 
 log = logging.getLogger("raftkv.daemons.node")
@@ -197,8 +197,8 @@ class NodeDaemon:
             self.options.address in self.options.join,
             self.free_bytes,
             tuple(child.report() for child in self.children.values()),
-            self.kept,
-            self.disk_problem,
+            tuple(map(encodable, self.kept)),
+            encodable(self.disk_problem),
         )
 
     async def _keep_reporting(self) -> None:
@@ -230,7 +230,10 @@ class NodeDaemon:
     async def _diagnose(self, error: Exception) -> None:
         found = seeds.problems(await seeds.probe(self.options, self._key, self.options.join), self.file.cluster_id)
         self.contact_problem = f"no contact with the controllers: {error}"
-        if found:
+        is_explained = isinstance(error, Unavailable) and "can't be asked" in str(error)  # the key or TLS
+        if not self.file.cluster_id and self.file.replicas:
+            self.contact_problem = "waiting for `raftkv-ctl init` to finish; run it again if it was interrupted"
+        elif found and not is_explained:
             self.contact_problem += f"; check --join: {'; '.join(found)}"
         self._warn("contact", self.contact_problem)
 

@@ -140,6 +140,8 @@ def why_deletable(group: GroupFacts, replica: ReplicaFacts, policy: Policy) -> s
         return f"{group.id} has ended"
     if number == NOBODY:
         return "it never joined its group"
-    if group.leader is not None and is_removed(group.leader.membership, number) and group.is_repaired(policy):
-        return f"{group.id} has removed it, and is fully repaired"
-    return None
+    if group.leader is None or not is_removed(group.leader.membership, number):
+        return None
+    if row.number == NOBODY and group.leader.replica.damage is None:  # the next attempt may need its space
+        return f"{group.id} has removed it before its copy was complete"
+    return f"{group.id} has removed it, and is fully repaired" if group.is_repaired(policy) else None

@@ -7,6 +7,7 @@ stay true, such as a committed removal.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from raftkv.machines.nodes.table import Table
@@ -19,6 +20,8 @@ SILENT_S: Final = 5.0
 """A node that hasn't reported for this long is silent."""
 STALLED_S: Final = 30.0
 """A new replica that doesn't respond for this long has failed."""
+STARTING_S: Final = 120.0
+"""The same for one whose process is still starting, which takes long on an overloaded machine."""
 CALM_S: Final = 30.0
 """Balancing waits this long after a disturbance, and between leadership transfers, unless the repair delay is less."""
 FREE_BYTES_MIN: Final = 256 << 20
@@ -46,7 +49,7 @@ class ClusterFacts(NamedTuple):
     unsettled: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class NodeFacts:
     """`report` is None unless it is recent. A node `is_shunned` for a while after a new replica has failed there."""
 
@@ -55,7 +58,7 @@ class NodeFacts:
     silent_s: float
     is_shunned: bool = False
 
-    @property
+    @cached_property
     def host(self) -> str:
         return host_of(self.node.address)
 
@@ -86,6 +89,11 @@ class ReplicaFacts:
         return None if self.child is None else self.child.status
 
     @property
+    def is_starting(self) -> bool:
+        """Whether its process has been launched, and has neither responded nor failed yet."""
+        return self.child is not None and self.child.is_starting
+
+    @property
     def damage(self) -> str | None:
         """Why its data can't be used any more, if that is known."""
         if self.status is not None and self.status.is_damaged:
@@ -101,8 +109,9 @@ class ReplicaFacts:
             return "its node is silent"
         if report is not None and report.free_bytes < FREE_BYTES_MIN // 2:
             return "its disk is nearly full"
-        if self.stalled_s >= STALLED_S:
-            return f"it has not responded for {STALLED_S:g} s" + self.cause
+        limit_s = STARTING_S if self.is_starting else STALLED_S
+        if self.stalled_s >= limit_s:
+            return f"it has not responded for {limit_s:g} s" + self.cause
         return None
 
     @property

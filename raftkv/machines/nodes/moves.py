@@ -191,7 +191,8 @@ def _meet(facts: Facts, targets: Targets, need: Need) -> Step:
         node for node in targets.ranked(role, need.others, size_bytes, source) if need.may_stay or node is not source
     ]
     if not able:
-        return Wait(f"{problem}, but {targets.explain(role, [*need.others, *filter(None, [source])], size_bytes)}")
+        excluded = need.others if need.may_stay or source is None else [*need.others, source]
+        return Wait(f"{problem}, but {targets.explain(role, excluded, size_bytes)}")
     target = next((node for node in able if not targets.is_busy(node)), None)
     if target is None:
         return Wait(f"{problem}; it is queued behind another copy")
@@ -220,6 +221,7 @@ def _begin(facts: Facts, need: Need, target: NodeFacts) -> Change:
 
 def optional(facts: Facts, targets: Targets) -> Change | None:
     """Return a move that improves the placement in a healthy cluster."""
+    targets.require_both_zones()
     movable = [
         Need(group, voter.replica_id, voter, Urgency.BALANCE, "")
         for group in facts.groups
@@ -246,7 +248,7 @@ def _for_failure_domains(facts: Facts, targets: Targets, movable: list[Need]) ->
     for need in movable:
         assert need.source is not None
         if targets.conflict(need.source, need.others) is not None:
-            reason = f"the loss of one host or zone would cost {need.group.id} its quorum"
+            reason = f"too many replicas of {need.group.id} share a host or zone"
             yield from ((need._replace(reason=reason), node) for node in _ranked(targets, need)[:1])
 
 
@@ -278,10 +280,11 @@ def _for_counts(facts: Facts, targets: Targets, movable: list[Need]) -> Iterator
         return need.group.id.role == SHARDKV, -like, -total
 
     roles = {need.group.id.role for need in movable} - {CONTROLLER}
-    emptiest = {role: min(nodes, key=lambda node: load(node, role)) for role in sorted(roles)}
+    able = {role: [node for node in nodes if targets.obstacle(node, role, 0) is None] for role in sorted(roles)}
+    emptiest = {role: min(each, key=lambda node: load(node, role)) for role, each in able.items() if each}
     for need in sorted(movable, key=urgency):
         role, source = need.group.id.role, need.source
-        if source is None or role == CONTROLLER or not improves(source, emptiest[role], role):
+        if source is None or role not in emptiest or not improves(source, emptiest[role], role):
             continue
         for target in _ranked(targets, need)[:1]:
             if improves(source, target, role):

@@ -144,7 +144,7 @@ class Observer:
             if not _is_new(group.state, row) or (leader is None and not row.is_initial):
                 continue
             responds = replica.status is not None if leader is None else row.id in heard
-            stalled_s = self._duration_s(row.id, not responds, now_s) or 0.0
+            stalled_s = self._duration_s((row.id, replica.is_starting), not responds, now_s) or 0.0
             replicas[position] = ReplicaFacts(row, replica.node, replica.child, stalled_s)
         return GroupFacts(group.id, group.state, tuple(replicas), leader)
 
@@ -182,7 +182,7 @@ class Observer:
     def _shun(self, failed: Assignment, now_s: float) -> None:
         """Avoid the node, twice as long after each failure, until it restarts."""
         shun = self._shuns.get(failed.node)
-        if shun is None or shun.assignment < failed.id:
+        if shun is None or (shun.assignment < failed.id and now_s >= shun.until_s):
             duration_s = STALLED_S if shun is None else min(2 * shun.duration_s, SHUNNED_S_MAX)
             self._shuns[failed.node] = _Shun(failed.id, duration_s, now_s + duration_s)
 

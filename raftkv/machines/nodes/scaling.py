@@ -19,6 +19,7 @@ from raftkv.protocol.node_records import (
     Group,
     GroupId,
     GroupState,
+    NodeState,
     initial_assignments,
 )
 
@@ -79,7 +80,7 @@ def _shard_groups(facts: Facts, targets: Targets) -> Iterator[Step]:
     wanted = facts.policy.groups
     reason, surplus = f"the scale is {wanted}", len(forming) + len(active) - wanted
     if surplus > 0 and forming:
-        yield _end(forming[-1], f"abandon the new {forming[-1].id}, because {reason}")
+        yield _end(forming[-1], f"abandon {forming[-1].id} before it joins, because {reason}")
         return
     if surplus < 0:
         yield _create(facts, targets, SHARDKV, reason)
@@ -103,9 +104,14 @@ def is_ready(facts: Facts, group: GroupFacts) -> bool:
 def _await_forming(facts: Facts, group: GroupFacts) -> Step:
     for replica in group.replicas:
         if (failure := replica.failure(facts.policy)) is not None:
-            return _end(group, f"abandon the new {group.id}, because {replica} failed: {failure}")
-    down = next((replica for replica in group.replicas if replica.status is None), None)
-    return Wait(f"{group.id} is forming" + ("" if down is None else f"; {down} is starting{down.cause}"))
+            return _end(group, f"abandon {group.id} while it forms, because {replica} failed: {failure}")
+        if replica.node.node.state is NodeState.LEAVING:
+            return _end(group, f"abandon {group.id} while it forms, because {replica.node} is being decommissioned")
+    for replica in group.replicas:
+        if replica.status is None:
+            return Wait(f"{group.id} is forming; {replica} is starting{replica.cause}")
+    problems = (f"; {each}: {each.status.problem}" for each in group.replicas if each.status and each.status.problem)
+    return Wait(f"{group.id} is forming{next(problems, '')}")
 
 
 def _create(facts: Facts, targets: Targets, role: str, reason: str) -> Step:

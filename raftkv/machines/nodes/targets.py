@@ -39,7 +39,8 @@ class Targets:
         self._slots: dict[str, set[int]] = defaultdict(set)
         """The slots in use at each address, including those of a previous node there."""
         self._receiving: set[bytes] = set()
-        self._holding: set[bytes] = set()
+        self._holding: dict[str, dict[bytes, NodeFacts]] = defaultdict(dict)
+        """The nodes at each address that have replicas."""
         for group in facts.groups:
             for replica in group.placed:
                 self.counts.add(replica.node, group.id.role)
@@ -47,12 +48,17 @@ class Targets:
                 row = replica.assignment
                 self._slots[replica.node.node.address].add(row.slot)
                 if row.is_live:
-                    self._holding.add(row.node)
+                    self._holding[replica.node.node.address][row.node] = replica.node
                 if row.state is AssignmentState.JOINING:
                     self._receiving.add(row.node)
         zones = counted_zones(facts.nodes)
         replicas = facts.policy.replicas
         self.voters_per_zone = failures_tolerated(replicas) if len(zones) >= 3 and replicas >= 3 else replicas
+
+    def require_both_zones(self) -> None:
+        """With two zones, keep a replica of each group in both, for a salvage. A repair must not insist on that."""
+        if len(counted_zones(self._facts.nodes)) == 2:
+            self.voters_per_zone = max(1, self._facts.policy.replicas - 1)
 
     def is_busy(self, node: NodeFacts) -> bool:
         """A node receives one copy at a time."""
@@ -89,12 +95,10 @@ class Targets:
     def has_predecessor(self, node: NodeFacts) -> bool:
         """An empty directory at a known address may be an unmounted disk, so it waits as long as a repair would."""
         return any(
-            other.node.address == node.node.address
-            and other is not node
+            other.node.id != node.node.id
             and other.node.state is NodeState.ACTIVE
-            and other.node.id in self._holding
             and other.silent_s < repair_delay_s(self._facts.policy)
-            for other in self._facts.nodes
+            for other in self._holding[node.node.address].values()
         )
 
     def ranked(
@@ -146,8 +150,8 @@ class Targets:
 
 
 def counted_zones(nodes: Sequence[NodeFacts]) -> set[str]:
-    """Return the cluster's zones. One that has no live node counts until an operator decommissions a node there."""
-    leaving = {each.node.zone for each in nodes if each.node.state is NodeState.LEAVING}
+    """Return the cluster's zones. One that has no live node counts until an operator decommissions a dead one."""
+    leaving = {each.node.zone for each in nodes if each.node.state is NodeState.LEAVING and each.is_silent}
     staying = (each for each in nodes if each.node.state is not NodeState.LEAVING)
     return {each.node.zone for each in staying if not (each.is_silent and each.node.zone in leaving)} - {""}
 

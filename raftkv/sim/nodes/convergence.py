@@ -72,13 +72,14 @@ def _leftovers(cluster: NodeCluster) -> Iterator[str]:
 
 
 def _imbalances(cluster: NodeCluster) -> Iterator[str]:
-    """With three zones, each holds one replica of every group, so only the nodes of one zone are comparable."""
+    """Each zone holds a replica of every group, so only the nodes of one zone are comparable."""
     table, children = cluster.census.table, cluster.children
     active = [node for node in table.nodes.values() if node.state is NodeState.ACTIVE]
-    is_zoned = len({node.zone for node in active}) >= 3 and table.policy.replicas >= 3
+    zones = sorted({node.zone for node in active})
+    is_zoned = len(zones) >= 2 and table.policy.replicas >= 3
     if is_zoned:
         for (group, zone), count in Counter((child.group, child.machine.zone) for child in children).items():
-            if 2 * count > table.policy.replicas:
+            if count > (table.policy.replicas // 2 if len(zones) >= 3 else table.policy.replicas - 1):
                 yield f"zone {zone} has {count} replicas of {group}"
     kinds: dict[str, list[ChildProcess]] = {
         "replicas": children,
@@ -87,7 +88,7 @@ def _imbalances(cluster: NodeCluster) -> Iterator[str]:
     }
     for kind, counted in kinds.items():
         counts = Counter(child.machine.address for child in counted)
-        for zone in sorted({node.zone for node in active}) if is_zoned else [""]:
+        for zone in zones if is_zoned else [""]:
             peers = {node.address: counts[node.address] for node in active if zone in ("", node.zone)}
             if max(peers.values()) - min(peers.values()) > 1:
                 yield f"the numbers of {kind} are {peers}"

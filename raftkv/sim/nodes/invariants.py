@@ -154,8 +154,7 @@ class PlacementInvariants:
         rows = [each for each in (*table.of_group(row.group), *change.assignments) if each.group == row.group]
         others = [table.nodes[each.node] for each in rows if each.is_live and each.replica != row.replica]
         self._require(all(other.address != node.address for other in others), "OneVoterPerHost", reason)
-        zones = {each.zone for each in table.nodes.values() if each.state in (NodeState.ACTIVE, NodeState.DEAD)} - {""}
-        if len(zones) >= 3 and table.policy.replicas >= 3:
+        if len(self._zones(table)) >= 3 and table.policy.replicas >= 3:
             in_zone = 1 + sum(other.zone == node.zone for other in others)
             self._require(2 * in_zone < table.policy.replicas, "NoZoneHoldsAMajority", reason)
         contact = census.contacts.get(node.id)
@@ -165,6 +164,13 @@ class PlacementInvariants:
                 is_dead = census.silent_s(other.id) >= _delay_s(table) - SLACK_S
                 is_empty = not any(each.is_live for each in table.of_node(other.id))
                 self._require(is_dead or is_empty, "LateMountGetsNothing", reason)
+
+    def _zones(self, table: Table) -> set[str]:
+        """A zone without live nodes counts until an operator decommissions a silent node there."""
+        silent = [each for each in table.nodes.values() if self._census.silent_s(each.id) >= SILENT_S - 2 * SLACK_S]
+        given_up = {each.zone for each in silent if each.state is NodeState.LEAVING}
+        staying = (each for each in table.nodes.values() if each.state in (NodeState.ACTIVE, NodeState.DEAD))
+        return {each.zone for each in staying if each not in silent or each.zone not in given_up} - {""}
 
     def _check_move(self, table: Table, reason: str, row: Assignment) -> None:
         joining = [each for each in table.assignments.values() if each.state is AssignmentState.JOINING]

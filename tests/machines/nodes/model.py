@@ -56,6 +56,9 @@ class Model:
         self.memberships: dict[GroupId, Membership] = {}
         self.leaders: dict[GroupId, int] = {}
         self.faults: dict[int, Fault] = {}
+        self.starting: set[int] = set()
+        self.numbers: dict[int, int] = {}
+        """The member IDs that nodes find in retired directories."""
         self.size_bytes = 0
         self.admits = True
         """Whether groups execute membership requests."""
@@ -145,7 +148,11 @@ class Model:
                 (self.leaders[group],) = self.memberships[group].at(replica)
 
     def _runs(self, row):
-        return row.is_live and row.id not in self.faults and self.machines[int.from_bytes(row.node, "big")].is_up
+        return (
+            row.is_live
+            and row.id not in {*self.faults, *self.starting}
+            and self.machines[int.from_bytes(row.node, "big")].is_up
+        )
 
     def _form_groups(self):
         for group, state in self.table.groups.values():
@@ -176,9 +183,10 @@ class Model:
             leader, view = views.get(row.group, (None, None))
             status = ReplicaStatus(1, LEVEL, None, False, view if leader == store_of(row) else None)
             child = ChildReport(row.id, row.revision, store_of(row), status if self._runs(row) else None)
-            fault = self.faults.get(row.id, Fault.NONE)
+            child = child._replace(fault=self.faults.get(row.id, Fault.NONE), is_starting=row.id in self.starting)
+            child = child._replace(number=self.numbers.get(row.id, -1))
             if row.state is not AssignmentState.DELETING:
-                children.append(child._replace(is_stopped=not row.is_live, fault=fault, size_bytes=self.size_bytes))
+                children.append(child._replace(is_stopped=not row.is_live, size_bytes=self.size_bytes))
         revision = self.table.revision
         return Report(machine.node, b"", revision, "0.4.0", LEVEL, machine.is_seed, machine.free_bytes, tuple(children))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -10,9 +11,12 @@ from raftkv.machines.nodes import operations
 from raftkv.machines.nodes.facts import FREE_BYTES_MIN
 from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.overview import overview
+from raftkv.machines.nodes.planner import plan
 from raftkv.protocol.node_messages import Fault, Repair
 from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, AssignmentState, GroupId, NodeState
+from raftkv.raft.membership import FIRST_GIVEN
 from tests.machines.nodes.model import DELAY_S, Model
+from tests.virtual import count_calls
 
 GROUP_1 = GroupId(SHARDKV, 1)
 
@@ -197,3 +201,54 @@ def test_a_group_whose_member_fails_while_forming_is_abandoned_and_its_gid_is_no
     model.faults[model.table.of_group(GroupId(SHARDKV, 2))[0].id] = Fault.CRASHED
     assert list(model.settle().controllers.latest.groups) == [1, 3]
     assert GroupId(SHARDKV, 2) not in model.table.groups
+
+
+def forming(model):
+    model.scale(2)
+    model.run(1)
+    return model.table.of_group(GroupId(SHARDKV, 2))[0]
+
+
+@pytest.mark.parametrize(("seconds", "gids"), [(110, [1, 2]), (130, [1, 3])])
+def test_a_process_may_take_two_minutes_to_start(seconds, gids):
+    model = Model(4).settle()
+    model.starting.add(forming(model).id)
+    model.run(seconds)
+    model.starting.clear()
+    assert list(model.settle().controllers.latest.groups) == gids
+
+
+def test_a_forming_group_does_not_block_decommissioning():
+    model = Model(4).settle()
+    row = forming(model)
+    model.starting.add(row.id)
+    leaving = next(each for each in model.machines if each.node.id == row.node)
+    model.decommission(leaving)
+    model.run(60)
+    assert model.table.nodes[row.node].state is NodeState.REMOVED
+
+
+def test_a_cancelled_copy_is_deleted_although_its_group_is_degraded():
+    model = Model().settle()
+    model.admits = False
+    model.faults[model.table.of_group(GROUP_1)[1].id] = Fault.DAMAGED
+    model.run(5)
+    target = model.table.of_group(GROUP_1)[-1]
+    model.numbers[target.id] = FIRST_GIVEN  # it was a learner, and has been removed
+    model.memberships[GROUP_1] = replace(model.memberships[GROUP_1], given=FIRST_GIVEN)
+    model.run(40)
+    assert target.id not in model.table.assignments and not is_redundant(model)
+
+
+def test_with_two_zones_each_group_has_a_replica_in_both():
+    model = Model(6, 2, zones="aaabbb").settle()
+    for group in model.table.groups:
+        assert {model.table.nodes[row.node].zone for row in model.table.of_group(group)} == {"a", "b"}
+
+
+def test_a_full_node_does_not_make_planning_quadratic():
+    model = Model(12, 12).settle()
+    _, calls = count_calls(lambda: plan(model.facts()))
+    model.add().free_bytes = 0
+    model.run(5)
+    assert count_calls(lambda: plan(model.facts()))[1] < 1.5 * calls
