@@ -28,7 +28,7 @@ from raftkv.machines.nodes.facts import SILENT_S, ClusterFacts, Facts
 from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.overview import overview
 from raftkv.machines.nodes.planner import plan
-from raftkv.machines.nodes.steps import MembersRequest, Plan, Transfers
+from raftkv.machines.nodes.steps import Handover, MembersRequest, Plan, Transfers
 from raftkv.protocol.errors import BadRequest, Busy, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.levels import too_old
 from raftkv.protocol.messages import Verb
@@ -163,6 +163,8 @@ class Reconciler:
                     return Plan()
         for request in planned.requests:
             self._ask(request.group, partial(self._change_members, request))
+        for handover in planned.handovers:
+            self._ask(handover.group, partial(self._hand_over, handover))
         if planned.transfers is not None:
             self._transfer(planned.transfers)
         if facts.groups_in(SHARDKV, GroupState.LEAVING):
@@ -220,6 +222,15 @@ class Reconciler:
     async def _change_members(self, request: MembersRequest) -> None:
         role, gid = request.group
         await self._calls[role].ask_replica(gid, request.leader, Verb.MEMBERS, list(request.body))
+
+    async def _hand_over(self, handover: Handover) -> None:
+        (role, gid), follower, replica = handover
+        await self._calls[role].ask_replica(gid, follower, Verb.RELAY, [Verb.TRANSFER, replica])
+        log.info(
+            "decision: transfer the leadership of %s to %s, because its leader's node is silent",
+            handover.group,
+            follower,
+        )
 
     def _transfer(self, chain: Transfers) -> None:
         self._leading().transferred(self._loop.time())

@@ -16,6 +16,7 @@ from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.status import plan_waits_for
 from raftkv.protocol.node_messages import ChildMessage, LeaderView, ReplicaStatus
 from raftkv.protocol.typed import encodable
+from raftkv.raft.membership import NOBODY
 
 if TYPE_CHECKING:
     from raftkv.daemons.daemon import Daemon
@@ -37,6 +38,7 @@ def replica_status(daemon: Daemon) -> ReplicaStatus:
         problem and encodable(problem[:TEXT_CHARACTERS_MAX]),
         store.integrity.damage is not None,
         _leader_view(daemon, replica) if replica is not None and is_established else None,
+        NOBODY if replica is None or replica.raft.leader is None else replica.raft.leader,
     )
 
 

@@ -367,9 +367,10 @@ class ShardMapMachine(SessionedMachine):
         return [OK, outcome.num]
 
     def _join_unless_ended(self, latest: ShardMap, groups: list[Any]) -> Result | ShardMap:
-        for gid, _ in groups:
-            if self.nodes.state_of(SHARDKV, gid) is GroupState.ENDED:
-                return bad_request(f"group {gid} has ended and is being deleted; add groups with `raftkv-ctl scale`")
+        for gid, addresses in groups if self.nodes.table.revision else ():
+            problem = self.nodes.join_problem(gid, addresses)
+            if problem is not None:
+                return bad_request(problem)
         return _join(latest, groups)
 
     def _place(self, view: Overlay, revision: int, config_num: int, change: bytes) -> Result:

@@ -135,13 +135,14 @@ class LeaderView(NamedTuple):
 
 
 class ReplicaStatus(NamedTuple):
-    """A running daemon's state. `problem` is its first failing readiness check."""
+    """A running daemon's state. `problem` is its first failing readiness check. It `follows` a member ID, or -1."""
 
     term: int
     level: int
     problem: str | None
     is_damaged: bool
     leader: LeaderView | None
+    follows: int = -1
 
 
 class ChildMessage(NamedTuple):

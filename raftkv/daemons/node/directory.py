@@ -115,8 +115,8 @@ class NodeDirectory:
 
     def unknown(self, replicas: tuple[Recorded, ...]) -> list[str]:
         """Return the names that belong to none of these replicas."""
-        known = {*_NOT_DATA, *(each.assignment.directory for each in replicas)}
-        return [name for name in self._disk.list(self.path) if name not in known and not name.endswith(DOWN_SUFFIX)]
+        known = {*_NOT_DATA, *(each.assignment.directory + suffix for each in replicas for suffix in ("", DOWN_SUFFIX))}
+        return [name for name in self._disk.list(self.path) if name not in known]
 
     # ---- the replicas' directories
 
@@ -168,7 +168,7 @@ class NodeDirectory:
 def _decode(path: str, data: bytes) -> NodeFile:
     body = data[4:]
     try:
-        if zlib.crc32(body) != int.from_bytes(data[:4], "big"):
+        if not body or zlib.crc32(body) != int.from_bytes(data[:4], "big"):
             raise Malformed("checksum mismatch")
         version = unpack(_Header, body).version
         if version > VERSION:

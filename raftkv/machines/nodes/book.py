@@ -13,7 +13,9 @@ import msgpack
 
 from raftkv.machines.nodes.table import Table
 from raftkv.machines.rows import NODE_TABLE_PREFIX, prefix_end
+from raftkv.protocol.addresses import split_address
 from raftkv.protocol.node_records import (
+    NODE_PORTS,
     SHARDKV,
     Assignment,
     Change,
@@ -22,6 +24,7 @@ from raftkv.protocol.node_records import (
     GroupId,
     GroupState,
     Node,
+    NodeState,
     Policy,
 )
 from raftkv.protocol.typed import unpack
@@ -64,6 +67,21 @@ class NodeBook:
         """Return None for a group that the nodes don't run."""
         group = self.table.groups.get(GroupId(role, gid))
         return None if group is None else group.state
+
+    def join_problem(self, gid: int, addresses: Iterable[str]) -> str | None:
+        """Return why an operator must not join this group: it has been deleted, or soon will be."""
+        state = self.state_of(SHARDKV, gid)
+        is_on_node = state is None and any(self._is_on_node(address) for address in addresses)
+        if is_on_node or state is GroupState.ENDED:
+            return f"the nodes no longer run a group {gid}; add groups with `raftkv-ctl scale`"
+        return None
+
+    def _is_on_node(self, address: str) -> bool:
+        host, port = split_address(address)
+        present = (
+            split_address(node.address) for node in self.table.nodes.values() if node.state is not NodeState.REMOVED
+        )
+        return any(host == its_host and 0 <= port - first < NODE_PORTS for its_host, first in present)
 
     def write(self, view: Overlay, change: Change, time_ms: int) -> None:
         self.table = table = self.table.after(change, time_ms)

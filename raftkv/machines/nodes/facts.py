@@ -18,6 +18,8 @@ from raftkv.raft.membership import Membership
 
 SILENT_S: Final = 5.0
 """A node that hasn't reported for this long is silent."""
+DELAY_S_MIN: Final = SILENT_S + 1
+"""A repair never starts before a partition could have been recognized, however short the policy's delay is."""
 STALLED_S: Final = 30.0
 """A new replica that doesn't respond for this long has failed."""
 STARTING_S: Final = 120.0
@@ -229,5 +231,4 @@ class Facts:
 
 
 def repair_delay_s(policy: Policy) -> float:
-    """A repair never starts before a partition could have been recognized, however short the policy's delay is."""
-    return max(policy.repair_after_ms / 1000, SILENT_S + 1)
+    return max(policy.repair_after_ms / 1000, DELAY_S_MIN)

@@ -21,7 +21,7 @@ from raftkv.machines.nodes.facts import (
     ReplicaFacts,
     repair_delay_s,
 )
-from raftkv.machines.nodes.steps import MembersRequest, Step, Wait
+from raftkv.machines.nodes.steps import Handover, MembersRequest, Step, Wait
 from raftkv.machines.nodes.targets import Targets, is_seed
 from raftkv.protocol.member_messages import MemberOp, MembersBody
 from raftkv.protocol.node_records import (
@@ -83,7 +83,7 @@ def in_progress(facts: Facts) -> Iterator[Step]:
             continue
         leader, target = group.leader, group.joining
         if leader is None:
-            yield Wait(f"{group.id} has no leader; it can't be repaired until a majority of its replicas is back")
+            yield from _without_leader(facts, group)
             continue
         plan = leader.membership.plan
         admitted = next((member for member in leader.members if plan and member.number == plan.joins), None)
@@ -92,6 +92,22 @@ def in_progress(facts: Facts) -> Iterator[Step]:
             yield from _ask(group, leader, MemberOp.REMOVE, admitted.replica_id, admitted.address, admitted.store)
         elif target is not None:
             yield from _continue(facts, group, leader, target, is_admitted=admitted is not None)
+
+
+def _without_leader(facts: Facts, group: GroupFacts) -> Iterator[Step]:
+    """A leader whose node hangs, or is cut off, can't report on its group. A follower has to take over."""
+    unseen = {
+        each.assignment.number: each for each in group.live if each.node.is_silent and each.assignment.number >= 0
+    }
+    for follower in group.live:
+        row, status = follower.assignment, follower.status
+        if status is not None and status.follows in unseen and status.problem is None and row.number >= 0:
+            leader = unseen[status.follows]
+            yield Wait(f"{group.id} is serving, but can't be repaired while its leader is on the silent {leader.node}")
+            if leader.node.node.state is NodeState.LEAVING or (facts.policy.repairs and not facts.is_paused):
+                yield Handover(group.id, row.address, row.replica)
+            return
+    yield Wait(f"{group.id} has no leader; it can't be repaired until a majority of its replicas is back")
 
 
 def _continue(
@@ -288,7 +304,7 @@ def _for_counts(facts: Facts, targets: Targets, movable: list[Need]) -> Iterator
             continue
         for target in _ranked(targets, need)[:1]:
             if improves(source, target, role):
-                kind = "replicas of shard groups" if role == SHARDKV else "controllers and coordinators"
+                kind = "shardkv replicas" if role == SHARDKV else "controllers and coordinators"
                 (like, total), (fewer, fewer_total) = load(source, role), load(target, role)
-                reason = f"they have {like} and {fewer} {kind}, and {total} and {fewer_total} replicas in all"
+                reason = f"the nodes are uneven: {total} to {fewer_total} replicas in all, {like} to {fewer} {kind}"
                 yield need._replace(reason=reason), target

@@ -82,7 +82,7 @@ def _check_groups(groups: int, shards: int) -> None:
 def create(creation: Creation) -> Change:
     check_creation(creation)
     return Change(
-        f"an operator created the cluster with {creation.replicas} replicas per group; the scale is {creation.groups}",
+        f"an operator created the cluster with --replicas {creation.replicas}; the scale is {creation.groups}",
         Policy(creation.replicas, creation.groups),
         tuple(node._replace(state=NodeState.ACTIVE) for node in creation.nodes),
         (Group(CONTROLLERS, GroupState.ACTIVE),),
@@ -150,7 +150,8 @@ def _check_evacuation(facts: Facts, address: str) -> None:
             ranked = targets.ranked(role, others, size_bytes)
             if not ranked:
                 reason = targets.explain(role, others, size_bytes)
-                raise BadRequest(f"{address} can't be decommissioned: {replica} has to move, but {reason}")
+                also = "" if replica.node.node.address == address else f" while {replica.node} is leaving"
+                raise BadRequest(f"{address} can't be decommissioned{also}: {replica} has to move, but {reason}")
             targets.reserve(ranked[0], role, 0)
             others.append(ranked[0])
 
@@ -166,4 +167,7 @@ def set_repair(facts: Facts, repair: Repair) -> Change | None:
     if policy == facts.policy:
         return None
     state = "on" if policy.repairs else "off"
-    return Change(f"an operator turned repair {state}, with a delay of {policy.repair_after_ms / 1000:g} s", policy)
+    action = (
+        "set the repair delay to" if policy.repairs == facts.policy.repairs else f"turned repair {state}; its delay is"
+    )
+    return Change(f"an operator {action} {policy.repair_after_ms / 1000:g} s", policy)

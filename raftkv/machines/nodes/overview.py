@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from raftkv.machines.nodes.facts import Facts, NodeFacts, ReplicaFacts
 from raftkv.machines.nodes.scaling import is_scaled
-from raftkv.protocol.node_messages import GroupSummary, NodeSummary, Overview, ReplicaSummary
+from raftkv.protocol.node_messages import Fault, GroupSummary, NodeSummary, Overview, ReplicaSummary
 from raftkv.protocol.node_records import AssignmentState, GroupState, NodeState
 
 
@@ -50,7 +50,7 @@ def _replica(replica: ReplicaFacts, is_leader: bool) -> ReplicaSummary:
     row, child, status = replica.assignment, replica.child, replica.status
     if not row.is_live:
         state = "retired"
-    elif replica.damage is not None:
+    elif replica.damage is not None and (child is None or child.fault is not Fault.REJECTED):  # or just replaced
         state = "damaged"
     elif row.state is AssignmentState.JOINING:
         state = "joining"

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from raftkv.machines.nodes import bookkeeping, leaders, moves, scaling
 from raftkv.machines.nodes.facts import CALM_S, Facts
-from raftkv.machines.nodes.steps import MembersRequest, Plan, Step, Transfers, Wait
+from raftkv.machines.nodes.steps import Handover, MembersRequest, Plan, Step, Transfers, Wait
 from raftkv.machines.nodes.targets import Targets
 from raftkv.protocol.node_records import Change, GroupState, NodeState
 
@@ -22,6 +22,7 @@ def plan(facts: Facts) -> Plan:
         tuple(step for step in steps if isinstance(step, MembersRequest)),
         next((step for step in steps if isinstance(step, Transfers)), None),
         tuple(dict.fromkeys(step.text for step in steps if isinstance(step, Wait))),
+        tuple(step for step in steps if isinstance(step, Handover)),
     )
 
 

@@ -29,10 +29,9 @@ FORMING, ACTIVE, LEAVING, ENDED = GroupState
 def steps(facts: Facts, targets: Targets) -> Iterator[Step]:
     yield from _coordinators(facts, targets)
     yield from _shard_groups(facts, targets)
-    migrations = list(_migrations(facts))
-    yield from migrations
+    yield from _migrations(facts)
     for group in facts.groups_in(SHARDKV, LEAVING):
-        if may_end(group, migrations):
+        if may_end(facts):
             yield _end(group, f"end {group.id}, because it has left and all its shards have migrated")
 
 
@@ -46,18 +45,17 @@ def is_scaled(facts: Facts) -> bool:
     )
 
 
-def may_end(group: GroupFacts, migrations: Sequence[Wait]) -> bool:
-    """The destinations must be settled too: they repeat their releases until the source has answered."""
-    return not migrations
+def may_end(facts: Facts) -> bool:
+    """Whether groups that have left are no longer needed. Destinations repeat their releases until a source answers."""
+    groups = facts.groups_in(SHARDKV, ACTIVE, LEAVING)
+    return not facts.cluster.unsettled and all(group.is_settled(facts.cluster.config_num) for group in groups)
 
 
 def _migrations(facts: Facts) -> Iterator[Wait]:
-    """Yield a line for each group that may still send or receive shards."""
+    """Yield a line for each group that is still sending or receiving shards."""
     config_num = facts.cluster.config_num
     for group in facts.groups_in(SHARDKV, ACTIVE, LEAVING):
-        if group.leader is None:
-            yield Wait(f"{group.id} has no leader; it can't be repaired until a majority of its replicas is back")
-        elif not group.is_settled(config_num):
+        if group.leader is not None and not group.is_settled(config_num):
             imported_mib = group.leader.view.imported_bytes >> 20
             progress = f"; it has received {imported_mib} MiB" if imported_mib else ""
             yield Wait(f"{group.id} is migrating shards for configuration {config_num}{progress}")

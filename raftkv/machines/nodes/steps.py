@@ -31,13 +31,21 @@ class Transfers(NamedTuple):
     reason: str = ""
 
 
+class Handover(NamedTuple):
+    """Asks a leader that no node reports on to transfer leadership to the `follower`, which relays the request."""
+
+    group: GroupId
+    follower: str
+    replica: int
+
+
 class Wait(NamedTuple):
     """One line for operators. It must change only with progress, because commands that wait time out without that."""
 
     text: str
 
 
-Step = Change | MembersRequest | Transfers | Wait
+Step = Change | MembersRequest | Transfers | Handover | Wait
 
 
 class Plan(NamedTuple):
@@ -47,3 +55,4 @@ class Plan(NamedTuple):
     requests: tuple[MembersRequest, ...] = ()
     transfers: Transfers | None = None
     waits: tuple[str, ...] = ()
+    handovers: tuple[Handover, ...] = ()

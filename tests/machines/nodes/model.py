@@ -141,6 +141,8 @@ class Model:
             return
         for request in planned.requests if self.admits else ():
             self._admit(request.group, request.body)
+        for group, _, replica in planned.handovers:
+            (self.leaders[group],) = self.memberships[group].at(replica)
         if planned.transfers is not None:
             self.observer.transferred(self.now_s)
             self.reasons += [planned.transfers.reason] if planned.transfers.transfers else []
@@ -182,6 +184,7 @@ class Model:
         for row in self.rows(machine):
             leader, view = views.get(row.group, (None, None))
             status = ReplicaStatus(1, LEVEL, None, False, view if leader == store_of(row) else None)
+            status = status._replace(follows=-1 if view is None else self.leaders[row.group])
             child = ChildReport(row.id, row.revision, store_of(row), status if self._runs(row) else None)
             child = child._replace(fault=self.faults.get(row.id, Fault.NONE), is_starting=row.id in self.starting)
             child = child._replace(number=self.numbers.get(row.id, -1))

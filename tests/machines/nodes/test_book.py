@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from raftkv.machines.commands import LOSE, PLACE, REGISTER
+from raftkv.machines.commands import JOIN, LOSE, PLACE, REGISTER
 from raftkv.machines.results import BAD_REQUEST, BUSY
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, Group, GroupId, GroupState
@@ -60,6 +60,8 @@ def test_a_group_can_join_again_only_until_it_has_ended():
     while model.table.groups[GroupId(SHARDKV, 2)].state is not GroupState.ENDED:
         model.run(1)
     assert model.controllers.join(2)[0] == BAD_REQUEST
+    controllers = model.settle().controllers
+    assert controllers.run_one(controllers.client.command(JOIN, [[2, ["n1:7099"]]], shard=-1))[0] == BAD_REQUEST
 
 
 def test_a_hand_started_group_is_left_alone():

@@ -252,3 +252,13 @@ def test_a_full_node_does_not_make_planning_quadratic():
     model.add().free_bytes = 0
     model.run(5)
     assert count_calls(lambda: plan(model.facts()))[1] < 1.5 * calls
+
+
+def test_a_leader_on_a_hung_node_does_not_block_repair():
+    model = Model(5).settle()
+    leader, follower, _ = model.table.of_group(GROUP_1)
+    model.leaders[GROUP_1] = leader.number
+    next(each for each in model.machines if each.node.id == leader.node).reaches_controllers = False
+    model.faults[follower.id] = Fault.DAMAGED
+    model.run(30)
+    assert follower.id not in model.table.assignments and leader.id in model.table.assignments

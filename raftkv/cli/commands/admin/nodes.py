@@ -17,6 +17,7 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, one_line
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Result
 from raftkv.client import nodes as sdk
+from raftkv.machines.nodes.facts import DELAY_S_MIN
 from raftkv.protocol.errors import Busy, Unavailable
 
 if TYPE_CHECKING:
@@ -110,6 +111,8 @@ async def repair(session: Session, call: Call) -> Result:
         raise UsageError("Repair: specify off, on or --after TIME; `Nodes` shows the current setting")
     with _on_interrupt(session, UNKNOWN):
         await sdk.set_repair(session.controllers(call.options), None if word is None else word == b"on", after_ms)
+    if after_ms is not None and after_ms < 1000 * DELAY_S_MIN:
+        note(f"{session.settings.program}: a repair waits at least {DELAY_S_MIN:g} s, to recognize a partition")
     return Done()
 
 

@@ -179,6 +179,8 @@ class IdentityCheck:
 
     def _removed_text(self, hello: Hello) -> str:
         name = self._options.place(hello.replica)
+        if self._options.supervision is not None:
+            return f"{name} at {hello.address} has been replaced"
         where = f"the one at {hello.address}" if hello.address else "this one"
         return (
             f"{name} was removed or replaced: the group no longer lists it, or lists another data directory than "
