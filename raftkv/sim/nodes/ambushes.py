@@ -6,10 +6,12 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from itertools import combinations
 
 from raftkv.client import nodes
 from raftkv.client.controllers import Controllers
 from raftkv.daemons.controller import ControllerRole
+from raftkv.daemons.node.directory import DOWN_SUFFIX
 from raftkv.protocol.node_messages import Report
 from raftkv.protocol.node_records import (
     CONTROLLERS,
@@ -18,6 +20,7 @@ from raftkv.protocol.node_records import (
     AssignmentState,
     GroupId,
     GroupState,
+    NodeState,
     initial_assignments,
 )
 from raftkv.sim.loop import SimLoop
@@ -272,3 +275,71 @@ def give_up_group(stage: Stage) -> Script:
     yield stage.command(f"leave {gid} --lost", give_up)
     for release in releases:
         release()
+
+
+@script
+def twin_node(stage: Stage) -> Script:
+    """A clone claims the original's address, as behind NAT. Its daemons are held down: peers have their own check."""
+    cluster = stage.cluster
+    if (machine := stage.pick(stage.machines)) is None or (node := machine.node) is None:
+        return
+    twin = cluster.add_machine(machine.zone)
+    cluster.machines.remove(twin)
+    twin.options = replace(twin.options, shared=replace(twin.options.shared, advertise=machine.address))
+    twin.volume.media.replace(machine.volume.media.copy())
+    for child in machine.children:
+        twin.volume.create_file(child.directory + DOWN_SUFFIX)
+    cluster.say(f"a clone of {machine} boots on {twin}, with the same address")
+    booted_s = cluster.census.contacts[node.file.id].booted_s
+    twin.boot()
+    yield 4.0
+    if cluster.census.contacts[node.file.id].booted_s != booted_s:
+        cluster.violate(f"OneProcessPerNode: the controllers accept reports from {machine} and its clone")
+    twin.power_off()
+
+
+@script
+def fail_leaving_replica(stage: Stage) -> Script:
+    """A group leaves while all destinations are down, and then loses a replica."""
+    census = stage.cluster.census
+    if len(census.joined) < 2 or (gid := stage.pick(census.joined)) is None:
+        return
+    leaving = GroupId(SHARDKV, gid)
+    destinations = [child for child in stage.replicas if child.group.role == SHARDKV and child.group != leaving]
+    releases = [stage.hold_down(child) for child in destinations]
+
+    async def leave(client: Controllers) -> None:
+        await client.leave([gid])
+
+    yield stage.command(f"leave {gid}", leave)
+    victim = _replicas_of(stage, leaving)[0]
+    releases.append(stage.hold_down(victim))
+    yield Until(lambda: victim.store not in census.group(leaving).voters)
+    if victim.store in census.group(leaving).voters and not stage.healed:
+        stage.cluster.violate(f"LeavingGroupIsRepaired: {victim.directory} is still a voter")
+    for release in releases:
+        release()
+
+
+@script
+def decommission_during_pause(stage: Stage) -> Script:
+    """Two machines that share no group fail, which pauses repair. The operator decommissions one."""
+    groups = {machine: {child.group for child in machine.children} for machine in stage.machines}
+    pairs = [(one, other) for one, other in combinations(groups, 2) if groups[one] and not groups[one] & groups[other]]
+    if (pair := stage.pick(pairs)) is None:
+        return
+    address = pair[0].address
+
+    def is_listed() -> bool:
+        present = stage.cluster.census.table.nodes.values()
+        return any(node.address == address and node.state is not NodeState.REMOVED for node in present)
+
+    outage = stage.outage(pair, 8.0)
+    yield next(outage)
+    yield stage.command(f"decommission {address}", partial(nodes.decommission, node=address))
+    yield Until(lambda: not is_listed())
+    if is_listed() and not stage.healed:
+        stage.cluster.violate(f"DecommissionOverridesThePause: {address} still has replicas")
+    stage.cluster.machines.remove(pair[0])
+    pair[1].boot()
+    stage.taken.difference_update(pair)

@@ -15,6 +15,7 @@ from raftkv.daemons.access import operations
 from raftkv.daemons.node import children, directory, node
 from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded
 from raftkv.daemons.node.front import Front
+from raftkv.daemons.reconciler import Reconciler
 from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers.bootstrap import Bootstrap
 from raftkv.machines.controller import ShardMapMachine
@@ -26,7 +27,7 @@ from raftkv.machines.nodes.targets import Targets
 from raftkv.protocol.errors import NotLeader
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.node_messages import Fault, NodesOp
-from raftkv.protocol.node_records import AssignmentState, Change
+from raftkv.protocol.node_records import AssignmentState, Change, GroupState
 from raftkv.sim.nodes.machine import ChildProcess
 from raftkv.sim.scenario import Scenario, parse
 from tests.sim.ablations import Patch
@@ -203,6 +204,21 @@ def deleted_before_repair(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(GroupFacts, "is_repaired", lambda self, policy: self.is_in_service or self.healthy >= policy.replicas)
 
 
+def every_process_may_report(patch: pytest.MonkeyPatch) -> None:
+    def on_report(self: Reconciler, *request: Any) -> Any:
+        self._reporters.clear()
+        return checked(self, *request)
+
+    checked = Reconciler._on_report
+    patch.setattr(Reconciler, "_on_report", on_report)
+
+
+def pause_holds_everything(patch: pytest.MonkeyPatch) -> None:
+    necessary = moves.necessary
+    patch.setattr(observer, "too_many_silent", lambda nodes: 3 * sum(each.is_silent for each in nodes) > len(nodes))
+    patch.setattr(moves, "necessary", lambda known, able: () if known.is_paused else necessary(known, able))
+
+
 SLOW_START = setting(controller, "FOUNDING_WAIT_S", 0.0)
 CALM = directed(seconds=15)
 GROWING = directed("add_machine", machines=3, groups=2)
@@ -251,6 +267,19 @@ ABLATIONS = {
     ),
     "lost group's directories deleted": Ablation(
         lost_group_deleted, directed("give_up_group", groups=2), "LostGroupsDirectoryStays"
+    ),
+    "two processes report as one node": Ablation(
+        every_process_may_report, directed("twin_node", machines=3, seconds=16), "OneProcessPerNode"
+    ),
+    "group that has left not repaired": Ablation(
+        setting(GroupFacts, "is_in_service", property(lambda self: self.state is GroupState.ACTIVE)),
+        directed("fail_leaving_replica", groups=2, seconds=45),
+        "LeavingGroupIsRepaired",
+    ),
+    "decommission doesn't override the pause": Ablation(
+        pause_holds_everything,
+        replace(directed("decommission_during_pause", machines=5, seconds=52), liveness_seconds=60),
+        "DecommissionOverridesThePause",
     ),
     "stale decision applied": Ablation(returning(ShardMapMachine, "is_current", True), LEAVES, "OnlyOperatorsScale", 2),
     "table doesn't follow Join and Leave": Ablation(returning(NodeBook, "follow_map", None), LEAVES, "TableFollowsMap"),
