@@ -45,10 +45,11 @@ def transfers(facts: Facts) -> Transfers:
     chain = min(chains, key=len)
     first, last = chain[0].source, chain[-1].target
     moved = ", and ".join(f"of {edge.transfer.group} from {edge.source} to {edge.target}" for edge in chain)
-    before = " and ".join(
-        f"{node} leads {counts.total(node)} groups ({counts.like(node, SHARDKV)} with shards)" for node in (first, last)
+    reason = (
+        f"transfer the leadership {moved}, because the nodes are uneven: {counts.total(first)} to {counts.total(last)} "
+        f"leaders in all, {counts.like(first, SHARDKV)} to {counts.like(last, SHARDKV)} of shardkv groups"
     )
-    return Transfers(tuple(edge.transfer for edge in chain), f"transfer the leadership {moved}, because {before}")
+    return Transfers(tuple(edge.transfer for edge in chain), reason)
 
 
 def _shortest_chain(start: NodeFacts, edges: dict[bytes, list[_Edge]], counts: Counts) -> list[_Edge]:

@@ -225,7 +225,7 @@ def _begin(facts: Facts, need: Need, target: NodeFacts) -> Change:
     row = Assignment(
         policy.next_assignment, target.node.id, group.id, need.replica_id, slot, peers, False, AssignmentState.JOINING
     )
-    if need.source is None or need.source is target:
+    if need.source is None or need.source.node.address == target.node.address:
         action = f"rebuild {need.name} on {target}"
     else:
         action = f"move {need.name} from {need.source} to {target}"

@@ -28,7 +28,7 @@ Action = Callable[[Controllers], Awaitable[object]]
 @dataclass
 class Outcome:
     is_done: bool = False
-    error: RaftKVError | None = None
+    error: Exception | None = None
 
 
 class Operator:
@@ -46,7 +46,7 @@ class Operator:
             cluster.say(f"the operator runs {text}")
             try:
                 await self._execute(action, addresses)
-            except RaftKVError as error:
+            except (RaftKVError, nodes.AlreadyInitialized) as error:
                 outcome.error = error
                 cluster.say(f"{text} failed: {error}")
             outcome.is_done = True
