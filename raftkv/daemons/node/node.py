@@ -55,6 +55,7 @@ BUSY_S: Final = 5.0
 MEASURE_S: Final = 10.0
 DIAGNOSE_S: Final = 5.0
 """After this long without contact, and as often from then on, the node looks for the cause."""
+INTRODUCTION_S_MAX: Final = 2.0
 KEPT_LISTED_MAX: Final = 16
 POLL_S: Final = 0.05
 
@@ -107,6 +108,7 @@ class NodeDaemon:
         self._front = Front(options, self._tasks, disk.entropy, self._serve_init, strangers)
         self._orders: Orders | None = None
         self._wake = asyncio.Event()
+        self._has_reported = asyncio.Event()
         self._writing = asyncio.Lock()
         self._released: list[Child] = []
         """Children that are no longer assigned, until they have exited."""
@@ -141,8 +143,15 @@ class NodeDaemon:
             ):
                 log.warning("%s: %s in --join belongs to another cluster; ignoring it", options.name, seed.address)
         self._adopt(self.file)
+        self.free_bytes = directory.free_bytes()
         self._tasks.start(self._supervise(), "supervise")
         self._tasks.start(self._keep_reporting(), "report")
+
+    async def introduce(self) -> None:
+        """Wait briefly for the first report, so that an operator's next command can count on this node."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(INTRODUCTION_S_MAX):
+                await self._has_reported.wait()
 
     async def _wait_for_orphans(self) -> None:
         """The children of a node that was killed shut down by themselves."""
@@ -204,7 +213,6 @@ class NodeDaemon:
     async def _keep_reporting(self) -> None:
         diagnose_s = self._loop.time() + DIAGNOSE_S
         while True:
-            await asyncio.sleep(self._interval_s())
             addresses = tuple(dict.fromkeys((*self.file.controllers, *self.options.join, *self.file.nodes)))
             try:
                 reply = await self._calls.ask(CONTROLLERS.gid, addresses, Verb.NODES, [NodesOp.REPORT, self._report()])
@@ -214,6 +222,8 @@ class NodeDaemon:
                 if self._loop.time() >= diagnose_s:
                     await self._diagnose(error)
                     diagnose_s = self._loop.time() + DIAGNOSE_S
+            self._has_reported.set()
+            await asyncio.sleep(self._interval_s())
 
     def _on_orders(self, orders: Orders) -> None:
         if len(orders.cluster_id) != ID_BYTES or self.file.cluster_id not in (b"", orders.cluster_id):
@@ -228,19 +238,21 @@ class NodeDaemon:
         self._front.heard_from(orders.leader)
 
     async def _diagnose(self, error: Exception) -> None:
+        if not self.file.cluster_id and self.file.replicas:
+            self.contact_problem = "waiting for `raftkv-ctl init` to finish; run it again if it was interrupted"
+            self._warn("contact", self.contact_problem, logging.INFO)
+            return
         found = seeds.problems(await seeds.probe(self.options, self._key, self.options.join), self.file.cluster_id)
         self.contact_problem = f"no contact with the controllers: {error}"
         is_explained = isinstance(error, Unavailable) and "can't be asked" in str(error)  # the key or TLS
-        if not self.file.cluster_id and self.file.replicas:
-            self.contact_problem = "waiting for `raftkv-ctl init` to finish; run it again if it was interrupted"
-        elif found and not is_explained:
+        if found and not is_explained:
             self.contact_problem += f"; check --join: {'; '.join(found)}"
         self._warn("contact", self.contact_problem)
 
-    def _warn(self, topic: str, text: str) -> None:
+    def _warn(self, topic: str, text: str, level: int = logging.WARNING) -> None:
         if self._warned.get(topic) != text:
             self._warned[topic] = text
-            log.warning("%s: %s", self.options.name, text)
+            log.log(level, "%s: %s", self.options.name, text)
 
     # ---- supervision
 

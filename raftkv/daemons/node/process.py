@@ -64,6 +64,7 @@ async def _serve(options: NodeOptions, launch: Launch, on_ready: Callable[[str],
         end(f"{options.name}: can't listen on {shared.listen}: {_reason(error)}")
     stopping = handle_signals(options.name, partial(_kill_children, node))
     log.info("%s: raftkv %s, node ID %s, ports %s", options.name, __version__, node.file.id.hex(), options.ports)
+    await node.introduce()
     Worker("ready").submit(on_ready, (f"raftkv {options.name} is ready",), lambda result, error: None)
     manager = ServiceManager(os.environ.get("NOTIFY_SOCKET", ""), lambda: "; ".join(node.problems()) or "ready")
     manager.tell("READY=1")
