@@ -24,6 +24,7 @@ from raftkv.protocol.errors import (
     Malformed,
     NotAuthenticated,
     RaftKVError,
+    ReplicaMustBeReplaced,
     WrongCluster,
     WrongPeer,
 )
@@ -142,7 +143,9 @@ class Service:
 
     def _log_loss(self, connection: Connection, error: Exception | None) -> None:
         if isinstance(error, RaftKVError):
-            log.warning("%s: connection from %s refused: %s", self._name, connection.peername, error)
+            is_routine = isinstance(error, ReplicaMustBeReplaced) and self._peers.is_supervised  # part of every move
+            level = logging.INFO if is_routine else logging.WARNING
+            log.log(level, "%s: connection from %s refused: %s", self._name, connection.peername, error)
 
     def _admit(self, connection: Connection, hello: Hello, login: Login) -> None:
         self._cancel_timer(connection)

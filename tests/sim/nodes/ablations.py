@@ -283,7 +283,7 @@ ABLATIONS = {
     ),
     "stale decision applied": Ablation(returning(ShardMapMachine, "is_current", True), LEAVES, "OnlyOperatorsScale", 2),
     "table doesn't follow Join and Leave": Ablation(returning(NodeBook, "follow_map", None), LEAVES, "TableFollowsMap"),
-    "REMOVE without seen and store ID": Ablation(removal_is_unconditional, LATE_REPORTS, "GroupNeverShrinks"),
+    "REMOVE without seen and store ID": Ablation(removal_is_unconditional, LATE_REPORTS, "GroupNeverShrinks", 4),
     "no repair delay": Ablation(
         setting(moves, "is_dead", lambda known, voter: not voter.is_heard), OUTAGES, "RepairWaitsForTheDelay"
     ),
@@ -307,7 +307,7 @@ ABLATIONS = {
         returning(targets, "_in_zone", 0), directed(machines=4, seconds=15, zoned=1.0), "NoZoneHoldsAMajority"
     ),
     "silent nodes' zones don't count": Ablation(
-        only_living_zones_count, directed("return_after_replacement", zoned=1.0), "NoZoneHoldsAMajority", 2
+        only_living_zones_count, directed("return_after_replacement", zoned=1.0), "NoZoneHoldsAMajority", 7
     ),
     "several copies onto one node": Ablation(returning(Targets, "is_busy", False), GROWING, "OneCopyAtATime"),
     "copy onto a full disk": Ablation(
@@ -339,7 +339,7 @@ ABLATIONS = {
         returning(scaling, "may_end", True),
         directed("scale", "lose_quorum", groups=3, machines=3),
         "NeededDirectoryStays",
-        5,
+        13,
     ),
     "absence from a membership taken for removal": Ablation(absence_is_removal, LATE_REPORTS, "VoterIsNeverRetired"),
     "outdated membership trusted": Ablation(

@@ -39,6 +39,7 @@ class Peers:
         on_formed: OnFormed,
         fatal: Callable[[str], None],
     ) -> None:
+        self.is_supervised = options.supervision is not None
         self.transport = transport = Transport()
         self.directory = directory = Directory(options, store)
         self.hello = OwnHello(options, store, directory, rng)
