@@ -115,7 +115,7 @@ class Assignment(NamedTuple):
 
     Only an `is_initial` member may bootstrap its group. A later one is recognized in the group's membership by its
     `store` ID. `number` is its member ID once it has been a voter, and -1 before. `revision` is that of the table when
-    this row last changed.
+    this row last changed. The directory of a replica that `was_damaged` is kept when it is retired.
     """
 
     id: int
@@ -129,6 +129,7 @@ class Assignment(NamedTuple):
     store: bytes = b""
     number: int = -1
     revision: int = 0
+    was_damaged: bool = False
 
     @property
     def is_live(self) -> bool:

@@ -173,6 +173,8 @@ class Child:
             self._set_problem(Fault.NONE, f"the file {assignment.directory}{DOWN_SUFFIX} keeps it stopped")
             return False
         if not assignment.is_live:
+            if assignment.was_damaged:
+                self._set_verdict(Fault.DAMAGED)
             if self.process is None and not self.is_stopped and not directory.is_locked(assignment):
                 self._retirement = assignment.revision, self._member_id()
             return False

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 
 from raftkv.machines.nodes.facts import Facts, GroupFacts, NodeFacts, ReplicaFacts, repair_delay_s
 from raftkv.machines.nodes.steps import Step, Wait
+from raftkv.protocol.node_messages import Fault
 from raftkv.protocol.node_records import (
     NODES_MAX,
     SHARDKV,
@@ -26,6 +27,7 @@ from raftkv.raft.membership import NOBODY, Membership
 def steps(facts: Facts) -> Iterator[Step]:
     for group in facts.groups:
         yield from _follow_membership(group)
+        yield from _note_damage(group)
     yield from _register(facts)
     for node in facts.nodes:
         yield from _follow_node(facts, node)
@@ -108,6 +110,14 @@ def is_removed(membership: Membership, number: int) -> bool:
 
 
 # ---- deletion
+
+
+def _note_damage(group: GroupFacts) -> Iterator[Step]:
+    """The node may be killed before it has recorded the damage, and the daemon may never run again to report it."""
+    for replica in group.live:
+        if replica.fault is Fault.DAMAGED and not replica.assignment.was_damaged:
+            noted = replica.assignment._replace(was_damaged=True)
+            yield Change(f"{replica} reports damage; its directory will be kept", assignments=(noted,))
 
 
 def _clean_up(group: GroupFacts, policy: Policy) -> Iterator[Step]:

@@ -96,11 +96,15 @@ class ReplicaFacts:
         return self.child is not None and self.child.is_starting
 
     @property
+    def fault(self) -> Fault:
+        if self.status is not None and self.status.is_damaged:
+            return Fault.DAMAGED
+        return Fault.NONE if self.child is None else self.child.fault
+
+    @property
     def damage(self) -> str | None:
         """Why its data can't be used any more, if that is known."""
-        if self.status is not None and self.status.is_damaged:
-            return _DATA_FAULTS[Fault.DAMAGED]
-        return None if self.child is None else _DATA_FAULTS.get(self.child.fault)
+        return _DATA_FAULTS.get(self.fault)
 
     def failure(self, policy: Policy) -> str | None:
         """Return why a new replica has to be given up; None if it may still succeed."""
@@ -144,6 +148,8 @@ class MemberFacts:
     @property
     def damage(self) -> str | None:
         if self.replica is None or self.replica.child is None:
+            return None
+        if self.replica.fault is Fault.REJECTED and self.is_heard:  # it was replaced after the leader's report
             return None
         return self.replica.damage if self.replica.child.store in (b"", self.store) else _DATA_FAULTS[Fault.LOST]
 

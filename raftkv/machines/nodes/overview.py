@@ -50,7 +50,7 @@ def _replica(replica: ReplicaFacts, is_leader: bool) -> ReplicaSummary:
     row, child, status = replica.assignment, replica.child, replica.status
     if not row.is_live:
         state = "retired"
-    elif replica.damage is not None and (child is None or child.fault is not Fault.REJECTED):  # or just replaced
+    elif replica.damage is not None and replica.fault is not Fault.REJECTED:  # or just replaced
         state = "damaged"
     elif row.state is AssignmentState.JOINING:
         state = "joining"

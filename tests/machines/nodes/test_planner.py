@@ -262,3 +262,18 @@ def test_a_leader_on_a_hung_node_does_not_block_repair():
     model.faults[follower.id] = Fault.DAMAGED
     model.run(30)
     assert follower.id not in model.table.assignments and leader.id in model.table.assignments
+
+
+def test_damage_is_recorded_in_the_table_before_the_rebuild_starts():
+    model = Model().settle()
+    damaged = model.table.of_group(GROUP_1)[1].id
+    model.faults[damaged] = Fault.DAMAGED
+    assert not copies(model.run(1)) and model.table.assignments[damaged].was_damaged
+
+
+def test_a_rejected_replica_that_the_leader_still_hears_was_only_replaced():
+    model = Model().settle()
+    voter = next(group for group in model.facts().groups if group.id == GROUP_1).leader.voters[1]
+    child = voter.replica.child._replace(status=None, fault=Fault.REJECTED)
+    rejected = replace(voter, replica=replace(voter.replica, child=child))
+    assert (rejected.damage, replace(rejected, unheard_s=0.0).damage) == (None, "has lost data")
