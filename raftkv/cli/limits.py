@@ -329,6 +329,7 @@ _NODES = (
         "protocol.node_records.NODE_PORTS",
         "ports that a node uses, from that of its address; two nodes on one host can't share any",
         "overlap; a node uses",
+        3,
     ),
     Limit(
         "machines.nodes.operations.REPAIR_AFTER_MS_MAX",
