@@ -127,7 +127,8 @@ class Operator:
         elif any(missing_replicas(cluster)):
             return
         else:
-            gone = [node for node in gone if node.address not in addresses]
+            succeeded = {node.address for node in listed if node.id in present}  # the cluster forgets those itself
+            gone = [node for node in gone if node.address not in succeeded]
         if gone:
             await self._execute(lambda client: nodes.decommission(client, gone[0].id.hex()))
 

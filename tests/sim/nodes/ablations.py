@@ -181,6 +181,12 @@ def absence_is_removal(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(observer, "is_outdated", lambda membership, replicas: False)
 
 
+def outdated_membership_trusted(patch: pytest.MonkeyPatch) -> None:
+    """The planner also ignores the rejection of a member that its leader still reports as heard."""
+    patch.setattr(observer, "is_outdated", lambda membership, replicas: False)
+    patch.setattr(facts.MemberFacts, "damage", property(lambda self: self.replica and self.replica.damage))
+
+
 def late_admission_overlooked(patch: pytest.MonkeyPatch) -> None:
     """A cancelled target that became a voter is revived, and the member ID in its directory keeps it until then."""
     new_voter = bookkeeping._new_voter
@@ -342,9 +348,7 @@ ABLATIONS = {
         13,
     ),
     "absence from a membership taken for removal": Ablation(absence_is_removal, LATE_REPORTS, "VoterIsNeverRetired"),
-    "outdated membership trusted": Ablation(
-        returning(observer, "is_outdated", False), LATE_REPORTS, "OnlyDamageIsRebuiltAtOnce"
-    ),
+    "outdated membership trusted": Ablation(outdated_membership_trusted, LATE_REPORTS, "OnlyDamageIsRebuiltAtOnce"),
     "cancelled target deleted although it was admitted": Ablation(
         late_admission_overlooked, directed("late_request", machines=3, groups=2), "NeededDirectoryStays"
     ),
