@@ -29,6 +29,10 @@ KNOW_EACH_OTHER = {
         "sim.watch.watchers", "sim.watch.workload", "sim.watch.writers",
         "sim.auth.lock_holders", "sim.integrity", "sim.queues.storage", "sim.queues.users", "sim.queues.workload",
     ),
+    "a simulated cluster of nodes has its machines, operator and checkers, which inspect it": (
+        "sim.nodes.census", "sim.nodes.cluster", "sim.nodes.convergence", "sim.nodes.invariants", "sim.nodes.machine",
+        "sim.nodes.operator",
+    ),
     "the nemesis picks faults from the table, and each acts on the nemesis": (
         "sim.nemesis.nemesis", "sim.nemesis.table",
     ),

@@ -69,9 +69,9 @@ def nothing() -> None:
 
 def check_faults(scenario: Scenario) -> None:
     """Raise ScenarioError if the scenario names a fault that isn't in the table."""
-    from raftkv.sim.nodes.nemesis import SCRIPTS  # it imports this module
+    from raftkv.sim.nodes import ambushes, faults  # noqa: F401 - importing `ambushes` registers its scripts
 
-    known = sorted(SCRIPTS if scenario.has_nodes else FAULTS)
+    known = sorted(faults.SCRIPTS if scenario.has_nodes else FAULTS)
     unknown = sorted(set(scenario.nemesis.faults) - set(known))
     if unknown:
         raise ScenarioError(f"{scenario.name}: unknown fault {unknown[0]!r}; valid faults: {', '.join(known)}")
