@@ -97,9 +97,9 @@ class Stage:
 
     def partition(self, left: Sequence[Machine], right: Sequence[Machine], wait: float | Until) -> Script:
         self.cluster.say(f"{_names(left)} cut off from {_names(right)}")
-        mend = cut_between(self.cluster.world.network, [each.host for each in left], [each.host for each in right])
+        heal = cut_between(self.cluster.world.network, [each.host for each in left], [each.host for each in right])
         yield wait
-        mend()
+        heal()
 
     def isolate(self, machines: Sequence[Machine], wait: float | Until) -> Script:
         return self.partition(machines, [each for each in self.cluster.machines if each not in machines], wait)
