@@ -15,8 +15,9 @@ from raftkv.daemons.inspection.traces import Trace
 from raftkv.machines.machine import Command, decode_command
 from raftkv.machines.results import CODE, OK
 from raftkv.protocol.errors import Locked, RaftKVError, from_wire
+from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.limits import NUMBER_MAX
-from raftkv.protocol.messages import encode_error_reply, encode_reply
+from raftkv.protocol.messages import KIND_INTERIM_REPLY, encode_error_reply, encode_reply
 from raftkv.protocol.transport.connection import Connection
 
 Verb = Callable[["ClientConnection", int, list[Any]], None]
@@ -151,6 +152,10 @@ class ClientConnection:
             body = b""
         self.end(request_id, 0)
         self.connection.send(encode_reply(request_id, body))
+
+    def reply_interim(self, request_id: int, body: Any) -> None:
+        """Send a part of the response ahead. The request must have asked for that, and stays in flight."""
+        self.connection.send(encode_frame([KIND_INTERIM_REPLY, request_id, body]))
 
     def refuse(self, request_id: int, error: RaftKVError) -> None:
         code, fields = error.to_wire()

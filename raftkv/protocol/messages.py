@@ -8,6 +8,7 @@
     [4, …] [5, …]                             the proof of the cluster key: `credentials`
     [10, request id, verb, … body]            Request
     [11, request id, 0, body]                 Reply; [11, request id, error code, fields] when refused
+    [12, request id, body]                    InterimReply: precedes the Reply, only to a request that asks for it
     [20 … 28, term, source, …]                Raft messages: `raft_codec`
 
 Bodies by verb (each decoder returns exactly this form, or raises Malformed):
@@ -123,6 +124,7 @@ __all__ = [
     "KEYS_ONLY",
     "KIND_HELLO",
     "KIND_HELLO_REPLY",
+    "KIND_INTERIM_REPLY",
     "KIND_REFUSED",
     "KIND_REPLY",
     "KIND_REQUEST",
@@ -189,6 +191,7 @@ KIND_HELLO_REPLY = 2
 KIND_REFUSED = 3
 KIND_REQUEST = 10
 KIND_REPLY = 11
+KIND_INTERIM_REPLY = 12
 
 _REQUEST_ID: Final = 1
 _VERB: Final = 2

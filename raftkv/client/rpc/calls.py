@@ -174,7 +174,8 @@ class Caller:
         replies_before = channel.replies_received
         call.in_flight = True
         try:
-            return await channel.request(verb, body, timeout_s=max(call.attempt_s(now), 0.001))
+            timeout_s = max(call.attempt_s(now), 0.001)
+            return await channel.request(verb, body, timeout_s=timeout_s, on_interim=call.on_interim)
         except NoAnswer:
             if channel.replies_received == replies_before:
                 channel.abort("no answer")  # no reply to any request: the connection is half-open, or the server hangs

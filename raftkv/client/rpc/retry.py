@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable
-from typing import Literal, NamedTuple, TypeVar
+from collections.abc import Awaitable, Callable
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from raftkv.client.direct import LOCKED_ATTEMPT_S, FirstAttempt, attempt_timeout_s
 from raftkv.client.rpc.deadlines import bounded_s, task_deadline
@@ -124,6 +124,7 @@ class Call:
         "key",
         "last_error",
         "name",
+        "on_interim",
         "refused",
         "revocation",
         "silent_gid",
@@ -169,6 +170,8 @@ class Call:
         self.timed_out_attempts = 0
         self.wait_s = 0.0
         """How long the server may hold an attempt on purpose, as it does with a long poll."""
+        self.on_interim: Callable[[Any], None] | None = None
+        """Gets the body of each interim reply to an attempt."""
         self.dead_connection_s = float("-inf")
         self.asked_gid = 0
         self.silent_gid = 0

@@ -26,10 +26,11 @@ from raftkv.protocol.errors import (
     RaftKVError,
     TlsRefused,
 )
-from raftkv.protocol.frames import KIND, encode_frame
+from raftkv.protocol.frames import KIND, encode_frame, exact_fields
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.messages import (
     KIND_HELLO_REPLY,
+    KIND_INTERIM_REPLY,
     KIND_REFUSED,
     Hello,
     decode_hello,
@@ -178,6 +179,7 @@ class Channel:
         self._connection: Connection | None = None
         self._pending: dict[int, tuple[Callable[[Any], None], float, float]] = {}
         """The requests in flight, by ID: the reply callback, the deadline, and the timeout."""
+        self._on_interim: dict[int, Callable[[Any], None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = math.inf
         """When the timer that all requests share fires. Rescheduling it after each reply would cost more."""
@@ -240,8 +242,10 @@ class Channel:
         """Return the file descriptor of the connection's socket, or -1 if there is no socket, or none any more."""
         return self._connection.fileno() if self._connection is not None else -1
 
-    async def request(self, verb: int, body: list[Any], *, timeout_s: float) -> Any:
-        """Send a request, and return the body of the reply.
+    async def request(
+        self, verb: int, body: list[Any], *, timeout_s: float, on_interim: Callable[[Any], None] | None = None
+    ) -> Any:
+        """Send a request, and return the body of the reply. `on_interim` gets that of each interim reply before it.
 
         Raise the server's error; ConnectFailed if nothing was sent, because the channel is closed
         or the server doesn't read; NoAnswer after `timeout_s`, when the request may still arrive; or ConnectionLost if
@@ -262,10 +266,14 @@ class Channel:
         # A channel with one request at a time has nothing to batch, and the server can work while other tasks run.
         was_alone, self._was_alone = self._was_alone, not self._pending
         request_id = self.send(verb, body, timeout_s, partial(settle, reply), was_alone and self._was_alone)
+        if on_interim is not None:
+            self._on_interim[request_id] = on_interim
         try:
             return await reply
         finally:
             self._pending.pop(request_id, None)
+            if on_interim is not None:
+                del self._on_interim[request_id]
 
     def send(
         self, verb: int, body: list[Any], timeout_s: float, deliver: Callable[[Any], None], unbatched: bool = False
@@ -333,12 +341,25 @@ class Channel:
                 self._hello_reply.set_result(hello)
             self._hello_reply = None
             return
+        if frame[KIND] == KIND_INTERIM_REPLY:
+            self._take_interim(frame)
+            return
         request_id, error, body = decode_reply(frame)
         self.replies_received += 1
         request = self._pending.pop(request_id, None)
         if request is not None:  # otherwise it has timed out or was cancelled
             deliver, _, _ = request
             deliver(body if error is None else error)
+
+    def _take_interim(self, frame: list[Any]) -> None:
+        """An error closes the connection, so that a request never gets the rest of a response that lacks a part."""
+        _, request_id, body = exact_fields(frame, 3)
+        if type(request_id) is not int:
+            raise Malformed("invalid interim reply")
+        if request_id in self._on_interim:
+            self._on_interim[request_id](body)
+        elif request_id in self._pending:
+            raise Malformed("unexpected interim reply")
 
     def _on_lost(self, connection: Connection, error: Exception | None) -> None:
         if self._lost is None and isinstance(error, RaftKVError):

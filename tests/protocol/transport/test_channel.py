@@ -23,6 +23,7 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.messages import (
+    KIND_INTERIM_REPLY,
     Hello,
     decode_hello,
     decode_request,
@@ -126,6 +127,43 @@ def test_an_error_reply_is_raised_and_keeps_the_channel_open(loop: str) -> None:
         assert caught.value.leader_address == "h:1"
         assert not channel.closed
         channel.abort()
+        await daemon.stop()
+
+    run(loop, main)
+
+
+@both_loops
+def test_interim_replies_precede_the_reply_and_are_dropped_after_it(loop: str) -> None:
+    async def main() -> None:
+        def in_parts(connection: Connection, request_id: int, verb: int, body: list[Any]) -> None:
+            connection.send(encode_frame([KIND_INTERIM_REPLY, 0, ["first", request_id]]))
+            connection.send(encode_frame([KIND_INTERIM_REPLY, 0, ["second", request_id]]))
+            echo(connection, request_id, verb, body)
+
+        daemon, parts = Daemon(in_parts), []
+        channel = await Channel.open(await daemon.start(), Hello.of_client())
+        for verb in (1, 2):
+            assert await channel.request(verb, [], timeout_s=NEVER_S, on_interim=parts.append) == [verb]
+            assert parts == [["first", 0], ["second", 0]]
+        channel.abort()
+        await daemon.stop()
+
+    run(loop, main)
+
+
+@both_loops
+@pytest.mark.parametrize("fields", [[0, "not asked for"], [0], [[0], "bad ID"]])
+def test_an_unusable_interim_reply_closes_the_connection(loop: str, fields: list[Any]) -> None:
+    async def main() -> None:
+        def in_parts(connection: Connection, request_id: int, verb: int, body: list[Any]) -> None:
+            connection.send(encode_frame([KIND_INTERIM_REPLY, *fields]))
+            echo(connection, request_id, verb, body)
+            connection.on_frame = lambda connection, refusal: None
+
+        daemon = Daemon(in_parts)
+        channel = await Channel.open(await daemon.start(), Hello.of_client())
+        with pytest.raises(ConnectionLost, match="interim reply"):
+            await channel.request(1, [], timeout_s=NEVER_S)
         await daemon.stop()
 
     run(loop, main)
