@@ -29,8 +29,10 @@ class Histogram:
     def record(self, time_ns: int) -> None:
         bucket = bucket_of(time_ns)
         self._counts[bucket] = self._counts.get(bucket, 0) + 1
-        self.min_ns = time_ns if self.count == 0 else min(self.min_ns, time_ns)
-        self.max_ns = max(self.max_ns, time_ns)
+        if time_ns < self.min_ns or not self.count:
+            self.min_ns = time_ns
+        if time_ns > self.max_ns:
+            self.max_ns = time_ns
         self.count += 1
         self.sum_ns += time_ns
 
@@ -88,8 +90,8 @@ class Histogram:
 def bucket_of(time_ns: int) -> int:
     """Return the number of a time's bucket. Numbers ascend with the time, without gaps."""
     assert time_ns >= 0
-    shift = max(0, time_ns.bit_length() - SUB_BITS - 1)
-    return (shift << SUB_BITS) + (time_ns >> shift)
+    shift = time_ns.bit_length() - SUB_BITS - 1
+    return (shift << SUB_BITS) + (time_ns >> shift) if shift > 0 else time_ns
 
 
 def bounds_ns(bucket: int) -> tuple[int, int]:

@@ -16,12 +16,17 @@ import random
 import signal
 import sys
 import time
+from bisect import bisect
+from collections import defaultdict
 from collections.abc import Callable, Sequence
+from itertools import accumulate
+from math import floor
 from typing import Any
 
 from raftkv.bench.generator import Ending, LoadGenerator, Schedule, poisson
-from raftkv.bench.plan import Plan, Series, Tally
+from raftkv.bench.plan import Plan, Tally
 from raftkv.bench.scenarios import SCENARIOS, Client, KeyMissing, Operation, World
+from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
 from raftkv.protocol.errors import Denied, NotAuthenticated, OutcomeUnknown, RaftKVError, Unavailable
 
@@ -58,8 +63,11 @@ class Load:
         self._now = now
         self._mix = SCENARIOS[plan.scenario].mix
         self._kinds = list(self._mix)
-        self._shares = [share for share, _ in self._mix.values()]
-        self._series: Series = {}
+        self._thresholds = list(accumulate(share for share, _ in self._mix.values()))[:-1]
+        """These divide the interval from 0 to 1 among the kinds."""
+        self._series: defaultdict[int, defaultdict[str, Tally]] = defaultdict(lambda: defaultdict(Tally))
+        self._retries: dict[RaftKV, int] = {}
+        """The retries of each SDK client when its last request ended. Clients may share an SDK client."""
         self._measure_s = 0.0
 
     # ---- before
@@ -94,6 +102,7 @@ class Load:
         """Make requests from `start_s` until the time is up or `stop` is set, and wait until the last have ended."""
         plan = self._plan
         self._measure_s = start_s + plan.warmup_s
+        self._retries = {client.kv: client.kv.retries for client in self._clients}
         schedule = None
         if plan.rate is not None:
             rate = plan.rate * len(self._clients) / plan.clients
@@ -115,9 +124,10 @@ class Load:
 
     async def _request(self, client: Client, due_s: float) -> None:
         """Make one request, and count its outcome unless it belongs to the warm-up."""
-        kind = client.rng.choices(self._kinds, self._shares)[0] if len(self._kinds) > 1 else self._kinds[0]
+        kinds, kv = self._kinds, client.kv
+        kind = kinds[0] if len(kinds) == 1 else kinds[bisect(self._thresholds, client.rng.random())]
         operate: Operation = self._mix[kind][1]
-        retries, failed_attempts = client.kv.retries, client.failed_attempts
+        failed_attempts = client.failed_attempts
         error: Exception | None = None
         try:
             await operate(self._world, client)
@@ -126,20 +136,21 @@ class Load:
         except (RaftKVError, KeyMissing) as failure:
             error = failure
         ended_s = self._now()
-        if due_s < self._measure_s:
-            return
-        tally = self._series.setdefault(int(ended_s - self._measure_s), {}).setdefault(kind, Tally())
-        tally.retries += client.kv.retries - retries
-        tally.failed_attempts += client.failed_attempts - failed_attempts
+        if retries := kv.retries - self._retries[kv]:
+            self._retries[kv] += retries
+        if due_s >= self._measure_s:
+            tally = self._series[floor(ended_s - self._measure_s)][kind]
+            tally.retries += retries
+            tally.failed_attempts += client.failed_attempts - failed_attempts
+            if error is None:
+                tally.done += 1
+                tally.latency.record(floor((ended_s - due_s) * 1e9))
+            elif isinstance(error, OutcomeUnknown):
+                tally.unknown[type(error).__name__] += 1
+            else:
+                tally.errors[type(error).__name__] += 1
         if error is not None:
-            await asyncio.sleep(0)  # what is refused without being sent must not keep the others waiting
-        if error is None:
-            tally.done += 1
-            tally.latency.record(int((ended_s - due_s) * 1e9))
-        elif isinstance(error, OutcomeUnknown):
-            tally.unknown[type(error).__name__] += 1
-        else:
-            tally.errors[type(error).__name__] += 1
+            await asyncio.sleep(0)  # a request that is refused without being sent must not block the other clients
 
     async def _report(self, stop: asyncio.Event) -> None:
         """Send each finished second. If that fails, the parent process is gone: stop the load, and raise."""
@@ -174,11 +185,11 @@ async def work() -> None:
     plan = Plan.decode(assignment["plan"])
     process: int = assignment["process"]
     world = World(plan, assignment["owners"], process)
-    numbers = plan.clients_of(process)
-    clients = [Client(plan.client(), number, plan.seed) for number in numbers]
+    shared = plan.client() if assignment["share_client"] else None
+    clients = [Client(shared or plan.client(), number, plan.seed) for number in plan.clients_of(process)]
     load = Load(plan, world, clients, process, say)
     stop = asyncio.Event()
-    loading = loop.create_task(_prepare(load, SCENARIOS[plan.scenario].loads))
+    loading = loop.create_task(_prepare(load, assignment["preload"] and SCENARIOS[plan.scenario].loads))
     listening = loop.create_task(reader.readline())
     try:
         await asyncio.wait({loading, listening}, return_when=asyncio.FIRST_COMPLETED)
@@ -197,7 +208,7 @@ async def work() -> None:
         for task in (loading, listening):
             task.cancel()
         await asyncio.gather(loading, listening, return_exceptions=True)
-        await asyncio.gather(*(client.kv.close() for client in clients))
+        await asyncio.gather(*(kv.close() for kv in {client.kv for client in clients}))
 
 
 async def _prepare(load: Load, loads: bool) -> None:

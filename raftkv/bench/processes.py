@@ -65,10 +65,15 @@ class Measured:
 
 
 class Run:
-    """Carries out one measurement as `plan` says. `show` is called with its progress."""
+    """Carries out one measurement as `plan` says. `show` is called with its progress.
 
-    def __init__(self, plan: Plan, show: Show) -> None:
+    Without `preload`, the caller must have stored the keys that the scenario reads. With `share_client`, the clients of
+    a process send their requests through one SDK client.
+    """
+
+    def __init__(self, plan: Plan, show: Show, *, preload: bool = True, share_client: bool = False) -> None:
         self._plan = plan
+        self._options = {"preload": preload, "share_client": share_client}
         self._show = show
         self._series: Series = {}
         self._ending = Ending()
@@ -136,7 +141,7 @@ class Run:
             start_new_session=True,  # the terminal's Ctrl-C is for this process
         )
         self._children.append(child)
-        self._send(child, {"plan": asdict(self._plan), "process": process, "owners": list(owners)})
+        self._send(child, {"plan": asdict(self._plan), "process": process, "owners": list(owners), **self._options})
 
     def _send(self, child: Process, message: dict[str, Any]) -> None:
         assert child.stdin is not None

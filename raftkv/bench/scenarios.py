@@ -11,6 +11,7 @@ import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from math import floor
 
 from raftkv.bench.plan import KEY_PREFIX, BadPlan, Plan
 from raftkv.bench.zipf import Scrambled, Zipf
@@ -29,6 +30,10 @@ SCAN_PAIRS_MAX = 100
 """The most keys that a scan of YCSB's workload E reads."""
 SCAN_DIGITS = 2
 """A scan reads keys whose numbers differ only in so many last digits. There are SCAN_PAIRS_MAX of them."""
+VALUE_POOL_BYTES = 1 << 20
+"""Values are slices of a pool of random bytes. It is far larger than a table's block, whose values would otherwise
+overlap and compress."""
+_KEY_FORMAT = KEY_PREFIX + b"%010d"
 
 
 class KeyMissing(Exception):
@@ -65,20 +70,21 @@ class World:
         """The numbers of the keys that this process has inserted, in the order in which that was acknowledged."""
         self._owners = owners
         self._next_insert = plan.keys + process
-        self._values = random.Random(f"{plan.seed} values {process}").randbytes(2 * plan.value_bytes + 1)
+        self._values = random.Random(f"{plan.seed} values {process}").randbytes(VALUE_POOL_BYTES + plan.value_bytes)
         self._zipf = Zipf()
         self._scrambled = Scrambled(plan.keys)
 
-    def key(self, number: int) -> bytes:
-        return b"%b%010d" % (KEY_PREFIX, number)
+    @staticmethod
+    def key(number: int) -> bytes:
+        return _KEY_FORMAT % number
 
     def value(self, rng: random.Random) -> bytes:
         """Return random bytes, which no server can compress."""
-        start = rng.randrange(self.plan.value_bytes + 1)
+        start = floor(rng.random() * VALUE_POOL_BYTES)  # several times faster than randrange
         return self._values[start : start + self.plan.value_bytes]
 
     def uniform(self, client: Client) -> bytes:
-        return self.key(client.rng.randrange(self.plan.keys))
+        return _KEY_FORMAT % floor(client.rng.random() * self.plan.keys)
 
     def hot(self, client: Client) -> bytes:
         """Draw one of the few common keys, for which clients compete, with the probability `conflict`, else any key."""
@@ -175,15 +181,16 @@ class World:
             raise BadPlan(f"--keys {plan.keys}: each group needs {need} keys, but one group has only {fewest}")
 
 
-Operation = Callable[[World, Client], Awaitable[None]]
+Operation = Callable[[World, Client], Awaitable[object]]
+"""Makes one request. Those that only choose a key return the client's awaitable, which saves a coroutine."""
 
 
-async def get(world: World, client: Client) -> None:
-    await client.read(world.uniform(client))
+def get(world: World, client: Client) -> Awaitable[object]:
+    return client.read(world.uniform(client))
 
 
-async def get_hot(world: World, client: Client) -> None:
-    await client.read(world.hot(client))
+def get_hot(world: World, client: Client) -> Awaitable[object]:
+    return client.read(world.hot(client))
 
 
 async def get_lock(world: World, client: Client) -> None:
@@ -196,8 +203,8 @@ async def get_lock(world: World, client: Client) -> None:
     await client.transact(body)
 
 
-async def put(world: World, client: Client) -> None:
-    await client.kv.put(world.uniform(client), world.value(client.rng))
+def put(world: World, client: Client) -> Awaitable[object]:
+    return client.kv.put(world.uniform(client), world.value(client.rng))
 
 
 async def append(world: World, client: Client) -> None:
@@ -244,16 +251,16 @@ async def fanout(world: World, client: Client) -> None:
     await gather_ordered(reads, len(reads))
 
 
-async def read_zipfian(world: World, client: Client) -> None:
-    await client.read(world.zipfian(client))
+def read_zipfian(world: World, client: Client) -> Awaitable[object]:
+    return client.read(world.zipfian(client))
 
 
-async def read_latest(world: World, client: Client) -> None:
-    await client.read(world.latest(client))
+def read_latest(world: World, client: Client) -> Awaitable[object]:
+    return client.read(world.latest(client))
 
 
-async def update(world: World, client: Client) -> None:
-    await client.kv.put(world.zipfian(client), world.value(client.rng))
+def update(world: World, client: Client) -> Awaitable[object]:
+    return client.kv.put(world.zipfian(client), world.value(client.rng))
 
 
 async def insert(world: World, client: Client) -> None:

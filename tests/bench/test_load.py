@@ -6,6 +6,8 @@ import asyncio
 import itertools
 import random
 import statistics
+import zlib
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, cast
@@ -231,6 +233,31 @@ def test_keys_are_loaded_unless_they_are_there_with_the_right_size() -> None:
     assert sorted(kv.puts) == [key(number) for number in range(1, 10)]
     assert {len(value) for value in kv.data.values()} == {PLAN.value_bytes}
     assert said[-1] == {"loaded": 10}
+
+
+@pytest.mark.parametrize("value_bytes", [100, 1_000, 4_000])
+def test_a_block_of_values_is_incompressible(value_bytes: int) -> None:
+    world, rng = World(replace(PLAN, value_bytes=value_bytes), OWNERS), random.Random(1)
+    block = b"".join(world.value(rng) for _ in range(16_000 // value_bytes))
+    assert len(block) == 16_000
+    assert len(zlib.compress(block)) > 0.95 * len(block)
+
+
+def test_uniform_keys_are_equally_likely() -> None:
+    world, client = World(PLAN, OWNERS), Client(cast(RaftKV, None), 0, 1)
+    counts = Counter(world.uniform(client) for _ in range(10_000))
+    assert set(counts) == {world.key(number) for number in range(PLAN.keys)}
+    assert all(900 < count < 1_100 for count in counts.values())
+
+
+def test_kinds_of_requests_have_their_shares() -> None:
+    kinds = run(replace(PLAN, scenario="ycsb-b", clients=4), MemoryKv()).kinds
+    assert kinds["update"].done / (kinds["update"].done + kinds["read"].done) == pytest.approx(0.05, abs=0.01)
+
+
+def test_retries_of_a_shared_client_count_once() -> None:
+    kv = MemoryKv(lambda: Busy("full"))
+    assert run(replace(PLAN, clients=4, duration_s=0.1), kv).total.retries == kv.retries > 0
 
 
 def test_arrivals_are_fixed_in_advance_and_random() -> None:
