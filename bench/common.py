@@ -36,8 +36,6 @@ FILL_PROCESSES = 2
 FILL_TIMEOUT_S = 60.0
 FILL_STRIDE = 2_654_435_761
 """A prime. Its multiples modulo the number of keys visit every key once, in scattered order."""
-IDLE_PROCESSORS = 0.1
-"""Idle replicas use less."""
 
 
 def parser_of(docstring: str | None) -> argparse.ArgumentParser:
@@ -142,14 +140,7 @@ def cpu_s(processes: Sequence[Process]) -> float:
 
 
 def wait_idle(processes: Sequence[Process], timeout_s: float = 600.0) -> float:
-    """Wait until the processes are idle, so also the engine's compactions have ended. Return how long that took."""
-    began_s = time.monotonic()
-    while time.monotonic() - began_s < timeout_s:
-        before_s, since_s = cpu_s(processes), time.monotonic()
-        time.sleep(1.0)
-        if cpu_s(processes) - before_s < IDLE_PROCESSORS * (time.monotonic() - since_s):
-            break
-    return time.monotonic() - began_s
+    return measurements.wait_idle([process.pid for process in processes], timeout_s)
 
 
 class Memory(NamedTuple):

@@ -3,6 +3,9 @@
     python -m bench.compare [--rounds 3] [--seconds 5] [--connections 1,64,256] [--systems raftkv,etcd,…]
                             [--workloads put-get,txn,scan] [--txn-cells 1/0,64/10,…] [--scan-clients 1,64]
                             [-o FILE.json] [--chart FILE.png]
+    python -m bench.compare --workloads native [--native-clients 64] [--keys 10000] [--value-bytes 100] [--secure]
+                            [--shared]
+    python -m bench.compare --workloads summary                      # the main cells of native, txn and watch
     python -m bench.compare --workloads watch,lock,idle [--watch-cells 1/1,1000/1] [--contenders 8]
                             [--idle-cells 1000/1,1000/1000]
     python -m bench.compare --workloads clients [--installed VENV] [--before VENV]
@@ -39,10 +42,33 @@ Differences between the setups:
   `--unbatched` sends each immediately, which is faster with one connection and slower with many.
 * Three replicas and the load generator share one machine, which favours the system that uses the least CPU.
 
+The workload `native` (`native-put`, then `native-get`) compares one group of three RaftKV replicas (with three
+controllers) with three etcd members. One process drives each at its leader: `raftkv bench --scenario put` or `get` with
+the asyncio SDK, or `etcd_load.go` with etcd's Go client. Each client has its own connection and one request in flight.
+Both systems get the same keys, with incompressible values. These are stored and counted once, and the first round
+starts when the servers are idle. Requests choose among them uniformly, with a new seed in each load.
+
+* `--secure`: clients verify the server's certificate, and log in with the password of a user that may read and write
+  only the benchmark's prefix. Peers use mutual TLS. etcd issues simple tokens, which need no signature check.
+* `--shared`: the clients are tasks or goroutines that share one client object, and so one connection.
+* `--workloads summary` runs `native` at 64 clients in four setups: the default, secure, with 16,000-byte values, and
+  with 2,000,000 values of 1,000 bytes (2 GB). It adds the `txn` cells 1/0, 64/0 and 64/10, and the `watch` cell
+  1000/1000. Each of the six replicas of the largest setup stores the 2 GB.
+
+Differences in this workload:
+
+* RaftKV's client is Python on one core; etcd's is Go and may use all cores.
+* etcd 3.4 serves gRPC over TLS through Go's HTTP/2 server, which is slower than the gRPC server that it uses without
+  TLS. Later releases can avoid that with `--listen-client-http-urls`; they have not been measured.
+* 2 GB exceed RaftKV's block cache, but not the page cache of a machine with enough memory, so gets don't wait for the
+  disk. etcd maps its file into memory, and keeps an index of all keys there.
+* etcd keeps old revisions and is never compacted here; its quota is raised to 8 GiB. RaftKV compacts its tables in the
+  background. A short run may end before the compactions that its puts cause, which then slow down the next load.
+
 The workloads `txn` and `scan` compare RaftKV (three controllers, three coordinators, two groups of three replicas) with
-three etcd members. One process drives each system through its own client library, with a connection per client. They
-require Debian's golang-go and golang-etcd-server-dev. Any error or unknown outcome aborts the comparison, except during
-the warm-up of `raftkv bench`. CPU seconds per 1,000 are milliseconds per commit or request.
+three etcd members. One process drives each system through its own client library, with a connection per client. Like
+`native`, they require Debian's golang-go and golang-etcd-server-dev. Any error or unknown outcome aborts the
+comparison, except during the warm-up of `raftkv bench`. CPU seconds per 1,000 are milliseconds per commit or request.
 
 * `txn` is `raftkv bench --scenario txn`: read and write one key, read and write another, commit. etcd runs it as
   serializable STM. In the cell 64/10, 64 clients take 10 % of their transactions' keys from four shared keys per group,
@@ -91,7 +117,8 @@ clients of an earlier release, against the same servers. etcdctl is given the le
     measurements.py    samples, process CPU time, fsync latency
     loads.py           runs redis-benchmark and h2load, and parses their output
     systems.py         starts, stops, pauses and loads each system
-    sdk_loads.py       `raftkv bench` and etcd_load.go: transactions and scans
+    sdk_loads.py       `raftkv bench` and etcd_load.go: native puts and gets, transactions and scans
+    native_systems.py  the clusters for native puts and gets, with their keys, certificates and users
     sdk_systems.py     the clusters for transactions and scans, and for watches and locks
     watch_loads.py     the workloads `watch`, `lock` and `idle`; runs watch_client.py or etcd_watch_client.go
     watch_figures.py   verifies what these clients have recorded, and computes delays and handovers

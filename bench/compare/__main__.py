@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict
 from datetime import date
@@ -23,15 +23,23 @@ from pathlib import Path
 from typing import Any
 
 import bench.compare
-from bench.compare import clients, sdk_systems, systems
+from bench.compare import clients, native_systems, sdk_systems, systems
 from bench.compare.chart import draw
-from bench.compare.measurements import Cell, CompareError, Load, Sample, sync_times
+from bench.compare.measurements import VARIANTS, Cell, CompareError, Load, Sample, Setup, sync_times
+from bench.compare.native_systems import NativeSystem
 from bench.compare.sdk_loads import PACKAGES
 from bench.compare.sdk_systems import SdkSystem
 from bench.compare.systems import Etcd, System
 from bench.compare.table import figures_tables, ratios_table
 
-WORKLOADS = ("put-get", "txn", "scan", *sdk_systems.WATCH_OPERATIONS)
+WORKLOADS = ("put-get", "native", *native_systems.OPERATIONS, "txn", "scan", *sdk_systems.WATCH_OPERATIONS, "summary")
+SUMMARY = (
+    *(Cell(operation, 64, setup=setup) for setup in (Setup(), *VARIANTS) for operation in native_systems.OPERATIONS),
+    Cell("txn", 1, 0),
+    Cell("txn", 64, 0),
+    Cell("txn", 64, 10),
+    Cell("watch", 1000, watchers=1000),
+)
 WARM_UP_S = 0.5
 FIRST_REQUESTS = 4
 """Of each connection, when nothing is known of the rate yet."""
@@ -60,7 +68,7 @@ class Measurement:
         samples = []
         for cell in self.cells:
             for system in order:
-                if cell.operation in system.operations:
+                if system.runs(cell):
                     system.resume()
                     try:
                         sample = self.sample(system, cell, number)
@@ -163,9 +171,7 @@ def run(arguments: argparse.Namespace, chosen: Sequence[type[System]], keep: Cal
         }
         warn(report)
         running: list[System] = []
-        for kind in chosen:
-            (folder / kind.__name__).mkdir()
-            system = kind(folder / kind.__name__, arguments.etcd_keys if kind is Etcd else arguments.keys)
+        for system in instances(arguments, chosen, folder):
             stack.callback(system.stop)
             system.start()
             system.fill()
@@ -175,6 +181,17 @@ def run(arguments: argparse.Namespace, chosen: Sequence[type[System]], keep: Cal
         for number in range(1, arguments.rounds + 1):
             report["samples"] += map(asdict, measurement.round(number))
             keep(report)
+
+
+def instances(arguments: argparse.Namespace, chosen: Sequence[type[System]], folder: Path) -> Iterator[System]:
+    """Yield the systems to start, each with a new subfolder. Native puts and gets need a cluster for each setup."""
+    for kind in chosen:
+        if issubclass(kind, NativeSystem):
+            for setup in dict.fromkeys(cell.setup for cell in cells_of(arguments) if cell.setup is not None):
+                yield kind(Path(tempfile.mkdtemp(prefix=kind.__name__, dir=folder)), setup)
+        else:
+            keys = arguments.etcd_keys if kind is Etcd else arguments.keys
+            yield kind(Path(tempfile.mkdtemp(prefix=kind.__name__, dir=folder)), keys)
 
 
 def warn(report: dict[str, Any]) -> None:
@@ -204,7 +221,10 @@ def show(report: dict[str, Any]) -> None:
 
 
 def samples_of(report: dict[str, Any]) -> list[Sample]:
-    return [Sample(**sample) for sample in report["samples"]]
+    return [
+        Sample(**sample | {"setup": Setup(*sample["setup"]) if sample.get("setup") else None})
+        for sample in report["samples"]
+    ]
 
 
 def picture(report: dict[str, Any], path: Path) -> None:
@@ -216,7 +236,15 @@ def picture(report: dict[str, Any], path: Path) -> None:
 
 def cells_of(arguments: argparse.Namespace) -> list[Cell]:
     """Return the cells of the chosen workloads. Raise CompareError."""
+    setup = Setup(arguments.keys, arguments.value_bytes, arguments.secure, arguments.shared)
+    native = {
+        operation: [Cell(operation, count, setup=setup) for count in arguments.native_clients]
+        for operation in native_systems.OPERATIONS
+    }
     cells = {
+        **native,
+        "native": [cell for some in native.values() for cell in some],
+        "summary": SUMMARY,
         "put-get": [Cell(operation, count) for operation in System.operations for count in arguments.connections],
         "txn": arguments.txn_cells,
         "scan": [Cell("scan", count) for count in arguments.scan_clients],
@@ -224,8 +252,11 @@ def cells_of(arguments: argparse.Namespace) -> list[Cell]:
         "lock": [Cell("lock", count) for count in arguments.contenders],
         "idle": [cell._replace(operation="idle") for cell in arguments.idle_cells],
     }
+    workloads = arguments.workloads.split(",")
+    if setup != Setup(arguments.keys) and not {"native", *native}.intersection(workloads):
+        raise CompareError("--value-bytes, --secure and --shared apply only to the native workloads")
     try:
-        return [cell for workload in arguments.workloads.split(",") for cell in cells[workload]]
+        return list(dict.fromkeys(cell for workload in workloads for cell in cells[workload]))
     except KeyError as error:
         raise CompareError(f"no such workload: {error}; choose from {', '.join(WORKLOADS)}, or clients alone") from None
 
@@ -236,7 +267,7 @@ def systems_of(arguments: argparse.Namespace) -> list[type[System]]:
     if unknown := set(names) - set(TITLES):
         raise CompareError(f"no such system: {', '.join(sorted(unknown))}; choose from {', '.join(TITLES)}")
     operations = {cell.operation for cell in cells_of(arguments)}
-    named = [system for system in (*systems.ALL, *sdk_systems.ALL) if system.name in names]
+    named = [system for system in (*systems.ALL, *native_systems.ALL, *sdk_systems.ALL) if system.name in names]
     if missing := operations.difference(*(system.operations for system in named)):
         raise CompareError(f"only raftkv and etcd run {', '.join(sorted(missing))}")
     return [system for system in named if operations.intersection(system.operations)]
@@ -259,11 +290,13 @@ def watch_cells(text: str) -> list[Cell]:
 
 
 def parsed(argv: Sequence[str] | None = None) -> argparse.Namespace:
-    def numbers(text: str) -> list[int]:
-        found = [int(part) for part in text.split(",")]
-        if min(found) < 1:
+    def positive(text: str) -> int:
+        if int(text) < 1:
             raise ValueError
-        return found
+        return int(text)
+
+    def numbers(text: str) -> list[int]:
+        return [positive(part) for part in text.split(",")]
 
     parser = argparse.ArgumentParser(prog="bench.compare", description=(bench.compare.__doc__ or "").splitlines()[0])
     parser.add_argument("--systems", default=",".join(TITLES), help="systems to compare, from: " + ",".join(TITLES))
@@ -279,6 +312,10 @@ def parsed(argv: Sequence[str] | None = None) -> argparse.Namespace:
         "--before", type=Path, metavar="VENV", help="clients workload: environment with an earlier release"
     )
     parser.add_argument("--connections", type=numbers, default="1,64,256", help="connection counts for put-get")
+    parser.add_argument("--native-clients", type=numbers, default="64", help="client counts for native")
+    parser.add_argument("--value-bytes", type=positive, default=Setup().value_bytes, help="value size for native")
+    parser.add_argument("--secure", action="store_true", help="native with TLS and password authentication")
+    parser.add_argument("--shared", action="store_true", help="native with one client object for all clients")
     parser.add_argument(
         "--txn-cells", type=txn_cells, default="1/0,64/0,64/10,64/50,16/100", metavar="CLIENTS/CONFLICT,…",
         help="CONFLICT is the percentage of transactions on shared keys",
@@ -290,8 +327,9 @@ def parsed(argv: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=5.0, help="duration of each run")
     parser.add_argument(
-        "--keys", type=int, default=10_000, help="number of keys for scan, watch and put-get (not etcd's put-get)"
-    )
+        "--keys", type=positive, default=Setup().keys,
+        help="number of keys for native, scan, watch and put-get (not etcd's put-get)",
+    )  # fmt: skip
     parser.add_argument(
         "--etcd-keys", type=int, default=1, choices=range(1, ETCD_KEYS_MAX + 1), metavar="N",
         help="number of keys for etcd's put-get; one h2load process per key shares the connections",

@@ -12,7 +12,7 @@ from bench.compare.table import cells, of_cell, spread
 COLORS = {"raftkv": "#d9822b", "etcd": "#1f3a5f", "redis": "#7a9cc6", "redis-wait": "#4f8f6b", "pysyncobj": "#b7b7b7"}
 OPERATIONS = {
     "put": "durable put", "get": "linearizable get", "txn": "transaction", "scan": "YCSB E", "watch": "watched put",
-    "lock": "lock handover",
+    "lock": "lock handover", "native-put": "native put", "native-get": "native get",
 }  # fmt: skip
 UNITS = {"txn": "clients/conflict %", "watch": "watchers/clients"}
 FIGURES = {"rate": "per second", "p99_ms": "p99, ms", "cpu_s_per_1000": "CPU seconds per 1,000"}
@@ -48,7 +48,7 @@ def draw(path: Path, samples: Sequence[Sample], titles: Mapping[str, str], title
                         color=COLORS[system], label=titles[system],
                     )  # fmt: skip
             axes.set(yscale="log", title=f"{OPERATIONS[operation]}: {label}", xlabel=unit)
-            axes.set_xticks(range(len(connections)), [str(count) for count in connections])
+            axes.set_xticks(range(len(connections)), [str(count).replace(", ", "\n") for count in connections])
     handles, labels = rows[0][0].get_legend_handles_labels()
     unique = dict(zip(labels, handles, strict=True))
     figure.suptitle(title)

@@ -43,7 +43,7 @@ ROWS = (
     Row("one-shot `put`", "put", "ms", "bare Python", 4, 2),
     Row("`get` with a settings file", "get, file", "ms", "bare Python", 4, 2),
     Row("`put` with a settings file", "put, file", "ms", "bare Python", 4, 2),
-    Row("`get` with TLS", "get, TLS", "ms", "bare Python"),
+    Row("`get` with TLS", "get, TLS", "ms", "bare Python", 5, 3),
     Row("`put` with TLS", "put, TLS", "ms", "bare Python"),
     Row("`get` before", "get, before", "ms", "bare Python"),
     Row("`etcdctl get`", "etcdctl get", "ms", "bare Python"),

@@ -1,7 +1,8 @@
-// The scenarios txn and ycsb-e of raftkv/bench/scenarios.py for etcd, with etcd's own client.
+// The scenarios put, get, txn and ycsb-e of raftkv/bench/scenarios.py for etcd, with etcd's own client.
 //
-// Stores the keys, prints "ready", runs a closed loop, and prints the figures as JSON. As in raftkv/bench/load.py, a
-// request counts if it begins after the warm-up and before the end. The first error ends the program with status 1.
+// Prints "ready", runs a closed loop, and prints the figures as JSON. As in raftkv/bench/load.py, a request counts if it
+// begins after the warm-up and before the end. The operations txn and scan first store the keys, and fill does only
+// that. The first error ends the program with status 1.
 package main
 
 import (
@@ -22,30 +23,41 @@ import (
 
 	"go.etcd.io/etcd/clientv3"
 	"go.etcd.io/etcd/clientv3/concurrency"
+	"go.etcd.io/etcd/pkg/transport"
 )
 
 const (
 	groups      = 2
 	insertShare = 0.05
 	theta       = 0.99
-	fillBatch   = 100 // etcd accepts 128 operations in a transaction
+	// etcd accepts 128 operations and 1.5 MiB in a transaction.
+	fillBatchKeys  = 100
+	fillBatchBytes = 1 << 20
+	fillsAtOnce    = 8
 )
 
 var (
 	endpoint   = flag.String("endpoint", "", "HOST:PORT of the leader")
-	operation  = flag.String("operation", "", "txn or scan")
-	clients    = flag.Int("clients", 0, "each has a connection and one request in flight")
+	operation  = flag.String("operation", "", "native-put, native-get, txn, scan or fill")
+	clients    = flag.Int("clients", 0, "each has one request in flight")
+	shared     = flag.Bool("shared", false, "all clients use one connection")
+	user       = flag.String("user", "", "logs in, over TLS")
+	password   = flag.String("password", "", "of the user")
+	ca         = flag.String("ca", "", "file of the CA that has signed the server's certificate")
 	conflict   = flag.Float64("conflict", 0, "share of the transactions on common keys")
-	keys       = flag.Int("keys", 0, "keys to store first")
+	keys       = flag.Int("keys", 0, "number of stored keys")
 	commonKeys = flag.Int("common-keys", 0, "in each group")
 	scanPairs  = flag.Int("scan-pairs", 0, "largest limit of a scan")
 	scanDigits = flag.Int("scan-digits", 0, "digits that a scan's prefix omits")
 	valueBytes = flag.Int("value-bytes", 0, "size of a value")
+	poolBytes  = flag.Int("value-pool-bytes", 0, "values are slices of so many random bytes")
+	seed       = flag.Int64("seed", 0, "selects the keys")
 	warmUp     = flag.Duration("warm-up", 0, "not measured")
 	duration   = flag.Duration("duration", 0, "measured")
 
 	errKeyMissing = errors.New("a stored key is missing")
 	inserted      int64
+	pool          string
 )
 
 type client struct {
@@ -62,23 +74,69 @@ func check(err error) {
 
 func key(number int) string { return fmt.Sprintf("bench:%010d", number) }
 
+func connect() *clientv3.Client {
+	config := clientv3.Config{Endpoints: []string{*endpoint}}
+	if *user != "" {
+		secure, err := transport.TLSInfo{TrustedCAFile: *ca}.ClientConfig()
+		check(err)
+		config = clientv3.Config{
+			Endpoints: []string{"https://" + *endpoint}, TLS: secure, Username: *user, Password: *password,
+		}
+	}
+	connection, err := clientv3.New(config)
+	check(err)
+	return connection
+}
+
+// value returns random bytes, like World.value.
 func (c client) value() string {
-	value := make([]byte, *valueBytes)
-	c.rng.Read(value)
-	return string(value)
+	start := c.rng.Intn(*poolBytes)
+	return pool[start : start+*valueBytes]
+}
+
+func (c client) hasAllKeys() bool {
+	found, err := c.Get(context.Background(), key(0), clientv3.WithRange(key(*keys)), clientv3.WithCountOnly())
+	check(err)
+	return found.Count == int64(*keys)
 }
 
 // fill stores the keys unless all of them exist.
 func (c client) fill() {
-	found, err := c.Get(context.Background(), key(0), clientv3.WithRange(key(*keys)), clientv3.WithCountOnly())
-	check(err)
-	for first := 0; first < *keys && found.Count < int64(*keys); first += fillBatch {
+	if c.hasAllKeys() {
+		return
+	}
+	var running sync.WaitGroup
+	slots := make(chan struct{}, fillsAtOnce)
+	for number := 0; number < *keys; {
 		var puts []clientv3.Op
-		for number := first; number < first+fillBatch && number < *keys; number++ {
+		for ; number < *keys && len(puts) < fillBatchKeys && len(puts)**valueBytes < fillBatchBytes; number++ {
 			puts = append(puts, clientv3.OpPut(key(number), c.value()))
 		}
-		_, err = c.Txn(context.Background()).Then(puts...).Commit()
-		check(err)
+		slots <- struct{}{}
+		running.Add(1)
+		go func() {
+			defer running.Done()
+			_, err := c.Txn(context.Background()).Then(puts...).Commit()
+			check(err)
+			<-slots
+		}()
+	}
+	running.Wait()
+	if !c.hasAllKeys() {
+		check(errKeyMissing)
+	}
+}
+
+func (c client) put() {
+	_, err := c.Put(context.Background(), key(c.rng.Intn(*keys)), c.value())
+	check(err)
+}
+
+func (c client) get() {
+	found, err := c.Get(context.Background(), key(c.rng.Intn(*keys)))
+	check(err)
+	if len(found.Kvs) == 0 || len(found.Kvs[0].Value) != *valueBytes {
+		check(errKeyMissing)
 	}
 }
 
@@ -145,14 +203,36 @@ func (c client) scanOrInsert(draw func(*rand.Rand) int) {
 func main() {
 	log.SetFlags(0)
 	flag.Parse()
+	random := make([]byte, *poolBytes+*valueBytes)
+	rand.Read(random)
+	pool = string(random)
 	all := make([]client, *clients)
+	var connection *clientv3.Client
 	for number := range all {
-		connection, err := clientv3.New(clientv3.Config{Endpoints: []string{*endpoint}})
-		check(err)
-		all[number] = client{connection, number, rand.New(rand.NewSource(int64(number)))}
+		if connection == nil || !*shared {
+			connection = connect()
+		}
+		all[number] = client{connection, number, rand.New(rand.NewSource(*seed + int64(number)))}
 	}
-	all[0].fill()
-	draw := scrambled(*keys)
+	var request func(client) (failedAttempts int)
+	switch *operation {
+	case "fill":
+		all[0].fill()
+		return
+	case "native-put":
+		request = func(c client) int { c.put(); return 0 }
+	case "native-get":
+		request = func(c client) int { c.get(); return 0 }
+	case "txn":
+		all[0].fill()
+		request = client.txn
+	case "scan":
+		all[0].fill()
+		draw := scrambled(*keys)
+		request = func(c client) int { c.scanOrInsert(draw); return 0 }
+	default:
+		log.Fatalf("no such operation: %s", *operation)
+	}
 
 	var (
 		running        sync.WaitGroup
@@ -169,12 +249,7 @@ func main() {
 		go func(c client) {
 			defer running.Done()
 			for began := time.Now(); began.Before(end); began = time.Now() {
-				failed := 0
-				if *operation == "txn" {
-					failed = c.txn()
-				} else {
-					c.scanOrInsert(draw)
-				}
+				failed := request(c)
 				if ms := time.Since(began).Seconds() * 1000; !began.Before(start) {
 					mutex.Lock()
 					tookMs, sumMs, failedAttempts = append(tookMs, ms), sumMs+ms, failedAttempts+failed

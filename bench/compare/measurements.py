@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import statistics
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from io import FileIO
 from pathlib import Path
@@ -15,6 +15,8 @@ from bench.timeline import Latency
 
 CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 SYNCS = 50
+IDLE_PROCESSORS = 0.1
+"""Idle servers use less."""
 
 
 class CompareError(Exception):
@@ -22,8 +24,34 @@ class CompareError(Exception):
 
 
 Clients = int | str
-"""Identifies a cell among those of its operation: 64 connections, "64/10" for 64 clients with 10 % conflicts, or
-"1000/1" for 1,000 watchers that share one client."""
+"""Identifies a cell among those of its operation: 64 connections, "64/10" for 64 clients with 10 % conflicts,
+"1000/1" for 1,000 watchers that share one client, or "64, secure" for 64 clients in that `Setup`."""
+
+
+class Setup(NamedTuple):
+    """The conditions of native puts and gets. Each setup has its own clusters.
+
+    `secure` means TLS and password authentication. With `shared`, all clients use one client object and its connection.
+    """
+
+    keys: int = 10_000
+    value_bytes: int = 100
+    secure: bool = False
+    shared: bool = False
+
+    def differences(self) -> list[str]:
+        """Describe how this differs from the default setup."""
+        found = {
+            f"{self.keys:,} keys": self.keys != Setup().keys,
+            f"{self.value_bytes:,}-byte values": self.value_bytes != Setup().value_bytes,
+            "secure": self.secure,
+            "shared": self.shared,
+        }
+        return [text for text, differs in found.items() if differs]
+
+
+VARIANTS = (Setup(secure=True), Setup(value_bytes=16_000), Setup(keys=2_000_000, value_bytes=1_000))
+"""The setups that have targets, besides the default one."""
 
 
 class Cell(NamedTuple):
@@ -33,9 +61,12 @@ class Cell(NamedTuple):
     connections: int
     conflict: int | None = None
     watchers: int | None = None
+    setup: Setup | None = None
 
     @property
     def clients(self) -> Clients:
+        if self.setup is not None and (differences := self.setup.differences()):
+            return ", ".join([str(self.connections), *differences])
         if self.watchers is not None:
             return f"{self.watchers}/{self.connections}"
         return self.connections if self.conflict is None else f"{self.connections}/{self.conflict}"
@@ -88,10 +119,11 @@ class Sample:
     failed_attempts: int = 0
     watchers: int | None = None
     details: dict[str, float] = field(default_factory=dict)
+    setup: Setup | None = None
 
     @property
     def clients(self) -> Clients:
-        return Cell(self.operation, self.connections, self.conflict, self.watchers).clients
+        return Cell(self.operation, self.connections, self.conflict, self.watchers, self.setup).clients
 
     def figure(self, name: str) -> float:
         """Return a detail or a field."""
@@ -116,6 +148,17 @@ def precise_cpu_s(pids: Iterable[int]) -> float:
         return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # Linux's clock_getcpuclockid
     except OSError:
         raise CompareError("a server or client process has exited") from None
+
+
+def wait_idle(pids: Sequence[int], timeout_s: float) -> float:
+    """Wait until the processes are idle, so also their compactions have ended. Return how long that took."""
+    began_s = time.monotonic()
+    while time.monotonic() - began_s < timeout_s:
+        before_s, since_s = cpu_s(pids), time.monotonic()
+        time.sleep(1.0)
+        if cpu_s(pids) - before_s < IDLE_PROCESSORS * (time.monotonic() - since_s):
+            break
+    return time.monotonic() - began_s
 
 
 def children_cpu_s() -> float:

@@ -12,7 +12,7 @@ from typing import ClassVar
 
 from bench.compare import watch_client
 from bench.compare.measurements import Cell, Load
-from bench.compare.sdk_loads import GROUPS, SCENARIO_OF, compile_etcd_load, etcd_load, raftkv_bench
+from bench.compare.sdk_loads import GROUPS, compile_etcd_load, etcd_load, raftkv_bench
 from bench.compare.systems import LOOK_S, Etcd, NotYet, RaftKV, System
 from bench.compare.watch_loads import WatchLoads
 from raftkv.protocol.errors import RaftKVError
@@ -24,7 +24,7 @@ WATCH_OPERATIONS = ("watch", "lock", "idle")
 class SdkSystem(System):
     """Loaded through its client library for a fixed time, instead of a fixed number of requests."""
 
-    operations: ClassVar[tuple[str, ...]] = tuple(SCENARIO_OF)
+    operations: ClassVar[tuple[str, ...]] = ("txn", "scan")
 
     def fill(self) -> None:
         """Each load stores its own keys, so only wait for the leaders."""

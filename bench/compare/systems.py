@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any, ClassVar, cast
 
 from bench.compare.loads import VALUE_BYTES, compile_set_and_wait, h2load, redis_test, set_and_wait
-from bench.compare.measurements import CompareError, Figures, Load, children_cpu_s, cpu_s
+from bench.compare.measurements import Cell, CompareError, Figures, Load, children_cpu_s, cpu_s
 from raftkv.protocol.errors import RaftKVError
 from tests.ports import free_port
 from tests.system.cluster import Cluster
@@ -61,6 +61,9 @@ class System(ABC):
         for program, package in cls.needs:
             if shutil.which(program) is None:
                 raise CompareError(f"{program} not found; on Debian and Ubuntu: apt-get install {package}")
+
+    def runs(self, cell: Cell) -> bool:
+        return cell.operation in self.operations
 
     @property
     def pids(self) -> list[int]:
@@ -326,20 +329,23 @@ class Etcd(System):
         ("etcdctl", "etcd-client"),
         ("h2load", "nghttp2-client"),
     )
+    scheme = "http"
+    member_options: Sequence[str] = ()
+    etcdctl_options: Sequence[str] = ()
 
     def __init__(self, folder: Path, keys: int) -> None:
         super().__init__(folder, keys)
         self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
 
     def start(self) -> None:
-        peers = {f"member-{number}": f"http://127.0.0.1:{free_port()}" for number in range(3)}
+        peers = {f"member-{number}": f"{self.scheme}://127.0.0.1:{free_port()}" for number in range(3)}
         for (name, peer), address in zip(peers.items(), self.addresses, strict=True):
             command = [
                 "etcd", "--name", name, "--data-dir", str(self.folder / name), "--logger", "zap",
-                "--log-outputs", "stderr", "--listen-client-urls", f"http://{address}",
-                "--advertise-client-urls", f"http://{address}", "--listen-peer-urls", peer,
+                "--log-outputs", "stderr", "--listen-client-urls", f"{self.scheme}://{address}",
+                "--advertise-client-urls", f"{self.scheme}://{address}", "--listen-peer-urls", peer,
                 "--initial-advertise-peer-urls", peer, "--initial-cluster",
-                ",".join(f"{one}={url}" for one, url in peers.items()),
+                ",".join(f"{one}={url}" for one, url in peers.items()), *self.member_options,
             ]  # fmt: skip
             self.spawn(name, command)
 
@@ -347,7 +353,7 @@ class Etcd(System):
         for status in self.status():
             header = status["Status"]["header"]
             if header["member_id"] == status["Status"]["leader"]:
-                address = str(status["Endpoint"]).removeprefix("http://")
+                address = str(status["Endpoint"]).removeprefix(f"{self.scheme}://")
                 self.etcdctl([address], "put", PROBE_KEY, "x")
                 return address
         raise NotYet("etcd has no leader")
@@ -356,18 +362,25 @@ class Etcd(System):
         return cast(list[dict[str, Any]], self.etcdctl(self.addresses, "endpoint", "status"))
 
     def etcdctl(self, addresses: Sequence[str], *arguments: str) -> Any:
-        """What etcdctl answers. Raise NotYet."""
-        endpoints = ",".join(f"http://{address}" for address in addresses)
+        """Return etcdctl's JSON output. Raise NotYet."""
+        printed = self.run_etcdctl(addresses, *arguments)
+        try:
+            return json.loads(printed)
+        except ValueError:
+            raise NotYet(f"etcdctl printed unexpected output: {printed[-300:]!r}") from None
+
+    def run_etcdctl(self, addresses: Sequence[str], *arguments: str) -> str:
+        """Return etcdctl's output. Raise NotYet if it fails."""
+        endpoints = ",".join(f"{self.scheme}://{address}" for address in addresses)
         ran = subprocess.run(
             ["etcdctl", "--endpoints", endpoints, "--dial-timeout", "2s", "--command-timeout", "3s", "-w", "json",
-             *arguments],
+             *self.etcdctl_options, *arguments],
             stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=15, check=False,
             env={**os.environ, "ETCDCTL_API": "3"},
         )  # fmt: skip
-        try:
-            return json.loads(ran.stdout)
-        except ValueError:
-            raise NotYet(f"etcdctl: {ran.stderr.strip()[-300:]}") from None
+        if ran.returncode != 0:
+            raise NotYet(f"etcdctl: {ran.stderr.strip()[-300:]}")
+        return ran.stdout
 
     def key_names(self) -> list[bytes]:
         return [key_name(number).encode() for number in range(self.keys)]

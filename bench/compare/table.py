@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import NamedTuple
 
-from bench.compare.measurements import Clients, Sample
+from bench.compare.measurements import VARIANTS, Cell, Clients, Sample
 
 
 class Aim(NamedTuple):
     """What a ratio must reach, and what we would like it to reach."""
 
-    bar: float | None
+    bar: float
     goal: float | None = None
 
 
@@ -42,7 +42,16 @@ class Spread(NamedTuple):
     high: float
 
 
+VARIANT_AIMS = {Cell("", 64, setup=setup).clients: Aim(1, 2) for setup in VARIANTS}
 COMPARISONS = (
+    Comparison(
+        "native put/s, RaftKV ÷ etcd", "native-put", "rate", "raftkv", "etcd", {64: Aim(1.5, 3), **VARIANT_AIMS},
+    ),
+    Comparison(
+        "native get/s, RaftKV ÷ etcd", "native-get", "rate", "raftkv", "etcd", {64: Aim(1.5, 4), **VARIANT_AIMS},
+    ),
+    Comparison("p99 of a native put, RaftKV ÷ etcd", "native-put", "p99_ms", "raftkv", "etcd", {}, high_is_good=False),
+    Comparison("p99 of a native get, RaftKV ÷ etcd", "native-get", "p99_ms", "raftkv", "etcd", {}, high_is_good=False),
     Comparison(
         "durable put/s, RaftKV ÷ etcd", "put", "rate", "raftkv", "etcd",
         {1: Aim(1.5, 1.75), 64: Aim(3, 4), 256: Aim(3, 5)},
@@ -75,12 +84,12 @@ COMPARISONS = (
     Comparison("linearizable get/s, RaftKV ÷ PySyncObj", "get", "rate", "raftkv", "pysyncobj", {}),
     Comparison(
         "commits/s, RaftKV ÷ etcd", "txn", "rate", "raftkv", "etcd",
-        {"1/0": Aim(0.75, 1), "64/0": Aim(1.3, 2), "64/10": Aim(1.1, 1.5), "64/50": Aim(1.7, 2.5),
+        {"1/0": Aim(1.1, 1.5), "64/0": Aim(2, 3), "64/10": Aim(1.1, 1.5), "64/50": Aim(1.7, 2.5),
          "16/100": Aim(1, 1.5)},
     ),
     Comparison(
         "p99 of a transaction, RaftKV ÷ etcd", "txn", "p99_ms", "raftkv", "etcd",
-        {"64/10": Aim(None, 1)}, high_is_good=False,
+        {"64/10": Aim(1, 0.5)}, high_is_good=False,
     ),
     Comparison("CPU per commit, RaftKV ÷ etcd", "txn", "cpu_s_per_1000", "raftkv", "etcd", {}, high_is_good=False),
     Comparison("YCSB E requests/s, RaftKV ÷ etcd", "scan", "rate", "raftkv", "etcd", {}),
@@ -90,7 +99,7 @@ COMPARISONS = (
     ),
     Comparison(
         "p99 from put to event, RaftKV ÷ etcd", "watch", "p99_ms", "raftkv", "etcd",
-        {"1/1": Aim(1), "1000/1": Aim(1), "1000/1000": Aim(1)}, high_is_good=False,
+        {"1/1": Aim(1), "1000/1": Aim(1), "1000/1000": Aim(3, 1)}, high_is_good=False,
     ),
     Comparison("p50 from put to event, RaftKV ÷ etcd", "watch", "p50_ms", "raftkv", "etcd", {}, high_is_good=False),
     Comparison(
@@ -153,8 +162,6 @@ def verdict(comparison: Comparison, clients: Clients, ratio: Spread) -> str:
         return value >= aimed_at if comparison.high_is_good else value <= aimed_at
 
     goal = "" if aim.goal is None else f"{aim.goal:g} {'met' if reaches(ratio.median, aim.goal) else 'missed'}"
-    if aim.bar is None:
-        return f"goal {sign} {goal}"
     bar = "met" if reaches(ratio.median, aim.bar) else "**missed**"
     doubt = "" if reaches(ratio.low, aim.bar) == reaches(ratio.high, aim.bar) else " (rounds differ)"
     return f"{sign} {aim.bar:g} {bar}{doubt}" + (f", goal {goal}" if goal else "")

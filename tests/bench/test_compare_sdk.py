@@ -88,9 +88,9 @@ SAMPLES = [
 
 def test_cells_with_equal_clients_have_their_own_ratios_and_bars() -> None:
     assert {
-        "| commits/s, RaftKV ÷ etcd | 64/0 | 1.20 | 1.20..1.20 of 1 | ≥ 1.3 **missed**, goal 2 missed |",
+        "| commits/s, RaftKV ÷ etcd | 64/0 | 1.20 | 1.20..1.20 of 1 | ≥ 2 **missed**, goal 3 missed |",
         "| commits/s, RaftKV ÷ etcd | 64/10 | 1.20 | 1.20..1.20 of 1 | ≥ 1.1 met, goal 1.5 missed |",
-        "| p99 of a transaction, RaftKV ÷ etcd | 64/10 | 0.50 | 0.50..0.50 of 1 | goal ≤ 1 met |",
+        "| p99 of a transaction, RaftKV ÷ etcd | 64/10 | 0.50 | 0.50..0.50 of 1 | ≤ 1 met, goal 0.5 met |",
         "| YCSB E requests/s, RaftKV ÷ etcd | 64 | 0.25 | 0.25..0.25 of 1 | – |",
     } <= set(ratios_table(SAMPLES))
 
