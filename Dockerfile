@@ -32,12 +32,16 @@ RUN headers=$(python3 -c 'import sysconfig; print(sysconfig.get_path("include"))
     rm -rf /var/lib/apt/lists/*
 COPY requirements-build.lock ./
 RUN python3 -m venv /opt/build && \
-    /opt/build/bin/pip install --no-cache-dir --require-hashes --only-binary :all: --requirement requirements-build.lock
+    /opt/build/bin/pip install --no-cache-dir --no-compile --require-hashes --only-binary :all: \
+        --requirement requirements-build.lock
 COPY pyproject.toml setup.py README.md LICENSE ./
 COPY raftkv raftkv
-# The C optimization level. 0 compiles faster but produces slower code.
-ARG RAFTKV_OPTIMIZE=2
-RUN RAFTKV_COMPILE=1 RAFTKV_OPTIMIZE=$RAFTKV_OPTIMIZE /opt/build/bin/pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir /dist .
+# setup.py reads both. RAFTKV_OPTIMIZE is the C optimization level: 0 compiles faster but produces slower code.
+ARG RAFTKV_COMPILE=1
+ARG RAFTKV_OPTIMIZE=1
+RUN [ "$RAFTKV_COMPILE" = 0 ] || echo "raftkv: compiling the servers to native code, which takes about 3 minutes on" \
+        "two cores. To skip this, set RAFTKV_COMPILE=0 (docker build: --build-arg RAFTKV_COMPILE=0)."; \
+    /opt/build/bin/pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir /dist .
 
 FROM packages AS build
 COPY --from=compiler /dist /dist

@@ -82,6 +82,7 @@ build/python-%/bin/python:
 	micromamba create --quiet --yes --prefix '$(CURDIR)/build/python-$*' --override-channels --channel conda-forge python=$*
 
 wheel: $(VENV)/.installed
+	@echo "raftkv: compiling, which takes about 3 minutes on two cores"
 	RAFTKV_COMPILE=1 $(BIN)/python -m pip wheel --quiet --no-cache-dir --no-deps --wheel-dir dist .
 	@echo "built $$(ls -t dist/*.whl | head -n 1); install it with pip install"
 

@@ -16,10 +16,12 @@ import sysconfig
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from setuptools import setup
+from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
 
 PACKAGES = ("raft", "machines", "machines/collections", "machines/control", "machines/group")
@@ -60,6 +62,24 @@ MYPY = "mypy>=2.5,<2.6"
 BUILD = "build/setup"
 """Emptied before each build: setuptools packs whatever it finds in its build directory into the wheel."""
 WANTED = os.environ.get("RAFTKV_COMPILE", "")
+LEVEL = os.environ.get("RAFTKV_OPTIMIZE", "1")
+"""The C optimization level. Generated code mostly calls the interpreter, so level 2 gains little for its long build."""
+GCC_LEVEL_1 = (
+    "-fno-tree-pta", "-fno-tree-dominator-opts", "-fno-tree-fre", "-fno-tree-dse", "-fno-tree-sra", "-fno-tree-sink",
+    "-fno-tree-ch", "-fno-tree-loop-optimize", "-fno-tree-bit-ccp", "-fno-tree-reassoc", "-fno-tree-slsr",
+    "-fno-ipa-modref", "-fno-ipa-pure-const", "-fno-ipa-reference", "-fno-dse", "-fno-if-conversion",
+    "-fno-if-conversion2", "-fno-forward-propagate", "-fno-move-loop-invariants", "-fno-thread-jumps",
+    "-fno-inline-functions-called-once", "-fno-shrink-wrap", "-fno-plt",
+)  # fmt: skip
+"""Omits passes that take a third of GCC's time and find little in generated code. -fno-plt makes its calls cheaper.
+Used only if the compiler accepts them all."""
+UNIT_BYTES = 1_500_000
+"""Larger translation units parse the headers less often, but need more memory and keep fewer processors busy."""
+
+
+class Unit(NamedTuple):
+    sources: list[str]
+    flags: list[str]
 
 
 def run(*command: str, **options: Any) -> str | None:
@@ -82,11 +102,11 @@ def tell(line: str) -> None:
             terminal.write(f"\n{line}")
 
 
-def compiler_problem() -> str | None:
+def compiler_problem(*options: str) -> str | None:
     """Test the compiler on a one-line file, to fail early, before mypyc's slow generation of the C files."""
     compiler = shlex.split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")
     flags = ("-I", sysconfig.get_path("include"), "-fsyntax-only", "-x", "c", "-")
-    problem = run(*compiler, *flags, input="#include <Python.h>\n")
+    problem = run(*compiler, *options, *flags, input="#include <Python.h>\n")
     return problem and f"no working C compiler or Python headers; on Debian, install gcc and python3-dev: {problem}"
 
 
@@ -107,21 +127,66 @@ def can_install_mypy() -> bool:
         return run(*pip, "download", *options, MYPY, cwd=directory) is None
 
 
+def concatenate(sources: list[str]) -> str:
+    """Write C files into one translation unit, so that the compiler parses their headers once. Return its path."""
+    unit = f"{sources[0]}.unit.c"
+    with open(unit, "wb") as file:
+        for number, source in enumerate(sources):
+            file.write(b"#undef PyInit___init__\n#define PyInit___init__ unused_%d\n" % number)  # every shim has one
+            file.write(Path(source).read_bytes())
+    return unit
+
+
+def translation_units(sources: list[str]) -> list[Unit]:
+    """Divide the library's C files into units, the slowest to compile first, so that all processors finish together."""
+    flags = list(GCC_LEVEL_1) if LEVEL == "1" and not compiler_problem(*GCC_LEVEL_1) else []
+    generated = [source for source in sources if Path(source).name.startswith("__native")]
+    runtime = [source for source in sources if source not in generated]
+    simulator = [source for source in generated if re.search("___(sim___|storage___memory)", source)]
+    batches: list[list[str]] = [[]]
+    for source in generated:
+        if source not in simulator:
+            if sum(map(os.path.getsize, batches[-1])) > UNIT_BYTES:
+                batches.append([])
+            batches[-1].append(source)
+    batches.sort(key=lambda batch: sum(map(os.path.getsize, batch)), reverse=True)
+    units = [Unit(runtime, ["-O2"] if LEVEL == "1" else []), *(Unit(batch, flags) for batch in batches)]
+    return [unit for unit in (*units, Unit(simulator, ["-O0"])) if unit.sources]
+
+
 class BuildInParallel(build_ext):
-    """Compiles an extension's C files (one for each module) on all processors, and checks that the results load."""
+    """Builds mypyc's output on all processors, and checks that the results load.
+
+    The output is one library with all the code, and for each module a shim: an extension that imports it from there.
+    """
 
     def build_extensions(self) -> None:
-        compile_some = self.compiler.compile
-
-        def compile_all(sources: list[str], **options: Any) -> list[str]:
-            with ThreadPoolExecutor(os.cpu_count()) as pool:
-                found = pool.map(lambda source: compile_some([source], **options), sources)
-                return [name for names in found for name in names]
-
-        self.compiler.compile = compile_all
-        super().build_extensions()
+        library, *shims = self.extensions
+        packages: dict[str, list[Extension]] = {}
+        for shim in shims:
+            packages.setdefault(shim.name.rpartition(".")[0], []).append(shim)
+        with ThreadPoolExecutor(os.cpu_count()) as pool:
+            objects = pool.map(partial(self.compile_unit, library), translation_units(library.sources))
+            built_shims = pool.map(self.build_shims, packages.values())
+            library.sources, library.extra_objects = [], list(objects)
+            self.build_extension(library)
+            list(built_shims)
         for extension in self.extensions:  # a toolchain can succeed and produce nothing, or code for another machine
             ctypes.CDLL(str(Path(self.get_ext_fullpath(extension.name)).resolve()))
+
+    def compile_unit(self, library: Extension, unit: Unit) -> str:
+        flags = [*library.extra_compile_args, "-w", *unit.flags]  # warnings take time, and mypyc makes them errors
+        return self.compiler.compile(
+            [concatenate(unit.sources)], self.build_temp, include_dirs=library.include_dirs, extra_postargs=flags
+        )[0]
+
+    def build_shims(self, shims: list[Extension]) -> None:
+        """Build one file with the entry points of a package's modules, and copy it: Python picks one by file name."""
+        first, *others = shims
+        first.sources = [concatenate([source for shim in shims for source in shim.sources])]
+        self.build_extension(first)
+        for other in others:
+            shutil.copy(self.get_ext_fullpath(first.name), self.get_ext_fullpath(other.name))
 
 
 def build(*, compiled: bool) -> None:
@@ -137,8 +202,7 @@ def build(*, compiled: bool) -> None:
         paths.remove(NEVER_ON_THE_WAY)
         # The dependencies aren't installed during the build; `make check` checks against their types.
         flags = ["--config-file=", "--ignore-missing-imports", f"--cache-dir={BUILD}/mypy"]
-        level = os.environ.get("RAFTKV_OPTIMIZE", "2")
-        extensions = mypycify(flags + paths, opt_level=level, debug_level="0", multi_file=True, target_dir=BUILD)
+        extensions = mypycify(flags + paths, opt_level=LEVEL, debug_level="0", multi_file=True, target_dir=BUILD)
     setup(ext_modules=extensions, cmdclass={"build_ext": BuildInParallel}, options={"build": {"build_base": BUILD}})
 
 
@@ -151,10 +215,16 @@ if not {"bdist_wheel", "build", "build_ext", "install"} & set(sys.argv):
     setup(setup_requires=[MYPY] if needs_mypy else [])
 elif WANTED in ("0", "1"):
     build(compiled=WANTED == "1")
-# In a child process, so that not even a crash of mypyc ends the installation.
-elif reason := run(sys.executable, "setup.py", *sys.argv[1:], env={**os.environ, "RAFTKV_COMPILE": "1"}):
-    tell(
-        f"raftkv: can't compile ({reason.removeprefix('error: ')}); installing the slower interpreted version. "
-        "Set RAFTKV_COMPILE=1 to see the full error.\n"
-    )
-    build(compiled=False)
+else:
+    if find_spec("mypyc"):  # not installed if there is no compiler
+        tell(
+            "raftkv: compiling the servers to native code, which takes about 3 minutes on two cores. "
+            "To skip this, as for a client, set RAFTKV_COMPILE=0.\n"
+        )
+    # In a child process, so that not even a crash of mypyc ends the installation.
+    if reason := run(sys.executable, "setup.py", *sys.argv[1:], env={**os.environ, "RAFTKV_COMPILE": "1"}):
+        tell(
+            f"raftkv: can't compile ({reason.removeprefix('error: ')}); installing the slower interpreted version. "
+            "Set RAFTKV_COMPILE=1 to see the full error.\n"
+        )
+        build(compiled=False)

@@ -38,7 +38,7 @@ services:
     <<: *job
     build:
       context: ..
-      args: {RAFTKV_OPTIMIZE: "${RAFTKV_OPTIMIZE:-2}"}
+      args: {RAFTKV_COMPILE: "${RAFTKV_COMPILE:-1}", RAFTKV_OPTIMIZE: "${RAFTKV_OPTIMIZE:-1}"}
       labels: {raftkv.project: "${COMPOSE_PROJECT_NAME:-raftkv}"}
     container_name: secure-files
     user: root

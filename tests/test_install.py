@@ -38,14 +38,20 @@ def mypycify(paths, target_dir, **options):
     if FAULT == "mypyc crash":
         os.kill(os.getpid(), signal.SIGKILL)
     Path(target_dir).mkdir(parents=True)
-    for name in ("first", "second"):
-        Path(target_dir, f"{name}.c").touch()
-    return [Extension(f"raftkv.{name}", [f"{target_dir}/{name}.c"]) for name in ("first", "second")]
+    sources = {
+        "first": [*(f"__native_raftkv___{name}" for name in ("raft___core", "raft___log", "sim___disk")), "init"],
+        "second": ["second"],
+        "third": ["third"],
+    }
+    for name in sum(sources.values(), []):
+        Path(target_dir, f"{name}.c").write_text(f"// {name}\\n")
+    return [Extension(f"raftkv.{name}", [f"{target_dir}/{each}.c" for each in sources[name]]) for name in sources]
 """
 COMPILER = """#!/bin/sh
 output=$(echo "$*" | sed 's/.*-o \\([^ ]*\\).*/\\1/')
+echo "$*" >>commands
 case "$FAULT: $*" in
-"broken compiler:"*) exit 1 ;;
+"broken compiler:"* | "not gcc:"*-fno-tree-*) exit 1 ;;
 *-fsyntax-only*) exit 0 ;;
 "compile error:"*second.c*) echo "second.c:1: error: wrong code" && exit 1 ;;
 "link error:"*second*.so*) echo "ld: error: no library" && exit 1 ;;
@@ -63,6 +69,7 @@ FAULTS = {
     "unloadable": "second.cpython",
 }
 """Each with the reason that the user is given."""
+NOTICE = r"raftkv: compiling .* minutes .* RAFTKV_COMPILE=0\.\n"
 
 
 def write(path: Path, text: str = "") -> None:
@@ -134,7 +141,7 @@ def project(tmp_path: Path) -> Project:
 def test_a_failure_falls_back_with_one_line(project: Project, fault: str) -> None:
     done = project.build(fault)
     assert done.returncode == 0, done.stderr
-    [line] = done.stderr.splitlines()
+    [line] = re.sub(NOTICE, "", done.stderr).splitlines()
     assert line.startswith("raftkv: can't compile (") and FAULTS[fault] in line and "interpreted" in line
     assert project.packed() == SOURCES
 
@@ -148,10 +155,22 @@ def test_a_failure_is_an_error_if_compilation_is_required(project: Project, faul
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("fault", ["", "not gcc"])
+def test_each_unit_is_compiled_with_its_flags(project: Project, fault: str) -> None:
+    assert project.build(fault, RAFTKV_COMPILE="1").returncode == 0
+    flags = {}
+    for unit, options in re.findall(r" -c (\S+) -o \S+ -w(.*)", (project.root / "commands").read_text()):
+        names = re.findall(r"// (?:__native_raftkv___)?(\w+)", (project.root / unit).read_text())
+        flags[" ".join(names)] = options.split()
+    assert ("-fno-tree-pta" in flags.pop("raft___core raft___log")) == (fault != "not gcc")
+    assert flags == {"init": ["-O2"], "sim___disk": ["-O0"]}
+
+
+@pytest.mark.long
 def test_nothing_of_an_earlier_build_is_packed(project: Project) -> None:
     done = project.build()
-    assert (done.returncode, done.stderr) == (0, "")
-    assert len([name for name in project.packed() if name.endswith(".so")]) == 2
+    assert done.returncode == 0 and re.fullmatch(NOTICE, done.stderr)
+    assert len([name for name in project.packed() if name.endswith(".so")]) == 3
     for directory in ("build/lib", "build/setup/lib"):
         write(project.root / directory / "raftkv/stale.so")
     project.build("type check")
