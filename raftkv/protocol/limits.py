@@ -103,6 +103,8 @@ WATCH_CONFIRM_S = 0.75
 """How long a poll may wait for changes, and how much longer for its replica's read barrier."""
 WATCH_REPLY_BYTES_MAX = 1024 * 1024
 """A poll's reply is full with so many bytes of keys and values. It exceeds them to complete a revision."""
+WATCH_INTERIM_CHANGES_MAX = 32
+"""How many changes a poll's interim replies may have in total. They also share the bytes of one reply."""
 WATCH_LISTED_SHARDS_MAX = 256
 """Of how many shards one poll may request pages."""
 WATCH_HISTORY_BYTES_DEFAULT = 32 * 1024 * 1024

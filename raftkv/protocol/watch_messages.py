@@ -24,6 +24,9 @@ POLL returns the matching changes in `shards` from `position` on, and waits up t
 A *ticket* identifies a read barrier that began after the poll which first returned that ticket. The client sends it
 back until a reply is CONFIRMED; 0 requests a new one.
 
+With the flag STREAMS, a poll may get *interim replies* in the format of its reply. Each is CURRENT, has changes and
+nothing else, and the poll then continues from its position, with the same ticket and deadline.
+
 TURN waits in the queue for a lock's key, until the key is probably free. It is only a hint, and changes nothing.
 So is CHANGE, which waits until the key holds a collection at another version.
 
@@ -43,6 +46,8 @@ EXACT: Final = 16
 RESUMES: Final = 64
 """The client accepts a key as a page's `more`, and resumes the listing after it. Such a page may be empty: it ends
 where the engine would have to skip too many deleted rows."""
+STREAMS: Final = 256
+"""The client accepts interim replies to this poll. Release 0.3.0 ignores the flag."""
 
 PUT: Final = 0
 TTL: Final = 1

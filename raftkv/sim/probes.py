@@ -92,6 +92,8 @@ NAMED = (
     "watch continued at another replica",
     "watch resumed within a revision",
     "watch shared a poll",
+    "watch got an interim reply",
+    "watch retried after an interim reply",
     "watch reset by eviction",
     "watch reset by a restart or snapshot",
     "watch reset by a flush",

@@ -13,6 +13,7 @@ import raftkv
 from raftkv import BadRequest, Changes, Denied, Forecast, LockLost, MemberOp, NotAuthenticated
 from raftkv.client import attempts
 from raftkv.client.shortcut import Shortcut
+from raftkv.client.watch.sharing import BUSY_REPLIES_MIN
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S, wait_until
 
@@ -344,8 +345,9 @@ def check_revocation(world, login, revoke, refusal):
         held = kv.lock(prefix + "held", ttl_s=NEVER_S).__enter__()
         waiter = kv.lock(prefix + "taken")
         waiting = pool.submit(waiter.__enter__)
-        world.kv.put(prefix + "k", "before")
-        assert next_values(watch) == [b"before"]
+        for _ in range(BUSY_REPLIES_MIN + 1):  # the last one is an interim reply
+            world.kv.put(prefix + "k", "before")
+            assert next_values(watch) == [b"before"]
         wait_until(lambda: kv.get(prefix + "held") and held._kept._tasks)
         assert not waiting.done() and not held.lost.is_set()
         revoke()

@@ -73,6 +73,7 @@ LIKELY_SEEDS = {
     "user table not confirmed after a restart": 2,
     "no watch reset after a snapshot install": 4,
     "snapshot labelled with a stale index": 3,
+    "watch progress ignores prepared transactions": 3,
     "cut-off watch reports no error": 8,
     "salvage doesn't count votes": 3,
     "backup omits prepared writes to collections": 4,

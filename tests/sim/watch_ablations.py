@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raftkv.client.transactions import Transaction
 from raftkv.client.watch import stream
+from raftkv.client.watch.polls import Polls
 from raftkv.daemons.shardkv.watch_progress import WatchProgress
 from raftkv.daemons.shardkv.watches import Watches
 from raftkv.machines.group.history import KIND, LEFT, UNKNOWN, History
@@ -70,6 +72,15 @@ def always_reset(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WatchReads, "_is_same_log", lambda self, poll: False)
 
 
+def retry_forgets_interim_replies(patch: pytest.MonkeyPatch) -> None:
+    poll = Polls.poll
+
+    def from_the_start(self: Polls, place: Any, *rest: Any) -> Any:
+        return poll(self, SimpleNamespace(gid=place.gid, ticket=place.ticket, cursor=place.cursor), *rest)
+
+    patch.setattr(Polls, "poll", from_the_start)
+
+
 def stall_not_reported(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(stream, "STALL_S_MIN", math.inf)
 
@@ -95,6 +106,9 @@ WATCH_ABLATIONS = {
     "watch progress without a quorum": Ablation(progress_without_a_quorum, FOLLOWERS, PROGRESS),
     "watch progress ignores prepared transactions": Ablation(prepared_ignored, STEPS, PROGRESS),
     "watch always resets": Ablation(always_reset, CALM, ("ResetHasACause",)),
+    "watch retry forgets interim replies": Ablation(
+        retry_forgets_interim_replies, only("new leaders", transfer=1, reset=1), COMPLETE
+    ),
     "cut-off watch reports no error": Ablation(
         stall_not_reported, replace(only("stranded", strand_client=1), virtual_seconds=25), ("WatchNeverHangs",)
     ),

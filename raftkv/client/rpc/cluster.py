@@ -84,7 +84,7 @@ class Cluster:
         self.on_close: dict[Callable[[], None], None] = {}
         """Functions that stop tasks which use the connections. `close` calls them before it closes the connections."""
         self.shared_polls: dict[Hashable, list[Any]] = {}
-        """For each poll of a watch that is in flight, the other watches that wait for its reply."""
+        """For each selection of keys and each group, the watches that have a poll in flight, which others may join."""
         self._unsettled: dict[Call, asyncio.Task[Any] | None] = {}
         self.process = os.getpid()
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import Cluster, bad_reply
@@ -23,7 +23,19 @@ from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, Unavailable
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.messages import FOLLOWER_OK, Verb
-from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, GONE, PUT, RESET, RESUMES, TTL, WatchOp
+from raftkv.protocol.watch_messages import (
+    COLLECTION,
+    CURRENT,
+    DELETE,
+    EXPIRE,
+    GONE,
+    PUT,
+    RESET,
+    RESUMES,
+    STREAMS,
+    TTL,
+    WatchOp,
+)
 
 T = TypeVar("T")
 
@@ -54,6 +66,16 @@ class Reply(NamedTuple):
     arrived: Sequence[list[int]] = ()
     pages: Sequence[list[Any]] = ()
     reason: str = ""
+
+
+class Place(Protocol):
+    """Where a poll continues. Interim replies advance it, so each attempt reads it anew."""
+
+    gid: int
+    ticket: int
+
+    @property
+    def cursor(self) -> Cursor: ...
 
 
 class Polls:
@@ -103,15 +125,18 @@ class Polls:
     def in_flight(self) -> dict[Hashable, list[Any]]:
         return self._cluster.shared_polls
 
-    async def poll(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
-        call = self.call(self.timeout_s)
-        progress = cursor.to_wire()
+    async def poll(self, place: Place, unlisted: list[Any], on_interim: Callable[[Reply], None] | None = None) -> Reply:
+        """Poll the group. With `on_interim`, accept interim replies; it must apply each to `place`."""
+        call, gid, own_flags = self.call(self.timeout_s), place.gid, self._flags
+        if on_interim is not None:
+            call.on_interim = lambda body: on_interim(_interim_reply(body))
+            own_flags |= STREAMS
 
         def attempt(route: Route) -> list[Any]:
             wait_s = self.wait_s if call.last_error is None else 0.0  # a retry has no time left to wait
             call.wait_s = wait_s + TICK_SLACK_S
-            flags = self._flags | FOLLOWER_OK if route.replicas is self._own.get(gid) else self._flags
-            return [_POLL, flags, self._prefix, int(wait_s * 1000), ticket, *progress, unlisted]
+            flags = own_flags | FOLLOWER_OK if route.replicas is self._own.get(gid) else own_flags
+            return [_POLL, flags, self._prefix, int(wait_s * 1000), place.ticket, *place.cursor.to_wire(), unlisted]
 
         try:
             reply = await self._cluster.caller.ask(call, partial(self._group_route, gid), Verb.WATCH, attempt, _reply)
@@ -119,12 +144,12 @@ class Polls:
                 return reply
         except BadRequest:
             pass
-        return await self.poll_each(gid, ticket, cursor, unlisted)
+        return await self.poll_each(place, unlisted)
 
-    async def poll_each(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
+    async def poll_each(self, place: Place, unlisted: list[Any]) -> Reply:
         """Poll the group's replicas in turn; each waits for changes only until its next tick. This needs no leader."""
-        body = [_POLL, self._flags, self._prefix, BRIEF_WAIT_MS, ticket, *cursor.to_wire(), unlisted]
-        return await self._ask_each(gid, body, _reply, lambda reply: reply.status != GONE) or Reply(GONE)
+        body = [_POLL, self._flags, self._prefix, BRIEF_WAIT_MS, place.ticket, *place.cursor.to_wire(), unlisted]
+        return await self._ask_each(place.gid, body, _reply, lambda reply: reply.status != GONE) or Reply(GONE)
 
     async def _group_route(self, gid: int, call: Call) -> Route:
         route = await self._cluster.router.group_route(call, gid)
@@ -203,10 +228,18 @@ def _reply(body: Any) -> Reply:
                 changes.append(tuple.__new__(Change, (_KINDS[kind], key, value, revision, shard, ttl_s, None, ())))
             positions.append(at)
         if is_valid and (not (left or arrived or pages) or _are_valid(left, arrived, pages)):
-            return Reply(status, ticket, position, config_num, changes, positions, left, arrived, pages)
+            fields = (status, ticket, position, config_num, changes, positions, left, arrived, pages, "")
+            return tuple.__new__(Reply, fields)
     except (TypeError, ValueError, LookupError):
         pass
     raise bad_reply("a watch")
+
+
+def _interim_reply(body: Any) -> Reply:
+    reply = _reply(body)
+    if reply.status != CURRENT or reply.left or reply.arrived or reply.pages:
+        raise bad_reply("a watch")
+    return reply
 
 
 def listed(shard: int, pair: list[Any]) -> Change:

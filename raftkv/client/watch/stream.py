@@ -1,7 +1,7 @@
 """`Watch`: follows every group that has a watched shard, and merges their replies into one stream of events.
 
-One task per group polls, while the queue of events has room. A slow consumer therefore only polls later. Each reply
-is applied to the cursors atomically, so the cursors always describe exactly the events that have been queued.
+One task per group polls, while the queue of events has room. A slow consumer therefore only polls later. Each reply,
+also an interim one, is applied to the cursors atomically, so they always describe exactly the events that were queued.
 
 A listing is part of the stream: a reply has pages only after all changes up to the state from which they were read.
 Changes of keys that aren't listed yet are dropped.
@@ -33,6 +33,7 @@ from raftkv.protocol.messages import KEYS_ONLY
 from raftkv.protocol.watch_messages import CONFIRMED, CURRENT, EXACT, GONE, PARTIAL, RESET
 
 QUEUED_EVENTS_MAX: Final = 8
+"""No poll begins while so many events are queued. The polls in flight still add theirs."""
 STALL_S_MIN: Final = 1.5
 """A watch waits at least so long for progress, whatever the client's timeout: a confirmation takes up to two ticks."""
 PROBE_S: Final = 1.0
@@ -49,27 +50,34 @@ class _Feed(Poller):
     It has made no progress for `stalled_s` before `since_s`.
     """
 
-    __slots__ = ("as_of", "since_s", "stalled_s", "task", "ticket_s", "watch")
+    __slots__ = ("as_of", "since_s", "stalled_s", "task", "watch")
 
     def __init__(self, watch: Watch, gid: int, task: asyncio.Task[None], as_of: float) -> None:
         super().__init__(gid)
         self.watch = watch
         self.task = task
         self.as_of = as_of
-        self.ticket_s = self.since_s = self.stalled_s = 0.0
+        self.since_s = self.stalled_s = 0.0
 
     @property
     def cursor(self) -> Cursor:
         return self.watch._cursors[self.gid]
 
-    def absorb(self, reply: Reply, began_s: float, now_s: float) -> bool:
+    @property
+    def is_stopped(self) -> bool:
+        return self.watch._feeds.get(self.gid) is not self
+
+    def take(self, reply: Reply, ticket_s: float) -> None:
+        self.watch._take(self.gid, self, reply, ticket_s)
+
+    def absorb(self, reply: Reply, ticket_s: float, now_s: float) -> bool:
         if reply.left or len(self.watch._events) >= QUEUED_EVENTS_MAX - 1:
             return False
         if reply.status == CONFIRMED:
             self.since_s, self.stalled_s = now_s, 0.0
         elif reply.status != CURRENT or now_s - self.since_s > STALL_S_MIN / 2:
             return False
-        self.watch._take(self.gid, self, reply, began_s)
+        self.take(reply, ticket_s)
         return True
 
 
@@ -294,9 +302,9 @@ class Watch:
             unlisted = self._unlisted_of(cursor) if self._unlisted else []
             try:
                 if is_replaced:
-                    reply = await polls.poll_each(gid, feed.ticket, cursor, unlisted)
+                    reply = await polls.poll_each(feed, unlisted)
                 elif unlisted or cursor.offsets or cursor.awaited:
-                    reply = await polls.poll(gid, feed.ticket, cursor, unlisted)
+                    reply = await polls.poll(feed, unlisted)
                 else:
                     reply, began_s = await feed.poll(polls)
             except (Unavailable, Busy, WrongPeer, WrongCluster) as error:
@@ -349,7 +357,7 @@ class Watch:
         return self._polls.call().unavailable(f"no progress within {self._cluster.timeout_s:g} s: {why}")
 
     def _take(self, gid: int, feed: _Feed, reply: Reply, sent_s: float) -> None:
-        """Apply a reply to the cursors, and queue its events."""
+        """Apply a reply to the cursors, and queue its events. The barrier of its ticket began after `sent_s`."""
         before = self._cursors
         self._cursors = {**before, gid: before[gid].advanced(reply.position, reply.config_num)}
         if reply.ticket != feed.ticket:

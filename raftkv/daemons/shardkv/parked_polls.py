@@ -13,9 +13,15 @@ ITEM_BYTES: Final = 128
 
 @final
 class Poll:
-    """A poll in progress. No record before position `skip_to` matches it; 0 if it hasn't read the history yet."""
+    """A poll in progress. No record before position `skip_to` matches it; 0 if it hasn't read the history yet.
 
-    __slots__ = ("body", "client", "deadline_s", "request_id", "size_bytes", "skip_to", "ticket", "users_num")
+    Until `streams_until_s`, it may get interim replies with `credit` more changes.
+    """
+
+    __slots__ = (
+        "body", "client", "credit", "deadline_s", "request_id", "size_bytes", "skip_to", "streams_until_s", "ticket",
+        "users_num",
+    )  # fmt: skip
 
     def __init__(self, client: ClientConnection, request_id: int, body: PollBody, now_s: float, users_num: int) -> None:
         self.client = client
@@ -25,6 +31,8 @@ class Poll:
         self.users_num = users_num
         self.ticket = 0
         self.skip_to = 0
+        self.credit = 0
+        self.streams_until_s = now_s
         self.size_bytes = ITEM_BYTES * (len(body.offsets) + len(body.awaited))
         for _, after_key in body.unlisted:
             self.size_bytes += ITEM_BYTES + len(after_key or b"")

@@ -1,32 +1,42 @@
 """Serves watchers' polls: replies with the matching changes, or parks the poll until there is one or its wait ends.
 
 A watcher has no state here between polls, so a slow one costs nothing. Replies are computed in slices of bounded work,
-so that many watchers can't stall the event loop.
+so that many watchers can't stall the event loop. A poll that accepts interim replies is parked again after each.
 """
 
 from __future__ import annotations
 
 import asyncio
+import random
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.parked_polls import ParkedPolls, Poll
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.watch_progress import WatchProgress
 from raftkv.machines.group.history import position_after
-from raftkv.machines.group.watch_reads import EXAMINED_MAX
+from raftkv.machines.group.watch_reads import EXAMINED_MAX, Batch
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
-from raftkv.protocol.limits import WATCH_CONFIRM_S
+from raftkv.protocol.limits import WATCH_CONFIRM_S, WATCH_INTERIM_CHANGES_MAX, WATCH_REPLY_BYTES_MAX
 from raftkv.protocol.messages import FOLLOWER_OK
-from raftkv.protocol.watch_messages import CONFIRMED, GONE, RESET, PollBody
+from raftkv.protocol.watch_messages import CONFIRMED, CURRENT, GONE, RESET, STREAMS, PollBody
 
 POLL_COST: Final = 32
 """The work of answering an empty poll, in examined records. A slice ends after EXAMINED_MAX."""
 PARKED_BYTES_MAX: Final = 128 * 1024 * 1024
 """The memory for the lists of shards in all parked polls. Few polls have any, but one can take megabytes."""
+CREDIT_BYTES: Final = WATCH_REPLY_BYTES_MAX // WATCH_INTERIM_CHANGES_MAX
+"""So many bytes of keys and values use as much of a poll's credit as one change."""
+BEHIND_CHANGES_MIN: Final = 4
+"""A poll that finds so many changes on arrival ends with them. Its client may be overloaded, and catches up faster with
+one large reply per poll than with many small ones."""
+STREAMING_SHARE_MIN: Final = 0.75
+STREAMING_SHARE_MAX: Final = 0.95
+"""A poll gets interim replies for a random share of its wait, and the next change ends it. Otherwise, busy watchers
+would all poll again at the same ticks, and those bursts would delay changes."""
 
 
 class Polls:
@@ -36,7 +46,12 @@ class Polls:
     """
 
     def __init__(
-        self, machine: KvMachine, serving: Serving, progress: WatchProgress, start_timer: Callable[[], None]
+        self,
+        machine: KvMachine,
+        serving: Serving,
+        progress: WatchProgress,
+        start_timer: Callable[[], None],
+        rng: random.Random,
     ) -> None:
         self.parked = ParkedPolls()
         self.changes_sent = 0
@@ -46,6 +61,7 @@ class Polls:
         self._serving = serving
         self._progress = progress
         self._start_timer = start_timer
+        self._rng = rng
         self._loop = asyncio.get_running_loop()
         self._ready: deque[Poll] = deque()
         self._is_scheduled = False
@@ -61,6 +77,9 @@ class Polls:
             raise replica.not_leader()
         poll = Poll(client, request_id, body, self._loop.time(), self._machine.users.num)
         poll.ticket = self._progress.ticket_for(body.ticket)
+        if body.filter.flags & STREAMS and not poll.size_bytes and not client.is_daemon:  # a relay forwards one reply
+            poll.credit = WATCH_INTERIM_CHANGES_MAX
+            poll.streams_until_s += body.wait_ms / 1000 * self._rng.uniform(STREAMING_SHARE_MIN, STREAMING_SHARE_MAX)
         self._start_timer()
         if self._ready or body.position < self._history.recent or poll.size_bytes or self._direct_cost >= EXAMINED_MAX:
             self._serve_later(poll)
@@ -147,18 +166,39 @@ class Polls:
         if batch.status == GONE or batch.status == RESET:
             self.positions_gone += 1
             client.reply(poll.request_id, [batch.status, batch.reason])
+        elif self._is_interim(poll, batch):
+            client.reply_interim(poll.request_id, self._reply(poll, batch, CURRENT))
+            poll.credit -= _credit_for(batch)
+            body.position = batch.position
+            self._park(poll, batch.position)
         elif batch.is_due or (is_fresh and self._loop.time() >= poll.deadline_s):
             is_confirmed = (
                 is_fresh and batch.is_complete and not (progress.prepared and progress.is_in_doubt(poll.ticket, body))
             )
-            status = CONFIRMED if is_confirmed else batch.status
-            head = [status, poll.ticket, batch.position, self._machine.shards.config_num]
-            self.changes_sent += len(batch.changes)
-            client.reply(poll.request_id, [*head, batch.changes, batch.left, batch.arrived, batch.pages])
+            client.reply(poll.request_id, self._reply(poll, batch, CONFIRMED if is_confirmed else batch.status))
         elif self.parked.size_bytes + poll.size_bytes > PARKED_BYTES_MAX:
             client.refuse(poll.request_id, Busy("too many watchers wait for migrating shards"))
         else:
-            poll.skip_to = batch.position
-            self.parked.add(poll)
-            self._start_timer()
+            self._park(poll, batch.position)
         return batch.cost + len(body.offsets) + len(body.awaited)
+
+    def _is_interim(self, poll: Poll, batch: Batch) -> bool:
+        """Whether the poll can continue after this batch: it has only changes, and they fit the credit."""
+        if not batch.changes or batch.status != CURRENT or batch.left or _credit_for(batch) > poll.credit:
+            return False
+        is_behind = not poll.skip_to and len(batch.changes) >= BEHIND_CHANGES_MIN
+        return not is_behind and self._loop.time() < poll.streams_until_s
+
+    def _reply(self, poll: Poll, batch: Batch, status: int) -> list[Any]:
+        self.changes_sent += len(batch.changes)
+        config_num = self._machine.shards.config_num
+        return [status, poll.ticket, batch.position, config_num, batch.changes, batch.left, batch.arrived, batch.pages]
+
+    def _park(self, poll: Poll, skip_to: int) -> None:
+        poll.skip_to = skip_to
+        self.parked.add(poll)
+        self._start_timer()
+
+
+def _credit_for(batch: Batch) -> int:
+    return len(batch.changes) + batch.size_bytes // CREDIT_BYTES

@@ -55,7 +55,7 @@ class Watches:
         """The position of the applied state. The waiting requests have been matched against all records before it."""
         self._starts = WatchStarts(machine, serving, waits)
         self.progress = WatchProgress(machine, rng)
-        self.polls = Polls(machine, serving, self.progress, self._start_timer)
+        self.polls = Polls(machine, serving, self.progress, self._start_timer, rng)
         self.lock_queues = LockQueues(self._is_held)
         self.lock_holders = LockHolders()
         self._key_waits = KeyWaits(self._read)

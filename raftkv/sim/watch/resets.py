@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from raftkv.client.rpc.retry import Call, brief
 from raftkv.client.watch.cursors import Cursor
-from raftkv.client.watch.polls import Polls, Reply
+from raftkv.client.watch.polls import Place, Polls, Reply
 from raftkv.client.watch.stream import Watch, _Feed
 from raftkv.machines.group.history import ENTRY_POSITIONS, LARGE_BYTES_MIN
 from raftkv.protocol.errors import NotLeader
@@ -45,24 +45,35 @@ class ObservedPolls(Polls):
     simulation: Cluster
     calls: list[Call]
     sent: dict[tuple[Any, ...], Sent]
-    """By the poll's fields. Watches that may share polls share this and `calls`."""
+    """By the poll's group and cursor. Watches that may share polls share this and `calls`."""
 
     def call(self, timeout_s: float | None = None) -> Call:
         self.calls.append(super().call(timeout_s))
         return self.calls[-1]
 
-    async def poll(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
-        self._note(gid, ticket, cursor)
-        return await super().poll(gid, ticket, cursor, unlisted)
+    async def poll(self, place: Place, unlisted: list[Any], on_interim: Callable[[Reply], None] | None = None) -> Reply:
+        sent, cursor, probes = self._note(place), place.cursor, self.simulation.probes
 
-    async def poll_each(self, gid: int, ticket: int, cursor: Cursor, unlisted: list[Any]) -> Reply:
-        self._note(gid, ticket, cursor)
-        return await super().poll_each(gid, ticket, cursor, unlisted)
+        def observed(reply: Reply) -> None:
+            assert on_interim is not None
+            probes.hit("watch got an interim reply")
+            on_interim(reply)
 
-    def _note(self, gid: int, ticket: int, cursor: Cursor) -> None:
-        if self.in_flight.get((self.selection, gid, ticket, cursor[:3])):
+        reply = await super().poll(place, unlisted, None if on_interim is None else observed)
+        self.sent.setdefault((place.gid, place.cursor[:3]), sent)
+        if place.cursor != cursor and self.calls[sent.calls].tried:
+            probes.hit("watch retried after an interim reply")
+        return reply
+
+    async def poll_each(self, place: Place, unlisted: list[Any]) -> Reply:
+        self._note(place)
+        return await super().poll_each(place, unlisted)
+
+    def _note(self, place: Place) -> Sent:
+        if isinstance(place, _Feed) and place._sleepers:
             self.simulation.probes.hit("watch shared a poll")
-        self.sent[gid, ticket, cursor[:3]] = Sent(len(self.calls), self.machines(gid))
+        sent = self.sent[place.gid, place.cursor[:3]] = Sent(len(self.calls), self.machines(place.gid))
+        return sent
 
     async def _ask_each(
         self, gid: int, body: list[Any], decode: Callable[[Any], T], is_useful: Callable[[T], bool]
@@ -111,10 +122,10 @@ class Resets:
         reason = await self._follow(gid, feed)
         if reason:
             self.times_s.append(self._scheduler.now)
-            self._judge(gid, feed.ticket, feed.cursor, reason)
+            self._judge(gid, feed.cursor, reason)
         return reason
 
-    def _judge(self, gid: int, ticket: int, cursor: Cursor, reason: str) -> None:
+    def _judge(self, gid: int, cursor: Cursor, reason: str) -> None:
         group, selection = self._oracle.groups[gid], self._sequence.selection
         index = _first_needed(group, cursor)
         for each in group.breaks:
@@ -122,7 +133,7 @@ class Resets:
             if each.log_index >= index and cursor.covered >> each.shard & 1 and overlaps:
                 self._probes.hit(f"watch reset by a {each.cause}")
                 return
-        sent, cause = self._polls.sent[gid, ticket, cursor[:3]], "a restart or snapshot"
+        sent, cause = self._polls.sent[gid, cursor[:3]], "a restart or snapshot"
         unreachable = {address for call in self._polls.calls[sent.calls :] for address in _unreachable(call)}
         for process, (machine, loads) in self._polls.machines(gid).items():
             assert process.replica is not None

@@ -11,10 +11,12 @@ from raftkv.backup.restoring import GAP_MS, Restoring
 from raftkv.backup.throttle import Throttle
 from raftkv.client.watch.cursors import decode_token, encode_token
 from raftkv.client.watch.events import Change, Changes, Progress, Reset, Synced
+from raftkv.client.watch.sharing import BUSY_REPLIES_MIN
 from raftkv.client.watch.stream import GONE_REASON, QUEUED_EVENTS_MAX
 from raftkv.machines.records import Pair
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Unavailable
+from raftkv.protocol.limits import WATCH_INTERIM_CHANGES_MAX
 from raftkv.sim.cluster import shards_of
 from raftkv.storage.engine import Reach
 from raftkv.storage.memory import MemoryEngine
@@ -293,17 +295,18 @@ def test_a_slow_consumer_costs_the_server_nothing_and_delays_no_other_watcher() 
         leader = rig.leader()
         slow, fast = rig.watch(TAG), rig.watch(TAG)
         slow.is_paused = True
-        written = [rig.put(TAG, b"%d" % number) for number in range(30)]
+        written = [rig.put(TAG, b"%d" % number) for number in range(60)]
         rig.sleep(5.0)
         assert fast.changes == written and len(watches_of(leader)) == 1
-        assert len(slow.watch._events) == QUEUED_EVENTS_MAX
+        # The consumer holds one event. Its last poll began with room in the queue, and got its credit and a reply.
+        assert QUEUED_EVENTS_MAX <= len(slow.watch._events) == BUSY_REPLIES_MIN + WATCH_INTERIM_CHANGES_MAX
         for process in rig.servers:
             shards_of(process).shards.history.bytes_max = 100_000
         for number in range(4):
             rig.put_many(tagged(50, b"%d" % number * 1000))
         slow.is_paused = False
         assert (slow.catch_up().resets, slow.pairs) == ([GONE_REASON], rig.stored(TAG))
-        assert (fast.resets, len(fast.changes)) == ([], 230)
+        assert (fast.resets, len(fast.changes)) == ([], 260)
 
 
 def test_a_transaction_arrives_in_one_batch_however_large() -> None:
