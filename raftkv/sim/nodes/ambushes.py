@@ -343,3 +343,26 @@ def decommission_during_pause(stage: Stage) -> Script:
     stage.cluster.machines.remove(pair[0])
     pair[1].boot()
     stage.taken.difference_update(pair)
+
+
+@script
+def pause_leaders_node(stage: Stage) -> Script:
+    """The node of a group's leader hangs, so the leader can't report. Then the group loses a follower."""
+    census = stage.cluster.census
+    if (gid := stage.pick(census.joined)) is None or len(replicas := _replicas_of(stage, GroupId(SHARDKV, gid))) < 3:
+        return
+    victim, *_, leader = replicas
+    if (process := leader.machine.process) is None:
+        return
+
+    def is_voter() -> bool:
+        return victim.store in census.group(victim.group).voters
+
+    stage.cluster.say(f"the node of {leader.machine} is paused")
+    process.pause()
+    release = stage.hold_down(victim)
+    yield Until(lambda: not is_voter())
+    if is_voter() and not stage.healed:
+        stage.cluster.violate(f"HungNodeDoesNotBlockRepair: {victim.directory} is still a voter")
+    release()
+    process.resume()

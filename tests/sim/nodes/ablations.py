@@ -282,6 +282,11 @@ ABLATIONS = {
         directed("fail_leaving_replica", groups=2, seconds=45),
         "LeavingGroupIsRepaired",
     ),
+    "leader on a silent node keeps its leadership": Ablation(
+        returning(moves, "_without_leader", ()),
+        directed("pause_leaders_node", machines=5, seconds=45),
+        "HungNodeDoesNotBlockRepair",
+    ),
     "decommission doesn't override the pause": Ablation(
         pause_holds_everything,
         replace(directed("decommission_during_pause", machines=5, seconds=52), liveness_seconds=60),
