@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from raftkv.backup.instant import REST_S_MIN, TRIES_MAX, look_at
 from raftkv.backup.requests import BackupClient
-from raftkv.client.members import Group, View, groups_of
+from raftkv.client.members import POLLS_MAX, Group, View, groups_of
 from raftkv.client.past_owners import look_back
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.status import SEE_NODES
@@ -68,7 +68,7 @@ async def _departing_groups(client: BackupClient) -> list[Group]:
     latest = await client.query()
     addresses = (await look_back(client, latest, range(latest.shards))).addresses | await client.moved_away()
     left = [Group(str(gid), "shardkv", gid, at) for gid, at in sorted(addresses.items()) if gid not in latest.groups]
-    views = await gather_ordered([look_at(client, group) for group in left], len(left))
+    views = await gather_ordered([look_at(client, group, POLLS_MAX) for group in left], len(left))
     return [
         group
         for group, view in zip(left, views, strict=True)
@@ -79,7 +79,7 @@ async def _departing_groups(client: BackupClient) -> list[Group]:
 async def _verify_group(client: BackupClient, group: Group, show: Callable[[int], None]) -> list[Finding]:
     for number in range(1, TRIES_MAX + 1):
         show(0)
-        attempt = _Attempt(client, group, await look_at(client, group), show, is_last=number == TRIES_MAX)
+        attempt = _Attempt(client, group, await look_at(client, group, POLLS_MAX), show, is_last=number == TRIES_MAX)
         try:
             await attempt.run()
             break

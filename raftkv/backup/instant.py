@@ -158,7 +158,10 @@ class _Attempt:
         await self._tell(list(self._copiers.values()), BackupOp.DROP)
 
     async def _look(self) -> dict[Group, View]:
-        """Return the groups that take part, the controllers first, and note their leaders."""
+        """Return the groups that take part, the controllers first, and note their leaders.
+
+        One poll suffices: no follower is needed, and without a leader `take` starts another attempt.
+        """
         needed = await groups_of(self._client, self._client.addresses)
         known = {group.gid for group in needed if group.role == "shardkv"}
         left = [Group(str(gid), "shardkv", gid, at) for gid, at in sorted(self._left.items()) if gid not in known]
@@ -250,9 +253,9 @@ class _Attempt:
         return await self._client.tell(addresses, op, self._number)
 
 
-async def look_at(client: BackupClient, group: Group) -> View:
+async def look_at(client: BackupClient, group: Group, polls: int = 1) -> View:
     """Ask a group's replicas for their status. Other groups' daemons may run at the addresses of one that has left."""
-    view = await look(client, group.addresses)
+    view = await look(client, group.addresses, polls)
     own = {at: said for at, said in view.answers.items() if (said["role"], said["gid"]) == (group.role, group.gid)}
     return view._replace(answers=own)
 

@@ -22,7 +22,7 @@ from raftkv.backup.rebuilding import Rebuilder
 from raftkv.backup.requests import BackupClient, Piece
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
-from raftkv.client.members import look
+from raftkv.client.members import POLLS_MAX, look
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.key_ranges import KeyRange
@@ -224,7 +224,7 @@ async def level_of(client: BackupClient) -> int:
     """Return the lowest cluster version among the controllers and the groups whose leaders respond."""
     standing = await client.standing()
     groups = ShardMap.decode(standing.encoded_map).groups.values()
-    views = await gather_ordered([look(client, addresses) for addresses in groups], len(groups))
+    views = await gather_ordered([look(client, addresses, POLLS_MAX) for addresses in groups], len(groups))
     return min([standing.level.number, *(int(view.leader.get("level", 0)) for view in views if view.leader)])
 
 

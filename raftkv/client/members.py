@@ -6,7 +6,8 @@ Raft identifies a replica by the member ID (`number`) of its data directory. Ope
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import asyncio
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -25,6 +26,12 @@ from raftkv.protocol.errors import RaftKVError
 
 if TYPE_CHECKING:
     from raftkv.protocol.status import StatusReply
+
+POLLS_MAX = 4
+"""How often a command polls a silent replica before it fails because of it. A poll waits only a second for a new
+connection, and a stall of either machine can take longer."""
+POLL_PAUSE_S = 0.25
+"""Without a pause, a poll could share the previous poll's connection attempt, which is about to time out."""
 
 
 class Asked(StatusSource, Protocol):
@@ -169,6 +176,14 @@ class View(NamedTuple):
         members = () if self.members is None else self.members.members
         return [member for member in members if member.votes and self.answer_of(member) is not None]
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether every member has responded, or has refused the client."""
+        members = self.members
+        return members is not None and all(
+            self.answer_of(member) is not None or member.address in self.refusals for member in members.members
+        )
+
     def answer_of(self, member: Member) -> StatusReply | None:
         """Return the answer of a member; None if it is silent.
 
@@ -222,12 +237,24 @@ async def groups_of(client: Asked, controllers: Sequence[str]) -> list[Group]:
     return groups
 
 
-async def look(client: Asked, addresses: Iterable[str]) -> View:
+async def look(client: Asked, addresses: Collection[str], polls: int = 1) -> View:
     """Ask the replicas of a group at these addresses, and those that they name as members.
+
+    While a member is silent, all are asked again, up to `polls` times in total.
 
     Raise NotAuthenticated or Denied if a replica refuses the client and no leader answers. If the leader does, that
     replica has an old user table or another cluster key, and is listed in `refusals`.
     """
+    view = await _look_once(client, addresses)
+    for _ in range(polls - 1):
+        if view.is_complete:
+            break
+        await asyncio.sleep(POLL_PAUSE_S)
+        view = await _look_once(client, addresses)
+    return view
+
+
+async def _look_once(client: Asked, addresses: Collection[str]) -> View:
     poller = Poller(client.status_of, STATUS_TIMEOUT_S)
     polled = await poller.poll_group(client, addresses)
     answers = responding(polled)

@@ -93,15 +93,18 @@ class Releases(NamedTuple):
         ]
 
 
-async def releases(client: Asked, controllers: Sequence[str]) -> Releases:
-    """Ask every daemon of the cluster for its release. Raise RaftKVError if refused, or if no controller answers."""
-    found = await asyncio.gather(*(_of_group(client, group) for group in await groups_of(client, controllers)))
+async def releases(client: Asked, controllers: Sequence[str], polls: int = 1) -> Releases:
+    """Ask every daemon of the cluster for its release; a silent one up to `polls` times.
+
+    Raise RaftKVError if refused, or if no controller answers.
+    """
+    found = await asyncio.gather(*(_of_group(client, group, polls) for group in await groups_of(client, controllers)))
     return Releases([daemon for group in found for daemon in group])
 
 
-async def _of_group(client: Asked, group: Group) -> list[DaemonRelease]:
+async def _of_group(client: Asked, group: Group, polls: int) -> list[DaemonRelease]:
     """Ask the members of a group. If nobody answers, nobody says who is who."""
-    view = await look(client, group.addresses)
+    view = await look(client, group.addresses, polls)
     if view.members is None:
         return [DaemonRelease(f"{group.name}/?", address) for address in group.addresses]
     return [

@@ -2,16 +2,19 @@
 
 import asyncio
 import itertools
+from collections import Counter
 
 import pytest
 
 from raftkv.backup.comparing import STALL_S, verify
 from raftkv.backup.requests import BackupClient
+from raftkv.client.members import POLLS_MAX
+from raftkv.client.upgrade import releases
 from raftkv.machines.rows import KIND_VALUE, Incarnation, shard_prefix
 from raftkv.machines.sections import PREFIX_BYTES
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.backup_messages import BackupOp, DigestState
-from raftkv.protocol.errors import Unavailable
+from raftkv.protocol.errors import ConnectFailed, Unavailable
 from raftkv.protocol.levels import PRESENT
 from raftkv.storage.inspection import encode_sections, sections_of
 from tests.virtual import run_virtual
@@ -49,7 +52,7 @@ class Scripted(BackupClient):
         return {
             "role": "controller", "gid": 0, "replica": replica, "address": address, "term": 1, "damaged": None,
             "state": "follower" if replica else "leader", "members": dict(enumerate(self.scripts)),
-            "levels": PRESENT.first,
+            "levels": PRESENT.first, "version": PRESENT.first[-1],
         }  # fmt: skip
 
     async def backup(self, address, op, number):
@@ -87,5 +90,37 @@ def test_verdicts(scripts, verdicts, reason):
         assert [each.verdict for each in findings] == verdicts.split()
         assert findings[0].name == "controller/0" and reason in findings[0].reason
         assert not client.held, "a write barrier or a copy was left behind"
+
+    run_virtual(scenario())
+
+
+class Stalling(Scripted):
+    """Only the first controller's address is given, beside two stale ones. The others miss their first polls."""
+
+    addresses = ("gone:1", "host:1", "gone:2")
+
+    def __init__(self, missed):
+        super().__init__([[A], [A], [A]])
+        self.missed, self.polls = missed, Counter()
+
+    async def status_of(self, address):
+        self.polls[address] += 1
+        if address not in self.scripts or (address != "host:1" and self.polls[address] <= self.missed):
+            raise ConnectFailed(address, "no connection within 1 s")
+        return await super().status_of(address)
+
+
+@pytest.mark.parametrize(
+    ("missed", "polls", "verdict"),
+    [(0, 1, "ok"), (1, 2, "ok"), (POLLS_MAX - 1, POLLS_MAX, "ok"), (POLLS_MAX, POLLS_MAX, "unverified")],
+)
+def test_silent_members_are_polled_again(missed, polls, verdict):
+    async def scenario():
+        async with Stalling(missed) as client:
+            assert [each.verdict for each in await verify(client)] == [verdict] * 3
+            assert client.polls["host:2"] == polls
+        async with Stalling(missed) as client:
+            found = await releases(client, client.addresses, POLLS_MAX)
+            assert all(each.release for each in found.daemons) == (verdict == "ok")
 
     run_virtual(scenario())

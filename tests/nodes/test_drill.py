@@ -199,8 +199,6 @@ def test_cluster_grows_repairs_itself_and_shrinks_under_load(tmp_path: Path) -> 
                 with drill.step("scale down", is_planned=True):
                     drill.scale(2)
             print(cluster.ctl("nodes"))
-            # Like `status`, `verify` skips a replica that doesn't connect within a second.
-            verify = partial(cluster.run, "raftkv-ctl", "verify")
-            wait_until(lambda: verify().code == 0, lambda: verify().out.decode())
+            cluster.ctl("verify")
             status = partial(cluster.run, "raftkv-ctl", "status")
             wait_until(lambda: status().code == 0, lambda: status().out.decode())

@@ -15,6 +15,7 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.output.health_forms import without_jargon
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import ClusterReleases, Done, Result, count
+from raftkv.client.members import POLLS_MAX
 from raftkv.client.upgrade import REFUSES, Releases, releases
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 from raftkv.protocol.levels import DATABASES_PREFIX, GATEWAY_LEVEL
@@ -31,7 +32,7 @@ CONTINUES = "the groups follow automatically: `raftkv-ctl Upgrade` shows their p
 async def preview(session: Session, controllers: Sequence[str], options: Mapping[str, Any]) -> ClusterReleases:
     """Return the release of each daemon, what an upgrade would change, and why it would be refused."""
     client = session.controllers(options)
-    found = await releases(client, controllers)
+    found = await releases(client, controllers, POLLS_MAX)
     highest = found.highest
     refusals = found.refusals(highest) if found.ordered < highest.number else []
     if not refusals and found.ordered < GATEWAY_LEVEL <= highest.number and (await client.query()).groups:
