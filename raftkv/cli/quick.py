@@ -84,6 +84,10 @@ def try_first(arguments: Sequence[str]) -> dict[str, Any] | None:
     from raftkv.client.rpc.calls import resume
 
     resume(first)
+    if settings["ssl"] is not None:
+        from raftkv.protocol.bare_tls import complete
+
+        complete(settings["ssl"])
     return settings if first.address else None
 
 
@@ -153,9 +157,9 @@ def _tls(cert: str | None, key: str | None, ca: str | None) -> ssl.SSLContext | 
         raise ValueError("no CA")
     for path in (cert, key, ca):
         _decline_pipe(path)
-    from raftkv.protocol.tls import client_context
+    from raftkv.protocol.bare_tls import bare_client_context
 
-    return client_context(cert, key, ca)
+    return bare_client_context(cert, key, ca)
 
 
 def _attempt(
@@ -174,7 +178,11 @@ def _attempt(
         options = settings["ssl"], settings["timeout"], settings["login"]
         start = os.getpid() % len(addresses)
         rotated = [*addresses[start:], *addresses[:start]]
-        return Hedged(rotated, lambda address: direct.Link(address, role, gid, cluster_id, *options, read))
+        return Hedged(
+            rotated,
+            lambda address: direct.Link(address, role, gid, cluster_id, *options, read),
+            uses_tls=settings["ssl"] is not None,
+        )
 
     request = direct.pack((direct.KIND_REQUEST, 0, direct.CONFIG, -1, -1, 0))
     controller = dials(settings["controllers"], "controller", 0, b"", request).answering()

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 HEDGE_AFTER_S = 0.002
 """The first replica's head start. On a fast network it saves the other connections; on a slow one it is negligible."""
+TLS_HEDGE_AFTER_S = 0.03
+"""The head start with TLS. A handshake takes each side 1 to 10 ms of CPU time, so needless ones delay the command."""
 
 
 class Hedged:
@@ -27,8 +29,9 @@ class Hedged:
     A failed dial is skipped without a reason, because the general client repeats it and reports the error.
     """
 
-    def __init__(self, addresses: Sequence[str], dial: Callable[[str], Link]) -> None:
+    def __init__(self, addresses: Sequence[str], dial: Callable[[str], Link], *, uses_tls: bool) -> None:
         self._dial = dial
+        self._head_start_s = TLS_HEDGE_AFTER_S if uses_tls else HEDGE_AFTER_S
         self._addresses = addresses
         self._links: dict[str, Link | None] = {}
         """Has every address whose dial has started. The value is None unless it has succeeded."""
@@ -39,7 +42,7 @@ class Hedged:
         """Return the link of the first dial that succeeds, or None if all fail."""
         self._start(self._addresses[0])
         try:
-            link = self._wait(HEDGE_AFTER_S)
+            link = self._wait(self._head_start_s)
         except Empty:
             link = None
         if link is None:

@@ -33,7 +33,8 @@ Connections:
 
     transport/        asyncio connections between clients and daemons, and between replicas
     addresses         HOST:PORT parsing
-    tls               TLS contexts; pem_files reads the TLS files, which may be pipes
+    tls               TLS contexts; tls_policy configures them, and pem_files reads the TLS files, which may be pipes
+    bare_tls          the TLS client of one-shot commands, which doesn't import `ssl`
     certificates      certificate expiry dates
     unpatched         threads, locks and `poll` that gevent and eventlet haven't replaced
     long_work         lets blocking work report progress, so that a replica can send heartbeats

@@ -1,16 +1,22 @@
-"""Reads the certificate, key and CA files of TLS. Any may be a pipe, which can be read only once."""
+"""Reads the certificate, key and CA files of TLS. Any may be a pipe, which can be read only once.
+
+One-shot commands import this module, so it avoids slow imports, even dataclasses and contextlib.
+"""
 
 from __future__ import annotations
 
 import codecs
 import os
-import ssl
 import stat
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from typing import IO
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from ssl import SSLError
+    from typing import IO
+else:
+    from _ssl import SSLError
 
 PIPE_BYTES_MAX = 2 << 20
 """About ten times the size of a bundle of all public CAs. It applies to pipes and devices, which may never end."""
@@ -22,30 +28,29 @@ class BadTls(ValueError):
     __module__ = "raftkv.protocol.tls"  # its public path, which pickles contain
 
 
-@dataclass(frozen=True, slots=True)
 class PemFile:
     """The content of a file. `is_on_disk` means that reading `path` again yields the same."""
 
-    path: str
-    data: bytes = field(repr=False)
-    is_on_disk: bool = False
+    def __init__(self, path: str, data: bytes, is_on_disk: bool = False) -> None:
+        self.path = path
+        self.data = data
+        self.is_on_disk = is_on_disk
 
     def __str__(self) -> str:
         return self.path
 
-    @contextmanager
-    def openable(self) -> Iterator[str]:
-        """Yield a path from which OpenSSL can read the content once; `ssl` can't load a key from memory."""
+    def pass_to(self, load: Callable[[str], None]) -> None:
+        """Call `load` with a path from which OpenSSL can read the content once; `ssl` can't load a key from memory."""
         try:
             if self.is_on_disk:
-                yield self.path
+                load(self.path)
                 return
             with _anonymous_file() as file:
                 file.write(self.data)
                 file.flush()
                 os.lseek(file.fileno(), 0, os.SEEK_SET)  # on macOS, /dev/fd shares the offset
-                yield f"/dev/fd/{file.fileno()}"
-        except ssl.SSLError:
+                load(f"/dev/fd/{file.fileno()}")
+        except SSLError:
             raise
         except OSError as error:
             raise BadTls(f"{self.path}: can't pass the content to OpenSSL: {error.strerror}") from None

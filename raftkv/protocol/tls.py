@@ -1,20 +1,20 @@
-"""TLS configuration: builds contexts from certificate, key and CA files, and explains handshake failures.
+"""The TLS contexts of daemons and clients, and explanations of handshake failures. `tls_policy` configures them.
 
 Each side presents a certificate and verifies the other's against the root or intermediate CAs in one file. With
 `--tls-clients optional` a client may present none. The connecting side also checks the certificate's subjectAltName
-against the host it connected to. This module never prompts for a passphrase, and never trusts the system's CAs.
+against the host it connected to.
 """
 
 from __future__ import annotations
 
 import ssl
-from contextlib import suppress
 from dataclasses import dataclass
 
 from raftkv.protocol.certificates import Expiry, expiry_of
 from raftkv.protocol.errors import TlsRefused
 from raftkv.protocol.pem_files import BadTls as BadTls
-from raftkv.protocol.pem_files import PemFile, PemSource, read_tls_files
+from raftkv.protocol.pem_files import PemSource, read_tls_files
+from raftkv.protocol.tls_policy import new_client_context, new_context, reason_text
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ def server_context(
     cert: PemSource | None, key: PemSource | None, ca: PemSource, *, clients_optional: bool = False
 ) -> ssl.SSLContext:
     """Make the context for `Server.listen`. The arguments are paths of PEM files. Raise BadTls."""
-    context = _context(ssl.PROTOCOL_TLS_SERVER, cert, key, ca)
+    context = new_context(ssl.SSLContext, ssl.PROTOCOL_TLS_SERVER, cert, key, ca)
     context.verify_mode = ssl.CERT_OPTIONAL if clients_optional else ssl.CERT_REQUIRED
     context.num_tickets = 0  # tickets are for resuming sessions, which nobody does
     return context
@@ -55,62 +55,7 @@ def client_context(cert: PemSource | None, key: PemSource | None, ca: PemSource)
     The arguments are paths of PEM files. `cert` and `key` may be None if the daemons run with `--tls-clients optional`.
     Raise BadTls if a file can't be used.
     """
-    context = _context(ssl.PROTOCOL_TLS_CLIENT, cert, key, ca)
-    context.hostname_checks_common_name = False
-    return context
-
-
-def _context(protocol: int, cert: PemSource | None, key: PemSource | None, ca: PemSource) -> ssl.SSLContext:
-    if (cert is None) != (key is None):
-        raise BadTls("--tls-cert and --tls-key must be given together")
-    cert, key, ca = read_tls_files(cert, key, ca)
-    context = ssl.SSLContext(protocol)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # An intermediate CA in --tls-ca is trusted by itself: with its root, all that the root vouches for would come in.
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    if cert is not None and key is not None:
-        _load_certificate(context, cert, key)
-    _trust(context, ca, "--tls-ca")
-    return context
-
-
-def _load_certificate(context: ssl.SSLContext, cert: PemFile, key: PemFile) -> None:
-    is_encrypted = False
-
-    def no_passphrase() -> str:
-        nonlocal is_encrypted
-        is_encrypted = True
-        return ""
-
-    try:
-        with cert.openable() as cert_path, key.openable() as key_path:
-            context.load_cert_chain(cert_path, key_path, no_passphrase)
-    except ssl.SSLError as error:
-        reason = getattr(error, "reason", None) or str(error)
-        _trust(ssl.SSLContext(context.protocol), cert, "--tls-cert")
-        if reason in _MISMATCHES:
-            raise BadTls(f"--tls-key {key}: the key does not match the certificate in --tls-cert {cert}") from None
-        if is_encrypted:
-            raise BadTls(f"--tls-key {key}: the key is encrypted; a daemon can't prompt for a passphrase") from None
-        if reason in _WEAK:
-            raise BadTls(f"--tls-cert {cert}: too weak for OpenSSL ({_words(reason)})") from None
-        problem = _MALFORMED if b"PRIVATE KEY-----" in key.data else "the file contains no PEM private key"
-        raise BadTls(f"--tls-key {key}: {problem}") from None
-
-
-_MALFORMED = "the file has a malformed PEM block; check that it is complete, unindented, and has its line breaks"
-_MISMATCHES = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
-_WEAK = ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK")
-
-
-def _trust(context: ssl.SSLContext, file: PemFile, option: str) -> None:
-    """Have the context trust the certificates in a file. Raise BadTls if there is none, or one is malformed."""
-    with suppress(ssl.SSLError), file.openable() as path:
-        context.load_verify_locations(path)
-        if context.cert_store_stats()["x509"] > 0:  # 0: revocation lists only
-            return
-    problem = _MALFORMED if b"CERTIFICATE-----" in file.data else "the file contains no PEM certificate"
-    raise BadTls(f"{option} {file}: {problem}") from None
+    return new_client_context(ssl.SSLContext, cert, key, ca)
 
 
 # What went wrong -------------------------------------------------------------------------------------
@@ -167,15 +112,11 @@ def refusal(error: ssl.SSLError, host: str | None) -> TlsRefused:
         for end, text in _ALERT_TEXTS.items():
             if reason.endswith(f"ALERT_{end}"):
                 return TlsRefused(text)
-        return TlsRefused(f"aborted the TLS handshake: {_words(reason.partition('ALERT_')[2] or reason)}")
+        return TlsRefused(f"aborted the TLS handshake: {reason_text(reason.partition('ALERT_')[2] or reason)}")
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
         return TlsRefused(
             "presented no certificate; it needs --tls-cert and --tls-key, unless daemons use --tls-clients optional"
         )
     if reason in ("UNSUPPORTED_PROTOCOL", "WRONG_SSL_VERSION", "NO_PROTOCOLS_AVAILABLE"):
         return TlsRefused("uses an incompatible TLS version")
-    return TlsRefused(f"caused a TLS protocol error: {_words(reason) or error}")
-
-
-def _words(reason: str) -> str:
-    return reason.replace("_", " ").lower()
+    return TlsRefused(f"caused a TLS protocol error: {reason_text(reason) or error}")

@@ -13,6 +13,7 @@ import json
 import os
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -41,15 +42,16 @@ from raftkv.client.settings import CLIENT_KEYS, OUTPUTS
 from raftkv.machines import commands
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol import errors, levels
+from raftkv.protocol.bare_tls import bare_client_context, complete
 from raftkv.protocol.limits import KEY_BYTES_MAX
-from raftkv.protocol.messages import Verb
-from raftkv.protocol.tls import server_context
+from raftkv.protocol.messages import Verb, encode_refused
+from raftkv.protocol.tls import client_context, server_context
 from raftkv.protocol.transport.connection import Server
 from tests.cli.clusters import clean_environment
 from tests.client.fakes import Asked, FakeCluster, FakeServer, apply_and_reset, first, on_verb, refusing
 from tests.client.served import Held, Served
 from tests.nobody import NOBODY
-from tests.protocol.certificates import Authority
+from tests.protocol.certificates import HERE, Authority
 from tests.waiting import HANG_S, wait_until
 
 TABLE = programs.command_table("raftkv-kv")
@@ -122,6 +124,7 @@ ALLOWED = {
     *("_queue", "raftkv.client.hedging"),
 }
 """What a one-shot command may import besides msgpack and the parser of its settings. Measure before you add to it."""
+ALLOWED_WITH_TLS = {"_ssl", "raftkv.protocol.bare_tls", "raftkv.protocol.pem_files", "raftkv.protocol.tls_policy"}
 
 LIST_IMPORTS = """
 import msgpack, {parser}
@@ -366,20 +369,100 @@ def test_nothing_is_sent_if_standard_output_is_closed(served: Served) -> None:
 # ---- connections, redirects and fallbacks
 
 
-@pytest.mark.long
-def test_tls(tmp_path: Path) -> None:
-    authority = Authority(tmp_path / "ours")
-    files, foreign = authority.issue("node"), Authority(tmp_path / "theirs").issue("node")
-    with patch.object(Server, "listen", partial(Server.listen, ssl=server_context(*files))):
+@pytest.fixture(scope="module")
+def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+    return Authority(tmp_path_factory.mktemp("ca"))
+
+
+@contextlib.contextmanager
+def served_with(context: ssl.SSLContext) -> Iterator[Served]:
+    with patch.object(Server, "listen", partial(Server.listen, ssl=context)):
         served = Served(Cluster())
     try:
-        assert kv(served, "put", "k", "v", *files.options, before=NO_FALLBACK) == (0, b"OK\n", "")
-        for options in ([], foreign.options, files._replace(ca=foreign.ca).options):
-            code, out, err = kv(served, "put", "k", "w", *options)
-            assert (code, out, err.count("\n")) == (ExitCode.REFUSED, b"", 1)
-        assert len(served.cluster.applied) == 1
+        yield served
     finally:
         served.stop()
+
+
+@pytest.mark.parametrize("login", ["certificate", "password"])
+def test_tls_imports_nothing_heavy(authority: Authority, login: str, tmp_path: Path) -> None:
+    files, value = authority.issue("node"), "v" * 100_000  # several TLS records
+    (tmp_path / "secret").write_text("rkv_0123\n")
+    with_password = ["--tls-ca", files.ca, "--user", "app", "--password-file", str(tmp_path / "secret")]
+    options = files.options if login == "certificate" else with_password
+    with served_with(server_context(*files, clients_optional=login == "password")) as served:
+        options += ["--controllers", f"localhost:{served.cluster.controllers[0].port}"]  # the groups have IP addresses
+        for arguments, output in ((("put", "k", value), "OK"), (("get", "k"), value)):
+            code, out, err = kv(served, *options, *arguments, before=LIST_IMPORTS.format(parser="os") + NO_FALLBACK)
+            assert (code, out.decode()) == (0, output + "\n"), err
+            assert set(err.split()) - ALLOWED - {"raftkv.cli.programs"} == ALLOWED_WITH_TLS
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [
+        ("wrong CA", "has a certificate that is not signed by the CA in --tls-ca"),
+        ("wrong IP address", "has a certificate that is not valid for 127.0.0.1"),
+        ("wrong host name", "has a certificate that is not valid for localhost"),
+        ("host only in the common name", "has a certificate that is not valid for localhost"),
+        ("expired", "has an expired certificate"),
+        ("TLS 1.2", "uses an incompatible TLS version"),
+        ("foreign client", "rejected our certificate"),
+        ("client without TLS", "requires TLS"),
+    ],
+)
+def test_tls_fault_is_reported_and_nothing_is_sent(
+    authority: Authority, fault: str, message: str, tmp_path: Path
+) -> None:
+    client, foreign = authority.issue("client"), Authority(tmp_path).issue("foreign")
+    hosts = {"wrong IP address": "IP:127.0.0.2", "wrong host name": "IP:127.0.0.1,DNS:other"}
+    hosts["host only in the common name"] = ""
+    server = authority.issue("localhost", hosts.get(fault, HERE), days=-1 if fault == "expired" else 1)
+    context = server_context(*(foreign if fault == "wrong CA" else server)._replace(ca=client.ca))
+    if fault == "TLS 1.2":
+        context.minimum_version = context.maximum_version = ssl.TLSVersion.TLSv1_2
+    options = {"foreign client": foreign._replace(ca=client.ca).options, "client without TLS": []}
+    host = "localhost" if "localhost" in message else "127.0.0.1"
+    with served_with(context) as served:
+        controllers = ",".join(f"{host}:{each.port}" for each in served.cluster.controllers)
+        # The system's CAs must not count.
+        variables = {"RAFTKV_CONTROLLERS": controllers, "SSL_CERT_FILE": foreign.ca}
+        code, out, err = kv(served, "put", "k", "v", *options.get(fault, client.options), **variables)
+        assert (code, out, err.count("\n"), served.hellos) == (ExitCode.REFUSED, b"", 1, 0)
+        assert message in err
+
+
+@pytest.mark.long
+def test_wrong_password_with_tls_is_reported(authority: Authority) -> None:
+    def refuse(server: FakeServer, connection: Any, frame: list[Any]) -> None:
+        connection.send(encode_refused(errors.NotAuthenticated("wrong user name or secret")))
+
+    files = authority.issue("node")
+    with patch.object(FakeServer, "_on_frame", refuse), served_with(server_context(*files)) as served:
+        code, out, err = kv(served, "get", "k", *files.options, RAFTKV_PASSWORD="wrong")
+    assert (code, out, err.count("\n")) == (ExitCode.REFUSED, b"", 1)
+    assert "wrong user name or secret" in err
+
+
+def test_a_retry_with_tls_reads_no_file_again(authority: Authority) -> None:
+    files = authority.issue("deleted")
+    once = first(1, lambda asked: Path(files.key).unlink() or apply_and_reset(asked))
+    with served_with(server_context(*files)) as served:
+        for gid in served.cluster.gids:
+            served.cluster.groups[gid][0].rules.append(once)
+        assert kv(served, "append", "k", "v", *files.options) == (0, b"OK\n", "")
+        assert served.cluster.data[b"k"][0] == b"v" and not Path(files.key).exists()
+
+
+def test_both_paths_have_the_same_tls_settings(authority: Authority) -> None:
+    files = authority.issue("node")
+    bare, general = bare_client_context(*files), client_context(*files)
+    complete(bare)
+    names = ("verify_mode", "verify_flags", "check_hostname", "hostname_checks_common_name", "options", "protocol")
+    for name in (*names, "minimum_version", "maximum_version", "security_level"):
+        assert getattr(bare, name) == getattr(general, name), name
+    assert (bare.get_ciphers(), bare.get_ca_certs()) == (general.get_ciphers(), general.get_ca_certs())
 
 
 @pytest.mark.long
