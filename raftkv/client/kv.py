@@ -452,7 +452,7 @@ class RaftKV:
     async def run_transaction(self, body: Callable[[Transaction], Awaitable[T]]) -> T:
         """Run `body(txn)` in a transaction, commit it atomically, and return the result of `body`.
 
-        After a conflict, the transaction waits for its keys in a FIFO queue and is retried automatically. `body` may
+        After a conflict, the transaction waits for its keys in a queue and is retried automatically. `body` may
         therefore run several times, possibly on stale values, and should have no side effects outside `txn`. Its result
         or exception reaches the caller only if the values it read were current.
 

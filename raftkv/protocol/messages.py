@@ -37,7 +37,8 @@ Bodies by verb (each decoder returns exactly this form, or raises Malformed):
     READ      [config_num, flags, EXISTS, shard, keys]             → [whether it exists …], for some of the keys or all
     READ      [config_num, flags, QUEUE, shard, txid, keys]        → answers as to a GET, for some of the keys or all,
                                                                      once their advisory locks are granted; until then
-                                                                     the txid of a lock holder, and the client retries
+                                                                     the txid of a lock holder, and the client retries.
+                                                                     Keys of later groups may follow the group's own
     READ      [config_num, flags, QUERY, shard, key, operations]   → [version, replies], of which both lists are a bin:
                                                                      `machines/collections/operations.py`
     READ      [config_num, flags, NODES, shard, key, version, numbers]

@@ -1,4 +1,4 @@
-"""Advisory locks for one transaction attempt, which waits for them in FIFO queues at the group leaders.
+"""Advisory locks for one transaction attempt, which waits for them in queues at the group leaders.
 
 They only reduce conflicts; the commit never relies on them (`daemons/shardkv/advisory_locks.py`).
 """
@@ -6,7 +6,8 @@ They only reduce conflicts; the commit never relies on them (`daemons/shardkv/ad
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+import contextlib
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from raftkv.client.rpc.calls import Route
@@ -14,9 +15,10 @@ from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.rpc.retry import Call
 from raftkv.client.values import Value, decode_values
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import BadRequest, Locked
+from raftkv.protocol.errors import BadRequest, Locked, RaftKVError
 from raftkv.protocol.limits import ADVISORY_KEYS_MAX, LOCK_WAIT_S_MAX
 from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.transport.channel import settle
 
 Found = tuple[Value | None, int]
 
@@ -42,9 +44,12 @@ class AdvisoryLocks:
         for key in keys[:ADVISORY_KEYS_MAX]:
             shard = shard_of(key, shard_map.shards)
             by_group.setdefault(shard_map.owner(shard), {})[key] = shard
-        for _, located in sorted(by_group.items()):
+        groups = [located for _, located in sorted(by_group.items())]
+        requested: list[asyncio.Future[None]] = []
+        for position, located in enumerate(groups, start=1):
+            remote = [key for later in groups[position:] for key in later]
             try:
-                while isinstance(found := await self._ask(call, list(located), list(located.values())), bytes):
+                while isinstance(found := await self._ask(call, [*located, *remote], list(located.values())), bytes):
                     call.last_error = Locked(found)
                     if not call.has_time(asyncio.get_running_loop().time()):
                         raise call.last_error
@@ -52,6 +57,10 @@ class AdvisoryLocks:
                 self._asked.pop(call.asked_gid, None)
                 return False
             self.values.update(zip(located, found, strict=False))
+            if remote and not found:
+                requested.append(self._request_values(call, list(located)))
+        for answered in requested:
+            await answered
         return True
 
     def note_commit(self, shards: Collection[int]) -> None:
@@ -64,9 +73,33 @@ class AdvisoryLocks:
         """Release the locks without waiting for an answer. Where the request is lost they expire within a second."""
         asked, self._asked = self._asked, {}
         for route, shards in asked.values():
-            channel = self._cluster.pool.ready(route.replicas.leader or "")
-            if channel is not None:
-                channel.send(Verb.READ, self._body(route, shards, []), LOCK_WAIT_S_MAX, lambda answer: None)
+            self._send(route, shards, [], LOCK_WAIT_S_MAX, lambda answer: None)
+
+    def _request_values(self, call: Call, keys: list[bytes]) -> asyncio.Future[None]:
+        """Ask the group that has just granted `keys` for their values, once. Without them, `get` reads the keys.
+
+        A task would delay the lock's holder, and so all waiters, by several event-loop iterations.
+        """
+        loop = asyncio.get_running_loop()
+        answered: asyncio.Future[None] = loop.create_future()
+
+        def take(answer: Any) -> None:
+            with contextlib.suppress(RaftKVError):
+                self.values.update(zip(keys, decode_values(answer), strict=False))
+            settle(answered, None)
+
+        if not self._send(*self._asked[call.asked_gid], keys, max(call.attempt_s(loop.time()), 0.001), take):
+            answered.set_result(None)
+        return answered
+
+    def _send(
+        self, route: Route, shards: list[int], keys: list[bytes], timeout_s: float, deliver: Callable[[Any], None]
+    ) -> bool:
+        """Send a request without retries. Return False if there is no connection to the leader."""
+        channel = self._cluster.pool.ready(route.replicas.leader or "")
+        if channel is not None:
+            channel.send(Verb.READ, self._body(route, shards, keys), timeout_s, deliver)
+        return channel is not None
 
     async def _ask(self, call: Call, keys: list[bytes], shards: list[int]) -> list[Found] | bytes:
         def body(route: Route) -> list[Any]:

@@ -19,7 +19,7 @@
     decisions       delays decisions to batch them, and exposes their writes early
     in_doubt        asks the coordinators about prepared transactions that have no decision yet
     lock_waits      queues requests until a lock is released
-    advisory_locks  FIFO queues for transactions that retry after a conflict
+    advisory_locks  queues for transactions that retry after a conflict
     watches         dispatches watch requests, and wakes them when changes are applied
     watch_starts    finds the position at which a watch starts
     polls           answers watchers' polls, or parks them until a change matches

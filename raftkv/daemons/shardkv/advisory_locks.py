@@ -1,17 +1,22 @@
-"""Advisory locks: FIFO queues in the leader's memory, where transactions wait for their keys after a conflict.
+"""Advisory locks: queues in the leader's memory, where transactions wait for their keys after a conflict.
 
 An advisory lock excludes only other advisory locks and is never logged. The commit still validates its reads, so losing
 a queue in an election or a migration only causes retries.
 
-A transaction joins the queues of all its keys in this group atomically, and clients visit groups in ascending order, so
-there is no deadlock. A lock is held until the transaction's next command is applied here or its client releases it or
-disconnects, and for at most HOLD_S_MAX.
+A transaction takes all its keys in this group atomically, and clients visit groups in ascending order, so there is no
+deadlock. A lock is held until the transaction's next command is applied here or its client releases it or disconnects,
+and for at most HOLD_S_MAX.
+
+A request also lists the keys that its client will wait for at later groups. If its keys here are contended, it queues
+for those *remote* keys too, so that it doesn't hold a contended key while it waits elsewhere. The oldest waiter whose
+keys are all free goes next, but a waiter is overtaken at most OVERTAKEN_MAX times.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import islice, takewhile
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.decisions import Decisions
@@ -25,6 +30,10 @@ KEYS_MAX = 65_536
 """How many positions all queues have together. Further transactions proceed without a lock."""
 BLOCKED_S_MAX = 0.25
 """How long waiters wait for one logged lock. Then they proceed without a lock, so that their other keys are free."""
+OVERTAKEN_MAX = 16
+"""After this many later waiters have taken one of its keys, a waiter reserves all of them."""
+SEARCHED_MAX = 32
+"""How many waiters at the head of a key's queue are tried when the key becomes free."""
 CHECK_S = 0.05
 """How often deadlines and connections are checked while there are queues."""
 
@@ -32,17 +41,29 @@ Grant = Callable[[ClientConnection, int, list[bytes]], None]
 
 
 class Waiter:
-    """One transaction in the queues of its keys. `request_id` is None while no request waits for an answer."""
+    """One transaction in the queues of `keys`, of which this group serves `local_keys`. `arrival` orders waiters.
 
-    def __init__(self, txid: bytes, keys: list[bytes], client: ClientConnection) -> None:
+    `request_id` is None while no request waits for an answer.
+    """
+
+    def __init__(
+        self, txid: bytes, keys: list[bytes], local_keys: list[bytes], arrival: int, client: ClientConnection
+    ) -> None:
         self.txid = txid
         self.keys = keys
+        self.local_keys = local_keys
+        self.arrival = arrival
         self.client = client
         self.request_id: int | None = None
         self.deadline_s = 0.0
         self.blocked_s = 0.0
         """Since when it has waited for the logged lock that keeps it waiting now, in loop time."""
+        self.overtaken = 0
+        self.has_later_groups = False
+        """Whether its last request had remote keys."""
+        self.is_holder = False
         self.is_granted = False
+        """Whether it is the holder, and no longer waits for a logged lock."""
 
 
 class AdvisoryLocks:
@@ -50,8 +71,10 @@ class AdvisoryLocks:
 
     def __init__(self, machine: KvMachine, decisions: Decisions, grant: Grant) -> None:
         self.queues: dict[bytes, dict[Waiter, None]] = {}
+        self._holders: dict[bytes, Waiter] = {}
+        self._arrivals = 0
         self._blocked: dict[Waiter, bytes] = {}
-        """The waiters that are first in all their queues, with the txid whose logged lock they wait for."""
+        """The holders that aren't granted yet, with the txid whose logged lock they wait for."""
         self._machine = machine
         self._decisions = decisions
         self._grant = grant
@@ -66,27 +89,35 @@ class AdvisoryLocks:
         return sum(1 for waiter in self._waiters.values() if not waiter.is_granted)
 
     def acquire(self, client: ClientConnection, request_id: int, txid: bytes, keys: list[bytes]) -> None:
-        """Grant the request in FIFO order.
+        """Queue a request. Its remote keys come last.
 
         Within LOCK_WAIT_S_MAX it is answered in any case, if need be with the txid of a transaction that it waits for.
         The client then asks again, and keeps its position.
+
+        A request with remote keys doesn't wait for a logged lock, but gets no values instead. Its client then requests
+        them without the remote keys, while it waits at the next group.
         """
+        local_keys = list(takewhile(self._is_served, keys))
         waiter = self._waiters.get(txid)
         if waiter is None:
-            if self._positions + len(keys) > KEYS_MAX:
+            contended = [key for key in local_keys if key in self.queues]
+            queued = keys if contended else local_keys
+            if not queued or self._positions + len(queued) > KEYS_MAX:
                 client.reply(request_id, [])
                 return
-            waiter = self._waiters[txid] = Waiter(txid, keys, client)
-            self._positions += len(keys)
-            for key in keys:
-                if key in self.queues:
-                    self._machine.shards.samples.conflict(key)
+            self._arrivals += 1
+            waiter = self._waiters[txid] = Waiter(txid, queued, local_keys, self._arrivals, client)
+            self._positions += len(queued)
+            for key in contended:
+                self._machine.shards.samples.conflict(key)
+            for key in queued:
                 self.queues.setdefault(key, {})[waiter] = None
-        elif keys != waiter.keys:  # their shard has moved here since the client sorted its keys by group
+        elif local_keys != waiter.local_keys:  # their shard has moved here since the client sorted its keys by group
             client.reply(request_id, [])
             return
         self._tell_to_ask_again(waiter)
         waiter.client, waiter.request_id = client, request_id
+        waiter.has_later_groups = len(keys) > len(local_keys)
         if not waiter.is_granted:
             waiter.deadline_s = self._loop.time() + LOCK_WAIT_S_MAX - CHECK_S
         self._try(waiter)
@@ -100,15 +131,19 @@ class AdvisoryLocks:
         self._tell_to_ask_again(waiter)
         self._positions -= len(waiter.keys)
         self._blocked.pop(waiter, None)
-        successors: dict[Waiter, None] = {}
+        successors: dict[int, Waiter] = {}
         for key in dict.fromkeys(waiter.keys):
             queue = self.queues[key]
             del queue[waiter]
-            if queue:
-                successors[next(iter(queue))] = None
-            else:
+            if waiter.is_holder:
+                del self._holders[key]
+            if not queue:
                 del self.queues[key]
-        for successor in successors:
+            elif key not in self._holders:
+                for successor in islice(queue, SEARCHED_MAX):
+                    successors[successor.arrival] = successor
+        for arrival in sorted(successors):
+            successor = successors[arrival]
             if self._waiters.get(successor.txid) is successor:
                 self._try(successor)
 
@@ -132,16 +167,19 @@ class AdvisoryLocks:
         """Drop all queues. Their clients ask again, and find the next leader."""
         for waiter in self._waiters.values():
             self._tell_to_ask_again(waiter)
-        self._waiters, self.queues, self._blocked, self._positions = {}, {}, {}, 0
+        self._waiters, self.queues, self._holders, self._blocked, self._positions = {}, {}, {}, {}, 0
 
     def _try(self, waiter: Waiter) -> None:
         if not waiter.is_granted:
-            if any(next(iter(self.queues[key])) is not waiter for key in waiter.keys):
+            if not waiter.is_holder and not self._take_keys(waiter):
                 return
             holder = self._logged_holder(waiter)
             if holder is not None:
                 if self._blocked.get(waiter) != holder:
                     self._blocked[waiter], waiter.blocked_s = holder, self._loop.time()
+                if waiter.has_later_groups and waiter.request_id is not None:
+                    waiter.client.reply(waiter.request_id, [])
+                    waiter.request_id, waiter.deadline_s = None, self._loop.time() + HOLD_S_MAX
                 self._decisions.hurry(holder)
                 return
             self._blocked.pop(waiter, None)
@@ -149,18 +187,40 @@ class AdvisoryLocks:
             waiter.deadline_s = self._loop.time() + HOLD_S_MAX
         request_id, waiter.request_id = waiter.request_id, None
         if request_id is not None:
-            self._grant(waiter.client, request_id, waiter.keys)
+            self._grant(waiter.client, request_id, waiter.local_keys)
+
+    def _take_keys(self, waiter: Waiter) -> bool:
+        """Make the waiter the holder of its keys, unless one of them is held or reserved."""
+        if any(key in self._holders for key in waiter.keys):
+            return False
+        earlier: dict[Waiter, None] = {}
+        for key in waiter.keys:
+            for other in self.queues[key]:
+                if other is waiter:
+                    break
+                if other.overtaken >= OVERTAKEN_MAX:
+                    return False
+                earlier[other] = None
+        for other in earlier:
+            other.overtaken += 1
+        for key in waiter.keys:
+            self._holders[key] = waiter
+        waiter.is_holder = True
+        return True
+
+    def _is_served(self, key: bytes) -> bool:
+        return self._machine.serves(shard_of(key, self._machine.shard_count or 1))
 
     def _tell_to_ask_again(self, waiter: Waiter) -> None:
         request_id, waiter.request_id = waiter.request_id, None
         if request_id is not None:
-            first = (next(iter(self.queues[key])) for key in waiter.keys)
+            first = (self._holders.get(key) or next(iter(self.queues[key])) for key in waiter.keys)
             holder = self._logged_holder(waiter) or next((other.txid for other in first if other is not waiter), b"")
             waiter.client.reply(request_id, holder)
 
     def _logged_holder(self, waiter: Waiter) -> bytes | None:
         shards = self._machine.shard_count or 1
-        for key in waiter.keys:
+        for key in waiter.local_keys:
             shard = shard_of(key, shards)
             holder = self._machine.participants.writer_blocked_by(shard, key)
             if holder is not None and self._decisions.handed_over(shard, key) is None:

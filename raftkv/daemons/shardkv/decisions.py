@@ -6,6 +6,7 @@ vote.
 
 A write gets its version when it is applied, so the handover predicts the shard's next revision. A wrong prediction is
 safe: the key is locked until this write, so no other write can give the key that version, and validation fails.
+Only a shard's next commit can be predicted, so a decision whose keys are wanted moves ahead of the other delayed ones.
 """
 
 from __future__ import annotations
@@ -32,19 +33,19 @@ class Decisions:
         """How many transaction commands other than TXN_COMMIT were submitted here, and have no result yet."""
         self._machine = machine
         self._serving = serving
-        self._held: list[Callable[[], None]] = []
+        self._held: dict[bytes, list[tuple[Command, Callable[[], None]]]] = {}
+        """The delayed decisions whose order is still open, by txid."""
+        self._ordered: list[Callable[[], None]] = []
+        """The delayed decisions that will be submitted first, in this order."""
         self._held_txids: set[bytes] = set()
         self._commits: dict[int, list[bytes]] = {}
-        """For each shard, the txids of the commits that aren't applied yet, in their order."""
+        """For each shard, the txids of the commits that are ordered or submitted, but not applied yet."""
         self._timer: asyncio.TimerHandle | None = None
 
     def hold(self, command: Command, submit: Callable[[], None]) -> None:
         """Hold back a commit or an abort until `flush` calls `submit`. Call `answered` when it has its result."""
-        self._held.append(submit)
+        self._held.setdefault(command[TXID], []).append((command, submit))
         self._held_txids.add(command[TXID])
-        if command[NUMBER] == TXN_DECIDE:
-            for shard in command[SHARDS]:
-                self._commits.setdefault(shard, []).append(command[TXID])
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(DELAY_S, self.flush)
 
@@ -56,8 +57,10 @@ class Decisions:
     def flush(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-            held, self._held, self._held_txids, self._timer = self._held, [], set(), None
-            for submit in held:
+            for txid in list(self._held):
+                self._order(txid)
+            ordered, self._ordered, self._held_txids, self._timer = self._ordered, [], set(), None
+            for submit in ordered:
                 submit()
 
     def hurry(self, txid: bytes) -> None:
@@ -67,11 +70,22 @@ class Decisions:
 
     def handed_over(self, shard: int, key: bytes) -> Found | None:
         """Return the value and the version that a commit is about to give the key; None if they aren't known."""
-        commits = self._commits.get(shard)
-        if not commits:
+        participants = self._machine.participants
+        txid = participants.prepared_writer(shard, key)
+        if txid is None:
             return None
-        found = self._machine.participants.prepared_write(shard, key, commits[0])
+        if txid in self._held:
+            self._order(txid)
+        commits = self._commits.get(shard)
+        found = participants.prepared_write(shard, key, commits[0]) if commits else None
         return None if found is None or self._writes_pending() else found
+
+    def _order(self, txid: bytes) -> None:
+        for command, submit in self._held.pop(txid):
+            self._ordered.append(submit)
+            if command[NUMBER] == TXN_DECIDE:
+                for shard in command[SHARDS]:
+                    self._commits.setdefault(shard, []).append(txid)
 
     def _writes_pending(self) -> bool:
         """Whether other commands are in flight, which may raise revisions."""

@@ -277,6 +277,11 @@ class Participants:
         prepared = None if shard is None else shard.locks.prepared.get(txid)
         return [] if prepared is None else prepared.shards
 
+    def prepared_writer(self, number: int, key: bytes) -> bytes | None:
+        """Return the prepared transaction that writes the key; None if there is none, or the shard isn't served."""
+        shard = self._shards.serving.get(number)
+        return None if shard is None else shard.locks.writers.get(key)
+
     def prepared_write(self, number: int, key: bytes, txid: bytes) -> Found | None:
         """Return the value that a prepared transaction writes, with its version if that is the shard's next write.
 

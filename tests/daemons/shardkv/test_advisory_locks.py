@@ -1,4 +1,4 @@
-"""The FIFO queues of a leader, with a fake machine and fake connections, in virtual time."""
+"""The advisory-lock queues of a leader, with a fake machine and fake connections, in virtual time."""
 
 from __future__ import annotations
 
@@ -10,13 +10,16 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.shardkv import advisory_locks
-from raftkv.daemons.shardkv.advisory_locks import BLOCKED_S_MAX, CHECK_S, HOLD_S_MAX, AdvisoryLocks
+from raftkv.daemons.shardkv.advisory_locks import BLOCKED_S_MAX, CHECK_S, HOLD_S_MAX, OVERTAKEN_MAX, AdvisoryLocks
 from raftkv.machines.group.key_samples import KeySamples
 from raftkv.machines.records import Found
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 from tests.virtual import run_virtual
 
 A, B, C = b"a", b"b", b"c"
+X, Y = b"{x}1", b"{x}2"
+"""Keys of another group."""
 
 
 class Client:
@@ -48,7 +51,7 @@ class Client:
 class Leader:
     """The queues, and what they use of the machine and the decisions. `logged` has the holders of logged locks."""
 
-    shard_count = 4
+    shard_count = 1024
 
     def __init__(self) -> None:
         self.participants = self.shards = self
@@ -61,6 +64,9 @@ class Leader:
         """The keys whose new values can be handed over."""
         fake: Any = self
         self.locks = AdvisoryLocks(fake, fake, lambda client, number, keys: client.reply(number, keys))
+
+    def serves(self, shard: int) -> bool:
+        return shard != shard_of(X, self.shard_count)
 
     def writer_blocked_by(self, shard: int, key: bytes) -> bytes | None:
         return self.logged.get(key)
@@ -83,6 +89,7 @@ def with_leader(test: Callable[[Leader], Awaitable[None]]) -> Callable[[], None]
         await asyncio.sleep(5 * HOLD_S_MAX)
         locks = leader.locks
         assert (locks.queues, locks._blocked, locks.waiting, locks._positions, locks._timer) == ({}, {}, 0, 0, None)
+        assert not locks._holders
 
     @functools.wraps(test)
     def wrapper() -> None:
@@ -102,14 +109,65 @@ async def test_locks_are_granted_in_the_order_of_arrival(leader: Leader) -> None
 
 
 @with_leader
-async def test_a_waiter_for_several_keys_is_not_overtaken_at_a_free_one(leader: Leader) -> None:
+async def test_a_waiter_for_several_keys_reserves_them_after_being_overtaken(leader: Leader) -> None:
     leader.join(b"holder", A)
-    wide, narrow, apart = leader.join(b"wide", A, B), leader.join(b"narrow", B), leader.join(b"apart", C)
+    wide = leader.join(b"wide", A, B)
+    for _ in range(OVERTAKEN_MAX):
+        assert leader.join(b"overtakes", B).answer == [B]
+        leader.locks.release(b"overtakes")
+    narrow, apart = leader.join(b"narrow", B), leader.join(b"apart", C)
     assert (wide.answer, narrow.answer, apart.answer) == (None, None, [C])
     leader.locks.release(b"holder")
     assert (wide.answer, narrow.answer) == ([A, B], None)
     leader.locks.release(b"wide")
     assert narrow.answer == [B]
+
+
+@with_leader
+async def test_a_reservation_ends_when_its_waiter_leaves(leader: Leader) -> None:
+    leader.join(b"holder", A)
+    leader.join(b"wide", A, B)
+    for _ in range(OVERTAKEN_MAX):
+        leader.join(b"overtakes", B)
+        leader.locks.release(b"overtakes")
+    narrow = leader.join(b"narrow", B)
+    leader.locks.release(b"wide")
+    assert narrow.answer == [B]
+
+
+@with_leader
+async def test_a_waiter_does_not_take_a_contended_key_while_its_remote_key_is_held(leader: Leader) -> None:
+    leader.join(b"holds a", A)
+    leader.join(b"holds b", B)
+    first, second, third = leader.join(b"first", B, X), leader.join(b"second", A, X), leader.join(b"third", A, Y)
+    leader.locks.release(b"holds b")
+    leader.locks.release(b"holds a")
+    assert (first.answer, second.answer, third.answer) == ([B], None, [A])
+    await asyncio.sleep(LOCK_WAIT_S_MAX)
+    assert second.answer == b"third"
+    second.ask()
+    leader.locks.release(b"third")
+    leader.locks.release(b"first")
+    assert second.answer == [A]
+
+
+@with_leader
+async def test_remote_keys_are_ignored_if_the_local_keys_are_not_contended(leader: Leader) -> None:
+    assert (leader.join(b"first", A, X).answer, leader.join(b"second", B, X).answer) == ([A], [B])
+    assert leader.join(b"moved", X).answer == []
+    assert X not in leader.locks.queues
+
+
+@with_leader
+async def test_a_holder_with_remote_keys_proceeds_before_the_decision_and_gets_its_values_later(leader: Leader) -> None:
+    leader.logged[A] = b"prepared"
+    first, second = leader.join(b"first", A, X), leader.join(b"second", A, X)
+    assert (first.answer, second.answer) == ([], None)
+    first.ask(A)
+    assert first.answer is None
+    leader.committed.add(A)
+    leader.locks.decided(b"prepared")
+    assert (first.answer, second.answer) == ([A], None)
 
 
 @with_leader
