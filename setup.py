@@ -31,6 +31,7 @@ MODULES = (
     "protocol/long_work", "protocol/move_messages", "daemons/replica/delays", "daemons/shardkv/throttle",
     "protocol/frames", "protocol/item_count", "protocol/messages", "protocol/raft_codec", "protocol/txn_messages",
     "protocol/users", "protocol/watch_messages", "protocol/transport/connection", "protocol/transport/peer_link",
+    "protocol/transport/channel", "client/rpc/calls", "client/rpc/replicas", "client/rpc/retry",
     "daemons/client_connection", "daemons/histogram", "daemons/service", "daemons/metrics/meters",
     "daemons/access/checks", "daemons/access/logins", "daemons/inspection/slow_log", "daemons/inspection/traces",
     "daemons/replica/applying", "daemons/replica/compaction", "daemons/replica/prefetch",

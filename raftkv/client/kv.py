@@ -79,6 +79,8 @@ KEYS_OF_REQUEST = 512
 KEYS_AT_ONCE = 64
 """`get_many` and `existing` ask for so many keys with one request, and get so many concurrently where they have to."""
 
+_READ, _GET = int(Verb.READ), int(ReadOp.GET)  # in Python 3.11, each access to an enum's member runs Python code
+
 
 class RaftKV:
     """The asyncio client of the store, created by `raftkv.connect_async`. It is bound to one event loop.
@@ -122,7 +124,7 @@ class RaftKV:
         key = as_key(key)
         call = self._cluster.call("get", key)
         try:
-            found, _ = await self._read(call, await self._shard_of(call, key), ReadOp.GET, [key], decode_value)
+            found, _ = await self._read(call, await self._shard_of(call, key), _GET, [key], decode_value)
         except WrongType as error:
             error.key = key
             raise
@@ -406,7 +408,7 @@ class RaftKV:
         This is atomic for any number of keys, except that keys locked by transactions are deleted afterwards. Requires
         cluster version (level) 1.
         """
-        call = self._cluster.call("clear", prefix or None, is_write=True)
+        call = self._cluster.call("clear", bytes(prefix) or None, is_write=True)
         held = await self._cluster.write(call, shard, CLEAR, [prefix, spared], list)
         await gather_ordered((self.delete(key) for key in held), KEYS_AT_ONCE)
 
@@ -522,7 +524,8 @@ class RaftKV:
     async def _shard_of(self, call: Call, key: bytes) -> int:
         if call.first is not None:  # its outcome must be judged before anything else can fail
             return call.first.shard
-        return shard_of(key, (await self._cluster.router.shard_map(call)).shards)
+        router = self._cluster.router
+        return shard_of(key, len((router.cached_map or await router.shard_map(call)).owners))
 
     async def _write(self, name: str, op: int, key: bytes, args: list[Any], result_type: type[T]) -> T:
         call = self._cluster.call(name, key, is_write=True)
@@ -537,7 +540,7 @@ class RaftKV:
         return cluster.caller.ask(
             call,
             lambda call: cluster.router.route(call, shard),
-            Verb.READ,
+            _READ,
             lambda route: [route.config_num, flags, op, shard, *args],
             decode,
             any_replica=self._any_replica,

@@ -14,7 +14,6 @@ from typing import Any
 from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.deadlines import set_task_deadline
-from raftkv.client.rpc.pool import check_server
 from raftkv.client.rpc.retry import Call
 from raftkv.client.scan import require_ranges
 from raftkv.client.tasks import gather_ordered
@@ -84,7 +83,7 @@ class Pins:
             address = candidates.pop(0)
             try:
                 channel = await self._cluster.pool.get(address, timeout_s=CONNECT_TIMEOUT_S)
-                check_server(channel, route.replicas.role, gid)
+                channel.check_server(route.replicas.role, gid)
                 reply = await channel.request(Verb.READ, body, timeout_s=max(call.attempt_s(loop.time()), 0.001))
             except (NotLeader, SnapshotLost, HandshakeRefused):
                 pass

@@ -216,12 +216,11 @@ class Overlay:
         self.range_deletes: list[Range] = []
 
     def get(self, key: bytes) -> bytes | None:
-        try:
+        if key in self.changes:
             return self.changes[key]
-        except KeyError:
-            if self.range_deletes and self._is_deleted(key):
-                return None
-            return self._engine.get(key)
+        if self.range_deletes and self._is_deleted(key):
+            return None
+        return self._engine.get(key)
 
     def head(self, key: bytes) -> bytes | None:
         """See `StorageEngine.head`."""

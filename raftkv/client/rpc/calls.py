@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.direct import FirstAttempt
-from raftkv.client.rpc.pool import Pool, check_server
+from raftkv.client.rpc.pool import Pool
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call, Step
 from raftkv.protocol.errors import (
@@ -32,7 +32,8 @@ from raftkv.protocol.frames import decode_body
 from raftkv.protocol.levels import RELAYING_LEVEL
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_TIMEOUT_S
 from raftkv.protocol.messages import Verb, decode_reply
-from raftkv.protocol.transport.channel import Channel, os_reason
+from raftkv.protocol.transport.channel import Channel
+from raftkv.protocol.transport.dialing import os_reason
 
 T = TypeVar("T")
 
@@ -62,6 +63,11 @@ class Caller:
         self._rng = rng
         self._redials: set[asyncio.Task[None]] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The loop in which the latest request was made. In Python 3.11, asking asyncio costs a system call."""
+        return self._loop or asyncio.get_running_loop()
 
     def running_loop(self) -> asyncio.AbstractEventLoop:
         """Return the running loop. Raise RuntimeError if this client's connections belong to another one."""
@@ -105,18 +111,13 @@ class Caller:
         raises a RaftKVError for a reply that it can't use, which then counts as the server's answer. Raise what `retry`
         decides: a refusal, OutcomeUnknown or Timeout.
         """
-        loop = asyncio.get_running_loop()
-        if call.first is not None:
-            first, call.first = call.first, None
+        loop = self.loop
+        first, call.first = call.first, None
+        if first is not None:
             try:
                 return decode(_outcome_of(first))
-            except RaftKVError as error:
-                if first.group is not None:
-                    self._note_failure(first.group, first.address, error, loop.time(), relayed=False)
-                first.may_have_applied = not error.definite
-                step = call.judge(error, first.address)
-                if isinstance(error, NoAnswer):
-                    call.dead_connection_s = loop.time()
+            except RaftKVError as failure:
+                step = self._judge_first(call, first, failure, loop.time())
             if first.group is not None:  # else a one-shot command has paused already, to import this module
                 await self._back_off(call, first.group, first.address, step, any_replica)
         while True:
@@ -145,15 +146,19 @@ class Caller:
                     now = loop.time()
                     if call.task_deadline is not None and now >= call.task_deadline.deadline_s:
                         continue  # cancelled while dialling: the caller's permission may have been revoked
-                check_server(channel, replicas.role, replicas.gid)
+                channel.check_server(replicas.role, replicas.gid)
                 request = body(route) if callable(body) else body
-                if relayed:
-                    reply = await self._attempt(call, channel, Verb.RELAY, [verb, *request], now)
-                else:
-                    reply = await self._attempt(call, channel, verb, request, now)
+                sent_verb, sent = (int(Verb.RELAY), [verb, *request]) if relayed else (verb, request)
+                timeout_s, replies_before = max(call.attempt_s(now), 0.001), channel.replies_received
+                call.in_flight = True
+                try:
+                    reply = await channel.request(sent_verb, sent, timeout_s=timeout_s, on_interim=call.on_interim)
+                except NoAnswer:
+                    _abort_if_silent(call, channel, replies_before, loop.time())
+                    raise
                 decoded = decode(reply)
-            except HandshakeRefused as error:
-                self._note_refusal(call, replicas, address, error, loop.time())
+            except HandshakeRefused as refusal:
+                self._note_refusal(call, replicas, address, refusal, loop.time())
                 step = "redirect"
             except RaftKVError as error:
                 self._note_failure(replicas, address, error, loop.time(), relayed=relayed)
@@ -170,17 +175,14 @@ class Caller:
                 return decoded
             await self._back_off(call, replicas, address, step, any_replica)
 
-    async def _attempt(self, call: Call, channel: Channel, verb: int, body: list[Any], now: float) -> Any:
-        replies_before = channel.replies_received
-        call.in_flight = True
-        try:
-            timeout_s = max(call.attempt_s(now), 0.001)
-            return await channel.request(verb, body, timeout_s=timeout_s, on_interim=call.on_interim)
-        except NoAnswer:
-            if channel.replies_received == replies_before:
-                channel.abort("no answer")  # no reply to any request: the connection is half-open, or the server hangs
-                call.dead_connection_s = asyncio.get_running_loop().time()
-            raise
+    def _judge_first(self, call: Call, first: FirstAttempt, error: RaftKVError, now: float) -> Step:
+        if first.group is not None:
+            self._note_failure(first.group, first.address, error, now, relayed=False)
+        first.may_have_applied = not error.definite
+        step = call.judge(error, first.address)
+        if isinstance(error, NoAnswer):
+            call.dead_connection_s = now
+        return step
 
     def _redial_leader(self, replicas: Replicas, now: float) -> None:
         """Periodically redial an unreachable leader, while another replica relays requests to it.
@@ -188,17 +190,15 @@ class Caller:
         Once the leader can be reached, requests go to it directly.
         """
         address = replicas.leader_to_redial(now)
-        if address is None:
-            return
+        if address is not None:
+            task = asyncio.get_running_loop().create_task(self._redial(replicas, address), name=f"look for {address}")
+            self._redials.add(task)
+            task.add_done_callback(self._redials.discard)
 
-        async def redial() -> None:
-            with contextlib.suppress(RaftKVError):
-                await self.pool.get(address, timeout_s=CONNECT_TIMEOUT_S)
-                replicas.reachable(address)
-
-        task = asyncio.get_running_loop().create_task(redial(), name=f"look for {address}")
-        self._redials.add(task)
-        task.add_done_callback(self._redials.discard)
+    async def _redial(self, replicas: Replicas, address: str) -> None:
+        with contextlib.suppress(RaftKVError):
+            await self.pool.get(address, timeout_s=CONNECT_TIMEOUT_S)
+            replicas.reachable(address)
 
     def _note_failure(self, replicas: Replicas, address: str, error: RaftKVError, now: float, *, relayed: bool) -> None:
         if isinstance(error, NotLeader):
@@ -249,6 +249,13 @@ class Caller:
         pause_s = min(call.next_backoff_s(), call.deadline - now)
         if pause_s > 0:
             await asyncio.sleep(pause_s)
+
+
+def _abort_if_silent(call: Call, channel: Channel, replies_before: int, now: float) -> None:
+    """After a timeout without a reply to any request, the connection is half-open, or the server hangs."""
+    if channel.replies_received == replies_before:
+        channel.abort("no answer")
+        call.dead_connection_s = now
 
 
 def _raise_if_all_refuse(call: Call, replicas: Replicas, error: HandshakeRefused) -> None:

@@ -43,6 +43,7 @@ class ReadAt(Protocol):
 
 CONTROLLERS_SHARD = -1
 """What the header's `shard` field holds in commands to the controllers, which belong to no shard."""
+_WRITE = int(Verb.WRITE)  # in Python 3.11, each access to an enum's member runs Python code
 
 last_write: ContextVar[list[str] | None] = ContextVar("last write", default=None)
 """If set, the list receives the name of this context's latest write that has, or may have, been applied."""
@@ -141,7 +142,7 @@ class Cluster:
             if seq is None:
                 seq = await call.before_deadline(session.begin(), "earlier writes of the same client did not complete")
             command = [op, shard, self.sessions.client_id, seq, session.first_unacked, router.map_time_ms, *args]
-        self._unsettled[call] = asyncio.current_task()
+        self._unsettled[call] = asyncio.current_task(self.caller.loop)
         try:
             try:
                 return await self._send(call, shard, command, result_type)
@@ -190,15 +191,15 @@ class Cluster:
         await self.router.close()
         await self.pool.close()
 
-    async def _send(self, call: Call, shard: int, command: list[Any], result_type: type[T]) -> T:
+    def _send(self, call: Call, shard: int, command: list[Any], result_type: type[T]) -> Awaitable[T]:
         encoded = encode_body(command)
         decode = result_of(result_type)
         if shard == CONTROLLERS_SHARD:
-            return await self.caller.ask(call, self.router.controllers_route, Verb.CONTROL, [encoded], decode)
-        return await self.caller.ask(
+            return self.caller.ask(call, self.router.controllers_route, Verb.CONTROL, [encoded], decode)
+        return self.caller.ask(
             call,
             lambda call: self.router.route(call, shard),
-            Verb.WRITE,
+            _WRITE,
             lambda route: [route.config_num, encoded],
             decode,
         )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.client.forks import let_go
 from raftkv.protocol.credentials import Credentials, Password
-from raftkv.protocol.errors import BadRequest, ConnectFailed, NotAuthenticated, WrongPeer
+from raftkv.protocol.errors import BadRequest, ConnectFailed, NotAuthenticated
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.transport.channel import Channel
@@ -167,14 +167,6 @@ class Pool:
             self._revoked_s = asyncio.get_running_loop().time()
         if self._channels.get(channel.address) is channel:
             del self._channels[channel.address]
-
-
-def check_server(channel: Channel, role: str, gid: int) -> None:
-    """Raise WrongPeer unless a replica of that role and group is at the other end."""
-    hello = channel.server_hello
-    if hello.role != role or hello.gid != gid:
-        expected = f"a replica of group {gid}" if role == "shardkv" else f"a {role}"
-        raise WrongPeer(f"{channel.address} is {hello}, not {expected}; check the addresses")
 
 
 def _shield(task: asyncio.Task[Channel]) -> asyncio.Future[Channel]:

@@ -7,6 +7,7 @@ An error is definite only for its own attempt. Once an attempt of a write has an
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable
 from typing import Any, Literal, NamedTuple, TypeVar
@@ -153,7 +154,8 @@ class Call:
         self.key = key
         self.command = name if command is None else command
         self.is_write = is_write
-        self.timeout_s = bounded_s(timeout_s, now)
+        self.task_deadline = task_deadline()
+        self.timeout_s = timeout_s if self.task_deadline is None else bounded_s(timeout_s, now)
         self.deadline = now + self.timeout_s
         self.unknown = False
         self.in_flight = False
@@ -172,11 +174,10 @@ class Call:
         """How long the server may hold an attempt on purpose, as it does with a long poll."""
         self.on_interim: Callable[[Any], None] | None = None
         """Gets the body of each interim reply to an attempt."""
-        self.dead_connection_s = float("-inf")
+        self.dead_connection_s = -math.inf
         self.asked_gid = 0
         self.silent_gid = 0
         self.backoff_s = BACKOFF_S_MIN
-        self.task_deadline = task_deadline()
         self._rng = rng
 
     @property

@@ -268,7 +268,7 @@ class Router:
         The write doesn't wait for that unless the cached value is older than `stale_s` (by default `MAP_TIME_STALE_S`).
         Even then it waits for `MAP_TIME_WAIT_S` at most, and not at all if no controller answered recently.
         """
-        loop = asyncio.get_running_loop()
+        loop = self._caller.loop
         now = loop.time()
         is_stale = now - self._fetched_at >= (MAP_TIME_STALE_S if stale_s is None else stale_s)
         if self._map is None or now < (self._unanswered_until if is_stale else self._freshen_due):

@@ -1,7 +1,8 @@
 """Connections that carry frames, and the limits on what they may use.
 
 connection      framed connections over a transport, for clients and servers
-channel         the client side: connects, performs the handshake, multiplexes requests
+dialing         opens a connection: TCP, TLS and the handshake
+channel         the client side: multiplexes requests
 peer_link       the outbound link from a replica to a Raft peer
 lookup          DNS resolution
 happy_eyeballs  connects to a host with several addresses

@@ -1,4 +1,4 @@
-"""The client side of a connection: connects, performs the handshake, and multiplexes any number of requests.
+"""The client side of a connection, which multiplexes any number of requests.
 
 Replies are matched to requests by ID. A request ends in exactly one of three ways: with its reply, with a typed error,
 or with ConnectionLost if the connection broke after the request was sent (the outcome is then unknown). A channel never
@@ -11,12 +11,9 @@ import asyncio
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
-from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.credentials import KIND_CHALLENGE, ClusterKey, answer_challenge
 from raftkv.protocol.errors import (
-    Busy,
     ConnectFailed,
     ConnectionLost,
     HandshakeRefused,
@@ -25,8 +22,9 @@ from raftkv.protocol.errors import (
     NotAuthenticated,
     RaftKVError,
     TlsRefused,
+    WrongPeer,
 )
-from raftkv.protocol.frames import KIND, encode_frame, exact_fields
+from raftkv.protocol.frames import KIND, exact_fields
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.messages import (
     KIND_HELLO_REPLY,
@@ -37,129 +35,12 @@ from raftkv.protocol.messages import (
     decode_refused,
     decode_reply,
     encode_request,
-    hello_array,
 )
-from raftkv.protocol.transport.connection import Connection, OnFrame
-from raftkv.protocol.transport.happy_eyeballs import connect_to_any
-from raftkv.protocol.transport.lookup import look_up
+from raftkv.protocol.transport.connection import Connection
+from raftkv.protocol.transport.dialing import dial, os_reason
 
 if TYPE_CHECKING:
     import ssl
-
-P = TypeVar("P", bound=asyncio.Protocol)
-
-
-async def dial(
-    address: str,
-    factory: Callable[[], Connection],
-    hello: Callable[[], Hello],
-    hello_reply: asyncio.Future[Hello],
-    *,
-    ssl: ssl.SSLContext | None,
-    timeout_s: float,
-) -> Connection:
-    """Connect, send the result of `hello()`, authenticate, and wait for the other end's hello.
-
-    When that arrives, the connection's owner must set it as the result of `hello_reply`. Raise ConnectFailed,
-    HandshakeRefused, or the error with which the other end has refused. After an error the connection is closed.
-    """
-    host, port = parse_address(address)
-    connection: Connection | None = None
-    handshake = _Handshake(address, factory, hello)
-    try:
-        async with asyncio.timeout(timeout_s):
-            if ssl is None:
-                connection = await _connect(handshake.connection, host, port, timeout_s)
-            else:
-                connection = await _connect_with_tls(handshake.connection(), host, port, ssl, timeout_s)
-            handshake.send_hello(connection)
-            await hello_reply
-    except TimeoutError:
-        step = "no connection" if connection is None else "no handshake reply"
-        raise ConnectFailed(address, f"{step} within {timeout_s:g} s") from None
-    except OSError as error:
-        is_refused = isinstance(error, ConnectionRefusedError)
-        raise ConnectFailed(address, os_reason(error), is_refused=is_refused) from None
-    except UnicodeError:
-        raise ConnectFailed(address, "invalid host name") from None
-    except ConnectionLost as error:
-        raise ConnectFailed(address, error.reason) from None
-    finally:
-        good = hello_reply.done() and not hello_reply.cancelled() and hello_reply.exception() is None
-        if not good:
-            hello_reply.cancel()  # a late hello has no receiver
-        if connection is not None and not good:
-            connection.abort()
-    return connection
-
-
-class _Handshake:
-    """The dialler's side of the proof of the cluster key. The connection's owner gets no frame before it."""
-
-    def __init__(self, address: str, factory: Callable[[], Connection], hello: Callable[[], Hello]) -> None:
-        self._address = address
-        self._factory = factory
-        self._hello = hello
-        self._sent: list[Any] = []
-
-    def connection(self) -> Connection:
-        connection = self._factory()
-        connection.on_frame = partial(self._on_first_frame, connection.on_frame)
-        return connection
-
-    def send_hello(self, connection: Connection) -> None:
-        self._sent = hello_array(self._hello())
-        connection.send(encode_frame(self._sent))
-
-    def _on_first_frame(self, on_frame: OnFrame, connection: Connection, frame: list[Any]) -> None:
-        key = self._hello().credentials
-        connection.on_frame = on_frame
-        if isinstance(key, ClusterKey) and self._sent and frame[KIND] == KIND_CHALLENGE:
-            connection.send(answer_challenge(key, self._sent, frame))
-            key.proved(connection)
-        elif isinstance(key, ClusterKey) and key.demands_proof and not _is_retryable_refusal(frame):
-            raise NotAuthenticated(f"{self._address} did not prove the cluster key; start it with --cluster-key")
-        else:
-            on_frame(connection, frame)
-
-
-def _is_retryable_refusal(frame: list[Any]) -> bool:
-    """Whether this is a refusal that a server sends before the proof, and that only makes the dialler try again."""
-    return frame[KIND] == KIND_REFUSED and isinstance(decode_refused(frame), (Busy, TlsRefused))
-
-
-async def _connect(factory: Callable[[], P], host: str, port: int, timeout_s: float) -> P:
-    """Connect to whichever of the host's addresses answers first."""
-    loop = asyncio.get_running_loop()
-    addresses = await look_up(host)
-    if len(addresses) == 1:
-        _, protocol = await loop.create_connection(factory, addresses[0], port)
-        return protocol
-    sock = await connect_to_any(addresses, port, timeout_s)
-    try:
-        _, protocol = await loop.create_connection(factory, sock=sock)
-    except BaseException:
-        sock.close()
-        raise
-    return protocol
-
-
-async def _connect_with_tls(
-    connection: Connection, host: str, port: int, context: ssl.SSLContext, timeout_s: float
-) -> Connection:
-    """Connect by TCP, and start the TLS handshake without waiting for it. Data is buffered until it completes."""
-    from raftkv.protocol.transport.tls_layer import TlsLayer
-
-    await _connect(lambda: TlsLayer(connection, context, host), host, port, timeout_s)
-    return connection
-
-
-def os_reason(error: Exception) -> str:
-    """Return the system's text for an error, without the numbers and addresses that asyncio puts around it."""
-    if isinstance(error, ConnectionRefusedError):
-        return "connection refused"
-    text = getattr(error, "strerror", None) or str(error) or type(error).__name__
-    return text.splitlines()[0].lower()
 
 
 class Channel:
@@ -238,6 +119,13 @@ class Channel:
         connection = self._connection
         return connection is not None and not connection.closing and not connection.congested
 
+    def check_server(self, role: str, gid: int) -> None:
+        """Raise WrongPeer unless a replica of that role and group is at the other end."""
+        hello = self.server_hello
+        if hello.role != role or hello.gid != gid:
+            expected = f"a replica of group {gid}" if role == "shardkv" else f"a {role}"
+            raise WrongPeer(f"{self.address} is {hello}, not {expected}; check the addresses")
+
     def fileno(self) -> int:
         """Return the file descriptor of the connection's socket, or -1 if there is no socket, or none any more."""
         return self._connection.fileno() if self._connection is not None else -1
@@ -253,13 +141,7 @@ class Channel:
         """
         connection = self._connection
         if connection is not None and connection.congested:
-            deadline = self._loop.time() + timeout_s
-            try:
-                async with asyncio.timeout_at(deadline):
-                    await connection.drained()
-            except TimeoutError:
-                raise ConnectFailed(self.address, "the server is not reading requests") from None
-            timeout_s = max(deadline - self._loop.time(), 0)
+            timeout_s = await self._wait_for_room(connection, timeout_s)
         if connection is None or connection.closing:
             raise ConnectFailed(self.address, str(self._lost) if self._lost is not None else "closed")
         reply: asyncio.Future[Any] = self._loop.create_future()
@@ -310,6 +192,16 @@ class Channel:
             self._connection.abort()
 
     # ---- internals
+
+    async def _wait_for_room(self, connection: Connection, timeout_s: float) -> float:
+        """Wait until the connection isn't congested. Return what is left of `timeout_s`."""
+        deadline_s = self._loop.time() + timeout_s
+        try:
+            async with asyncio.timeout_at(deadline_s):
+                await connection.drained()
+        except TimeoutError:
+            raise ConnectFailed(self.address, "the server is not reading requests") from None
+        return max(deadline_s - self._loop.time(), 0.0)
 
     def _set_timer(self, when_s: float) -> None:
         if self._timer is not None:

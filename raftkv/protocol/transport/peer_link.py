@@ -22,8 +22,8 @@ from raftkv.protocol.messages import (
     decode_hello,
     decode_refused,
 )
-from raftkv.protocol.transport.channel import dial
 from raftkv.protocol.transport.connection import Connection
+from raftkv.protocol.transport.dialing import dial
 
 if TYPE_CHECKING:
     import ssl

@@ -25,8 +25,8 @@ HANDSHAKE_RECORDS = (0x15, 0x16)
 """The first byte of an alert and of a hello of TLS (RFC 8446, 5.1). It distinguishes TLS from plaintext: a RaftKV frame
 begins with 0 or 1."""
 REDIS_REFUSAL = b"-ERR this port requires TLS\r\n"
-READ_BYTES = 64 * 1024
-"""How many decrypted bytes are read at a time: more than a TLS record holds."""
+READ_BYTES = 16 * 1024
+"""The most plaintext that a TLS record holds (RFC 8446, 5.1), so that each read consumes a whole record."""
 STATE_BYTES = 64 * 1024
 """The memory of one connection's OpenSSL state, rounded up: 54 KiB with OpenSSL 3.0."""
 ANNOUNCED_BYTES_MAX = 160 * 1024
@@ -239,6 +239,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         try:
             while piece := self._tls.read(READ_BYTES):
                 pieces.append(piece)
+                if not self._incoming.pending:  # OpenSSL doesn't read ahead, and its exception costs more than a record
+                    return pieces, False
         except ssl.SSLWantReadError:
             return pieces, False
         except ssl.SSLZeroReturnError:
