@@ -234,6 +234,8 @@ TRACED = 64
 """The flag of a GET whose third item for an absent key is to be a tight upper bound of the versions that it has had."""
 PINNED = 128
 """The flag of a READ of a snapshot, whose token follows the other fields. Sent from cluster version 3."""
+ALREADY_QUEUED = 256
+"""The flag of a QUEUE that must not join the queues, because its client now waits at a later group."""
 
 COUNT_ONLY = 1
 REVERSE = 2

@@ -88,21 +88,24 @@ class AdvisoryLocks:
     def waiting(self) -> int:
         return sum(1 for waiter in self._waiters.values() if not waiter.is_granted)
 
-    def acquire(self, client: ClientConnection, request_id: int, txid: bytes, keys: list[bytes]) -> None:
+    def acquire(
+        self, client: ClientConnection, request_id: int, txid: bytes, keys: list[bytes], may_join: bool
+    ) -> None:
         """Queue a request. Its remote keys come last.
 
         Within LOCK_WAIT_S_MAX it is answered in any case, if need be with the txid of a transaction that it waits for.
         The client then asks again, and keeps its position.
 
         A request with remote keys doesn't wait for a logged lock, but gets no values instead. Its client then requests
-        them without the remote keys, while it waits at the next group.
+        them without the remote keys, while it waits at the next group. That request may not join the queues again if
+        the lock has expired, because waiting at an earlier group could deadlock.
         """
         local_keys = list(takewhile(self._is_served, keys))
         waiter = self._waiters.get(txid)
         if waiter is None:
             contended = [key for key in local_keys if key in self.queues]
             queued = keys if contended else local_keys
-            if not queued or self._positions + len(queued) > KEYS_MAX:
+            if not (queued and may_join) or self._positions + len(queued) > KEYS_MAX:
                 client.reply(request_id, [])
                 return
             self._arrivals += 1

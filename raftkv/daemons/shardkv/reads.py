@@ -27,6 +27,7 @@ from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import BadRequest, Locked, RaftKVError, Unavailable, WrongGroup, WrongType
 from raftkv.protocol.limits import SCAN_BYTES_MAX
 from raftkv.protocol.messages import (
+    ALREADY_QUEUED,
     FOLLOWER_OK,
     PINNED,
     READ_FLAGS,
@@ -227,7 +228,8 @@ class ReadRequests:
             client.reply(request_id, [])
         elif self._machine.serves(request.shard):
             client.trace(request_id).begin_lock_wait()
-            self.advisory.acquire(client, request_id, request.txid, request.keys)
+            may_join = not request.flags & ALREADY_QUEUED
+            self.advisory.acquire(client, request_id, request.txid, request.keys, may_join)
         else:
             raise self._serving.not_served(request.shard)
 

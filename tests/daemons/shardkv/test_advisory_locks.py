@@ -33,10 +33,10 @@ class Client:
         self._keys = keys
         self._requests = 0
 
-    def ask(self, *keys: bytes) -> None:
+    def ask(self, *keys: bytes, may_join: bool = True) -> None:
         self._requests += 1
         connection: Any = self
-        self._locks.acquire(connection, self._requests, self.txid, list(keys) or self._keys)
+        self._locks.acquire(connection, self._requests, self.txid, list(keys) or self._keys, may_join)
 
     def reply(self, request_id: int, body: Any) -> None:
         assert request_id not in self.replies
@@ -163,11 +163,22 @@ async def test_a_holder_with_remote_keys_proceeds_before_the_decision_and_gets_i
     leader.logged[A] = b"prepared"
     first, second = leader.join(b"first", A, X), leader.join(b"second", A, X)
     assert (first.answer, second.answer) == ([], None)
-    first.ask(A)
+    first.ask(A, may_join=False)
     assert first.answer is None
     leader.committed.add(A)
     leader.locks.decided(b"prepared")
     assert (first.answer, second.answer) == ([A], None)
+
+
+@with_leader
+async def test_a_request_for_values_does_not_queue_again_after_its_lock_has_expired(leader: Leader) -> None:
+    leader.logged[A] = b"prepared"
+    slow = leader.join(b"slow", A, X)
+    await asyncio.sleep(HOLD_S_MAX + 2 * CHECK_S)
+    leader.logged.clear()
+    assert leader.join(b"next", A).answer == [A]
+    slow.ask(A, may_join=False)
+    assert (slow.answer, leader.locks.waiting) == ([], 0)
 
 
 @with_leader
