@@ -6,7 +6,7 @@ slow imports, even `ssl`: the caller supplies the class of the context.
 
 from __future__ import annotations
 
-from _ssl import PROTOCOL_TLS_CLIENT, VERIFY_X509_PARTIAL_CHAIN, PROTO_TLSv1_3
+from _ssl import PROTOCOL_TLS_CLIENT, VERIFY_X509_PARTIAL_CHAIN
 
 from raftkv.protocol.pem_files import BadTls, PemFile, PemSource, read_tls_files
 from raftkv.protocol.signal_errors import Suppress
@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from ssl import SSLError
 else:
     from _ssl import SSLError
+
+TLS_1_3 = 0x0304
+"""The protocol's own version number. `_ssl` has only a private name for it, which any Python release may change."""
 
 
 def new_client_context(
@@ -36,7 +39,7 @@ def new_context(
         raise BadTls("--tls-cert and --tls-key must be given together")
     cert, key, ca = read_tls_files(cert, key, ca)
     context = context_class(protocol)
-    context.minimum_version = PROTO_TLSv1_3  # type: ignore[assignment]
+    context.minimum_version = TLS_1_3  # type: ignore[assignment]
     # An intermediate CA in --tls-ca is trusted by itself: with its root, all that the root vouches for would come in.
     context.verify_flags |= VERIFY_X509_PARTIAL_CHAIN
     if cert is not None and key is not None:
