@@ -68,7 +68,7 @@ class Reply(NamedTuple):
     reason: str = ""
 
 
-class Place(Protocol):
+class PollState(Protocol):
     """Where a poll continues. Interim replies advance it, so each attempt reads it anew."""
 
     gid: int
@@ -125,9 +125,11 @@ class Polls:
     def in_flight(self) -> dict[Hashable, list[Any]]:
         return self._cluster.shared_polls
 
-    async def poll(self, place: Place, unlisted: list[Any], on_interim: Callable[[Reply], None] | None = None) -> Reply:
-        """Poll the group. With `on_interim`, accept interim replies; it must apply each to `place`."""
-        call, gid, own_flags = self.call(self.timeout_s), place.gid, self._flags
+    async def poll(
+        self, state: PollState, unlisted: list[Any], on_interim: Callable[[Reply], None] | None = None
+    ) -> Reply:
+        """Poll the group. With `on_interim`, accept interim replies; it must apply each to `state`."""
+        call, gid, own_flags = self.call(self.timeout_s), state.gid, self._flags
         if on_interim is not None:
             call.on_interim = lambda body: on_interim(_interim_reply(body))
             own_flags |= STREAMS
@@ -136,7 +138,7 @@ class Polls:
             wait_s = self.wait_s if call.last_error is None else 0.0  # a retry has no time left to wait
             call.wait_s = wait_s + TICK_SLACK_S
             flags = own_flags | FOLLOWER_OK if route.replicas is self._own.get(gid) else own_flags
-            return [_POLL, flags, self._prefix, int(wait_s * 1000), place.ticket, *place.cursor.to_wire(), unlisted]
+            return [_POLL, flags, self._prefix, int(wait_s * 1000), state.ticket, *state.cursor.to_wire(), unlisted]
 
         try:
             reply = await self._cluster.caller.ask(call, partial(self._group_route, gid), Verb.WATCH, attempt, _reply)
@@ -144,12 +146,12 @@ class Polls:
                 return reply
         except BadRequest:
             pass
-        return await self.poll_each(place, unlisted)
+        return await self.poll_each(state, unlisted)
 
-    async def poll_each(self, place: Place, unlisted: list[Any]) -> Reply:
+    async def poll_each(self, state: PollState, unlisted: list[Any]) -> Reply:
         """Poll the group's replicas in turn; each waits for changes only until its next tick. This needs no leader."""
-        body = [_POLL, self._flags, self._prefix, BRIEF_WAIT_MS, place.ticket, *place.cursor.to_wire(), unlisted]
-        return await self._ask_each(place.gid, body, _reply, lambda reply: reply.status != GONE) or Reply(GONE)
+        body = [_POLL, self._flags, self._prefix, BRIEF_WAIT_MS, state.ticket, *state.cursor.to_wire(), unlisted]
+        return await self._ask_each(state.gid, body, _reply, lambda reply: reply.status != GONE) or Reply(GONE)
 
     async def _group_route(self, gid: int, call: Call) -> Route:
         route = await self._cluster.router.group_route(call, gid)

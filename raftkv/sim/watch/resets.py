@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from raftkv.client.rpc.retry import Call, brief
 from raftkv.client.watch.cursors import Cursor
-from raftkv.client.watch.polls import Place, Polls, Reply
+from raftkv.client.watch.polls import Polls, PollState, Reply
 from raftkv.client.watch.stream import Watch, _Feed
 from raftkv.machines.group.history import ENTRY_POSITIONS, LARGE_BYTES_MIN
 from raftkv.protocol.errors import NotLeader
@@ -51,28 +51,30 @@ class ObservedPolls(Polls):
         self.calls.append(super().call(timeout_s))
         return self.calls[-1]
 
-    async def poll(self, place: Place, unlisted: list[Any], on_interim: Callable[[Reply], None] | None = None) -> Reply:
-        sent, cursor, probes = self._note(place), place.cursor, self.simulation.probes
+    async def poll(
+        self, state: PollState, unlisted: list[Any], on_interim: Callable[[Reply], None] | None = None
+    ) -> Reply:
+        sent, cursor, probes = self._note(state), state.cursor, self.simulation.probes
 
         def observed(reply: Reply) -> None:
             assert on_interim is not None
             probes.hit("watch got an interim reply")
             on_interim(reply)
 
-        reply = await super().poll(place, unlisted, None if on_interim is None else observed)
-        self.sent.setdefault((place.gid, place.cursor[:3]), sent)
-        if place.cursor != cursor and self.calls[sent.calls].tried:
+        reply = await super().poll(state, unlisted, None if on_interim is None else observed)
+        self.sent.setdefault((state.gid, state.cursor[:3]), sent)
+        if state.cursor != cursor and self.calls[sent.calls].tried:
             probes.hit("watch retried after an interim reply")
         return reply
 
-    async def poll_each(self, place: Place, unlisted: list[Any]) -> Reply:
-        self._note(place)
-        return await super().poll_each(place, unlisted)
+    async def poll_each(self, state: PollState, unlisted: list[Any]) -> Reply:
+        self._note(state)
+        return await super().poll_each(state, unlisted)
 
-    def _note(self, place: Place) -> Sent:
-        if isinstance(place, _Feed) and place._sleepers:
+    def _note(self, state: PollState) -> Sent:
+        if isinstance(state, _Feed) and state._sleepers:
             self.simulation.probes.hit("watch shared a poll")
-        sent = self.sent[place.gid, place.cursor[:3]] = Sent(len(self.calls), self.machines(place.gid))
+        sent = self.sent[state.gid, state.cursor[:3]] = Sent(len(self.calls), self.machines(state.gid))
         return sent
 
     async def _ask_each(
