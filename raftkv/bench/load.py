@@ -18,7 +18,9 @@ import sys
 import time
 from bisect import bisect
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from itertools import accumulate
 from math import floor
 from typing import Any
@@ -33,6 +35,7 @@ from raftkv.protocol.errors import Denied, NotAuthenticated, OutcomeUnknown, Raf
 REPORT_S = 0.2
 LAST_REQUESTS_S = 1.0
 """When the load is stopped early, requests in flight get so much time to end."""
+CONNECTS_AT_ONCE = 4
 LOADS_AT_ONCE_MIN = 16
 """So many keys are stored at a time by one process before the measurement, or as many as it has clients if that is
 more."""
@@ -71,6 +74,26 @@ class Load:
         self._measure_s = 0.0
 
     # ---- before
+
+    async def connect(self) -> None:
+        """Connect the clients to each group, a few clients at a time. An error is left for the measurement to report.
+
+        If hundreds of clients in one process began their TLS handshakes together, all of these would time out.
+        """
+        keys = self._world.key_of_each_group()
+        await self._few_at_a_time(lambda client: gather_ordered([client.kv.get(key) for key in keys], len(keys)))
+
+    async def connect_to_coordinators(self) -> None:
+        """Make each kind of request once per client, because a transaction may also need the coordinators."""
+        for _, operate in self._mix.values():
+            await self._few_at_a_time(partial(operate, self._world))
+
+    async def _few_at_a_time(self, request: Callable[[Client], Awaitable[object]]) -> None:
+        async def one(client: Client) -> None:
+            await request(client)
+
+        with suppress(RaftKVError, KeyMissing):
+            await gather_ordered((one(client) for client in self._clients), CONNECTS_AT_ONCE)
 
     async def load_keys(self) -> None:
         """Store this process's share of the keys. Skip those that have a value of the right size. Raise RaftKVError."""
@@ -189,7 +212,7 @@ async def work() -> None:
     clients = [Client(shared or plan.client(), number, plan.seed) for number in plan.clients_of(process)]
     load = Load(plan, world, clients, process, say)
     stop = asyncio.Event()
-    loading = loop.create_task(_prepare(load, assignment["preload"] and SCENARIOS[plan.scenario].loads))
+    loading = loop.create_task(_prepare(load, plan, assignment["preload"]))
     listening = loop.create_task(reader.readline())
     try:
         await asyncio.wait({loading, listening}, return_when=asyncio.FIRST_COMPLETED)
@@ -211,9 +234,14 @@ async def work() -> None:
         await asyncio.gather(*(kv.close() for kv in {client.kv for client in clients}))
 
 
-async def _prepare(load: Load, loads: bool) -> None:
-    if loads:
+async def _prepare(load: Load, plan: Plan, preload: bool) -> None:
+    scenario, has_tls = SCENARIOS[plan.scenario], plan.tls is not None
+    if has_tls:
+        await load.connect()
+    if preload and scenario.loads:
         await load.load_keys()
+    if has_tls and scenario.by_group:
+        await load.connect_to_coordinators()
     say({"ready": True})
 
 

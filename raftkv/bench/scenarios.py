@@ -112,6 +112,16 @@ class World:
 
     # ---- by group
 
+    def key_of_each_group(self) -> list[bytes]:
+        """Return one of the plan's keys for each group that has any."""
+        gids = len(set(self._owners))
+        by_gid: dict[int, bytes] = {}
+        for key in map(self.key, range(self.plan.keys)):
+            by_gid.setdefault(self._owners[shard_of(key, len(self._owners))], key)
+            if len(by_gid) == gids:
+                break
+        return list(by_gid.values())
+
     @cached_property
     def groups(self) -> list[list[bytes]]:
         """The keys of each group that the requests touch. Keys and groups are in ascending order."""

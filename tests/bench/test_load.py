@@ -14,13 +14,14 @@ from typing import Any, cast
 
 import pytest
 
-from raftkv.bench.load import Ending, Load, poisson
+from raftkv.bench.load import CONNECTS_AT_ONCE, Ending, Load, poisson
 from raftkv.bench.plan import BadPlan, Plan, Series, Tally, add_series
 from raftkv.bench.processes import Measured
 from raftkv.bench.report import Report
 from raftkv.bench.scenarios import Client, World
 from raftkv.client.kv import RaftKV, Value
 from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Busy, CommitUnknown, OutcomeUnknown, Timeout, TooLarge
 from tests.virtual import now, run_with_virtual_clock
 
@@ -328,3 +329,16 @@ def test_the_latest_keys_are_read_most_often() -> None:
     assert counts == sorted(counts, reverse=True)
     assert counts[0] > 1.5 * counts[1] > 1.5 * counts[2]
     assert set(drawn) == {world.key(number) for number in range(102)}
+
+
+def test_clients_connect_to_each_group_a_few_at_a_time() -> None:
+    async def elapsed_s(kv: MemoryKv) -> float:
+        load, _ = load_of(replace(PLAN, clients=10 * CONNECTS_AT_ONCE), kv)
+        began_s = now()
+        await load.connect()
+        return now() - began_s
+
+    keys = World(PLAN, OWNERS).key_of_each_group()
+    assert sorted(OWNERS[shard_of(key, len(OWNERS))] for key in keys) == [1, 2]
+    assert run_with_virtual_clock(elapsed_s(MemoryKv())) == pytest.approx(0.010)
+    assert run_with_virtual_clock(elapsed_s(MemoryKv(lambda: Timeout("no answer")))) == pytest.approx(0.001)
