@@ -34,12 +34,13 @@ from bench.compare.table import figures_tables, ratios_table
 
 WORKLOADS = ("put-get", "native", *native_systems.OPERATIONS, "txn", "scan", *sdk_systems.WATCH_OPERATIONS, "summary")
 SUMMARY = (
-    *(Cell(operation, 64, setup=setup) for setup in (Setup(), *VARIANTS) for operation in native_systems.OPERATIONS),
     Cell("txn", 1, 0),
     Cell("txn", 64, 0),
     Cell("txn", 64, 10),
     Cell("watch", 1000, watchers=1000),
+    *(Cell(operation, 64, setup=setup) for setup in (Setup(), *VARIANTS) for operation in native_systems.OPERATIONS),
 )
+"""The largest setup comes last, because the machine may be slower after writing it."""
 WARM_UP_S = 0.5
 FIRST_REQUESTS = 4
 """Of each connection, when nothing is known of the rate yet."""
@@ -151,47 +152,61 @@ def versions(names: Sequence[str]) -> dict[str, str]:
 
 def run(arguments: argparse.Namespace, chosen: Sequence[type[System]], keep: Callable[[dict[str, Any]], None]) -> None:
     """Measure; each complete round is kept. Raise CompareError."""
-    with (
-        tempfile.TemporaryDirectory(dir=arguments.data_dir, ignore_cleanup_errors=True) as name,
-        ExitStack() as stack,
-    ):
-        folder = Path(name)
-        report: dict[str, Any] = {
-            "date": date.today().isoformat(),
-            "processors": os.cpu_count(),
-            "load_average": round(os.getloadavg()[0], 2),
-            "sync": sync_times(folder)._asdict(),
-            "versions": versions([each.name for each in chosen]),
-            "packages": str(PACKAGES),
-            "compiled": any(PACKAGES.glob("raftkv/raft/*.so")),
-            "seconds": arguments.seconds,
-            "keys": arguments.keys,
-            "etcd_keys": arguments.etcd_keys,
-            "samples": [],
-        }
-        warn(report)
-        running: list[System] = []
-        for system in instances(arguments, chosen, folder):
-            stack.callback(system.stop)
-            system.start()
-            system.fill()
-            system.pause()
-            running.append(system)
-        measurement = Measurement(running, cells_of(arguments), arguments.seconds)
-        for number in range(1, arguments.rounds + 1):
-            report["samples"] += map(asdict, measurement.round(number))
-            keep(report)
+    with temporary_folder(arguments) as name:
+        sync = sync_times(Path(name))
+    report: dict[str, Any] = {
+        "date": date.today().isoformat(),
+        "processors": os.cpu_count(),
+        "load_average": round(os.getloadavg()[0], 2),
+        "sync": sync._asdict(),
+        "versions": versions([each.name for each in chosen]),
+        "packages": str(PACKAGES),
+        "compiled": any(PACKAGES.glob("raftkv/raft/*.so")),
+        "seconds": arguments.seconds,
+        "keys": arguments.keys,
+        "etcd_keys": arguments.etcd_keys,
+        "samples": [],
+    }
+    warn(report)
+    for cells in stages(cells_of(arguments)):
+        with temporary_folder(arguments) as name, ExitStack() as stack:
+            running: list[System] = []
+            for system in instances(arguments, chosen, cells, Path(name)):
+                stack.callback(system.stop)
+                system.start()
+                system.fill()
+                system.pause()
+                running.append(system)
+            measurement = Measurement(running, cells, arguments.seconds)
+            for number in range(1, arguments.rounds + 1):
+                report["samples"] += map(asdict, measurement.round(number))
+                keep(report)
 
 
-def instances(arguments: argparse.Namespace, chosen: Sequence[type[System]], folder: Path) -> Iterator[System]:
-    """Yield the systems to start, each with a new subfolder. Native puts and gets need a cluster for each setup."""
+def temporary_folder(arguments: argparse.Namespace) -> tempfile.TemporaryDirectory[str]:
+    return tempfile.TemporaryDirectory(dir=arguments.data_dir, ignore_cleanup_errors=True)
+
+
+def stages(cells: Sequence[Cell]) -> list[list[Cell]]:
+    """Group the cells that use the same clusters. Only one stage's clusters run at a time, to save memory."""
+    groups: dict[tuple[Setup | None, bool, bool], list[Cell]] = {}
+    for cell in cells:
+        key = cell.setup, cell.operation in SdkSystem.operations, cell.operation in sdk_systems.WATCH_OPERATIONS
+        groups.setdefault(key, []).append(cell)
+    return list(groups.values())
+
+
+def instances(
+    arguments: argparse.Namespace, chosen: Sequence[type[System]], stage: Sequence[Cell], folder: Path
+) -> Iterator[System]:
+    """Yield the systems to start for a stage, each with a new subfolder."""
     for kind in chosen:
-        if issubclass(kind, NativeSystem):
-            for setup in dict.fromkeys(cell.setup for cell in cells_of(arguments) if cell.setup is not None):
-                yield kind(Path(tempfile.mkdtemp(prefix=kind.__name__, dir=folder)), setup)
-        else:
-            keys = arguments.etcd_keys if kind is Etcd else arguments.keys
-            yield kind(Path(tempfile.mkdtemp(prefix=kind.__name__, dir=folder)), keys)
+        if any(cell.operation in kind.operations for cell in stage):
+            subfolder = Path(tempfile.mkdtemp(prefix=kind.__name__, dir=folder))
+            if issubclass(kind, NativeSystem):
+                yield kind(subfolder, stage[0].setup or Setup())
+            else:
+                yield kind(subfolder, arguments.etcd_keys if kind is Etcd else arguments.keys)
 
 
 def warn(report: dict[str, Any]) -> None:
@@ -361,7 +376,7 @@ def compare_clients(arguments: argparse.Namespace) -> None:
         raise CompareError("the clients workload does not support --chart, --from or --output")
     if missing := [program for program in ("etcd", "etcdctl", "redis-server") if shutil.which(program) is None]:
         raise CompareError(f"{missing[0]} not found; on Debian: apt-get install etcd-server etcd-client redis-server")
-    with tempfile.TemporaryDirectory(dir=arguments.data_dir, ignore_cleanup_errors=True) as name:
+    with temporary_folder(arguments) as name:
         rounds = clients.rounds(Path(name), arguments.installed, arguments.before, arguments.seconds, arguments.keys)
         with closing(rounds):
             print("\n".join(clients.table(list(islice(rounds, arguments.rounds)))))

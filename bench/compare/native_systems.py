@@ -40,9 +40,6 @@ class NativeSystem(SdkSystem):
     @abstractmethod
     def __init__(self, folder: Path, setup: Setup) -> None: ...
 
-    def runs(self, cell: Cell) -> bool:
-        return cell.setup == self.setup
-
     def fill(self) -> None:
         self.store_keys(self.settle())
         wait_idle(self.pids, LOAD_TIMEOUT_S)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.compare.__main__ import SUMMARY, cells_of, instances, parsed, samples_of, systems_of
+from bench.compare.__main__ import SUMMARY, cells_of, instances, parsed, samples_of, stages, systems_of
 from bench.compare.measurements import VARIANTS, Cell, CompareError, Sample, Setup
 from bench.compare.native_systems import EtcdNative, RaftKVNative, shuffled_pairs
 from bench.compare.sdk_loads import Login, etcd_flags, plan_of
@@ -49,10 +49,13 @@ def test_every_summary_cell_has_a_target() -> None:
 @needs_openssl
 def test_each_cell_runs_on_one_cluster_of_each_system(tmp_path: Path) -> None:
     arguments = parsed(["--workloads", "summary,native", "--shared"])
-    systems = list(instances(arguments, systems_of(arguments), tmp_path))
-    assert len({system.folder for system in systems}) == len(systems)
-    for cell in cells_of(arguments):
-        assert [system.name for system in systems if system.runs(cell)] == ["raftkv", "etcd"]
+    grouped = stages(cells_of(arguments))
+    assert [len(stage) for stage in grouped] == [3, 1, 2, 2, 2, 2, 2]
+    for stage in grouped:
+        systems = list(instances(arguments, systems_of(arguments), stage, tmp_path))
+        assert [system.name for system in systems] == ["raftkv", "etcd"]
+        for cell in stage:
+            assert all(system.runs(cell) and getattr(system, "setup", None) == cell.setup for system in systems)
 
 
 def test_both_loads_get_the_same_setup(tmp_path: Path) -> None:
