@@ -200,7 +200,8 @@ def _attempt(
     first.gid = owners[first.shard]
     group = dict(groups)[first.gid], "shardkv", first.gid, controller.cluster_id
     if first.name == "get":
-        if link := dials(*group, first.request(config_num)).answering():
+        flags = 0 if settings["ssl"] is None else direct.FOLLOWER_OK  # a redirect would cost another TLS handshake
+        if link := dials(*group, first.request(config_num, flags)).answering():
             first.address, first.reply = link.address, link.reply
         return first.success()
     op, _, _, _ = COMMANDS[first.name]

@@ -44,7 +44,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol import errors, levels
 from raftkv.protocol.bare_tls import bare_client_context, complete
 from raftkv.protocol.limits import KEY_BYTES_MAX
-from raftkv.protocol.messages import Verb, encode_refused
+from raftkv.protocol.messages import FOLLOWER_OK, READ_FLAGS, Verb, encode_refused
 from raftkv.protocol.tls import client_context, server_context
 from raftkv.protocol.transport.connection import Server
 from tests.cli.clusters import clean_environment
@@ -453,6 +453,25 @@ def test_a_retry_with_tls_reads_no_file_again(authority: Authority) -> None:
             served.cluster.groups[gid][0].rules.append(once)
         assert kv(served, "append", "k", "v", *files.options) == (0, b"OK\n", "")
         assert served.cluster.data[b"k"][0] == b"v" and not Path(files.key).exists()
+
+
+def test_a_get_with_tls_accepts_a_follower_to_save_a_handshake(authority: Authority) -> None:
+    def follower_read(asked: Asked) -> bool:
+        if asked.body[READ_FLAGS] & FOLLOWER_OK:
+            served.cluster.leaders[asked.server.hello.gid].answer(asked)
+            return True
+        return False
+
+    no_hedging = f"from raftkv.client import hedging\nhedging.TLS_HEDGE_AFTER_S = {HANG_S}\n"
+    files = authority.issue("node")
+    with served_with(server_context(*files)) as served:
+        served.cluster.data[b"k"] = (b"v", 1)
+        for gid in served.cluster.gids:
+            served.cluster.everywhere(gid, on_verb(Verb.READ, follower_read))
+        start_at_follower = f"os.getpid = lambda: 4\n{no_hedging}{NO_FALLBACK}"
+        assert kv(served, "get", "k", *files.options, before=start_at_follower) == (0, b"v\n", "")
+        dialed = [each for group in served.cluster.groups.values() for each in group if each.hellos]
+        assert len(dialed) == 1 and dialed[0] not in served.cluster.leaders.values()
 
 
 def test_both_paths_have_the_same_tls_settings(authority: Authority) -> None:

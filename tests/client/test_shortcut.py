@@ -543,7 +543,7 @@ def test_an_asyncio_client_in_a_second_loop(served: Served) -> None:
 
 
 def test_the_constants_equal_those_of_the_protocol() -> None:
-    for name in ("KIND_HELLO", "KIND_HELLO_REPLY", "KIND_REFUSED", "KIND_REQUEST", "KIND_REPLY"):
+    for name in ("KIND_HELLO", "KIND_HELLO_REPLY", "KIND_REFUSED", "KIND_REQUEST", "KIND_REPLY", "FOLLOWER_OK"):
         assert getattr(direct, name) == getattr(messages, name)
     assert (direct.WRITE, direct.READ, direct.CONFIG, direct.GET) == (Verb.WRITE, Verb.READ, Verb.CONFIG, ReadOp.GET)
     assert (errors.NotLeader.code, errors.Unavailable.code) == (direct.NOT_LEADER, direct.UNAVAILABLE)
