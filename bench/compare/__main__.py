@@ -12,6 +12,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import asdict
@@ -40,7 +41,7 @@ SUMMARY = (
     Cell("watch", 1000, watchers=1000),
     *(Cell(operation, 64, setup=setup) for setup in (Setup(), *VARIANTS) for operation in native_systems.OPERATIONS),
 )
-"""The largest setup comes last, because the machine may be slower after writing it."""
+"""The largest setup comes last, because the machine may be slower after its data has been loaded."""
 WARM_UP_S = 0.5
 FIRST_REQUESTS = 4
 """Of each connection, when nothing is known of the rate yet."""
@@ -220,7 +221,8 @@ def warn(report: dict[str, Any]) -> None:
 def show(report: dict[str, Any]) -> None:
     """The tables."""
     samples = samples_of(report)
-    rounds = max((sample.round for sample in samples), default=0)
+    by_cell = Counter((sample.system, sample.operation, sample.clients) for sample in samples)
+    rounds = min(by_cell.values(), default=0)
     programs = ", ".join(f"{name} {number}" for name, number in report["versions"].items())
     print(
         f"{report['date']}, {report['processors']} processors, load {report['load_average']} at the start, 4 kB are "

@@ -3,8 +3,8 @@
     python -m raftkv.bench.load     (internal; started by `processes`)
 
 It reads two JSON lines from standard input: its assignment, then the start signal for all processes. It stops at the
-end of standard input. It writes JSON lines to standard output: `loaded` (keys so far), `ready`, `second`, `end`,
-`failed`.
+end of standard input. It writes JSON lines to standard output: `connected` (a client's number), `loaded` (keys so far),
+`ready`, `second`, `end`, `failed`.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ REPORT_S = 0.2
 LAST_REQUESTS_S = 1.0
 """When the load is stopped early, requests in flight get so much time to end."""
 CONNECTS_AT_ONCE = 4
+"""How many clients connect at a time. Hundreds of concurrent TLS handshakes would saturate the process and time out."""
 LOADS_AT_ONCE_MIN = 16
 """So many keys are stored at a time by one process before the measurement, or as many as it has clients if that is
 more."""
@@ -75,25 +76,28 @@ class Load:
 
     # ---- before
 
-    async def connect(self) -> None:
-        """Connect the clients to each group, a few clients at a time. An error is left for the measurement to report.
-
-        If hundreds of clients in one process began their TLS handshakes together, all of these would time out.
-        """
+    async def connect(self) -> bool:
+        """Connect the clients to each group. Return False after an error, which the measurement will report."""
         keys = self._world.key_of_each_group()
-        await self._few_at_a_time(lambda client: gather_ordered([client.kv.get(key) for key in keys], len(keys)))
+        return await self._few_at_a_time(lambda client: gather_ordered(map(client.kv.get, keys), len(keys)))
 
     async def connect_to_coordinators(self) -> None:
         """Make each kind of request once per client, because a transaction may also need the coordinators."""
         for _, operate in self._mix.values():
-            await self._few_at_a_time(partial(operate, self._world))
+            if not await self._few_at_a_time(partial(operate, self._world)):
+                return
 
-    async def _few_at_a_time(self, request: Callable[[Client], Awaitable[object]]) -> None:
+    async def _few_at_a_time(self, request: Callable[[Client], Awaitable[object]]) -> bool:
         async def one(client: Client) -> None:
-            await request(client)
+            with suppress(KeyMissing):  # another process may still be storing its keys
+                await request(client)
+            self._say({"connected": client.number})
 
-        with suppress(RaftKVError, KeyMissing):
-            await gather_ordered((one(client) for client in self._clients), CONNECTS_AT_ONCE)
+        try:
+            await gather_ordered(map(one, self._clients), CONNECTS_AT_ONCE)
+        except RaftKVError:
+            return False
+        return True
 
     async def load_keys(self) -> None:
         """Store this process's share of the keys. Skip those that have a value of the right size. Raise RaftKVError."""
@@ -235,12 +239,11 @@ async def work() -> None:
 
 
 async def _prepare(load: Load, plan: Plan, preload: bool) -> None:
-    scenario, has_tls = SCENARIOS[plan.scenario], plan.tls is not None
-    if has_tls:
-        await load.connect()
+    scenario = SCENARIOS[plan.scenario]
+    has_connected = plan.tls is not None and await load.connect()
     if preload and scenario.loads:
         await load.load_keys()
-    if has_tls and scenario.by_group:
+    if has_connected and scenario.by_group:
         await load.connect_to_coordinators()
     say({"ready": True})
 

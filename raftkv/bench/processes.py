@@ -77,6 +77,7 @@ class Run:
         self._show = show
         self._series: Series = {}
         self._ending = Ending()
+        self._connected: set[int] = set()
         self._loaded: dict[int, int] = {}
         self._children: list[Process] = []
         self._stopped = False
@@ -171,8 +172,12 @@ class Run:
 
     async def _until_ready(self, process: int, child: Process) -> None:
         while "ready" not in (message := await self._hear(process, child)):
-            self._loaded[process] = message["loaded"]
-            self._show("loading keys", sum(self._loaded.values()), self._plan.keys, "")
+            if "connected" in message:
+                self._connected.add(message["connected"])
+                self._show("connecting", len(self._connected), self._plan.clients, "")
+            else:
+                self._loaded[process] = message["loaded"]
+                self._show("loading keys", sum(self._loaded.values()), self._plan.keys, "")
 
     async def _until_end(self, process: int, child: Process) -> None:
         while "end" not in (message := await self._hear(process, child)):

@@ -113,7 +113,9 @@ class World:
     # ---- by group
 
     def key_of_each_group(self) -> list[bytes]:
-        """Return one of the plan's keys for each group that has any."""
+        """Return one of the plan's keys for each group that the requests touch."""
+        if SCENARIOS[self.plan.scenario].by_group:
+            return [keys[0] for keys in self.groups]
         gids = len(set(self._owners))
         by_gid: dict[int, bytes] = {}
         for key in map(self.key, range(self.plan.keys)):

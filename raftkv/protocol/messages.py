@@ -119,6 +119,7 @@ if TYPE_CHECKING:
     from raftkv.protocol.credentials import Credentials
 
 __all__ = [
+    "ALREADY_QUEUED",
     "COUNT_ONLY",
     "FOLLOWER_OK",
     "GET_KEY",
@@ -235,7 +236,7 @@ TRACED = 64
 PINNED = 128
 """The flag of a READ of a snapshot, whose token follows the other fields. Sent from cluster version 3."""
 ALREADY_QUEUED = 256
-"""The flag of a QUEUE that must not join the queues, because its client now waits at a later group."""
+"""The flag of a QUEUE request that must not add a waiter, because its client now waits at a later group."""
 
 COUNT_ONLY = 1
 REVERSE = 2

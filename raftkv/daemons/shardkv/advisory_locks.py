@@ -97,7 +97,7 @@ class AdvisoryLocks:
         The client then asks again, and keeps its position.
 
         A request with remote keys doesn't wait for a logged lock, but gets no values instead. Its client then requests
-        them without the remote keys, while it waits at the next group. That request may not join the queues again if
+        them without the remote keys, while it waits at the next group. That request must not rejoin the queues if
         the lock has expired, because waiting at an earlier group could deadlock.
         """
         local_keys = list(takewhile(self._is_served, keys))
