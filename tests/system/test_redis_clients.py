@@ -153,7 +153,7 @@ def in_threads(count: int, work: Callable[[int], None]) -> None:
         thread.start()
     for thread in threads:
         thread.join(HANG_S)
-    assert not failures, failures
+    assert not failures, [str(failure) for failure in failures]
 
 
 def test_many_increment_one_counter_through_all_nodes(shared_cluster: Cluster, ports: list[int]) -> None:
