@@ -40,7 +40,7 @@ def test_every_command_is_one(page: str) -> None:
 
 def test_the_commands_of_the_pages_are_found() -> None:
     """Or the test before would pass for want of them."""
-    assert len(list(commands_in("docs/operations.md"))) > 50
+    assert sum(len(list(commands_in(page))) for page in PAGES if page != "docs/commands.md") > 200
     assert ["raftkv", "health", "--listen", "10.0.0.1:7100"] in list(commands_in("docs/operations.md"))
 
 
@@ -78,24 +78,24 @@ def _parse(words: list[str]) -> None:
 
 
 def test_every_exit_code_is_explained() -> None:
-    section = read("docs/shell.md").split("\n## Exit codes\n")[1].split("\n## ")[0]
+    section = read("docs/scripts.md").split("\n## Exit codes\n")[1].split("\n## ")[0]
     assert {int(code) for code in re.findall(r"^\| (\d+) \|", section, re.MULTILINE)} == set(ExitCode)
     ended = {
-        int(code) for block in blocks("docs/shell.md", "console") for code in re.findall(r"^(\d)$", block.text, re.M)
+        int(code) for block in blocks("docs/scripts.md", "console") for code in re.findall(r"^(\d)$", block.text, re.M)
     }
     assert ended >= {0, 1, 2, 4, 6, 7}
 
 
 def test_every_alert_has_something_to_do() -> None:
     alerts = re.findall(r"- alert: (\w+)", read("compose/alerts.yml"))
-    section = read("docs/operations.md").split("\n## Metrics and alerts\n")[1].split("\n## ")[0]
+    section = read("docs/monitoring.md").split("\n## Metrics and alerts\n")[1].split("\n## ")[0]
     section += read("docs/metrics.md").split("\n### Alerts for nodes\n")[1].split("\n## ")[0]
     assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == alerts
 
 
 @pytest.mark.parametrize(
     ("page", "heading", "historical"),
-    [("docs/operations.md", "Troubleshooting", {"has format 2"}), ("docs/nodes.md", "Repair", set())],
+    [("docs/troubleshooting.md", "Troubleshooting", {"has format 2"}), ("docs/nodes.md", "Repair", set())],
 )
 def test_quoted_messages_are_in_the_source(page: str, heading: str, historical: set[str]) -> None:
     section = read(page).split(f"\n## {heading}\n")[1].split("\n## ")[0]

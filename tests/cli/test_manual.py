@@ -75,20 +75,16 @@ def home(tmp_path: Path) -> Iterator[Home]:
 
 
 @pytest.mark.parametrize(
-    ("page", "headings"),
+    "pages",
     [
-        ("docs/shell.md", ()),
-        pytest.param("docs/redis.md", (), marks=pytest.mark.long),
-        pytest.param(
-            "docs/operations.md", ("Start on one machine", "Add, remove and move groups"), marks=pytest.mark.long
-        ),
+        "shell scripts import watch locks",
+        "redis",
+        "operations groups",
     ],
 )
-def test_the_commands_print_what_the_page_shows(home: Home, page: str, headings: tuple[str, ...]) -> None:
-    """Those of the containers are in tests/docker/test_tutorial.py."""
-    chosen = [
-        step for block in blocks(page, "console") if not headings or block.heading in headings for step in steps(block)
-    ]
+def test_the_commands_print_what_the_pages_show(home: Home, pages: str) -> None:
+    """The pages run in order on one cluster. Those of the containers are in tests/docker/test_tutorial.py."""
+    chosen = [step for page in pages.split() for block in blocks(f"docs/{page}.md", "console") for step in steps(block)]
     assert len(chosen) >= 4
     if "local up" not in chosen[0][0]:
         home.run(f"raftkv local up {' '.join(SMALL)}")
@@ -130,7 +126,7 @@ def _answer(shell: Terminal, line: str, prompt: str) -> str:
     return "".join(f"{shown}\n" for shown in lines[typed + 1 : -1])
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/python.md", "docs/watch.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/python.md", "docs/watch.md", "docs/locks.md"])
 def test_the_programs_print_what_their_comments_say(shared_cluster: Cluster, page: str, monkeypatch) -> None:
     monkeypatch.setenv("RAFTKV_CONTROLLERS", shared_cluster.addresses)
     monkeypatch.setenv("RAFTKV_CONFIG", "")

@@ -193,7 +193,7 @@ class Operator:
 
 
 def upgrade(operator):
-    """docs/operations.md, "Upgrades"."""
+    """docs/releases.md, "Upgrades"."""
     cluster = operator.cluster
     operator.wait_until_healthy(OLD)
     with operator.step("rolling upgrade"):
@@ -209,7 +209,7 @@ def upgrade(operator):
         operator.restart([leader])
     with operator.step("raftkv-ctl upgrade"):
         assert {daemon.status()["level"] for daemon in cluster.processes} == {1}
-        [screen] = manual.blocks("docs/operations.md", "text", "Upgrades")
+        [screen] = manual.blocks("docs/releases.md", "text", "Upgrades")
         for command, shown in manual.steps(screen):
             last = " ".join(shown.rpartition("…")[2].split())  # the manual shows a terminal, and this is a pipe
             expected = last.replace(f"from cluster version {PRESENT.highest - 1} ", "from level 1 ")
