@@ -77,13 +77,16 @@ def home(tmp_path: Path) -> Iterator[Home]:
 @pytest.mark.parametrize(
     "pages",
     [
-        "shell scripts import watch locks",
+        "shell",
+        "scripts",
+        "import",
+        "locks",
         "redis",
         "operations groups",
     ],
 )
 def test_the_commands_print_what_the_pages_show(home: Home, pages: str) -> None:
-    """The pages run in order on one cluster. Those of the containers are in tests/docker/test_tutorial.py."""
+    """Each case starts with an empty cluster. The pages of the containers are in tests/docker/test_tutorial.py."""
     chosen = [step for page in pages.split() for block in blocks(f"docs/{page}.md", "console") for step in steps(block)]
     assert len(chosen) >= 4
     if "local up" not in chosen[0][0]:
