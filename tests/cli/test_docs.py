@@ -87,15 +87,16 @@ def test_every_exit_code_is_explained() -> None:
 
 
 def test_every_alert_has_something_to_do() -> None:
-    alerts = re.findall(r"- alert: (\w+)", read("compose/alerts.yml"))
+    _, *rules = read("compose/alerts.yml").split("- alert: ")
+    assert [rule for rule in rules if ' action: "' not in rule] == []
+    alerts = [rule.split()[0] for rule in rules]
     section = read("docs/monitoring.md").split("\n## Metrics and alerts\n")[1].split("\n## ")[0]
-    section += read("docs/metrics.md").split("\n### Alerts for nodes\n")[1].split("\n## ")[0]
     assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == alerts
 
 
 @pytest.mark.parametrize(
     ("page", "heading", "historical"),
-    [("docs/troubleshooting.md", "Troubleshooting", {"has format 2"}), ("docs/nodes.md", "Repair", set())],
+    [("docs/troubleshooting.md", "Errors", {"has format 2"}), ("docs/nodes.md", "Repair", set())],
 )
 def test_quoted_messages_are_in_the_source(page: str, heading: str, historical: set[str]) -> None:
     section = read(page).split(f"\n## {heading}\n")[1].split("\n## ")[0]
