@@ -22,6 +22,7 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import GroupExists, RaftKVError
 from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
 from raftkv.sim.auth.credentials import SeededKey
 from raftkv.sim.auth.workload import AuthWorkload
 from raftkv.sim.disk import DiskProfile
@@ -234,11 +235,9 @@ class Cluster:
             snapshot_bytes=int(draw(rng, plan.snapshot_kib) * 1024),
             wal_segment_bytes=int(draw(rng, plan.wal_segment_kib)) * 1024,
             move_bytes_per_s=int(draw(self.world.rng("move rate"), plan.move_kib_per_s)) * 1024,
+            watch_history_bytes=self._draw_history_bytes(),
             cluster_key=self.key,
         )
-        if scenario.watch.watchers:
-            history_bytes = round(draw(self.world.rng("history"), scenario.watch.history_bytes))
-            common = dataclasses.replace(common, watch_history_bytes=history_bytes)
         level = plan.level if self.world.rng("level").random() < plan.level_share else PRESENT.highest
         for group in self.groups:
             for number, address in group.addresses.items():
@@ -272,6 +271,10 @@ class Cluster:
                 process.beside_next = True
                 process.is_next = process is not self.daemons[0] and rng.random() < plan.next_release
 
+    def _draw_history_bytes(self) -> int:
+        plan = self.scenario.watch
+        return round(draw(self.world.rng("history"), plan.history_bytes)) if plan.watchers else WATCH_HISTORY_BYTES_DEFAULT
+
     @property
     def all_hosts(self) -> list[str]:
         return [process.host for process in self.daemons] + [process.host for process in self.workload.processes]
@@ -295,7 +298,11 @@ class Cluster:
 
     def gateways(self) -> list[str]:
         """Return the hosts whose daemons may serve Redis clients."""
-        return [process.host for group in self.serving_groups for process in group.processes]
+        return [process.host for process in self.shardkvs()]
+
+    def shardkvs(self) -> list[DaemonProcess]:
+        """Return the daemons of all groups that may serve shards."""
+        return [process for group in self.serving_groups for process in group.processes]
 
     def group_of(self, process: DaemonProcess) -> Group:
         return self._group_of[process]

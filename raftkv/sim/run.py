@@ -88,7 +88,7 @@ def run_seed(
 ) -> Report:
     """Run a seed of a scenario. `judge` checks its history; `prepare` may change the cluster before it starts."""
     began, began_cpu = time.perf_counter(), time.process_time()
-    probes = Probes()
+    scenario, probes = scenario.of_seed(seed), Probes()
     report = Report(seed, scenario.name)
     with _no_collections(), listening(probes, show):
         cluster = (NodeCluster if scenario.has_nodes else Cluster)(str(seed), scenario, probes)

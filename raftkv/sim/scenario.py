@@ -287,6 +287,8 @@ class Scenario:
 
     The safety phase lasts `virtual_seconds`, and up to twice as long if there weren't `operations_min` operations and
     `faults_min` faults by then. Then all faults end, and the cluster must be well again within `liveness_seconds`.
+
+    A file may name an `alternate` scenario, which runs instead for the seeds 3, 7, 11 and so on.
     """
 
     name: str = "calm"
@@ -309,13 +311,18 @@ class Scenario:
     network: NetworkPlan = field(default_factory=NetworkPlan)
     disk: DiskPlan = field(default_factory=DiskPlan)
     nemesis: NemesisPlan = field(default_factory=NemesisPlan)
+    alternate: Scenario | None = None
 
     @property
     def has_nodes(self) -> bool:
         return self.nodes.machines[1] > 0
 
     def with_seconds(self, virtual_seconds: float) -> Scenario:
-        return dataclasses.replace(self, virtual_seconds=virtual_seconds)
+        alternate = None if self.alternate is None else self.alternate.with_seconds(virtual_seconds)
+        return dataclasses.replace(self, virtual_seconds=virtual_seconds, alternate=alternate)
+
+    def of_seed(self, seed: int) -> Scenario:
+        return self.alternate if self.alternate is not None and seed % 4 == 3 else self
 
 
 def load(name_or_path: str) -> Scenario:
@@ -341,7 +348,10 @@ def parse(document: dict[str, Any], name: str) -> Scenario:
     """Make a scenario of a TOML document. Raises ScenarioError for unknown names and for values of a wrong kind."""
     document = {"name": name, **document}
     document.pop("description", None)
-    scenario = _fill(Scenario(), document, name)
+    alternate = document.pop("alternate", None)
+    if alternate is not None and alternate not in names():
+        raise ScenarioError(f"{name}.alternate must be one of the built-in scenarios: {', '.join(names())}")
+    scenario = _fill(Scenario(alternate=None if alternate is None else load(alternate)), document, name)
     cluster = scenario.cluster
     if min(cluster.controllers, cluster.replicas, cluster.shards) < 1 or min(cluster.groups, cluster.coordinators) < 0:
         raise ScenarioError(f"{name}: a cluster needs at least one controller, replica and shard")

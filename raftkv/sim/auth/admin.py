@@ -32,6 +32,8 @@ WORKER = "worker"
 WORKER_PREFIXES = ("a", "k", "l", "b", "r")
 MORE_PREFIXES = ("e", "h", "m", "n", "s", "w/", "z", "{job")
 """Those of expiring keys, counters, watched keys and collections."""
+RANGE_PREFIXES = ("p/", "t", "u/")
+"""Those of `prefix_workload.py` and `range_workload.py`, beside the rooms."""
 PERMISSIONS = ("read", "write", "monitor")
 DENIED = (("write",), ("read", "write"), ("monitor",), PERMISSIONS)
 RETRY_S = 0.1
@@ -78,6 +80,8 @@ class Admin:
         permissions = [("write", prefix) for prefix in WORKER_PREFIXES]
         if cluster.watch or cluster.queues:
             permissions += [("read", ""), ("script", ""), *(("write", prefix) for prefix in MORE_PREFIXES)]
+        if cluster.scenario.prefixes.users or cluster.scenario.transactions.range_users:
+            permissions += [("write", prefix) for prefix in RANGE_PREFIXES]
         grants = [_until_done(partial(client.allow, WORKER, *permission)) for permission in permissions]
         num = max(change.table for change in await asyncio.gather(*grants))
         cluster.workload.login = Password(WORKER, worker.secret)

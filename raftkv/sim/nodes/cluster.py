@@ -12,14 +12,14 @@ from raftkv.daemons.options import HEARTBEAT_MS_MAX, HEARTBEATS_PER_TIMEOUT_MIN,
 from raftkv.protocol.node_messages import Duties, Fault
 from raftkv.protocol.node_records import CONTROLLER, COORDINATOR, SHARDKV, GroupState
 from raftkv.sim.auth.credentials import SeededKey
-from raftkv.sim.cluster import PORT, Cluster, Group
+from raftkv.sim.cluster import PORT, Cluster, Group, redis_address
 from raftkv.sim.nodes import convergence
 from raftkv.sim.nodes.census import Census
 from raftkv.sim.nodes.invariants import PlacementInvariants
 from raftkv.sim.nodes.machine import DATA_DIR, ChildProcess, Machine
 from raftkv.sim.nodes.operator import Operator
 from raftkv.sim.probes import Probes
-from raftkv.sim.process import Process
+from raftkv.sim.process import DaemonProcess, Process
 from raftkv.sim.scenario import Scenario, draw
 from raftkv.storage.errors import DirectoryInUse
 
@@ -67,6 +67,7 @@ class NodeCluster(Cluster):
             snapshot_entries=max(1, int(draw(rng, plan.snapshot_entries))),
             snapshot_bytes=int(draw(rng, plan.snapshot_kib) * 1024),
             wal_segment_bytes=int(draw(rng, plan.wal_segment_kib)) * 1024,
+            watch_history_bytes=self._draw_history_bytes(),
             move_bytes_per_s=int(draw(rng, plan.move_kib_per_s) * 1024),
             election_timeout_ms=timeout_ms,
             heartbeat_interval_ms=min(HEARTBEAT_MS_MAX, timeout_ms // HEARTBEATS_PER_TIMEOUT_MIN),
@@ -79,6 +80,8 @@ class NodeCluster(Cluster):
         address = address or f"{name}:{PORT}"
         join = tuple(dict.fromkeys((*self.controllers, *(self.present_controllers() if self.joined else ()))))
         shared = replace(self._shared, listen=address, peers={0: address}, zone=zone or None, cluster_key=self.key)
+        if self.scenario.workload.redis:
+            shared = replace(shared, redis_listen=redis_address(address))
         self.machines.append(Machine(self, f"machine {name}", NodeOptions(shared, join)))
         return self.machines[-1]
 
@@ -88,6 +91,12 @@ class NodeCluster(Cluster):
 
     def present_controllers(self) -> list[str]:
         return [machine.address for machine in self.machines]
+
+    def shardkvs(self) -> list[DaemonProcess]:
+        return [child for child in self.children if child.group.role == SHARDKV]
+
+    def gateways(self) -> list[str]:
+        return [machine.host for machine in self.machines]
 
     def say(self, text: str) -> None:
         self.events.append((self.world.scheduler.now, text))
@@ -105,6 +114,8 @@ class NodeCluster(Cluster):
         for machine in self.machines:
             if machine.node is not None:
                 machine.volume.create_file(FOREIGN_FILE)
+        if self.scenario.backups.every_s[1]:
+            self._start_backups()
         for number in range(len(self.workload.processes)):
             self.workload.start(number)
 

@@ -6,6 +6,8 @@ a script must end with whatever undoes it. It asks `healed` before a later step 
 
 from __future__ import annotations
 
+import math
+
 from raftkv.sim.nemesis.nemesis import Nemesis
 from raftkv.sim.nodes import ambushes
 from raftkv.sim.nodes.cluster import NodeCluster
@@ -31,6 +33,7 @@ class MachineNemesis(Nemesis):
         self.counts[name] = self.counts.get(name, 0) + 1
         self._number += 1
         self.active[self._number] = (name, lambda: _finish(script))
+        self.troubled[self._number] = self._scheduler.now, math.inf
         self._wait(self._number, script, wait, self._scheduler.now)
         return True
 

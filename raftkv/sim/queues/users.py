@@ -412,7 +412,7 @@ def _marks_era(cluster: Cluster, key: bytes) -> tuple[int, int] | None:
 
 
 def _machines(cluster: Cluster) -> list[KvMachine]:
-    machines = [replica.machine for group in cluster.serving_groups for replica in group.replicas]
+    machines = [replica.machine for process in cluster.shardkvs() if (replica := process.replica) is not None]
     return [machine for machine in machines if isinstance(machine, KvMachine)]
 
 

@@ -9,6 +9,7 @@ The invariant CommittedMatchesAcknowledged: each acknowledged write is among the
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
@@ -102,7 +103,7 @@ class Acknowledged(NamedTuple):
 class Oracle:
     def __init__(self, cluster: Cluster, selections: Iterable[Selection]) -> None:
         self.shards = cluster.scenario.cluster.shards
-        self.groups = {group.gid: GroupLog() for group in cluster.serving_groups}
+        self.groups: dict[int, GroupLog] = defaultdict(GroupLog)
         self.commits: dict[Selection, list[list[Commit]]] = {
             selection: [[] for _ in range(self.shards)] for selection in selections
         }

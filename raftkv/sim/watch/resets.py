@@ -89,8 +89,8 @@ class ObservedPolls(Polls):
         router = self._cluster.router
         known = router._groups.get(gid) or router._departed.get(gid)
         found = {}
-        for process in self.simulation.groups[gid].processes:
-            replica = process.replica if process.running else None
+        for process in self.simulation.shardkvs():
+            replica = process.replica if process.running and process.options.gid == gid else None
             if replica is not None and (known is None or process.options.address in known.addresses):
                 assert isinstance(replica.machine, ObservedKvMachine)
                 found[process] = replica.machine, replica.machine.loads
