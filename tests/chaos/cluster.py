@@ -247,9 +247,9 @@ class ChaosCluster:
     def operator(self, timeout_s: float) -> Controllers:
         return Controllers(self.controller_addresses, timeout_s=timeout_s, cluster_key=self.key)
 
-    async def type(self, *words: str) -> tuple[int, str]:
-        """Run raftkv-ctl; its exit status, and all that it prints."""
-        command = [sys.executable, "-m", "raftkv", "ctl", "--controllers", ",".join(self.controller_addresses)]
+    async def type(self, *words: str, program: str = "ctl") -> tuple[int, str]:
+        """Run raftkv-ctl or raftkv-kv. Return its exit status, and all that it prints."""
+        command = [sys.executable, "-m", "raftkv", program, "--controllers", ",".join(self.controller_addresses)]
         process = await asyncio.create_subprocess_exec(
             *command,
             *self._key_options,

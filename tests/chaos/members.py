@@ -39,7 +39,7 @@ async def change_members(nemesis: Nemesis) -> None:
     await asyncio.sleep(FIRST_S)
     await _elect(nemesis)
     for daemon in cluster.daemons:
-        await nemesis.do(f"replace {cluster.place_of(daemon)}", _replace(nemesis.scene, daemon))
+        await nemesis.do(f"replace {cluster.place_of(daemon)}", replace_in_place(nemesis.scene, daemon))
     served = [gid for gid in cluster.groups if gid]
     for gid in served:
         await nemesis.do(f"{LOST} {_name(nemesis, gid)}", _lose(nemesis, gid))
@@ -55,14 +55,18 @@ async def change_members(nemesis: Nemesis) -> None:
                 assert found is not None and found.value == key, f"a client that slept meanwhile reads {found}"
     for gid in served:  # these daemons were told of controllers that are gone
         daemon = cluster.groups[gid][0]
-        await nemesis.do(f"replace {cluster.place_of(daemon)}", _replace(nemesis.scene, daemon))
+        await nemesis.do(f"replace {cluster.place_of(daemon)}", replace_in_place(nemesis.scene, daemon))
     await _elect(nemesis)
 
 
+def replaceable_group(scene: Scene) -> int:
+    """Operators can't name a group that has left, so the only data group that this picks is the one that stays."""
+    return scene.rng.choice([0, COORDINATORS, scene.staying, scene.staying])
+
+
 async def new_disk(scene: Scene) -> str:
-    """A process fault. Operators can't name a group that has left, so of the data groups it hits the one that stays."""
-    gid = scene.rng.choice([0, COORDINATORS, scene.staying, scene.staying])
-    return await _replace(scene, scene.rng.choice(scene.cluster.groups[gid]))
+    """A process fault."""
+    return await replace_in_place(scene, scene.rng.choice(scene.cluster.groups[replaceable_group(scene)]))
 
 
 async def new_machine(scene: Scene) -> str:
@@ -99,7 +103,7 @@ async def _kill_leader(nemesis: Nemesis, gid: int) -> str:
     return f"SIGKILL {leader.name}"
 
 
-async def _replace(scene: Scene, daemon: Daemon) -> str:
+async def replace_in_place(scene: Scene, daemon: Daemon) -> str:
     """Kill it, delete its directory, start it, and type the command."""
     cluster = scene.cluster
     led = await cluster.leader(next(gid for gid, group in cluster.groups.items() if daemon in group)) is daemon

@@ -28,6 +28,7 @@ from raftkv.sim.workloads.txn_workload import TxnRecorder
 from raftkv.sim.workloads.workload import read_all_transactions
 from tests.chaos import checks
 from tests.chaos.cluster import ChaosCluster, Release
+from tests.chaos.everything import disks
 from tests.chaos.everything.features import Features
 from tests.chaos.faults import (
     MAP,
@@ -106,9 +107,14 @@ class Plan:
 
 def with_everything(plan: Plan) -> Plan:
     """Add all other features, and slow the plain load and the transactions down to make room for them."""
-    transactions = replace(plan.transactions, users=1)
-    process = (*plan.process, *REPLACEMENTS)
-    return replace(plan, everything=True, think_s=0.3, transactions=transactions, process=process)
+    return replace(
+        plan,
+        everything=True,
+        think_s=0.3,
+        transactions=replace(plan.transactions, users=1, range_users=2),
+        process=(*plan.process, *REPLACEMENTS, *disks.KINDS),
+        map_changes=(*plan.map_changes, "balance"),
+    )
 
 
 @dataclass
@@ -252,16 +258,18 @@ async def _safety(
     if scene.full_disk_victim is None:
         missing.add("full_disk")
 
-    def chosen(faults: Mapping[str, Fault], kinds: Sequence[str]) -> dict[str, Fault]:
+    faults = PROCESS | NETWORK | MAP | REPLACEMENTS | (features.faults if features is not None else {})
+
+    def chosen(kinds: Sequence[str]) -> dict[str, Fault]:
         return {kind: faults[kind] for kind in kinds if kind not in missing}
 
-    processes = Track(chosen(PROCESS | REPLACEMENTS, plan.process), plan.each, (0.5, 3.0))
+    processes = Track(chosen(plan.process), plan.each, (0.5, 3.0))
     if exchange is not None:
         processes = Track(exchange.faults, plan.each, PAUSE_S)
     plan_of_faults = [
         processes,
-        Track(chosen(NETWORK, plan.network), 1, (0.5, 6.0)),
-        Track(chosen(MAP, plan.map_changes), plan.each, (0.2, 3.0)),
+        Track(chosen(plan.network), 1, (0.5, 6.0)),
+        Track(chosen(plan.map_changes), plan.each, (0.2, 3.0)),
     ]
     events, login = nemesis.run(plan_of_faults, 60 * plan.minutes), None
     if features is not None:

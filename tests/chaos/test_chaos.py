@@ -48,8 +48,9 @@ def test_all_features_together(tmp_path):
     """The run itself reports a feature that did nothing."""
     options = [*SHORT.options, "--election-timeout", "1.5", "--heartbeat-interval", "0.25"]
     plan = replace(SHORT, spares=(), process=("kill_leader", "pause_leader"), options=options)
-    report = run_clean(with_everything(plan), tmp_path)
-    assert report.faults["new_disk"] and report.faults["new_machine"]
+    plan = with_everything(plan)
+    report = run_clean(plan, tmp_path)
+    assert all(report.faults[kind] for kind in (*plan.process, *plan.map_changes))
 
 
 @pytest.mark.release

@@ -18,6 +18,8 @@ from raftkv.sim.queues.checker import Operation, QueueHistory
 from raftkv.sim.queues.users import Records
 from raftkv.sim.workloads.counter_workload import CounterHistory, Observation
 from tests.chaos.everything.backups import Snapshot
+from tests.chaos.everything.commands import READ_CODES, command_problem, verify_problems
+from tests.chaos.everything.disks import EXITED, GONE, RECOVERED, REPORTED, Disks, Incident, false_reports
 from tests.chaos.everything.features import REQUIRED, missing
 from tests.chaos.everything.gateway import Connection
 from tests.chaos.everything.locks import RESOURCES, LockHistory
@@ -35,7 +37,7 @@ def problems():
 
 @pytest.fixture
 def stage(problems):
-    return Stage(None, Recorder(), random.Random(0), problems.append)
+    return Stage(Mock(daemons=[]), Recorder(), random.Random(0), problems.append)
 
 
 def invariants(problems):
@@ -161,6 +163,54 @@ def test_a_restore_that_differs(change):
     saved = Snapshot({b"k": b""}, {b"q": [b"a", b"b"]}, {})
     assert not list(saved.differences(saved))
     assert invariants(saved.differences(saved._replace(**change))) == "RestoreIsWhole"
+
+
+@pytest.mark.parametrize(
+    ("name", "verdict", "start_s", "violated"),
+    [
+        ("1/0", "damaged", 15, ""),
+        ("1/1", "unverified", 15, ""),
+        ("1/1", "damaged", 15, "OnlyDamageIsReported"),
+        ("1/0", "damaged", 25, "OnlyDamageIsReported"),
+        ("1/0", "differs", 15, "ReplicasEqual"),
+    ],
+)
+def test_verify_may_report_only_the_damaged_replica(name, verdict, start_s, violated):
+    incidents = [Incident("1/0", None, end_s=20)]
+    assert invariants(verify_problems([{"name": name, "verdict": verdict}], incidents, start_s)) == violated
+
+
+def test_damage_logged_outside_an_incident_is_a_false_report():
+    lines = [f"{number}.sst is damaged: bad block; the replica must be replaced\n" for number in range(3)]
+    incident = Incident("1/0", None, log_start=len(lines[0]), log_end=2 * len(lines[0]))
+    assert false_reports("".join(lines).encode(), [incident]) == [lines[0].strip(), lines[2].strip()]
+
+
+@pytest.mark.parametrize(
+    ("running", "status", "file", "log", "outcome"),
+    [
+        (False, None, "present", "", EXITED),
+        (True, {"damaged": "7.sst", "state": "follower"}, "deleted", "", REPORTED),
+        (True, {"damaged": ""}, "deleted", "", GONE),
+        (True, {"damaged": ""}, None, "the group has confirmed the end of the log", RECOVERED),
+        (True, {"damaged": ""}, "present", "the group has confirmed the end of the log", None),
+        (True, {"damaged": "7.sst", "state": "leader"}, "present", "", None),
+    ],
+)
+def test_damage_has_no_outcome_if_it_is_ignored(stage, monkeypatch, running, status, file, log, outcome):
+    monkeypatch.setattr("tests.chaos.everything.disks.OUTCOME_TIMEOUT_S", 60 if outcome else 0.01)
+    monkeypatch.setattr("tests.chaos.everything.disks.LOOK_S", 0)
+    victim = Mock(running=running, status_now=AsyncMock(return_value=status), log_of_this_start=lambda: log)
+    path = file and Mock(exists=lambda: file == "present")
+    assert asyncio.run(Disks(stage, None)._outcome(victim, path)) == outcome
+
+
+@pytest.mark.parametrize(
+    ("status", "output", "is_clean"),
+    [(5, "partial", True), (1, "busy", False), (-11, "", False), (0, "Traceback", False), (3, "this is a bug", False)],
+)
+def test_commands_must_end_cleanly(status, output, is_clean):
+    assert (command_problem(status, output, READ_CODES) is None) == is_clean
 
 
 def test_a_feature_that_did_nothing():

@@ -264,10 +264,10 @@ class Workload:
 
 
 class Ballast:
-    """Values that nobody changes, so that shards have a weight when they move."""
+    """Values that nobody changes, so that shards have a weight when they move. The prefix `b` is the bank's."""
 
     def __init__(self, rng: random.Random) -> None:
-        self.values = {b"ballast-%d" % number: rng.randbytes(BALLAST_VALUE_BYTES) for number in range(BALLAST_KEYS)}
+        self.values = {b"weight-%d" % number: rng.randbytes(BALLAST_VALUE_BYTES) for number in range(BALLAST_KEYS)}
 
     async def load(self, kv: RaftKV) -> None:
         await gather_ordered([kv.put(key, value) for key, value in self.values.items()], BALLAST_AT_ONCE)

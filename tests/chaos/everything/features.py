@@ -6,8 +6,11 @@ from contextlib import asynccontextmanager
 
 from raftkv.sim.check.history import Status
 from tests.chaos.everything.backups import Backups
+from tests.chaos.everything.commands import INSPECTIONS, Commands
+from tests.chaos.everything.disks import EXITED, KINDS, RECOVERED, REPORTED, Disks
 from tests.chaos.everything.locks import Locks
 from tests.chaos.everything.queues import Queues
+from tests.chaos.everything.ranges import COMMITTED, Ranges
 from tests.chaos.everything.stage import RETRY_S, Stage
 from tests.chaos.everything.users import Users
 from tests.chaos.everything.watches import Watches
@@ -22,10 +25,15 @@ UNDER_LOAD = {
     "watches": ("watched writes", "changes delivered", "listings", "progress events", "resumptions"),
     "locks": ("acquisitions", "guarded writes", "stale writes refused"),
     "collections": ("Redis operations", "elements popped", "blocked clients woken"),
+    "ranges": (*COMMITTED.values(), "prefix scans", "prefix counts", "prefix deletions"),
     "backups": ("backups verified",),
+    "verify": ("replicas found ok",),
+    "inspections": tuple(INSPECTIONS),
 }
 REQUIRED = UNDER_LOAD | {
     "restore": ("strings restored", "collections restored"),
+    "disks": ("clean scrubs", REPORTED, EXITED, RECOVERED, "damaged replicas replaced"),
+    "balance": ("shards moved by balance",),
     "cluster": ("transactions committed", "shards migrated", "replicas replaced"),
 }
 """The counts of each feature. The run fails if one is 0."""
@@ -36,7 +44,7 @@ def missing(counts, required=REQUIRED):
 
 
 class Features:
-    """Create this before the daemons start."""
+    """Create this before the daemons start. `faults` are the additional process faults and map changes, by name."""
 
     def __init__(self, nemesis, transactions, ballast, minutes):
         scene, rng = nemesis.scene, random.Random(nemesis.rng.getrandbits(64))
@@ -48,8 +56,12 @@ class Features:
         self._transactions = transactions
         self._users, queues = Users(stage), Queues(stage, minutes)
         backups = Backups(stage, transactions, queues.records, ballast)
+        ranges, disks = Ranges(stage, transactions), Disks(stage, scene)
+        commands = Commands(stage, ballast, disks.incidents)
+        self.faults = {kind: lambda _, kind=kind: getattr(disks, kind)() for kind in KINDS}
+        self.faults["balance"] = lambda _: commands.balance()
         # The check of the backups waits for the last requeues, so it precedes that of the queues.
-        self._workloads = [self._users, Watches(stage), Locks(stage), backups, queues]
+        self._workloads = [self._users, Watches(stage), Locks(stage), ranges, backups, queues, commands, disks]
 
     def _report(self, text):
         self._nemesis.say(f"VIOLATION {text}")
@@ -67,7 +79,7 @@ class Features:
             deadline_s = stage.now + OVERTIME_S
             while missing(stage.probes.hits, UNDER_LOAD) and stage.now < deadline_s:
                 await asyncio.sleep(RETRY_S)
-            stage.is_stopping = True
+            stage.stopping = True
             for workload, task in tasks:
                 async with _step(f"the last operation of {type(workload).__name__}"):
                     await task

@@ -18,7 +18,7 @@ REPORTED_MAX = 5
 
 
 class Stage:
-    """Also stands in for the simulator's `Cluster`, with `world`, `recorder`, `probes`, `violate`, `serving_groups`."""
+    """Also stands in for the simulator's `Cluster`, with the attributes that its workloads and checkers use."""
 
     serving_groups = ()
     """No replica can be inspected."""
@@ -27,12 +27,16 @@ class Stage:
         self.cluster = cluster
         self.rng = rng
         self.login = {}
-        self.is_stopping = False
+        self.stopping = False
         self.probes = Probes()
-        self.world = SimpleNamespace(scheduler=self)
+        self.world = SimpleNamespace(scheduler=self, rng=lambda _: rng)
+        self.workload = self
         self.recorder = SimpleNamespace(now_ns=recorder.now_ns, token=recorder.token, completed=0, unknown=0)
         self._report = report
         self._violations = Counter()
+
+    def shardkvs(self):
+        return self.serving_groups
 
     @property
     def now(self):
@@ -49,7 +53,7 @@ class Stage:
         return RaftKV(self.cluster.controller_addresses, timeout_s=timeout_s, **(self.login | options))
 
     async def repeat(self, act, think_s):
-        while not self.is_stopping:
+        while not self.stopping:
             with suppress(*TRANSIENT):
                 await act()
             await asyncio.sleep(think_s * self.rng.uniform(0, 2))
