@@ -66,7 +66,6 @@ from raftkv.protocol.errors import (
     Unavailable,
 )
 from raftkv.protocol.levels import USERS_LEVEL
-from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import ReadOp, Verb
 from raftkv.protocol.users import CERTIFICATE, Mode, bits_of
@@ -388,7 +387,7 @@ class Controllers:
         """Like `status_of`, but needs no login. Without `monitor`, it has only the identity and readiness."""
         call = self._cluster.call("status")
         parse_address(address)
-        channel = await self._cluster.pool.get(address, timeout_s=min(CONNECT_TIMEOUT_S, call.timeout_s))
+        channel = await self._cluster.pool.get(address, timeout_s=call.timeout_s)
         verb = Verb.HEALTH if channel.server_hello.highest >= USERS_LEVEL else Verb.STATUS
         return _status(await self._ask_one(call, address, verb, []))
 
@@ -483,8 +482,7 @@ class Controllers:
 
     async def _ask_one(self, call: Call, address: str, verb: int, body: list[Any]) -> Any:
         parse_address(address)
-        connect_s = min(CONNECT_TIMEOUT_S, call.timeout_s)
-        channel = await self._cluster.pool.get(address, timeout_s=connect_s)
+        channel = await self._cluster.pool.get(address, timeout_s=call.timeout_s)
         left_s = call.deadline - asyncio.get_running_loop().time()
         try:
             return await channel.request(verb, body, timeout_s=max(left_s, 0.001))

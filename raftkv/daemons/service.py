@@ -111,7 +111,7 @@ class Service:
         self._timers.clear()
 
     def _too_late(self, connection: Connection) -> None:
-        connection.refuse(WrongPeer(f"no handshake within {HELLO_TIMEOUT_S:g} s"))
+        connection.refuse(Busy(f"no handshake within {HELLO_TIMEOUT_S:g} s"))
 
     def _close_if_stranger(self, connection: Connection) -> None:
         del self._timers[connection]

@@ -143,6 +143,7 @@ STRANGER_FRAMES_MAX = 16
 event loop."""
 
 CONNECT_TIMEOUT_S = 1.0
+"""The time limit for a TCP connection, and for each round trip of the handshake."""
 DIAL_TIMEOUT_S = 0.25
 """How long a request waits for a connection to one replica if there are others to ask. After that the dial continues in
 the background. This is for addresses where nothing answers, not even with a refusal, such as that of a container that

@@ -272,8 +272,9 @@ class Cluster:
                 process.is_next = process is not self.daemons[0] and rng.random() < plan.next_release
 
     def _draw_history_bytes(self) -> int:
-        plan = self.scenario.watch
-        return round(draw(self.world.rng("history"), plan.history_bytes)) if plan.watchers else WATCH_HISTORY_BYTES_DEFAULT
+        if not self.scenario.watch.watchers:
+            return WATCH_HISTORY_BYTES_DEFAULT
+        return round(draw(self.world.rng("history"), self.scenario.watch.history_bytes))
 
     @property
     def all_hosts(self) -> list[str]:

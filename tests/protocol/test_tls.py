@@ -9,11 +9,13 @@ import ssl
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftkv.protocol.credentials import NONCE_BYTES, Challenge, ClusterKey
 from raftkv.protocol.errors import ConnectFailed, RaftKVError, TlsRefused
 from raftkv.protocol.limits import STRANGERS_HELD_BYTES_MAX
 from raftkv.protocol.messages import Hello, decode_request, encode_hello_reply, encode_reply
@@ -354,6 +356,31 @@ def test_a_server_that_is_silent_is_given_up(world: World) -> None:
 
 
 # The layer alone --------------------------------------------------------------------------------------
+
+
+def test_a_handshake_may_take_longer_than_the_timeout_while_it_makes_progress(world: World) -> None:
+    key = ClusterKey([b"k" * 32])
+
+    class Challenging(Listening):
+        def _on_frame(self, connection: Connection, frame: list[Any]) -> None:
+            is_hello = frame[0] == 1
+            connection.send(
+                Challenge(key, frame, bytes(NONCE_BYTES)).frame if is_hello else encode_hello_reply(Hello())
+            )
+
+    async def main() -> None:
+        server = Challenging()
+        await server.start(world.node)
+        network = asyncio.get_running_loop().interface.network
+        network.profile = replace(network.profile, latency_s=0.45)
+        started = now()
+        await Channel.open(
+            server.address, Hello.of_client(credentials=key), ssl=client_context(*world.node), timeout_s=1
+        )
+        assert now() - started == about(4 * 0.9)
+        await server.stop()
+
+    run("virtual", main)
 
 
 class Wire(asyncio.Transport):

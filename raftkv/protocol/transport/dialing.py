@@ -19,6 +19,8 @@ from raftkv.protocol.transport.lookup import look_up
 if TYPE_CHECKING:
     import ssl
 
+    from raftkv.protocol.transport.tls_layer import TlsLayer
+
 P = TypeVar("P", bound=asyncio.Protocol)
 
 
@@ -35,18 +37,27 @@ async def dial(
 
     When that arrives, the connection's owner must set it as the result of `hello_reply`. Raise ConnectFailed,
     HandshakeRefused, or the error with which the other end has refused. After an error the connection is closed.
+
+    `timeout_s` limits the TCP connection, and then the time without progress. The handshake takes up to three round
+    trips, and a limit on their sum would fail every attempt on a slow link or a busy machine.
     """
     host, port = parse_address(address)
     connection: Connection | None = None
-    handshake = _Handshake(address, factory, hello)
+    handshake, is_open = _Handshake(address, factory, hello), False
     try:
         async with asyncio.timeout(timeout_s):
             if ssl is None:
                 connection = await _connect(handshake.connection, host, port, timeout_s)
             else:
-                connection = await _connect_with_tls(handshake.connection(), host, port, ssl, timeout_s)
-            handshake.send_hello(connection)
-            await hello_reply
+                connection = await handshake.connect_with_tls(host, port, ssl, timeout_s)
+        handshake.send_hello(connection)
+        while not hello_reply.done():
+            steps = handshake.steps
+            await asyncio.wait([hello_reply], timeout=timeout_s)
+            if not hello_reply.done() and handshake.steps == steps:
+                raise TimeoutError
+        hello_reply.result()
+        is_open = True
     except TimeoutError:
         step = "no connection" if connection is None else "no handshake reply"
         raise ConnectFailed(address, f"{step} within {timeout_s:g} s") from None
@@ -58,26 +69,40 @@ async def dial(
     except ConnectionLost as error:
         raise ConnectFailed(address, error.reason) from None
     finally:
-        good = hello_reply.done() and not hello_reply.cancelled() and hello_reply.exception() is None
-        if not good:
-            hello_reply.cancel()  # a late hello has no receiver
-        if connection is not None and not good:
+        if not hello_reply.cancel() and not hello_reply.cancelled():  # a late hello has no receiver
+            hello_reply.exception()  # otherwise asyncio logs an error that nobody has awaited
+        if connection is not None and not is_open:
             connection.abort()
     return connection
 
 
 class _Handshake:
-    """The dialler's side of the proof of the cluster key. The connection's owner gets no frame before it."""
+    """The dialler's side of TLS and of the proof of the cluster key. The owner gets no frame before that proof."""
 
     def __init__(self, address: str, factory: Callable[[], Connection], hello: Callable[[], Hello]) -> None:
         self._address = address
         self._factory = factory
         self._hello = hello
         self._sent: list[Any] = []
+        self._tls: TlsLayer | None = None
+        self._has_proved = False
+
+    @property
+    def steps(self) -> int:
+        """How many of the two steps before the other end's hello are complete."""
+        return (self._tls is not None and not self._tls.is_handshaking) + self._has_proved
 
     def connection(self) -> Connection:
         connection = self._factory()
         connection.on_frame = partial(self._on_first_frame, connection.on_frame)
+        return connection
+
+    async def connect_with_tls(self, host: str, port: int, context: ssl.SSLContext, timeout_s: float) -> Connection:
+        """Connect by TCP, and start the TLS handshake without waiting for it. Data is buffered until it completes."""
+        from raftkv.protocol.transport.tls_layer import TlsLayer
+
+        connection = self.connection()
+        self._tls = await _connect(lambda: TlsLayer(connection, context, host), host, port, timeout_s)
         return connection
 
     def send_hello(self, connection: Connection) -> None:
@@ -90,6 +115,7 @@ class _Handshake:
         if isinstance(key, ClusterKey) and self._sent and frame[KIND] == KIND_CHALLENGE:
             connection.send(answer_challenge(key, self._sent, frame))
             key.proved(connection)
+            self._has_proved = True
         elif isinstance(key, ClusterKey) and key.demands_proof and not _is_retryable_refusal(frame):
             raise NotAuthenticated(f"{self._address} did not prove the cluster key; start it with --cluster-key")
         else:
@@ -115,16 +141,6 @@ async def _connect(factory: Callable[[], P], host: str, port: int, timeout_s: fl
         sock.close()
         raise
     return protocol
-
-
-async def _connect_with_tls(
-    connection: Connection, host: str, port: int, context: ssl.SSLContext, timeout_s: float
-) -> Connection:
-    """Connect by TCP, and start the TLS handshake without waiting for it. Data is buffered until it completes."""
-    from raftkv.protocol.transport.tls_layer import TlsLayer
-
-    await _connect(lambda: TlsLayer(connection, context, host), host, port, timeout_s)
-    return connection
 
 
 def os_reason(error: Exception) -> str:

@@ -73,9 +73,6 @@ class PeerLink:
         self._queue_bytes_max = queue_bytes_max
         self._connection: Connection | None = None
         self._task: asyncio.Task[None] | None = None
-        self._hello_reply: asyncio.Future[Hello] | None = None
-        self._lost: asyncio.Future[None] | None = None
-        self._refusal: RaftKVError | None = None
         self._pause: asyncio.Future[None] | None = None
         self._generation = 0
         self._failures = 0
@@ -135,34 +132,31 @@ class PeerLink:
         loop = asyncio.get_running_loop()
         backoff_s = BACKOFF_S_MIN
         while True:
-            self._hello_reply = loop.create_future()
-            self._lost = loop.create_future()
-            self._refusal = None
-            generation = self._generation
+            attempt, generation = _Attempt(self), self._generation
             self.address = self.addresses[self._failures % len(self.addresses)]
             try:
                 connection = await dial(
                     self.address,
-                    self._make_connection,
+                    attempt.make_connection,
                     self._hello,
-                    self._hello_reply,
+                    attempt.hello_reply,
                     ssl=self._ssl,
                     timeout_s=CONNECT_TIMEOUT_S,
                 )
                 if generation != self._generation:
                     connection.abort()  # `reconnect` was called meanwhile: our hello is outdated
                 elif connection.closing:
-                    await self._lost  # the peer's hello was followed by an error, which this waits for
+                    await attempt.lost  # the peer's hello was followed by an error, which this waits for
                 else:
-                    await self._use(connection, self._hello_reply.result(), self._lost)
+                    await self._use(connection, attempt.hello_reply.result(), attempt.lost)
                     backoff_s = BACKOFF_S_MIN
             except ConnectFailed:
                 self._failures += 1  # the peer isn't listening: retry
             except RaftKVError as error:
                 self._failures += 1
-                self._refusal = error
-            if self._refusal is not None:
-                self._on_refused(self._refusal)
+                attempt.refusal = error
+            if attempt.refusal is not None:
+                self._on_refused(attempt.refusal)
                 backoff_s = BACKOFF_S_MAX
             self.tried = True
             self._pause = loop.create_future()
@@ -188,28 +182,45 @@ class PeerLink:
         if was_up:
             self._on_down()
 
-    def _make_connection(self) -> Connection:
+    def _receive(self, connection: Connection, frame: list[Any]) -> bool:
+        """Pass on a Raft message. Return False if the frame is none, or if the link takes none."""
+        if self._on_message is None or frame[KIND] not in RAFT_KINDS:
+            return False
+        if connection is self._connection:
+            self._on_message(frame)
+        return True
+
+
+class _Attempt:
+    """The events of one connection. They may occur after the link has dialled the next, and must not affect that."""
+
+    def __init__(self, link: PeerLink) -> None:
+        loop = asyncio.get_running_loop()
+        self.hello_reply: asyncio.Future[Hello] = loop.create_future()
+        self.lost: asyncio.Future[None] = loop.create_future()
+        self.refusal: RaftKVError | None = None
+        self._link = link
+
+    def make_connection(self) -> Connection:
         return Connection(
-            self._on_frame, self._connection_lost, label=f"link to {self.address}", reads_when_congested=True
+            self._on_frame, self._on_lost, label=f"link to {self._link.address}", reads_when_congested=True
         )
 
     def _on_frame(self, connection: Connection, frame: list[Any]) -> None:
-        if self._on_message is not None and frame[KIND] in RAFT_KINDS:
-            if connection is self._connection:
-                self._on_message(frame)
-        elif frame[KIND] == KIND_REFUSED:
-            self._refusal = decode_refused(frame)
+        if self._link._receive(connection, frame):
+            return
+        if frame[KIND] == KIND_REFUSED:
+            self.refusal = decode_refused(frame)
             connection.close()
-        elif frame[KIND] == KIND_HELLO_REPLY and self._hello_reply is not None and not self._hello_reply.done():
-            self._hello_reply.set_result(decode_hello(frame))
+        elif frame[KIND] == KIND_HELLO_REPLY and not self.hello_reply.done():
+            self.hello_reply.set_result(decode_hello(frame))
         else:
             raise Malformed("a Raft peer may send only the handshake and Raft messages on this link")
 
-    def _connection_lost(self, connection: Connection, error: Exception | None) -> None:
-        if self._refusal is None and isinstance(error, RaftKVError):
-            self._refusal = error  # this end refuses: the peer sent an invalid message
-        if self._hello_reply is not None and not self._hello_reply.done():
-            reason = self._refusal or ConnectionLost(str(error or "the connection was closed"))
-            self._hello_reply.set_exception(reason)
-        if self._lost is not None and not self._lost.done():
-            self._lost.set_result(None)
+    def _on_lost(self, connection: Connection, error: Exception | None) -> None:
+        if self.refusal is None and isinstance(error, RaftKVError):
+            self.refusal = error  # this end refuses: the peer sent an invalid message
+        if not self.hello_reply.done():
+            self.hello_reply.set_exception(self.refusal or ConnectionLost(str(error or "the connection was closed")))
+        if not self.lost.done():
+            self.lost.set_result(None)

@@ -11,7 +11,7 @@ import pytest
 from raftkv.client.direct import client_hello
 from raftkv.machines.commands import PUT
 from raftkv.protocol.credentials import KIND_CHALLENGE, KIND_PROOF, ClusterKey, Password, answer_challenge
-from raftkv.protocol.errors import Denied, Malformed, NotAuthenticated, ReplicaMustBeReplaced, WrongCluster, WrongPeer
+from raftkv.protocol.errors import Busy, Denied, Malformed, NotAuthenticated, ReplicaMustBeReplaced, WrongCluster
 from raftkv.protocol.frames import LENGTH
 from raftkv.protocol.limits import HELLO_BYTES_MAX, HELLO_TIMEOUT_S, LOGIN_FAILURES_MAX, LOGIN_TIMEOUT_S
 from raftkv.protocol.messages import (
@@ -73,7 +73,7 @@ def test_a_challenge_must_be_answered_in_time(rig: SecureRig) -> None:
     wire = wire_to(rig)
     wire.send(hello_array(Hello(credentials=KEY)))
     rig.sleep(HELLO_TIMEOUT_S)
-    assert type(wire.refusal) is WrongPeer
+    assert type(wire.refusal) is Busy, "the dialler retries, and doesn't take the server for a wrong one"
 
 
 def test_a_request_behind_the_hello_runs_as_its_user(rig: SecureRig) -> None:

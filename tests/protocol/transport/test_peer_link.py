@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
+import time
 from typing import Any
 
 import pytest
@@ -284,3 +285,57 @@ def test_close_at_any_moment_leaves_no_task_and_calls_no_callback(loop: str) -> 
         await peer.stop()
 
     run(loop, main)
+
+
+class BusyPeer(Peer):
+    """Closes the previous connection after a new hello, as a replica does. Its first reply blocks the event loop."""
+
+    def _on_frame(self, connection: Connection, frame: list[Any]) -> None:
+        if frame[0] != 1:
+            return super()._on_frame(connection, frame)
+        connection.send_now(self.reply)
+        for previous in self.connections[:-1]:
+            previous.close()
+        if len(self.connections) == 1:
+            time.sleep(1.1 * peer_link.CONNECT_TIMEOUT_S)
+        return None
+
+
+@both_loops
+def test_a_hello_that_arrives_together_with_the_timeout_leaves_one_stable_connection(loop: str, monkeypatch) -> None:
+    monkeypatch.setattr(peer_link, "CONNECT_TIMEOUT_S", 0.2)
+
+    async def main() -> None:
+        peer = BusyPeer()
+        await peer.start()
+        owner = Owner(peer.port)
+        owner.link.start()
+        await until(lambda: owner.link.up or len(peer.connections) > 20)
+        assert owner.link.send(encode_raft(TimeoutNow(1, 2)))
+        await until(lambda: peer.messages)
+        assert owner.events == ["up"]
+        await owner.close()
+        await until(lambda: not peer.server.connections)
+        await peer.stop()
+
+    run(loop, main)
+
+
+def test_the_end_of_an_earlier_connection_does_not_affect_the_link() -> None:
+    async def main() -> None:
+        peer = Peer()
+        await peer.start()
+        owner = Owner(peer.port)
+        owner.link.start()
+        await until(lambda: owner.link.up)
+        earlier = owner.link._connection
+        on_lost = earlier.on_lost
+        owner.link.reconnect()
+        await until(lambda: owner.events == ["up", "down", "up"])
+        on_lost(earlier, Malformed("late"))
+        await asyncio.sleep(5)
+        assert owner.events == ["up", "down", "up"] and not owner.refusals
+        await owner.close()
+        await peer.stop()
+
+    run("virtual", main)
