@@ -28,8 +28,8 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
         "rpc.calls.DIAL_TIMEOUT_S",
         "rpc.calls.CONNECT_TIMEOUT_S",
         "rpc.pool.CONNECT_TIMEOUT_S",
-        "controllers.CONNECT_TIMEOUT_S",
         "txn.locking.RELEASE_S",
+        "txn.locking.RELEASE_RETRIES_S",
         "rpc.routing.MAP_TIME_OLD_S",
     ):
         monkeypatch.setattr(f"raftkv.client.{name}", NEVER_S)

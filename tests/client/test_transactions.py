@@ -564,6 +564,22 @@ def test_an_abort_does_not_wait_for_a_dead_group(monkeypatch: pytest.MonkeyPatch
     with_txn_cluster(run)
 
 
+def test_locks_are_released_when_a_group_returns_after_the_abort() -> None:
+    async def run(cluster: TxnCluster) -> None:
+        async with client(cluster) as kv:
+            txn = await kv.transaction().begin()
+            await txn.lock(A)
+            cluster.everywhere(1, drop)
+            await txn.abort()
+            assert cluster.locks() == 1
+            for server in cluster.groups[1]:
+                server.rules.clear()
+            await asyncio.sleep(2 * locking.RELEASE_S)
+            assert cluster.locks() == 0
+
+    with_txn_cluster(run)
+
+
 def test_locks_follow_a_shard_that_moves() -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:

@@ -82,7 +82,7 @@ class Cluster:
         self.caller = Caller(pool, rng)
         self.router = Router(self.addresses, self.caller, rng)
         self.sessions = Sessions(rng)
-        self.on_close: dict[Callable[[], None], None] = {}
+        self.on_close: dict[Callable[[], object], None] = {}
         """Functions that stop tasks which use the connections. `close` calls them before it closes the connections."""
         self.shared_polls: dict[Hashable, list[Any]] = {}
         """For each selection of keys and each group, the watches that have a poll in flight, which others may join."""

@@ -1,7 +1,7 @@
 """The explicit locks of one transaction: acquired shard by shard, renewed by a heartbeat, released at the end.
 
-If the reply to a lock request is lost, the lock may be held, so it is released like the others. A lost release request
-is harmless: a group releases the locks automatically when the heartbeat stops.
+If the reply to a lock request is lost, the lock may be held, so it is released like the others. If no release request
+arrives, a group releases the locks automatically once the heartbeat has stopped for LOCK_MS.
 """
 
 from __future__ import annotations
@@ -30,6 +30,8 @@ wait.
 """
 RELEASE_S = 1.0
 """How long the end of a transaction waits for the release of its locks."""
+RELEASE_RETRIES_S = 3 * BEAT_S
+"""How long the release is retried in the background. After that the locks have expired."""
 SHARDS_AT_ONCE = 16
 
 _NOT_HERE = -1
@@ -96,13 +98,18 @@ class Locks:
     async def release(self) -> None:
         """Release all locks, because the transaction ends without a commit.
 
-        A group that can't be reached releases them automatically.
+        Wait for at most RELEASE_S. The retries continue, because other transactions may wait for the locks.
         """
         self.stop()
         shards = self.shards
         self._held.clear()
         self._requested.clear()
-        await gather_ordered([self._release(shard) for shard in shards], SHARDS_AT_ONCE)
+        if shards:
+            task = asyncio.get_running_loop().create_task(self._release_all(shards), name="release of locks")
+            on_close, cancel = self._cluster.on_close, task.cancel
+            on_close[cancel] = None
+            task.add_done_callback(lambda _: on_close.pop(cancel, None))
+            await asyncio.wait([task], timeout=RELEASE_S)
 
     def stop(self) -> None:
         """Send no more heartbeats.
@@ -115,9 +122,12 @@ class Locks:
         if task is not None:
             task.cancel()
 
-    async def _release(self, shard: int) -> None:
+    async def _release_all(self, shards: list[int]) -> None:
         set_task_deadline(None)  # even if the caller has gone, other transactions wait for the locks
-        call = self._cluster.call("release of locks", None, timeout_s=RELEASE_S)
+        await gather_ordered([self._release(shard) for shard in shards], SHARDS_AT_ONCE)
+
+    async def _release(self, shard: int) -> None:
+        call = self._cluster.call("release of locks", None, timeout_s=RELEASE_RETRIES_S)
         try:
             end = group_command(TXN_DECIDE, txid=self._txid, commit=False, shards=[shard])
             await self._ask(call, shard, end, _check_released)
