@@ -1,7 +1,7 @@
 """The command table of all state machines: each command's number, fields in order, sender and cluster version.
 
 A command is an array of its number followed by its fields. Numbers are stored in logs, so they are never changed or
-reused. A new command gets the cluster version in development (`protocol/levels.py`): replicas of an older release stop
+reused. A new command needs an unreleased cluster version (`docs/upgrading.md`): replicas of an older release stop
 at an unknown number, so the command must not enter the log until all replicas know it. Adding a field also requires a
 new command, because an array of unexpected length has no effect.
 

@@ -32,7 +32,7 @@ class Release(NamedTuple):
 
 
 PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0", "0.4.0"))
-"""The release of this program. Its last level may still change until the release is published; the others must not."""
+"""The release of this program. All its cluster versions are frozen; docs/upgrading.md says how to start the next."""
 
 GROUND: Final[Level] = PRESENT.level(0)
 """Level 0: that of a group whose log has no LEVEL entry, and the only one that a daemon of release 0.1.0 knows."""

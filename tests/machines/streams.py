@@ -38,7 +38,7 @@ from tests.machines.support import CLUSTER_ID, Replica, addresses_of, config_com
 
 KINDS = [EntryKind.COMMANDS, EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.TICK]
 """Those of release 0.1.0, so that the streams are the same there."""
-INCR, OPERATE, PURGE = 11, 12, 45
+INCR, OPERATE, DELETE_SLICE, PURGE = 11, 12, 13, 45
 """Not imported, because this module also runs with the code of earlier releases."""
 SHARDS = 10
 LIFETIME_MS = 5_000
@@ -200,6 +200,22 @@ def collection_operations(rng: random.Random) -> tuple[bytes, bytes]:
     return key + b"{%d}" % rng.randrange(3), ops.encode_operations([adding, removing][: rng.choice([1, 1, 2])])
 
 
+def range_command(rng: random.Random, senders: list[Sender], keys: list[bytes], now_ms: int) -> list[Any]:
+    """Return a command of level 3: a slice's deletion, the trim of a backlog, or a transaction that has scanned."""
+    from raftkv.machines.collections import operations as ops
+
+    kind, key = rng.randrange(3), rng.choice(keys)
+    shard, prefix = shard_of(key, SHARDS), key[:1]
+    if kind == 0:
+        return rng.choice(senders).next(DELETE_SLICE, shard, now_ms, prefix, prefix, None, rng.choice([1, 100]))
+    if kind == 1:
+        backlog = [ops.LIST_PUSH, 0, *(b"%d" % number * 100 for number in range(500))]
+        operations = ops.encode_operations([rng.choice([backlog, [ops.LIST_TRIM, 0, 2]])])
+        return rng.choice(senders).next(OPERATE, shard_of(b"backlog", SHARDS), now_ms, b"backlog", operations)
+    txid, parts = make_txid(now_ms, rng.randbytes(8)), [[shard, [], [[key, b"v"]], [[b"absent", b"absent", None, 0]]]]
+    return rng.choice([[TXN_COMMIT, txid, parts], [txn_commands.TXN_VOTE, txid, 1, 4, [shard, shard + 1], parts]])
+
+
 def coordinator_entries(seed: int, entries: int) -> Iterator[Entry]:
     """Yield a stream for a `CoordinatorMachine`."""
     rng = random.Random(seed)
@@ -230,6 +246,7 @@ def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
     """Yield a stream for the `KvMachine` of group 1, with sessions of LIFETIME_MS. It gets more shards on the way.
 
     From `level` 2 on it also has collections, votes and write barriers. Near its end an hour passes, for the sweeps.
+    From `level` 3 on it has ranges.
     """
     rng = random.Random(seed)
     senders = [Sender(rng, number) for number in range(12)]
@@ -287,6 +304,8 @@ def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
                 key, operations = collection_operations(rng)
                 operate = rng.choice(active).next(OPERATE, shard_of(key, SHARDS), now_ms, key, operations)
                 commands.append(spoil(rng, operate) if rng.random() < 0.1 else operate)
+            if level >= 3 and rng.random() < 0.6:
+                commands.append(range_command(rng, active, keys, now_ms))
             kind = EntryKind.HALT if rng.random() < 0.02 else kind
             now_ms += 3_600_000 * (index == entries * 4 // 5)
         data = msgpack.packb(commands) if kind == EntryKind.COMMANDS else b""

@@ -113,11 +113,31 @@ STATES = {
     0: "ce67b97687b38ddada3101079d7ed4804070232d1684a5be46637bcce6c9abb3",
     1: "7e3684f29ef949b1ee91e3c080b04b5ae8f273977b90b8e2ec67d271b294e362",
     2: "12bd65f112198ead279c755ae7d42cf383cfbf6c61d7be5d0dcc74f5e56ac873",
-    3: "12bd65f112198ead279c755ae7d42cf383cfbf6c61d7be5d0dcc74f5e56ac873",
+    3: "d79d3b87ea7fa072b52843f54c319f47d9e887e738fe4be9f2f664d0fc058c6b",
 }
 """What a stream of commands of all kinds leaves in the engine, by level."""
 STREAM = 4
 """In this one a transaction holds several keys of a shard locked."""
+
+RECORDS = """\
+protocol.node_records.Policy replicas groups repairs repair_after_ms next_gid next_assignment
+protocol.node_records.NodeState ACTIVE=1 DEAD=2 LEAVING=3 REMOVED=4
+protocol.node_records.Node id address zone state
+protocol.node_records.GroupId role gid
+protocol.node_records.GroupState FORMING=1 ACTIVE=2 LEAVING=3 ENDED=4
+protocol.node_records.Group id state
+protocol.node_records.AssignmentState JOINING=1 ACTIVE=2 RETIRED=3 DELETING=4
+protocol.node_records.Peer replica address
+protocol.node_records.Assignment id node group replica slot peers is_initial state store \
+number revision was_damaged
+protocol.node_records.Change reason policy nodes groups assignments dropped_nodes \
+dropped_groups dropped_assignments
+protocol.node_records.Decision revision time_ms reason
+machines.nodes.book._Head revision policy decisions
+daemons.node.directory.Recorded assignment store verdict
+daemons.node.directory.NodeFile version id address cluster_id shards revision state controllers nodes replicas
+"""
+"""The records of level 3 that are stored by position, with their fields or values."""
 
 
 def row(machine: str, command: CommandSpec) -> str:
@@ -140,6 +160,13 @@ def test_every_command_number_is_in_a_table() -> None:
 @pytest.mark.parametrize("level", range(PRESENT.highest + 1))
 def test_the_same_commands_leave_the_same_rows(level: int) -> None:
     assert state_digest(STREAM, level) == STATES[level]
+
+
+@pytest.mark.parametrize("line", RECORDS.splitlines(), ids=lambda line: line.split()[0])
+def test_stored_records_keep_their_fields(line: str) -> None:
+    name, *fields = line.split()
+    record = value_of(name)
+    assert list(getattr(record, "_fields", None) or (f"{each.name}={each.value}" for each in record)) == fields
 
 
 def value_of(constant: str) -> Any:
