@@ -40,8 +40,8 @@ def health(listen: str, timeout_s: float, tls_cert: str | None, tls_key: str | N
 
     \b
       raftkv health --listen 10.0.0.1:7100
-      docker exec kv1 raftkv health                    uses the container's RAFTKV_LISTEN
-      raftkv health --listen 10.0.0.1:7100 --timeout 1 || systemctl restart raftkv
+      docker exec shardkv1-0 raftkv health             uses the container's RAFTKV_LISTEN
+      raftkv health --listen 10.0.0.1:7100 --timeout 1 || systemctl restart raftkv@group1
 
     Prints the daemon's identity and state. Exits with 0 if the daemon responds, knows its group's leader and keeps up
     with that leader, with 3 if it does not respond, and with 5 if it is unhealthy. A group that has never joined the

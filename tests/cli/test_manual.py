@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pexpect
@@ -105,6 +106,15 @@ def test_the_commands_print_what_the_pages_show(home: Home, pages: str) -> None:
 def _redis_port(home: Home) -> str:
     found = re.search(r'"redis": "127\.0\.0\.1:(\d+)"', home.run("raftkv local status -o json"))
     return found[1] if found else ""
+
+
+def test_the_readme_removes_a_group_and_adds_it_again(home: Home) -> None:
+    (block,) = blocks("README.md", "console")
+    home.run("raftkv local up --coordinators 1")
+    address = r"127\.0\.0\.1:\d+"
+    actual = dict(zip(re.findall(address, block.text), re.findall(address, home.run("raftkv-ctl Query")), strict=False))
+    for command, shown in steps(replace(block, text=re.sub(address, lambda found: actual[found[0]], block.text))):
+        assert home.run(command) == shown, command
 
 
 def test_the_first_session_of_the_readme(shared_cluster: Cluster, tmp_path: Path) -> None:
