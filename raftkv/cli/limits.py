@@ -203,7 +203,7 @@ _DAEMON = (
     Limit("daemons.replica.reads.PENDING_READS_MAX", "pending reads", "*busy:* too many reads are queued"),
     Limit(
         "protocol.limits.WATCH_POLLS_MAX",
-        "[watchers](watch.md#resuming), clients that wait for a named lock, and keys with blocked Redis clients",
+        "[watchers](watch.md#limits), clients that wait for a named lock, and keys with blocked Redis clients",
         "*busy:* watchers and lock waiters per daemon is reached",
     ),
     Limit(
