@@ -23,8 +23,9 @@ INSPECTIONS = {
     "locks": ("kv",),
 }
 """The program and the options of each command."""
-INSPECT_THINK_S = 3.0
-VERIFY_THINK_S = 15.0
+INSPECT_THINK_S = 6.0
+VERIFY_THINK_S = 40.0
+"""Each run starts a child process at every replica."""
 READ_CODES = (ExitCode.DONE, ExitCode.UNAVAILABLE, ExitCode.UNHEALTHY)
 CHANGE_CODES = (*READ_CODES, ExitCode.OUTCOME_UNKNOWN)
 MAP_CHANGED = "another client has changed the shard map"

@@ -21,7 +21,7 @@ from tests.storage.test_wal_recovery import batch_positions
 from tests.system.damage import damage
 
 KINDS = ("bad_table", "bad_log", "bad_log_at_start", "bad_last_write", "garbled_new_write", "deleted_file")
-SCRUB_INTERVAL_S = (20, 50)
+SCRUB_INTERVAL_S = (30, 70)
 """Each daemon has its own, because simultaneous scrubs of all daemons overload a small machine."""
 OUTCOME_TIMEOUT_S = 180.0
 UNREPAIRED_S = (0.5, 8.0)

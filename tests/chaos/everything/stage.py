@@ -20,9 +20,6 @@ REPORTED_MAX = 5
 class Stage:
     """Also stands in for the simulator's `Cluster`, with the attributes that its workloads and checkers use."""
 
-    serving_groups = ()
-    """No replica can be inspected."""
-
     def __init__(self, cluster, recorder, rng, report):
         self.cluster = cluster
         self.rng = rng
@@ -36,7 +33,8 @@ class Stage:
         self._violations = Counter()
 
     def shardkvs(self):
-        return self.serving_groups
+        """No replica can be inspected."""
+        return ()
 
     @property
     def now(self):
@@ -56,7 +54,9 @@ class Stage:
         while not self.stopping:
             with suppress(*TRANSIENT):
                 await act()
-            await asyncio.sleep(think_s * self.rng.uniform(0, 2))
+            until_s = self.now + think_s * self.rng.uniform(0, 2)
+            while not self.stopping and self.now < until_s:
+                await asyncio.sleep(min(1.0, until_s - self.now))
 
 
 async def until_done(attempt, *arguments):
