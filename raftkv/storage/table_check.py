@@ -62,7 +62,12 @@ def _repair_alone(table: Path, scratch: str) -> str | None:
     with tempfile.TemporaryDirectory(dir=scratch) as directory:
         link = Path(directory, table.name)
         link.symlink_to(table)
-        rocksdict.Rdict.repair(directory, options)
+        try:
+            rocksdict.Rdict.repair(directory, options)
+        except Exception:  # rocksdict raises bare Exception
+            if reason := _read_from_device(table):  # a compaction may have deleted it meanwhile
+                return reason
+            raise
         # Repair keeps a table whose filter is damaged. Only this counter shows it.
         if re.search(r"checksum\.mismatch\.count COUNT : [1-9]", options.get_statistics() or ""):
             return "block checksum mismatch"

@@ -48,6 +48,17 @@ def check(table):
     return table_check.check_tables(str(table.parent), [table.name], str(table.parent / "scratch"))
 
 
+def test_a_table_that_is_deleted_during_its_check_is_reported_missing(tmp_path, monkeypatch):
+    table = table_of(tmp_path, {b"k": b"v"})
+
+    def repair(directory, options):
+        table.unlink()
+        raise Exception("IO error: No such file or directory")
+
+    monkeypatch.setattr(table_check.rocksdict, "Rdict", SimpleNamespace(repair=repair))
+    assert check(table) == [(table.name, "No such file or directory")]
+
+
 @long
 def test_a_flip_in_any_kind_of_block_is_found(tmp_path):
     """Data, filter, index, range deletes, properties, metaindex and footer are all longer than the step."""
