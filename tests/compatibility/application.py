@@ -1,6 +1,6 @@
-"""An application that sends requests continuously and records them. It runs on the SDK of 0.2.0 and on today's.
+"""An application that sends requests continuously and records them. It runs on any SDK from 0.2.0 on.
 
-    python application.py NAME CONTROLLERS REDIS_PORTS HISTORY_FILE
+    python -m tests.compatibility.application NAME CONTROLLERS REDIS_PORTS HISTORY_FILE
 
 Each line of standard input has the connection settings as JSON; if they differ, the clients reconnect. The reply is one
 line about the time since the previous reply, sent once every client has completed a further request. At the end of
@@ -26,13 +26,20 @@ from raftkv.protocol.tls import client_context
 from raftkv.sim.check.history import History, Kind, Operation, Output, Step
 
 HANG_S = 120
-THINK_S = 0.1
 KEY_LIFETIME_S = 10
 """Keys are retired, so that their values stay short."""
 
 
 def connect(controllers, ca=None, cert=None, key=None, **login):
     return SyncRaftKV(controllers, timeout_s=HANG_S, ssl=ca and client_context(cert, key, ca), **login)
+
+
+def connect_redis(port, ca=None, cert=None, key=None, user=None, password=None):
+    """Return a client with one connection, which reports every disconnection and never resends a command."""
+    options = {"username": user, "password": password, "socket_timeout": HANG_S, "socket_connect_timeout": HANG_S}
+    options["retry"] = None
+    options |= {"ssl": True, "ssl_ca_certs": ca, "ssl_certfile": cert, "ssl_keyfile": key} if ca else {}
+    return redis.Redis("127.0.0.1", port, single_connection_client=True, **options)
 
 
 def output_of(found):
@@ -53,18 +60,33 @@ def some_keys(kind, count):
 class Application:
     """Each client is a generator that yields after each request, and runs in a thread."""
 
+    THINK_S = 0.1
+
     def __init__(self, name, controllers, redis_ports):
         self.history = History()
         self._name = name
         self._connect = partial(connect, controllers)
-        self._redis_ports = itertools.cycle(redis_ports)
+        self._redis_ports = redis_ports
         self._numbers = itertools.count()
         self._increments = itertools.count(1)
         self._settings = None
         self._pauses_s, self._redis_errors = {}, []
-        clients = [self._registers, self._transactions, self._redis]
-        clients += [self._counter] if hasattr(SyncRaftKV, "incr") else []
-        self._progress = {client: threading.Event() for client in clients}
+        self._progress = {client: threading.Event() for client in self._clients()}
+
+    @classmethod
+    def main(cls):
+        os.environ["SSL_CERT_FILE"] = os.devnull  # redis-py parses the system's CAs for each connection, which is slow
+        name, controllers, redis_ports, history_file = sys.argv[1:]
+        application = cls(name, controllers.split(","), [int(port) for port in redis_ports.split(",")])
+        application.serve(sys.stdin)
+        application.finish(history_file)
+
+    def finish(self, history_file):
+        self.history.write(history_file)
+
+    def _clients(self):
+        counter = [self._counter] if hasattr(SyncRaftKV, "incr") else []
+        return [self._registers, self._transactions, self._redis, *counter]
 
     def serve(self, lines):
         threads = []
@@ -93,7 +115,7 @@ class Application:
                         next(requests)
                         self._pauses_s[name] = max(time.monotonic() - start_s, self._pauses_s.get(name, 0))
                         progress.set()
-                        time.sleep(THINK_S)
+                        time.sleep(self.THINK_S)
         except Exception:
             traceback.print_exc()
             os._exit(1)
@@ -139,32 +161,34 @@ class Application:
                 assert kv.incr(f"app/counter-{self._name}") == expected
                 yield
 
-    def _redis(self, ca=None, cert=None, key=None, user=None, password=None):
+    def _redis(self, **settings):
+        def requests(node):
+            def put(key, value):
+                assert node.set(key, value)
+
+            while True:
+                yield self._write(Kind.PUT, put)
+                yield self._get(lambda key: Output.read(node.get(key)))
+
+        return self._with_failover(requests, settings)
+
+    def _with_failover(self, requests, settings):
         """Move to the next node after an error, and report it. The caller knows whether that node was restarting."""
-
-        def put(key, value):
-            assert node.set(key, value)
-
-        def get(key):
-            return Output.read(node.get(key))
-
-        options = {"username": user, "password": password, "socket_timeout": HANG_S, "retry": None}
-        options |= {"ssl": True, "ssl_ca_certs": ca, "ssl_certfile": cert, "ssl_keyfile": key} if ca else {}
-        for port in self._redis_ports:
+        failures = 0
+        for port in itertools.cycle(random.sample(self._redis_ports, len(self._redis_ports))):
+            start_s = time.monotonic()
             try:
-                with redis.Redis("127.0.0.1", port, **options) as node:
-                    while True:
-                        yield self._write(Kind.PUT, put)
-                        yield self._get(get)
+                with connect_redis(port, **settings) as node:
+                    for _ in requests(node):
+                        yield
+                        failures, start_s = 0, time.monotonic()
             except redis.RedisError as error:
-                if isinstance(error, redis.AuthenticationError) or port in dict(self._redis_errors):
+                failures += 1
+                if isinstance(error, redis.AuthenticationError) or failures > len(self._redis_ports):
                     raise
-                self._redis_errors.append((port, f"{type(error).__name__}: {error}"))
+                text = f"{type(error).__name__}: {error}"
+                self._redis_errors.append({"port": port, "error": text, "after_s": time.monotonic() - start_s})
 
 
 if __name__ == "__main__":
-    os.environ["SSL_CERT_FILE"] = os.devnull  # redis-py parses the system's CAs for each connection, which is slow
-    name, controllers, redis_ports, history_file = sys.argv[1:]
-    application = Application(name, controllers.split(","), map(int, redis_ports.split(",")))
-    application.serve(sys.stdin)
-    application.history.write(history_file)
+    Application.main()
