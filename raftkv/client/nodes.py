@@ -13,7 +13,7 @@ from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import LATEST
 from raftkv.machines.nodes.operations import check_creation
 from raftkv.machines.placement import host_of
-from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
+from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.node_messages import Creation, Departure, Description, NodesOp, Overview, Repair
 from raftkv.protocol.node_records import CONTROLLER, Node
@@ -144,7 +144,7 @@ async def _ask_node(client: Controllers, address: str, op: NodesOp, record: Any,
     while True:
         try:
             return await client._ask_one(client._cluster.call("init"), address, Verb.NODES, [op, record])
-        except Unavailable as error:
+        except (Unavailable, Busy) as error:
             if loop.time() + RETRY_S >= deadline_s:
                 raise Unavailable(
                     f"no node is responding at {address} ({error}); all nodes in --join must be running"

@@ -23,6 +23,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.credentials import Password, hash_secret, new_secret
 from raftkv.protocol.errors import BadRequest, NoAnswer, NotAuthenticated, RaftKVError, Unavailable, Unconfirmed
 from raftkv.protocol.levels import PRESENT, USERS_LEVEL
+from raftkv.protocol.limits import HANDSHAKE_S_MAX
 from raftkv.protocol.messages import ConfigReply, Verb, decode_config_reply
 from raftkv.protocol.status import StatusReply
 from raftkv.protocol.users import Mode, Outcome, UsersOp, name_problem, names_of
@@ -285,7 +286,7 @@ class Rollout:
 
 
 async def _health(pool: Pool, address: str) -> StatusReply:
-    channel = await pool.get(address, timeout_s=ANSWER_TIMEOUT_S)
+    channel = await pool.get(address, timeout_s=HANDSHAKE_S_MAX)
     verb = Verb.HEALTH if channel.server_hello.highest >= USERS_LEVEL else Verb.STATUS
     try:
         body = await channel.request(verb, [], timeout_s=ANSWER_TIMEOUT_S)

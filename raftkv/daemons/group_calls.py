@@ -18,6 +18,7 @@ from raftkv.daemons.access.node import node_key
 from raftkv.daemons.options import DaemonOptions
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import (
+    Busy,
     ConnectFailed,
     ConnectionLost,
     HandshakeRefused,
@@ -104,6 +105,8 @@ class GroupCalls:
         self._looking: dict[asyncio.Task[None], None] = {}
         self._level = 0
         """This group's level as the open connections named it in their hellos. When it changes, they are made anew."""
+        self._generation = 0
+        """Counts the calls of `close`. A dial that began before the last one may have sent an outdated level."""
 
     def send(self, gid: int, verb: int, body: list[Any], deliver: Callable[[Any], None]) -> bool:
         """Send a request to the known leader of a group, once and without a task. Return False if `ask` is needed.
@@ -215,6 +218,7 @@ class GroupCalls:
         return relayed._replace(look_at_s=now + LOOK_S)
 
     def close(self) -> None:
+        self._generation += 1
         for task in self._looking:
             task.cancel()
         self._relays.clear()
@@ -243,7 +247,7 @@ class GroupCalls:
                 if self._failed_dials[address] > failed_before:
                     raise self._dial_errors[address].with_traceback(None)
                 try:
-                    channel = await Channel.open(address, self._hello(), ssl=self._ssl)
+                    channel = await self._dial(address)
                 except RaftKVError as failure:
                     self._failed_dials[address] += 1
                     self._dial_errors[address] = failure
@@ -252,6 +256,17 @@ class GroupCalls:
         hello = channel.server_hello
         if hello.role != self._role or hello.gid != gid:
             raise WrongPeer(f"{address} is {hello}, not a replica of {self._name(gid)}")
+        return channel
+
+    async def _dial(self, address: str) -> Channel:
+        generation = self._generation
+        try:
+            channel = await Channel.open(address, self._hello(), ssl=self._ssl)
+        except Busy as refusal:  # unlike the refusal of a request, this doesn't come from the leader
+            raise ConnectFailed(address, refusal.what) from None
+        if generation != self._generation:
+            channel.close()
+            raise ConnectFailed(address, "the connections were closed during the handshake")
         return channel
 
     def _name(self, gid: int) -> str:

@@ -144,6 +144,7 @@ event loop."""
 
 CONNECT_TIMEOUT_S = 1.0
 """The time limit for a TCP connection, and for each round trip of the handshake."""
+HANDSHAKE_S_MAX = 4 * CONNECT_TIMEOUT_S
 DIAL_TIMEOUT_S = 0.25
 """How long a request waits for a connection to one replica if there are others to ask. After that the dial continues in
 the background. This is for addresses where nothing answers, not even with a refusal, such as that of a container that

@@ -574,7 +574,7 @@ def test_locks_are_released_when_a_group_returns_after_the_abort() -> None:
             assert cluster.locks() == 1
             for server in cluster.groups[1]:
                 server.rules.clear()
-            await asyncio.sleep(2 * locking.RELEASE_S)
+            await asyncio.sleep(3 * locking.RELEASE_S)
             assert cluster.locks() == 0
 
     with_txn_cluster(run)

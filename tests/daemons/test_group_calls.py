@@ -9,8 +9,16 @@ import weakref
 import pytest
 
 from raftkv.daemons.group_calls import GroupCalls
-from raftkv.protocol.errors import ConnectFailed, TlsRefused, Unavailable
-from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.errors import Busy, ConnectFailed, TlsRefused, Unavailable
+from raftkv.protocol.messages import (
+    KIND_HELLO,
+    Hello,
+    Verb,
+    decode_hello,
+    decode_request,
+    encode_hello_reply,
+    encode_reply,
+)
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.connection import Connection, Server
 from tests.virtual import run_virtual
@@ -53,4 +61,52 @@ def test_concurrent_requests_share_a_failed_dial(monkeypatch: pytest.MonkeyPatch
         assert sum(error() is not None for error in dials) == 1, "earlier errors are freed"
 
     monkeypatch.setattr(Channel, "open", time_out)
+    run_virtual(main())
+
+
+async def serve(on_hello) -> tuple[Server, str]:
+    """Return a replica of group 1 that answers each request with the level of its connection's hello."""
+    levels = {}
+
+    def on_frame(connection: Connection, frame: list) -> None:
+        if frame[0] == KIND_HELLO:
+            levels[connection] = decode_hello(frame).level
+            delay_s = on_hello(levels[connection])
+            asyncio.get_running_loop().call_later(
+                delay_s, connection.send, encode_hello_reply(Hello(role="shardkv", gid=1))
+            )
+        else:
+            connection.send(encode_reply(decode_request(frame)[0], levels[connection]))
+
+    def accept(connection: Connection) -> None:
+        connection.on_frame, connection.on_lost = on_frame, lambda connection, error: None
+
+    server = await Server.listen("127.0.0.1", 0, accept)
+    return server, f"127.0.0.1:{server.port}"
+
+
+def test_a_replica_that_refuses_connections_as_busy_is_skipped() -> None:
+    def refuse(level: int) -> float:
+        raise Busy("connection limit reached")
+
+    async def main() -> None:
+        (_, busy), (_, leader) = await serve(refuse), await serve(lambda level: 0)
+        assert await GroupCalls(lambda: Hello(level=3, highest=3)).ask(1, [busy, leader], Verb.STATUS, []) == 3
+
+    run_virtual(main())
+
+
+def test_a_dial_from_before_an_upgrade_does_not_replace_the_new_connection() -> None:
+    async def main() -> None:
+        _, address = await serve(lambda level: 0.5 if level == 2 else 0)
+        level = 2
+        calls = GroupCalls(lambda: Hello(level=level, highest=3))
+        earlier = asyncio.create_task(calls.ask(1, [address], Verb.STATUS, []))
+        await asyncio.sleep(0.1)
+        level = 3
+        assert await calls.ask(1, [address], Verb.STATUS, []) == 3
+        with pytest.raises(Unavailable):
+            await earlier
+        assert await calls.ask(1, [address], Verb.STATUS, []) == 3
+
     run_virtual(main())

@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
+from raftkv.client.isolated_loop import IsolatedLoop
 from raftkv.client.rpc.cluster import Cluster, bad_reply, group_command, result_of
 from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.retry import Call
@@ -30,7 +31,7 @@ wait.
 """
 RELEASE_S = 1.0
 """How long the end of a transaction waits for the release of its locks."""
-RELEASE_RETRIES_S = 3 * BEAT_S
+RELEASE_RETRIES_S = 3 * BEAT_S - RELEASE_S
 """How long the release is retried in the background. After that the locks have expired."""
 SHARDS_AT_ONCE = 16
 
@@ -98,18 +99,21 @@ class Locks:
     async def release(self) -> None:
         """Release all locks, because the transaction ends without a commit.
 
-        Wait for at most RELEASE_S. The retries continue, because other transactions may wait for the locks.
+        A release that fails is retried in the background, because other transactions may wait for the locks. The
+        blocking client's loop stops when it is idle, so there the locks are left to expire.
         """
         self.stop()
         shards = self.shards
         self._held.clear()
         self._requested.clear()
-        if shards:
-            task = asyncio.get_running_loop().create_task(self._release_all(shards), name="release of locks")
+        released = await gather_ordered([self._release(shard, RELEASE_S) for shard in shards], SHARDS_AT_ONCE)
+        loop = asyncio.get_running_loop()
+        if not all(released) and not self._cluster.pool.closed and not isinstance(loop, IsolatedLoop):
+            held = [shard for shard, is_released in zip(shards, released, strict=True) if not is_released]
+            task = loop.create_task(self._retry_releases(held), name="release of locks")
             on_close, cancel = self._cluster.on_close, task.cancel
             on_close[cancel] = None
             task.add_done_callback(lambda _: on_close.pop(cancel, None))
-            await asyncio.wait([task], timeout=RELEASE_S)
 
     def stop(self) -> None:
         """Send no more heartbeats.
@@ -122,17 +126,18 @@ class Locks:
         if task is not None:
             task.cancel()
 
-    async def _release_all(self, shards: list[int]) -> None:
-        set_task_deadline(None)  # even if the caller has gone, other transactions wait for the locks
-        await gather_ordered([self._release(shard) for shard in shards], SHARDS_AT_ONCE)
+    async def _retry_releases(self, shards: list[int]) -> None:
+        await gather_ordered((self._release(shard, RELEASE_RETRIES_S) for shard in shards), SHARDS_AT_ONCE)
 
-    async def _release(self, shard: int) -> None:
-        call = self._cluster.call("release of locks", None, timeout_s=RELEASE_RETRIES_S)
+    async def _release(self, shard: int, timeout_s: float) -> bool:
+        set_task_deadline(None)  # even if the caller has gone, other transactions wait for the locks
+        call = self._cluster.call("release of locks", None, timeout_s=timeout_s)
         try:
             end = group_command(TXN_DECIDE, txid=self._txid, commit=False, shards=[shard])
             await self._ask(call, shard, end, _check_released)
         except RaftKVError:
-            pass  # the group releases them automatically
+            return False
+        return True
 
     async def _send_heartbeats(self) -> None:
         loop = asyncio.get_running_loop()

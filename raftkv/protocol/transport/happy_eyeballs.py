@@ -44,9 +44,12 @@ async def connect_to_any(addresses: Sequence[str], port: int, timeout_s: float) 
     finally:
         for attempt in attempts:
             attempt.cancel()
-        for connected in await asyncio.gather(*attempts, return_exceptions=True):
-            if not isinstance(connected, BaseException):
-                connected.close()
+            attempt.add_done_callback(_discard)  # waiting here would leak the result if the caller were cancelled
+
+
+def _discard(attempt: asyncio.Task[socket.socket]) -> None:
+    if not attempt.cancelled() and attempt.exception() is None:
+        attempt.result().close()
 
 
 async def connect_to(address: str, port: int) -> socket.socket:
