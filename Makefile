@@ -3,7 +3,7 @@
 #   make run        start a local cluster and open the raftkv-kv shell (or run the commands on stdin)
 #   make stop       stop that cluster and keep its data
 #   make test       run the quick tests, ≤ 2 minutes on two cores
-#   make test-long  run the long tests: more seeds, every ablation, compiled daemons; `make test-all` runs both
+#   make test-long  run the long tests: more seeds, compiled daemons; `make test-all` runs both
 #   make test-docker  test a cluster of containers; skipped without a Docker engine and docker-compose
 #   make test-release  run the tests that CI omits; SEEDS=all tries eight times as many seeds
 #   make soak       run scenarios and chaos on real processes, then simulation, for MINUTES=30; SEED=… sets the seed
@@ -17,12 +17,14 @@
 
 VENV := .venv
 BIN := $(VENV)/bin
-WORKERS ?= 3
+WORKERS ?= 2
+# Tests with daemons spend much of their time waiting.
+DAEMON_WORKERS ?= $(shell expr 2 \* $(WORKERS))
 MINUTES ?= 30
 PYTHON_VERSIONS := 3.11 3.12 3.13 3.14
 PLATFORM_CHECKS := $(foreach platform,linux darwin,$(addprefix check-$(platform)-,$(PYTHON_VERSIONS)))
 NEWEST := $(lastword $(PYTHON_VERSIONS))
-PYTEST := $(BIN)/python -m pytest --dist loadgroup --durations 10
+PYTEST := $(BIN)/python -m pytest --dist loadgroup --no-loadscope-reorder --durations 10
 COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled"
 
 .PHONY: run stop test test-long test-in-process test-daemons test-all test-docker test-release soak
@@ -46,7 +48,7 @@ test-in-process: $(VENV)/.installed-dev
 	$(PYTEST) -n $(WORKERS) -m 'long and not release and not soak and not cluster'
 
 test-daemons: $(VENV)/.installed-dev
-	$(COMPILED) $(PYTEST) -n $(WORKERS) -m 'long and not release and not soak and cluster and not docker'
+	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'long and not release and not soak and cluster and not docker'
 
 test-all: test test-long
 
@@ -54,8 +56,9 @@ test-docker: $(VENV)/.installed-dev
 	$(PYTEST) -m 'docker and not release' tests/docker
 
 # With SEEDS=all the long tests have more seeds, too.
-test-release: $(VENV)/.installed-dev test-install $(if $(filter all,$(SEEDS)),test-long)
-	$(COMPILED) $(PYTEST) -n $(WORKERS) -m 'release and not docker'
+test-release: $(VENV)/.installed-dev check-platforms test-install $(if $(filter all,$(SEEDS)),test-long)
+	$(PYTEST) -n $(WORKERS) -m 'release and not cluster'
+	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'release and cluster and not docker'
 	$(PYTEST) -m 'release and docker' tests/docker
 
 soak: $(VENV)/.installed-dev

@@ -101,9 +101,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the tests that start daemons, and say which tests have to run in the same process.
 
     The users of the shared cluster run consecutively in one process. Other tests with a fixture of their module run in
-    one process per module; the rest are spread singly.
+    one process per module; the rest are spread singly. The longest start first: those on the shared cluster, and then
+    those of earlier releases.
     """
-    items.sort(key=lambda item: not shares_cluster(item))
+    items.sort(key=lambda item: (not shares_cluster(item), item.path.parent.name != "compatibility"))
     for item in items:
         if isinstance(item, pytest.Function):
             if item.get_closest_marker("docker") or shares_cluster(item) or starts_daemons(item.module):

@@ -4,6 +4,8 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[1]
 
 
@@ -29,6 +31,7 @@ def reused_names(source: str) -> Iterator[int]:
                         yield node.lineno
 
 
+@pytest.mark.long
 def test_a_name_stands_for_one_kind_of_exception() -> None:
     """Compiled code may check the second kind against the first, and raise a TypeError."""
     assert list(reused_names("def f():\n try: g()\n except A as error: pass\n except B as error: pass")) == [4]
@@ -43,6 +46,7 @@ def nested_coroutines(source: str) -> Iterator[int]:
             yield from (node.lineno for node in inner if isinstance(node, ast.AsyncFunctionDef))
 
 
+@pytest.mark.long
 def test_no_coroutine_function_is_nested() -> None:
     """`gather_ordered` closes finished coroutines. A compiled nested one then raises AttributeError."""
     assert list(nested_coroutines("def f():\n async def g(): pass")) == [2]

@@ -52,6 +52,7 @@ def imports(module: str, *, deferred: bool) -> Iterator[str]:
                 yield inner if inner in MODULES else node.module
 
 
+@pytest.mark.long
 def test_no_module_needs_itself() -> None:
     """`prepare` raises CycleError, which names the circle."""
     TopologicalSorter({module: set(imports(module, deferred=False)) - {module} for module in MODULES}).prepare()

@@ -166,7 +166,7 @@ def test_each_unit_is_compiled_with_its_flags(project: Project, fault: str) -> N
     assert flags == {"init": ["-O2"], "sim___disk": ["-O0"]}
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_nothing_of_an_earlier_build_is_packed(project: Project) -> None:
     done = project.build()
     assert done.returncode == 0 and re.fullmatch(NOTICE, done.stderr)
@@ -180,7 +180,7 @@ def test_nothing_of_an_earlier_build_is_packed(project: Project) -> None:
     assert project.packed() == SOURCES
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_mypy_is_required_only_if_it_can_be_installed_and_used(project: Project) -> None:
     mypy = str([text for text in PROJECT["optional-dependencies"]["dev"] if text.startswith("mypy")])
     assert "<" in mypy
@@ -198,7 +198,7 @@ def test_mypy_is_required_only_if_it_can_be_installed_and_used(project: Project)
     assert required(RAFTKV_COMPILE="0") == []
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_mypy_is_looked_for_where_the_command_line_of_pip_says(project: Project) -> None:
     project.offer_mypy()
@@ -220,6 +220,7 @@ def test_the_image_is_built_with_a_mypy_within_the_bounds() -> None:
     assert pinned in mypy.specifier
 
 
+@pytest.mark.long
 def test_set_up_venv_passes_over_a_python_that_is_too_new(tmp_path: Path) -> None:
     def fake_python(name: str, minor: int) -> None:
         """It runs `-c` as that version, and fails to make an environment, which ends the script."""

@@ -250,6 +250,7 @@ def test_bad_counts_are_refused(options):
         pass
 
 
+@pytest.mark.long
 def test_the_plugin_is_registered_and_imports_no_client_or_daemon():
     assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["entry-points"]["pytest11"][PLUGIN] == PLUGIN
     run(f"""

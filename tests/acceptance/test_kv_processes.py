@@ -135,6 +135,7 @@ def test_a_thousand_appends_4a(tmp_path: Path) -> None:
         assert found is not None and found.value == b"".join(b"x 0 %d y" % number for number in range(1000))
 
 
+@pytest.mark.release
 def test_one_partition_4a(tmp_path: Path, record_property: Record) -> None:
     """A leader without its majority answers neither Put nor Get; paused while another leads, it shows nothing old."""
     with running(Cluster(tmp_path, replicas=5)) as cluster:

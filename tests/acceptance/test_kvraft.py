@@ -117,6 +117,7 @@ def unreliable_one_key(rig: BaseRig[P]) -> None:
         assert mine == [b"x %d %d " % (clerk.number, number) for number in range(10)]
 
 
+@pytest.mark.long
 @seeds(3, 20)
 def test_unreliable_one_key_4a(seed: int) -> None:
     with Rig(3, seed, unreliable=True) as rig:
@@ -172,6 +173,7 @@ def one_partition(rig: BaseRig[P], record: Record) -> None:
     record("get ended after", get.ended_s - healed_s)
 
 
+@pytest.mark.long
 @seeds(3, 20)
 def test_one_partition_4a(seed: int, record_property: Record) -> None:
     with Rig(5, seed) as rig:
@@ -224,6 +226,7 @@ def one_partition_versioned(rig: BaseRig[P]) -> None:
     assert final is not None and final == (b"16", latest)
 
 
+@pytest.mark.long
 @seeds(3, 20)
 def test_one_partition_versioned_4b(seed: int) -> None:
     with Rig(5, seed) as rig:
@@ -280,6 +283,7 @@ def snapshot_rpc(rig: BaseRig[P], versioned: bool, record: Record) -> None:
     record("raft state", largest)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("versioned", [False, True], ids=["puts", "versioned"])
 @seeds(2, 10)
 def test_snapshot_rpc_4b(seed: int, versioned: bool, record_property: Record) -> None:

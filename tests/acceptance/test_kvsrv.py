@@ -47,6 +47,7 @@ rows = pytest.mark.parametrize("row", ROWS, ids=[row.name for row in ROWS])
 # ---- 2024: appends
 
 
+@pytest.mark.long
 @rows
 @scales(Scale(3, 1.0, 300), Scale(3, 1.0, 2500))
 def test_kvsrv(row: Row, scale: Scale, record_property: Record) -> None:
@@ -153,6 +154,7 @@ def test_put_concurrent(unreliable: bool, seconds: float, record_property: Recor
         put_concurrent(rig, seconds * (3 if unreliable else 1), record_property)
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_unreliable_net(seed: int, record_property: Record) -> None:
     """100 puts, each done exactly once although some were sent, and even logged, more than once."""

@@ -78,6 +78,7 @@ def longest_gap_s(times):
     return max(later - earlier for earlier, later in itertools.pairwise(times))
 
 
+@pytest.mark.release
 def test_network_latency_is_not_mistaken_for_load():
     """One page at a time would take 15 s, and the simulated link needs 1.3 s. The writer sees a short freeze."""
     with MovingRig(16, round_trip_s=0.02) as rig:
@@ -90,6 +91,7 @@ def test_network_latency_is_not_mistaken_for_load():
         rig.check_values()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("gid", [1, 2], ids=["at the source", "at the destination"])
 def test_the_copy_yields_to_queueing_clients_but_finishes(monkeypatch, gid):
     with MovingRig(24) as rig:
@@ -103,7 +105,7 @@ def test_the_copy_yields_to_queueing_clients_but_finishes(monkeypatch, gid):
         rig.check_values()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_writes_that_outrun_the_copy_are_throttled_and_the_freeze_stays_short():
     with MovingRig(3, round_trip_s=0.02) as rig:
         rig.role(2).moves._limit.bytes_per_s = MB  # a slow link between the groups
@@ -122,7 +124,7 @@ def test_writes_that_outrun_the_copy_are_throttled_and_the_freeze_stays_short():
         rig.check_values()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_large_throttled_writes_do_not_delay_a_light_client():
     with MovingRig(6, round_trip_s=0.02, value_bytes=500_000) as rig:
         rig.role(2).moves._limit.bytes_per_s = MB // 2
@@ -136,6 +138,7 @@ def test_large_throttled_writes_do_not_delay_a_light_client():
         assert longest_gap_s(light_times) < 1.0
 
 
+@pytest.mark.long
 def test_slow_fetches_rarely_overlap(monkeypatch):
     """A fetch takes 2 s, and four at once would all exceed the timeout of 3 s."""
     ask, link, queued = Moves._ask, asyncio.Lock(), []
@@ -158,6 +161,7 @@ def test_slow_fetches_rarely_overlap(monkeypatch):
     assert len(queued) > 8 and sum(queued) < len(queued) / 4
 
 
+@pytest.mark.release
 def test_a_throttle_ends_when_the_destination_fails():
     with MovingRig(2, round_trip_s=0.01) as rig:
         rig.role(2).moves._limit.bytes_per_s = MB
@@ -172,6 +176,7 @@ def test_a_throttle_ends_when_the_destination_fails():
         rig.check_values()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_leader", [True, False], ids=["leader", "follower"])
 def test_the_copy_pauses_before_a_disk_is_full(is_leader):
     with MovingRig(8, log_bytes=MB // 4) as rig:
@@ -190,6 +195,7 @@ def test_the_copy_pauses_before_a_disk_is_full(is_leader):
         rig.check_values()
 
 
+@pytest.mark.long
 def test_a_source_of_an_earlier_release_is_asked_for_single_pages(monkeypatch):
     ask, sent = Moves._ask, set()
 
@@ -206,6 +212,7 @@ def test_a_source_of_an_earlier_release_is_asked_for_single_pages(monkeypatch):
     assert ShardOp.PULL in sent and ShardOp.PAGES not in sent
 
 
+@pytest.mark.long
 def test_a_new_leader_proposes_no_page_before_it_has_applied_those_of_the_old_one(monkeypatch):
     """Its pages would reuse their numbers for other rows, and a later one would be accepted after a gap."""
     monkeypatch.setattr(exports, "PAGE_ROWS_MAX", 1)

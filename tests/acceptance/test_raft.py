@@ -352,6 +352,7 @@ def test_persist_3_3c(seed: int) -> None:
         assert rig.applied_count(position, committed) == 3, "a committed command is lost"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("latency_us_max", [1_000, 15_000], ids=["as_written", "slow_links"])
 @seeds(3, 30)
 def test_figure_8_3c(seed: int, latency_us_max: int) -> None:
@@ -376,6 +377,7 @@ def test_figure_8_3c(seed: int, latency_us_max: int) -> None:
         rig.one(rig.token(), 5, retry=True)
 
 
+@pytest.mark.long
 @seeds(3, 30)
 def test_unreliable_agree_3c(seed: int) -> None:
     with Rig(5, seed, reliable=False) as rig:
@@ -396,6 +398,7 @@ def test_unreliable_agree_3c(seed: int) -> None:
             assert set(commands) <= set(peer.commands)
 
 
+@pytest.mark.long
 @seeds(3, 30)
 def test_figure_8_unreliable_3c(seed: int) -> None:
     """Figure 8 with leaders cut off instead of crashed, on a network that loses and, from 200 on, reorders a lot."""
@@ -468,6 +471,7 @@ def churn(seed: int, *, reliable: bool) -> None:
         assert set(noted) <= final, "seen applied, and not in the log"
 
 
+@pytest.mark.long
 @seeds(3, 30)
 def test_reliable_churn_3c(seed: int) -> None:
     churn(seed, reliable=True)
@@ -531,6 +535,7 @@ def test_snapshot_basic_3d(seed: int, record_property: Record) -> None:
     snapshots(seed, record_property)
 
 
+@pytest.mark.long
 @seeds(3, 30)
 def test_snapshot_install_3d(seed: int, record_property: Record) -> None:
     snapshots(seed, record_property, cut=True)
@@ -621,6 +626,7 @@ def test_the_safety_checker_notices() -> None:
                 rig.check_snapshot(index, encode_body(wrong))
 
 
+@pytest.mark.long
 def test_the_helpers_give_up() -> None:
     with Rig(3, 1) as rig:
         leader = rig.check_one_leader()

@@ -135,6 +135,7 @@ def restart_replay(rig: BaseRig[P], record: Record) -> None:
     check_counter(rig, 101)
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_restart_replay_4a(seed: int, record_property: Record) -> None:
     with Rig(3, seed) as rig:
@@ -190,6 +191,7 @@ def restart_submit(rig: BaseRig[P]) -> None:
     check_counter(rig, 202)
 
 
+@pytest.mark.long
 @seeds(3, 20)
 def test_restart_submit_4a(seed: int) -> None:
     with Rig(3, seed) as rig:
@@ -238,6 +240,7 @@ def snapshot(rig: BaseRig[P], record: Record) -> None:
     check_counter(rig, 101)
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_snapshot_4c(seed: int, record_property: Record) -> None:
     with Rig(3, seed, max_raft_state=1000) as rig:

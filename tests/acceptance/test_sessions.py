@@ -83,6 +83,7 @@ def session_rows(rig: Rig, process: DaemonProcess, client_id: bytes) -> list[byt
 # ---- a request applies once, at most once, or not at all
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["kill", "lose_power", "isolate", "all restart", "snapshot"])
 @seeds(2, 10)
 def test_a_retry_after_the_leader_changed_applies_once(seed: int, how: str) -> None:
@@ -287,6 +288,7 @@ async def come_and_go(clerk: Clerk, key: bytes, rng: random.Random, for_s: float
         await asyncio.sleep(rng.uniform(0, 0.5))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("crashes", [False, True])
 @seeds(1, 20, quick=False)
 def test_an_empty_last_group_leaves_and_no_write_is_lost(seed: int, crashes: bool) -> None:
@@ -326,6 +328,7 @@ def drained_replicas(rig: Rig) -> int:
 # ---- configurations come in one order
 
 
+@pytest.mark.long
 @seeds(3, 20)
 def test_a_controller_cut_off_shows_no_old_configuration(seed: int) -> None:
     """It led, and it answers nobody until it is back among the others; then with what they decided."""
@@ -406,6 +409,7 @@ IMPOSSIBLE: list[tuple[list[Any], type[RaftKVError]]] = [
 """Wrong for the configuration: refused by the log, and no configuration is made."""
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_invalid_changes_are_refused_and_change_nothing(seed: int) -> None:
     """Before the log; and if they get there (an older release's leader, a bug), alike by all, after a restart too."""

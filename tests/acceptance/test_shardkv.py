@@ -105,6 +105,7 @@ class ShardedRig(Rig):
             assert (found.value if found is not None else b"") == expected
 
 
+@pytest.mark.long
 @seeds(2, 8)
 def test_5a_static_shards(seed: int) -> None:
     """With one group stopped, exactly the keys of the other are answered."""
@@ -121,6 +122,7 @@ def test_5a_static_shards(seed: int) -> None:
         rig.finish_all(list(tasks.values()), 10)
 
 
+@pytest.mark.long
 @seeds(2, 8)
 def test_5b_join_leave(seed: int) -> None:
     """After group 1 has left and its shards have moved, it isn't needed any more."""
@@ -193,6 +195,7 @@ def test_5b_missed_changes(seed: int) -> None:
         rig.settle()
 
 
+@pytest.mark.release
 @seeds(1, 9, quick=False)
 def test_5b_concurrent_1(seed: int) -> None:
     """All groups stop one by one while shards move; every append is there once."""
@@ -353,6 +356,7 @@ def test_challenge_2_unaffected_shards_are_served(seed: int) -> None:
         assert status_of(rig.leader(rig.group_of(2))) == []
 
 
+@pytest.mark.long
 @seeds(2, 8)
 def test_challenge_2_shards_are_served_as_they_arrive(seed: int) -> None:
     """Groups 1 and 3 leave, of which 1 is gone: group 2 serves what it gets from 3."""
@@ -376,6 +380,7 @@ def test_challenge_2_shards_are_served_as_they_arrive(seed: int) -> None:
 # ---- ours
 
 
+@pytest.mark.long
 @seeds(2, 8)
 def test_a_new_owner_that_is_not_there_takes_nothing_down(seed: int) -> None:
     """Configurations freeze nothing: the old owner serves on, and a later configuration forgets the dead one."""
@@ -425,6 +430,7 @@ def test_a_shard_passed_on_past_a_new_owner_that_is_not_there_arrives(seed: int)
         rig.settle()
 
 
+@pytest.mark.long
 @seeds(2, 8)
 def test_two_groups_that_swap_shards_do_not_wait_for_each_other(seed: int) -> None:
     with ShardedRig(seed) as rig:
@@ -443,6 +449,7 @@ def test_two_groups_that_swap_shards_do_not_wait_for_each_other(seed: int) -> No
         assert rig.admin.do(rig.admin.controllers.query()).shards_of(1) == latest.shards_of(2)
 
 
+@pytest.mark.long
 @seeds(2, 8)
 def test_the_old_owner_deletes_only_after_the_new_one_has_it(seed: int) -> None:
     """The release is lost for a while: the frozen copy stays, and goes when the acknowledgement gets through."""
@@ -466,6 +473,7 @@ def test_the_old_owner_deletes_only_after_the_new_one_has_it(seed: int) -> None:
         rig.round(rig.admin, append=False)
 
 
+@pytest.mark.long
 @seeds(2, 8)
 def test_a_retry_that_crosses_a_move_is_applied_once(seed: int) -> None:
     """Its answer was lost at the old owner; the new one remembers it."""

@@ -28,6 +28,7 @@ async def backed_up(client: TxnClient) -> dict[bytes, bytes]:
         return {pair.key: pair.value for _, pair in (await download(backups, instant, disk)).pairs()}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("decision", [True, False, None])
 def test_the_shards_decide_a_transaction_of_lost_coordinators(
     decision: bool | None, monkeypatch: pytest.MonkeyPatch
@@ -46,6 +47,7 @@ def test_the_shards_decide_a_transaction_of_lost_coordinators(
         assert found == (dict.fromkeys(rig.keys(), b"new") if decision else {})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("votes", [2, 1])
 def test_a_transaction_without_a_decision_is_contained_if_all_shards_have_voted(
     votes: int, monkeypatch: pytest.MonkeyPatch

@@ -83,6 +83,7 @@ def sizes(directory: Path) -> frozenset[tuple[Path, int]]:
     return frozenset((path, path.lstat().st_size) for path in directory.rglob("*"))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("calls", "number"),
     [

@@ -158,6 +158,7 @@ def test_unrelated_files_are_ignored(directory: Directory, content: bytes) -> No
     assert (directory.path / "last.json").read_bytes() == content
 
 
+@pytest.mark.long
 def test_a_renamed_manifest_keeps_its_files_wherever_it_is_damaged(directory: Directory) -> None:
     add(directory, Files("a"))
     path = (directory.path / "backup-000001.json").rename(directory.path / "golden.json")

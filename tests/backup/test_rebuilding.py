@@ -80,6 +80,7 @@ async def interrupt() -> None:
     raise InterruptedError
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [3, 40])
 @pytest.mark.parametrize("kind", READ_ALL)
 def test_an_existing_key_is_replaced_only_on_request(kind: int, count: int) -> None:

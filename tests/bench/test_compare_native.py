@@ -46,6 +46,7 @@ def test_every_summary_cell_has_a_target() -> None:
     assert {(cell.operation, cell.clients) for cell in SUMMARY} <= aimed_at
 
 
+@pytest.mark.long
 @needs_openssl
 def test_each_cell_runs_on_one_cluster_of_each_system(tmp_path: Path) -> None:
     arguments = parsed(["--workloads", "summary,native", "--shared"])

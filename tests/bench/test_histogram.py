@@ -23,6 +23,7 @@ def recorded(times_ns: list[int]) -> Histogram:
     return histogram
 
 
+@pytest.mark.long
 @given(TIMES_NS)
 def test_a_time_is_within_its_bucket_and_the_bucket_is_narrow(time_ns: int) -> None:
     low, high = bounds_ns(bucket_of(time_ns))
@@ -36,6 +37,7 @@ def test_the_buckets_have_no_gaps() -> None:
     assert all(before[1] == after[0] for before, after in itertools.pairwise(bounds))
 
 
+@pytest.mark.long
 @given(st.lists(TIMES_NS, min_size=1), st.floats(0.1, 100))
 def test_percentiles_are_those_of_the_sorted_times(times_ns: list[int], per_cent: float) -> None:
     histogram = recorded(times_ns)
@@ -46,6 +48,7 @@ def test_percentiles_are_those_of_the_sorted_times(times_ns: list[int], per_cent
     assert histogram.percentile_ns(100) == max(times_ns)
 
 
+@pytest.mark.long
 @given(st.lists(st.lists(TIMES_NS), max_size=5))
 def test_merging_is_exact(parts: list[list[int]]) -> None:
     """Also over the pipe from a loading process."""

@@ -211,6 +211,7 @@ def test_the_warm_up_does_not_count() -> None:
     assert report.measured.ending.measured_s == pytest.approx(0.2)
 
 
+@pytest.mark.long
 def test_it_stops_early_and_says_what_it_cut_off() -> None:
     kv = MemoryKv()
     report = run(replace(PLAN, duration_s=30.0, clients=3), kv, stop_after_s=0.3)
@@ -251,6 +252,7 @@ def test_uniform_keys_are_equally_likely() -> None:
     assert all(900 < count < 1_100 for count in counts.values())
 
 
+@pytest.mark.long
 def test_kinds_of_requests_have_their_shares() -> None:
     kinds = run(replace(PLAN, scenario="ycsb-b", clients=4), MemoryKv()).kinds
     assert kinds["update"].done / (kinds["update"].done + kinds["read"].done) == pytest.approx(0.05, abs=0.01)

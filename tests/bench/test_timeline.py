@@ -92,6 +92,7 @@ async def load(tag: int) -> AsyncIterator[Timeline]:
         yield timeline
 
 
+@pytest.mark.long
 def test_each_process_returns_its_timeline() -> None:
     with in_processes(partial(load, 1), partial(load, 2)) as timelines:
         pass

@@ -44,6 +44,7 @@ def test_scrambling_gives_every_rank_a_number_of_its_own(numbers: int) -> None:
     assert sorted(scrambled.number_of(rank) for rank in range(numbers)) == list(range(numbers))
 
 
+@pytest.mark.long
 def test_scrambled_numbers_are_as_frequent_as_their_ranks_and_far_apart() -> None:
     rng = random.Random(2)
     scrambled = Scrambled(1_000)

@@ -115,6 +115,7 @@ def test_a_scenario_measures_something(reports: dict[str, Ran], scenario: str) -
     assert (report["open_loop"] is not None) == (scenario == "get-hot")
 
 
+@pytest.mark.release
 def test_the_plain_report_and_cleaning_up(controllers: str, tmp_path: Path) -> None:
     chart = tmp_path / "chart.png"
     options = ("--scenario", "ycsb-a", *SHORT, "--chart", str(chart), "--cleanup")

@@ -140,6 +140,7 @@ def test_words_of_commands(typing: Typing) -> None:
     typing.offers_nothing("raftkv-kv get pai")  # a key, which nobody asks a server for
 
 
+@pytest.mark.release
 def test_the_command_prints_the_scripts_and_needs_no_server() -> None:
     for shell in SHELLS:
         ran = run("raftkv", "completion", shell)

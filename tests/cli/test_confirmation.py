@@ -55,6 +55,7 @@ def test_every_option_that_loses_data_comes_with_yes() -> None:
             assert not dangerous or any(option.key == "yes" for option in command.options), command.name
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stdin", [b"", b"y\n"])
 def test_a_program_that_cannot_ask_refuses(stdin: bytes) -> None:
     ran = run("raftkv-ctl", "--controllers", NOBODY, "leave", "1", "--force", stdin=stdin)

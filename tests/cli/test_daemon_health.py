@@ -44,6 +44,7 @@ def test_a_daemon_without_its_group_is_not(tmp_path: Path) -> None:
     assert "replica 0 of the controllers, unformed: no known leader" in health.err
 
 
+@pytest.mark.release
 def test_a_group_that_was_never_joined_is_well(tmp_path: Path) -> None:
     """A container that waits for its Join isn't sick; /readyz says that it serves nothing yet."""
     mine = f"127.0.0.1:{free_port()}"

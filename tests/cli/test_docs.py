@@ -161,8 +161,8 @@ def test_make_has_the_targets_that_the_manual_names() -> None:
 
 
 def test_ci_runs_all_checks() -> None:
-    stages = " ".join(re.findall(r"stage make (?:--jobs 2 --output-sync )?([a-z -]+)", read(".ci/run"), re.MULTILINE))
-    targets = set(stages.split())
+    stages = " ".join(re.findall(r"stage make (?:--jobs 2 --output-sync )?([a-z0-9. -]+)", read(".ci/run")))
+    targets = {re.sub(r"^check-.+", "check-platforms", target) for target in stages.split()}
     assert targets == {
         "check",
         "check-platforms",

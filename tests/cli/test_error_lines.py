@@ -222,6 +222,7 @@ CASES: dict[str, Callable[[], Coroutine[Any, Any, list[str]]]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES)
 def test_the_line_of_a_request_that_was_given_up(case: str) -> None:
     lines = run_virtual(CASES[case]())

@@ -70,6 +70,7 @@ def test_join_mentions_the_wait_for_the_cluster_version() -> None:
     assert f"waits up to {UPGRADE_WAIT_S:g} s for the new groups to reach the cluster version (`level`" in text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("arguments", [("--help",), ("help", "import")])
 def test_help_in_a_pipe_has_eighty_columns(arguments: tuple[str, ...]) -> None:
     ran = run("raftkv-kv", *arguments, COLUMNS="")

@@ -146,6 +146,7 @@ def test_a_program_that_was_told_to_ignore_it_ignores_it() -> None:
     assert (done.returncode, done.stdout) == (0, b"alive\n")
 
 
+@pytest.mark.long
 def test_an_interrupt_while_a_value_is_read() -> None:
     """More goes in than the pipe holds: so it is being read."""
     command = [str(BIN / "raftkv-kv"), "put", "k", "-"]

@@ -54,6 +54,7 @@ def finish(process: subprocess.Popen[str]) -> str:
     return out.splitlines()[-1]
 
 
+@pytest.mark.release
 def test_a_difference_is_noticed(cluster: LocalCluster, texts: list[str]) -> None:
     key = cluster.kv("scan", "plain", "--limit", "1").out.split(b"\t")[0]
     line = cluster.kv("get", key).out.removesuffix(b"\n")
@@ -89,6 +90,7 @@ def test_kill_9_of_one_replica_everywhere_during_the_load(cluster: LocalCluster,
     cluster.wait_healthy()
 
 
+@pytest.mark.release
 def test_a_lost_replica_gets_its_data_back(cluster: LocalCluster, texts: list[str]) -> None:
     assert cluster.down().code == 0
     shutil.rmtree(cluster.data_dir / "group-1-1")

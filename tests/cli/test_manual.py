@@ -75,6 +75,7 @@ def home(tmp_path: Path) -> Iterator[Home]:
         made.run("raftkv local down --wipe")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "pages",
     [
@@ -154,7 +155,7 @@ def test_the_programs_print_what_their_comments_say(shared_cluster: Cluster, pag
         assert agrees(shown, printed.getvalue()), f"{text}\n{printed.getvalue()}"
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_three_machines(tmp_path: Path) -> None:
     """The commands of three machines, on three addresses of the loopback network."""
     if not Path("/proc/sys/net/ipv4").exists():

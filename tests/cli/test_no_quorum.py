@@ -52,6 +52,7 @@ def without_leader(cluster: LocalCluster, group: str) -> None:
     wait_until(lambda: f"UNHEALTHY: {group}: no leader" in cluster.ctl("status").out.decode())
 
 
+@pytest.mark.release
 def test_a_group_without_majority(cluster: LocalCluster) -> None:
     kill_two(cluster, "shardkv")
     without_leader(cluster, "group 1")
@@ -75,6 +76,7 @@ def test_a_group_without_majority(cluster: LocalCluster) -> None:
     assert (txns.code, txns.out) == (5, b"UNKNOWN: no leader of group 1 answers\n")
 
 
+@pytest.mark.release
 def test_status_on_a_terminal_of_80_columns(cluster: LocalCluster) -> None:
     def screen(no_color: str) -> Screen:
         shown = Screen("raftkv-ctl", "status", RAFTKV_CONTROLLERS=cluster.controllers, NO_COLOR=no_color)
@@ -93,12 +95,14 @@ def test_status_on_a_terminal_of_80_columns(cluster: LocalCluster) -> None:
     assert len(plain.lines) == len(plain.written.splitlines())  # nothing was broken in two
 
 
+@pytest.mark.release
 def test_it_works_again_when_they_are_back(cluster: LocalCluster) -> None:
     cluster.up()
     assert cluster.kv("get", "k").out == b"v\n"
     cluster.wait_healthy()
 
 
+@pytest.mark.release
 def test_controllers_without_majority(cluster: LocalCluster) -> None:
     kill_two(cluster, "controller")
     without_leader(cluster, "the controllers")

@@ -90,7 +90,7 @@ def test_a_server_that_never_answers_is_no_hang(arguments: tuple[str, ...]) -> N
     one_error_line(done, 3)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_help_needs_no_server() -> None:
     for program in ("raftkv-kv", "raftkv-ctl"):
         for arguments in (["--help"], ["-h"], ["help"]):
@@ -111,11 +111,13 @@ def test_an_empty_script_is_done() -> None:
     assert run("raftkv-kv", stdin=b"# nothing\n\nhelp\nexit\nget k\n").returncode == 0
 
 
+@pytest.mark.long
 def test_standard_input_may_be_closed() -> None:
     done = subprocess.run(["sh", "-c", f"{BIN / 'raftkv-kv'} <&-"], capture_output=True, timeout=HANG_S, check=False)
     assert (done.returncode, done.stderr) == (0, b"")
 
 
+@pytest.mark.long
 def test_nobody_reads_the_output() -> None:
     done = subprocess.run(
         ["sh", "-c", f"{BIN / 'raftkv-kv'} help > /dev/full"], capture_output=True, timeout=HANG_S, check=False
@@ -136,6 +138,7 @@ HEAVY = (
 )
 
 
+@pytest.mark.long
 def test_a_one_shot_command_imports_nothing_heavy() -> None:
     code = (
         "import json, sys\n"
@@ -150,12 +153,14 @@ def test_a_one_shot_command_imports_nothing_heavy() -> None:
     assert "raftkv.client.kv" in modules
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("program", ["raftkv", "raftkv-kv", "raftkv-ctl"])
 def test_the_version(program: str) -> None:
     done = run(program, "--version")
     assert (done.returncode, done.stdout, done.stderr) == (0, f"{program}, version {__version__}\n".encode(), b"")
 
 
+@pytest.mark.long
 def test_a_value_on_standard_input_that_is_closed() -> None:
     command = f"{BIN / 'raftkv-kv'} --controllers {NOBODY} put k - <&-"
     done = subprocess.run(["sh", "-c", command], capture_output=True, timeout=HANG_S, check=False)

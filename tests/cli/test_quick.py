@@ -257,6 +257,7 @@ VARIABLES = st.sampled_from(
 )  # fmt: skip
 
 
+@pytest.mark.long
 @given(st.sampled_from([*quick.COMMANDS, *quick.ALIASES]), st.lists(VARIABLES, max_size=1), st.data())
 def test_both_paths_understand_the_same(name: str, variables: list[tuple[str, str]], data: st.DataObject) -> None:
     least = quick.COMMANDS[quick.ALIASES.get(name, name)][1]
@@ -277,6 +278,7 @@ def test_options_override_variables_which_override_the_file(tmp_path: Path) -> N
     assert not is_taken_by_fast_path(["get", "k"], RAFTKV_CONFIG=str(path))
 
 
+@pytest.mark.long
 def test_a_settings_file_that_is_a_pipe_is_read_once(served: Served) -> None:
     """As with RAFTKV_CONFIG=<(…). If the fast path drained it, a retry would go to the local cluster instead."""
     served.cluster.data[b"k"] = (b"a\nb", 1)
@@ -285,6 +287,7 @@ def test_a_settings_file_that_is_a_pipe_is_read_once(served: Served) -> None:
     assert finish(process, settings.encode()) == (0, b"a\nb\n", "")
 
 
+@pytest.mark.long
 def test_a_settings_file_that_breaks_the_parser_is_one_line(served: Served, tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text("timeout = " + "[" * 5_000)
     code, _, err = kv(served, "get", "k", RAFTKV_CONFIG=str(tmp_path / "config.toml"))
@@ -384,6 +387,7 @@ def served_with(context: ssl.SSLContext) -> Iterator[Served]:
         served.stop()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("login", ["certificate", "password"])
 def test_tls_imports_nothing_heavy(authority: Authority, login: str, tmp_path: Path) -> None:
     files, value = authority.issue("node"), "v" * 100_000  # several TLS records
@@ -445,6 +449,7 @@ def test_wrong_password_with_tls_is_reported(authority: Authority) -> None:
     assert "wrong user name or secret" in err
 
 
+@pytest.mark.long
 def test_a_retry_with_tls_reads_no_file_again(authority: Authority) -> None:
     files = authority.issue("deleted")
     once = first(1, lambda asked: Path(files.key).unlink() or apply_and_reset(asked))
@@ -455,6 +460,7 @@ def test_a_retry_with_tls_reads_no_file_again(authority: Authority) -> None:
         assert served.cluster.data[b"k"][0] == b"v" and not Path(files.key).exists()
 
 
+@pytest.mark.long
 def test_a_get_with_tls_accepts_a_follower_to_save_a_handshake(authority: Authority) -> None:
     def follower_read(asked: Asked) -> bool:
         if asked.body[READ_FLAGS] & FOLLOWER_OK:
@@ -501,6 +507,7 @@ def test_ipv6() -> None:
         assert kv(served, "put", "k", "v", before=NO_FALLBACK) == (0, b"OK\n", "")
 
 
+@pytest.mark.long
 def test_every_command_follows_one_redirect(served: Served) -> None:
     cluster = served.cluster
     cluster.shard_map = ShardMap(1, (1,) * cluster.shards, {1: (cluster.groups[1][1].address,)})
@@ -512,6 +519,7 @@ def test_every_command_follows_one_redirect(served: Served) -> None:
     assert [asked.command for asked in cluster.groups[1][1].asked(Verb.WRITE)] == cluster.applied
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "rule",
     [
@@ -630,6 +638,7 @@ def test_incr_is_not_sent_below_its_level(served: Served, extras: list[Any]) -> 
 # ---- Ctrl-C
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("line", "verb", "message"),
     [
@@ -717,7 +726,7 @@ for left in itertools.count(1):
 """
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_ctrl_c_at_every_line_of_a_write(served: Served) -> None:
     process = start(served, before=AT_EVERY_LINE)
     out, err = process.communicate()

@@ -58,6 +58,7 @@ def obey_permissions() -> None:
         assert ctypes.CDLL(None).prctl(PR_CAPBSET_DROP, CAP_DAC_OVERRIDE, 0, 0, 0) == 0
 
 
+@pytest.mark.release
 def test_read_only_directories_are_salvaged_and_reported(data: Path) -> None:
     for path in (data, *data.rglob("*")):
         path.chmod(0o555 if path.is_dir() else 0o444)
@@ -201,6 +202,7 @@ def test_a_salvage_of_some_shards_is_no_full_backup(data: Path) -> None:
         assert ran.code == 1 and text in ran.err
 
 
+@pytest.mark.release
 def test_usage_errors() -> None:
     for ran, text in (
         (run("raftkv", "salvage", "d"), "specify --to BACKUP_DIR, or --dry-run"),

@@ -402,7 +402,7 @@ def test_what_stands_in_a_quote_that_never_ends_is_not_run(tmp_path: Path, capsy
     assert capsys.readouterr().err == "raftkv-kv: line 2: column 7: this quote is never closed\n"
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_quote_that_is_too_long_is_refused_as_a_whole(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     shell = Shell()
     text = b"put a '\n" + b"delete b\n" * (LINE_BYTES_MAX // 9) + b"'\nput b 1\n"

@@ -67,6 +67,7 @@ def test_what_cannot_be_split_is_refused_with_the_column(line: bytes, complaint:
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.long
 @given(st.lists(st.binary(max_size=40), max_size=6))
 def test_quoted_words_are_read_back(words: list[bytes]) -> None:
     line = b" ".join(quote_word(word) for word in words)

@@ -52,6 +52,7 @@ def test_its_result_is_returned_once_it_is_committed() -> None:
     with_txn_cluster(run)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_queues", [False, True])
 @pytest.mark.parametrize("far", [False, True])
 def test_counters_lose_no_increment(far: bool, has_queues: bool) -> None:

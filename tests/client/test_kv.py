@@ -699,6 +699,7 @@ def test_what_can_not_be_sent() -> None:
 # Scans ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_scan_in_key_order_over_all_shards() -> None:
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster) as kv:
@@ -759,6 +760,7 @@ def test_a_scan_goes_on_behind_expired_keys() -> None:
     with_cluster(run)
 
 
+@pytest.mark.long
 def test_a_scan_goes_on_when_the_leader_changes() -> None:
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster) as kv:

@@ -22,6 +22,7 @@ def cluster() -> Iterator[Sharded]:
         yield made
 
 
+@pytest.mark.long
 def test_reads_are_validated_per_group_and_per_shard_after_a_migration(
     cluster: Sharded, monkeypatch: pytest.MonkeyPatch
 ) -> None:

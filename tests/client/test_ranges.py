@@ -61,6 +61,7 @@ def spread(count: int, shards: int) -> dict[bytes, int]:
 KEYS = st.dictionaries(st.binary(max_size=3), st.integers(0, 6), max_size=40)
 
 
+@pytest.mark.long
 @settings(deadline=None)
 @given(KEYS, st.integers(1, 5), st.integers(1, 5), st.none() | st.integers(0, 45))
 def test_scan_yields_each_key_once_in_order(keys: dict[bytes, int], pairs: int, shards: int, limit: int | None) -> None:
@@ -69,6 +70,7 @@ def test_scan_yields_each_key_once_in_order(keys: dict[bytes, int], pairs: int, 
         assert groups.scan([[0, 1, 2, 3, 4], [5, 6]], limit) == sorted(keys, reverse=groups.is_reverse)[:limit]
 
 
+@pytest.mark.long
 @settings(deadline=None)
 @given(KEYS, st.integers(1, 5))
 def test_count_adds_each_key_once(keys: dict[bytes, int], pairs: int) -> None:

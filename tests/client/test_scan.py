@@ -45,6 +45,7 @@ def all_of(pages: Pages, limit: int | None = None) -> list[Pair]:
     return got
 
 
+@pytest.mark.long
 @settings(deadline=None)
 @given(
     st.dictionaries(st.binary(max_size=3), st.integers(0, 4), max_size=40),

@@ -192,6 +192,7 @@ def test_a_read_that_times_out_hands_over_the_writes_at_the_same_server(served: 
     assert len(served.cluster.applied) == 2
 
 
+@pytest.mark.long
 @needs_openssl
 def test_tls(long_timeouts: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = Authority(tmp_path).issue("both")

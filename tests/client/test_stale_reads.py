@@ -161,6 +161,7 @@ def test_a_cancellation_is_not_replaced_by_a_retry() -> None:
     with_txn_cluster(run)
 
 
+@pytest.mark.long
 def test_at_a_deposed_leader_only_the_bodies_of_run_transaction_see_stale_values() -> None:
     with ContentionRig(servers=3) as rig:
         seen: list[bytes] = []

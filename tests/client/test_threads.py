@@ -42,6 +42,7 @@ def start(action: Callable[[], object]) -> Future[object]:
     return ended
 
 
+@pytest.mark.long
 def test_every_write_is_acknowledged_and_stored(served: Served, kv: SyncRaftKV) -> None:
     def work(thread: int) -> None:
         for n in range(100):

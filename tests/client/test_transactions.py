@@ -257,6 +257,7 @@ def test_the_bytes_of_a_transaction_are_bounded() -> None:
     with_txn_cluster(run)
 
 
+@pytest.mark.long
 def test_the_keys_of_a_transaction_are_bounded() -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv:

@@ -213,6 +213,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locking, "RELEASE_S", 0.2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(1))
 def test_each_transaction_ends_as_its_client_was_told(seed: int) -> None:
     hits = run_seed(seed)

@@ -25,6 +25,7 @@ def ctl(cluster: Cluster, *words: str) -> None:
     assert (done.returncode, done.stdout) == (0, "OK\n"), done.stderr
 
 
+@pytest.mark.release
 def test_a_disk_that_died_before_the_upgrade(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, controllers=1, coordinators=1)
     with running(cluster, environment=old_environment()):

@@ -18,11 +18,11 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
     ("version", "ends", "each", "map_changes"),
     [
         ("0.1.0", "", 1, []),
-        ("0.2.0", "back upgrade", 2, [*MAP]),
-        ("0.3.0", "back upgrade", 2, [*MAP]),
+        ("0.2.0", "", 1, []),
+        ("0.3.0", "back upgrade", 1, ["move"]),
         pytest.param("0.1.0", "back upgrade", 6, [*MAP], marks=pytest.mark.release),
-        pytest.param("0.2.0", "back", 6, [*MAP], marks=pytest.mark.release),
-        pytest.param("0.3.0", "back", 6, [*MAP], marks=pytest.mark.release),
+        pytest.param("0.2.0", "back upgrade", 6, [*MAP], marks=pytest.mark.release),
+        pytest.param("0.3.0", "back upgrade", 6, [*MAP], marks=pytest.mark.release),
     ],
 )
 def test_an_exchange_that_ends_with(version, ends, each, map_changes, tmp_path):

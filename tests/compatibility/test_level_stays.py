@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+import pytest
+
 from tests.cli.clusters import run
 from tests.compatibility.old_release import old_environment
 from tests.system.cluster import Cluster, running
@@ -26,6 +28,7 @@ def test_a_young_cluster_of_0_1_0_stays_at_its_level_after_a_crash(tmp_path: Pat
         assert {process.status()["level"] for process in cluster.controllers} == {0}
 
 
+@pytest.mark.release
 def test_databases_and_messages_wait_for_the_upgrade_which_waits_for_their_prefix(tmp_path: Path) -> None:
     shape = Cluster(tmp_path / "cluster", groups=1, replicas=1, controllers=1, redis="plain")
     by_chance = b"\xffredis-db1:k"
@@ -48,6 +51,7 @@ def test_databases_and_messages_wait_for_the_upgrade_which_waits_for_their_prefi
             assert resp.ask("select", 1) == b"OK"
 
 
+@pytest.mark.release
 def test_shards_of_a_lost_group_do_not_prevent_the_upgrade_that_giving_them_up_needs(tmp_path: Path) -> None:
     shape = Cluster(tmp_path / "cluster", groups=2, replicas=1, controllers=1)
     with running(shape, environment=old_environment()) as cluster:

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from raftkv.cli.commands.admin.members import ReplicaName
 from raftkv.cli.local import notes as local_notes
 from raftkv.cli.local.members import new_process
@@ -24,6 +26,7 @@ save(directory, state)
 """
 
 
+@pytest.mark.long
 def test_the_state_file_goes_there_and_back(tmp_path: Path) -> None:
     state = new_state(2, 3, 10, 20_000)
     add_metrics(state)

@@ -16,6 +16,7 @@ def output(command: list[str], version: str = old_release.VERSION) -> str:
     return subprocess.check_output(command, env=old_environment(version), cwd=ROOT, text=True)
 
 
+@pytest.mark.long
 def test_it_says_its_version() -> None:
     assert output(old_command("--version")) == "raftkv, version 0.1.0\n"
 

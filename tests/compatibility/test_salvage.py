@@ -14,6 +14,7 @@ from tests.salvage.on_disk import pairs_in, salvage, unchanged
 from tests.system.cluster import Cluster, running
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["stopped", "killed"])
 def test_the_recorded_directories_of_0_1_0(name: str, tmp_path: Path) -> None:
     data, backup = tmp_path / "data", tmp_path / "backup"
@@ -31,6 +32,7 @@ def test_the_recorded_directories_of_0_1_0(name: str, tmp_path: Path) -> None:
     assert pairs_in(backup) == pairs
 
 
+@pytest.mark.release
 def test_the_directories_of_0_2_0_which_refuses_the_backup(tmp_path: Path) -> None:
     old, backup = old_environment("0.2.0"), tmp_path / "backup"
     pairs = {b"key%d" % number: b"%d" % number for number in range(40)}

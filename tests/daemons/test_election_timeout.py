@@ -26,6 +26,7 @@ def test_a_dead_leader_is_replaced_after_one_to_two_timeouts(timeout_ms):
         assert 0.8 * timeout_ms <= 1000 * took_s <= 2 * timeout_ms + 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("timeout_ms", "keeps_its_term"), [(500, False), (3000, True)])
 def test_a_long_timeout_rides_out_a_link_that_stalls(timeout_ms, keeps_its_term):
     with Rig(3, seed=1) as rig:
@@ -40,6 +41,7 @@ def test_a_long_timeout_rides_out_a_link_that_stalls(timeout_ms, keeps_its_term)
         assert (rig.leader().daemon.replica.raft.term == term) == keeps_its_term
 
 
+@pytest.mark.long
 def test_replicas_with_leases_refuse_a_peer_whose_timeout_is_too_short():
     logged = []
     with Rig(3, seed=1) as rig, listening(Probes(), lambda record: logged.append(record.getMessage())):

@@ -58,6 +58,7 @@ def move_to(process: DaemonProcess) -> str:
     return address
 
 
+@pytest.mark.long
 def test_groups_and_clients_follow_a_group_whose_members_have_all_moved() -> None:
     with Rig(3, 1, groups=2) as rig:
         clerk = rig.clerk()
@@ -93,6 +94,7 @@ def move_controller(rig: Rig, process: DaemonProcess) -> None:
     )
 
 
+@pytest.mark.long
 def test_a_gateway_that_was_idle_while_all_controllers_moved_finds_them() -> None:
     with Rig(3, 2, controllers=3) as rig:
         for server in rig.servers:
@@ -113,6 +115,7 @@ def test_a_gateway_that_was_idle_while_all_controllers_moved_finds_them() -> Non
         assert replies == [1, 2, 3]
 
 
+@pytest.mark.long
 def test_a_group_and_a_client_go_on_when_all_controllers_have_moved() -> None:
     with Rig(3, 2, controllers=3, groups=2) as rig:
         clerk = rig.clerk()
@@ -173,6 +176,7 @@ def is_voter(process: DaemonProcess) -> bool:
     return replica is not None and replica.raft.replica in replica.raft.committed_membership.voters
 
 
+@pytest.mark.long
 def test_a_replica_is_admitted_though_nobody_is_any_more_where_its_options_look_for_the_others() -> None:
     with Rig(3, 5, controllers=3) as rig:
         clerk = rig.clerk()
@@ -197,6 +201,7 @@ def test_a_replica_is_admitted_though_nobody_is_any_more_where_its_options_look_
         assert len(clusters) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS_OF_LATE_HELLOS)
 def test_a_daemon_that_finds_nobody_hears_from_the_members_that_it_is_admitted(seed: int) -> None:
     """They dial it before its admission is committed, and it answers afterwards."""
@@ -249,6 +254,7 @@ def test_a_group_of_one_moves_by_the_command_that_its_successor_names() -> None:
         rig.wait_until(partial(is_voter, successor), "the replica's vote")
 
 
+@pytest.mark.long
 def test_a_daemon_that_others_would_look_for_elsewhere_is_not_admitted() -> None:
     with Rig(3, 6, controllers=3) as rig:
         clerk = rig.clerk()
@@ -272,6 +278,7 @@ def test_a_daemon_that_others_would_look_for_elsewhere_is_not_admitted() -> None
         assert f"start it with `--advertise {listen}`" in clerk.do(replace())
 
 
+@pytest.mark.long
 def test_daemons_without_their_directories_say_one_thing_once_a_member_is_back() -> None:
     with Rig(3, 7, controllers=3) as rig:
         rig.sleep(2.0)  # until the controllers have noted the founders
@@ -330,6 +337,7 @@ def test_only_its_founders_may_found_a_group() -> None:
         assert not run(rig, process, may_found(options, store, stores, rig.rng)), "that group serves shards"
 
 
+@pytest.mark.long
 def test_a_group_that_was_down_while_all_controllers_moved_hears_from_them() -> None:
     with Rig(3, 9, controllers=3) as rig:
         clerk = rig.clerk()

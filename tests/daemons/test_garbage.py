@@ -31,6 +31,7 @@ class Kept:
         self.value = b"x" * size_bytes
 
 
+@pytest.mark.long
 def test_garbage_that_is_large_is_found_by_its_size() -> None:
     watch = GrowthWatch()
     before = resident_bytes()
@@ -56,6 +57,7 @@ def test_garbage_that_was_in_use_for_long_is_found_too() -> None:
     assert resident_bytes() < before + 2 * FULL_BYTES
 
 
+@pytest.mark.long
 def test_memory_that_is_in_use_is_looked_through_once() -> None:
     watch = GrowthWatch()
     with mmap.mmap(-1, GROWN_BYTES * 2) as kept:  # new pages, whatever earlier tests have left free

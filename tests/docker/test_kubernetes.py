@@ -26,6 +26,7 @@ SMALL = ("group-1", "controller")
 PAGE = ("docs/deploy.md", "With Kubernetes")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("group", GROUPS)
 def test_the_schemas_accept_it(group: str) -> None:
     objects = manifests(group)

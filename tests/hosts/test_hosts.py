@@ -39,6 +39,7 @@ def counters(cluster, name):
         return [int(found.value) for _, found in kv.scan(name + "/")]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("preload", [[], ["--preload"]], ids=["plain", "preload"])
 @pytest.mark.parametrize("workers", ["--worker-class=sync", "--threads=4", "--worker-class=gevent"])
 def test_gunicorn(shared_cluster, workers, preload, monkeypatch, request):
@@ -58,6 +59,7 @@ def test_gunicorn(shared_cluster, workers, preload, monkeypatch, request):
     assert counters(shared_cluster, request.node.name) == [REQUESTS] * 4
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("when", ["early", "late", "partly"])
 @pytest.mark.parametrize("library", ["gevent", "eventlet"])
 def test_green_threads(library, when):
@@ -80,6 +82,7 @@ def test_rq_jobs_end_at_their_time_limit(shared_cluster, worker, jobs):
     assert counters(shared_cluster, name) == [1] * 4
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("mode", "count"),
     [("random", 200), *(pytest.param(mode, 2000, marks=pytest.mark.release) for mode in ("random", "everywhere"))],

@@ -173,6 +173,7 @@ def test_multi_leave_join() -> None:
     check_config(controllers.latest, [2])
 
 
+@pytest.mark.long
 def test_more_groups_than_shards_and_other_numbers_of_shards() -> None:
     for shards in (1, 7, 10, 12, 16384):
         controllers = Controllers(shards)

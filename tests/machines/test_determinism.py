@@ -46,6 +46,7 @@ def reload(replica: Replica[Any], make: Any) -> None:
     replica.machine.load(replica.engine)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("role", STREAMS)
 @seeds(12, 0)
 def test_replicas_that_are_reloaded_around_a_new_level_stay_equal(role: str, seed: int) -> None:
@@ -68,6 +69,7 @@ def test_replicas_that_are_reloaded_around_a_new_level_stay_equal(role: str, see
             reloaded.machine.set_level(level)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("role", STREAMS)
 @seeds(12, 0)
 def test_reloaded_replicas_stay_equal(role: str, seed: int) -> None:

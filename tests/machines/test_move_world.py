@@ -15,6 +15,7 @@ BOUNDS = [(1_000, 4_000, 1_000_000), (1, 2, 1_000_000), (3, 5, 5), (1, 2, 5)]
 many pages, and lists get lost."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bounds", BOUNDS)
 @pytest.mark.parametrize("expiries", [False, True])
 @pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 25), marks=pytest.mark.long)], ids=str)
@@ -43,7 +44,7 @@ def run_some(
     return seen
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_worlds_reach_what_they_are_meant_to_reach(monkeypatch: pytest.MonkeyPatch) -> None:
     """Answers of every kind come up, and hundreds of shards move."""
     seen = run_some(monkeypatch, BOUNDS[3], True, range(100, 200))

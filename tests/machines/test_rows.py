@@ -164,6 +164,7 @@ def test_meta_keys_sort_by_shard(one: int, other: int) -> None:
 incarnations = st.builds(Incarnation, st.integers(0, 2**64 - 1), st.integers(0, 2**32 - 1))
 
 
+@pytest.mark.long
 @given(st.integers(0, 0xFFFF), incarnations, st.integers(0, 0xFFFF), incarnations)
 def test_no_prefix_covers_another_incarnation(
     shard: int, one: Incarnation, other_shard: int, other: Incarnation

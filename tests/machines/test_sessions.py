@@ -177,6 +177,7 @@ def test_replies_are_bounded_in_bytes_then_busy() -> None:
     assert replica.run_one(client.command(CAS, KEY, b"", b"", seq=seq, first_unacked=2))[0] == 12
 
 
+@pytest.mark.long
 def test_engine_bytes_per_client() -> None:
     """At most 300 bytes a client, whatever its last reply was; readers leave nothing."""
     replica = kv_replica()

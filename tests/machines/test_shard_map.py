@@ -26,6 +26,7 @@ def maps(draw: st.DrawFn) -> ShardMap:
     return ShardMap(draw(st.integers(0, 2**40)), tuple(owners), groups)
 
 
+@pytest.mark.long
 @given(maps())
 def test_round_trip(config: ShardMap) -> None:
     decoded = ShardMap.decode(config.encode())

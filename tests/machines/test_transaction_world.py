@@ -31,6 +31,7 @@ VOTES_HITS = {
 HITS = {"logged": LOGGED_HITS, "votes": VOTES_HITS, "upgrade": {"upgraded with prepared", "votes True"}}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", RULES)
 def test_worlds(rule: Rule) -> None:
     for seed in range(4):

@@ -168,6 +168,7 @@ def variables(text: str) -> dict[str, str]:
     return dict(line.removeprefix("export ").split("=", 1) for line in text.splitlines() if not line.startswith("#"))
 
 
+@pytest.mark.release
 @pytest.mark.timeout(1800)
 def test_cluster_grows_repairs_itself_and_shrinks_under_load(tmp_path: Path) -> None:
     with private_network(5) as network:

@@ -49,6 +49,7 @@ def answers(clients: list[subprocess.Popen[str]], word: str) -> set[str]:
     return {client.stdout.readline() for client in clients}
 
 
+@pytest.mark.release
 def test_old_clients_follow_a_redirecting_node_and_moved_replicas(tmp_path: Path) -> None:
     cluster = NodeCluster(tmp_path, loopback_addresses(4), ["--election-timeout", "1"])
     with supervised(cluster), ExitStack() as stack:

@@ -130,6 +130,7 @@ def test_ctrl_c_while_the_daemons_start_is_clean(node: Node) -> None:
     assert "Traceback" not in node.recent_log() and "will be restarted" not in node.recent_log()
 
 
+@pytest.mark.release
 def test_interrupted_init_resumes(tmp_path: Path) -> None:
     with supervised(NodeCluster(tmp_path, loopback_addresses(3))) as cluster:
         first, *others = cluster.nodes

@@ -49,6 +49,7 @@ def refused_init(cluster: NodeCluster, *options: str) -> Ran:
 # ---- before there is a cluster
 
 
+@pytest.mark.release
 def test_init_refuses_too_few_nodes_and_different_join_lists(tmp_path: Path) -> None:
     with supervised(NodeCluster(tmp_path, loopback_addresses(3), seeds=2)) as cluster:
         a, b, c = cluster.nodes
@@ -82,6 +83,7 @@ def test_node_explains_a_join_where_nothing_answers(tmp_path: Path) -> None:
         assert node.running and contents(node.data_dir) == before
 
 
+@pytest.mark.release
 def test_nodes_and_hand_started_daemons_do_not_mix(tmp_path: Path) -> None:
     [address] = loopback_addresses(1)
     with running(Cluster(tmp_path, groups=0, controllers=1), join=False) as by_hand:

@@ -26,6 +26,7 @@ def bundle(path: Path, *files: str | Path) -> str:
     return str(path)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("days", [-1, 1, 20_000])  # from 2050 on, dates have another encoding
 def test_its_own_date(tmp_path: Path, days: int) -> None:
     cert, key, ca = Authority(tmp_path, days=30_000).issue("node", days=days)
@@ -33,6 +34,7 @@ def test_its_own_date(tmp_path: Path, days: int) -> None:
     assert expiry_of(both, ca) == Expiry(end_by_openssl(cert), f"the certificate in --tls-cert {both}")
 
 
+@pytest.mark.long
 def test_only_the_ca_that_signed_it_counts_although_another_has_its_name(tmp_path: Path) -> None:
     old, new = Authority(tmp_path / "old", days=5), Authority(tmp_path / "new", days=900)
     cas = bundle(tmp_path / "cas.pem", new.cert, old.cert)
@@ -41,6 +43,7 @@ def test_only_the_ca_that_signed_it_counts_although_another_has_its_name(tmp_pat
     assert expiry_of(renewed, cas).unix_s == end_by_openssl(renewed)
 
 
+@pytest.mark.long
 def test_an_intermediate_ca_counts_and_a_root_above_the_trusted_one_does_not(tmp_path: Path) -> None:
     root = Authority(tmp_path / "root", days=5)
     middle = Authority(tmp_path / "middle", root, days=10)
@@ -51,12 +54,14 @@ def test_an_intermediate_ca_counts_and_a_root_above_the_trusted_one_does_not(tmp
     assert expiry_of(chain, stranger) == (end_by_openssl(root.cert), f"a CA in --tls-cert {chain}")
 
 
+@pytest.mark.long
 def test_a_ca_with_openssl_s_trust_settings(tmp_path: Path) -> None:
     cert, _, ca = Authority(tmp_path, days=5).issue("node", days=90)
     openssl("x509", "-in", ca, "-addtrust", "serverAuth", "-out", tmp_path / "trusted.pem")
     assert expiry_of(cert, str(tmp_path / "trusted.pem")).unix_s == end_by_openssl(ca)
 
 
+@pytest.mark.long
 def test_only_what_openssl_reads_counts(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     old, new = authority.issue("old", days=-1), authority.issue("new", days=90)

@@ -7,6 +7,7 @@ import copy
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -51,6 +52,7 @@ BEGINNINGS: list[list[Any]] = [[], *([kind] for kind in (*range(12), *RAFT_KINDS
 """Without a first item that it knows, a decoder looks no further."""
 
 
+@pytest.mark.long
 @given(beginning=st.sampled_from(BEGINNINGS), rest=st.lists(values, max_size=9))
 @example(beginning=[0], rest=[0, [], 0])  # what can't be looked up in a table stands where the kind should
 def test_any_array_gives_a_message_or_a_typed_error(beginning: list[Any], rest: list[Any]) -> None:

@@ -166,6 +166,7 @@ def test_bad_fields_are_malformed(code: Any, fields: Any) -> None:
         from_wire(code, fields)
 
 
+@pytest.mark.long
 @given(st.one_of(st.integers(-3, 30), values), st.one_of(st.lists(values, max_size=4), values))
 def test_anything_gives_an_error_or_malformed(code: Any, fields: Any) -> None:
     try:

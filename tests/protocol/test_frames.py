@@ -47,6 +47,7 @@ def test_golden_bytes() -> None:
     assert FrameParser().feed(bytes.fromhex("00000007 940b010092 0009")) == [[11, 1, 0, [0, 9]]]
 
 
+@pytest.mark.release
 @given(st.lists(arrays, max_size=5), st.data())
 def test_any_cut_gives_the_same_frames(frames: list[list[Any]], data: st.DataObject) -> None:
     stream = b"".join(encode_frame(frame) for frame in frames)
@@ -72,6 +73,7 @@ def test_trailing_bytes_wait_for_the_rest(first: list[Any], second: list[Any]) -
     assert parser.held_bytes == 0
 
 
+@pytest.mark.long
 @given(st.binary(max_size=200), st.data())
 def test_any_bytes_give_frames_or_malformed(stream: bytes, data: st.DataObject) -> None:
     cuts = data.draw(st.lists(st.integers(0, len(stream)), max_size=5))
@@ -93,6 +95,7 @@ def test_any_body_gives_a_frame_or_malformed(good: list[list[Any]], body: bytes,
     assert str(error_again) == str(error)
 
 
+@pytest.mark.long
 @given(arrays, st.data())
 def test_a_cut_body_is_malformed(array: list[Any], data: st.DataObject) -> None:
     body = encode_frame(array)[4:]

@@ -301,6 +301,7 @@ def test_what_is_no_answer_to_a_config(body: Any) -> None:
         messages.decode_config_reply(body)
 
 
+@pytest.mark.long
 @given(st.data(), values)
 def test_a_hello_with_any_field_replaced(data: st.DataObject, value: Any) -> None:
     array = body_of(messages.encode_hello(HELLO))

@@ -95,6 +95,7 @@ def test_bad_list_replies(reply: Any) -> None:
         decode_list_reply(reply)
 
 
+@pytest.mark.long
 @given(st.integers(0, len(GOOD) - 1), values)
 def test_what_passes_comes_back_the_same(position: int, value: Any) -> None:
     array = list(GOOD)

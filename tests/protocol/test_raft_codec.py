@@ -202,11 +202,13 @@ def messages(draw: st.DrawFn) -> Message:
     return message
 
 
+@pytest.mark.long
 @given(messages())
 def test_any_message_and_back(message: Message) -> None:
     assert decode_raft(array_of(message)) == message
 
 
+@pytest.mark.long
 @given(messages(), st.data(), values)
 def test_one_item_replaced_gives_a_message_or_malformed(message: Message, data: st.DataObject, value: Any) -> None:
     array = array_of(message)

@@ -46,6 +46,7 @@ def check(value: Any, kind: Any, seen: set[tuple[str, str]]) -> None:
         assert type(value) is kind
 
 
+@pytest.mark.long
 def test_replies_of_all_roles_match_their_types() -> None:
     """A blocked transaction, a migration and a replacement produce every nested record."""
     seen: set[tuple[str, str]] = set()

@@ -85,6 +85,7 @@ class Listening:
             connection.send(encode_reply(request_id, body))
 
 
+@pytest.mark.long
 @both_loops
 def test_requests_and_links(loop: str, world: World) -> None:
     async def main() -> None:
@@ -271,6 +272,7 @@ def test_two_authorities_while_one_takes_over_from_the_other(world: World, tmp_p
     run("uvloop", main)
 
 
+@pytest.mark.long
 def test_an_intermediate_authority_lets_in_what_it_has_signed_and_nothing_else_of_its_root(tmp_path: Path) -> None:
     root = Authority(tmp_path / "root")
     ours, theirs = Authority(tmp_path / "ours", root), Authority(tmp_path / "theirs", root)
@@ -483,6 +485,7 @@ def test_only_an_incomplete_handshake_message_counts_with_its_largest_size(world
         assert held_after(*pieces) == STATE_BYTES + ANNOUNCED_BYTES_MAX
 
 
+@pytest.mark.long
 def test_a_burst_of_handshakes_evicts_no_client(world: World) -> None:
     """redis-benchmark and pools send every ClientHello before they complete any handshake."""
 

@@ -190,6 +190,7 @@ def first_violation(raft_class: Callable[..., Raft], seeds: range) -> tuple[int,
     return None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rule", RANDOM)
 def test_random_schedules_notice_without(rule: str) -> None:
     raft_class, expected = RANDOM[rule]

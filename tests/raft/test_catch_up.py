@@ -146,6 +146,7 @@ def test_nothing_is_kept_for_a_follower_that_is_silent_for_long() -> None:
     assert raft.role == "leader" and raft.log_needed_from() is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keeps_log", [True, False])
 def test_one_snapshot_is_enough_for_a_follower_that_is_slower_than_the_log_grows(keeps_log: bool) -> None:
     """Each snapshot takes about as long as forty entries and several cuts of the log."""

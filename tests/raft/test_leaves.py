@@ -20,6 +20,7 @@ TERMS = st.lists(st.integers(1, 6), max_size=12).map(sorted)
 # ---- log
 
 
+@pytest.mark.long
 @given(TERMS, st.integers(0, 15), st.integers(0, 7), st.integers(0, 5))
 def test_the_last_entry_not_beyond_a_hint_is_what_a_scan_finds(
     terms: list[int], index: int, term: int, start: int
@@ -39,6 +40,7 @@ def test_a_start_of_a_higher_term_than_the_hint_is_passed_over() -> None:
     assert log.last_not_beyond(7, 4) == 6
 
 
+@pytest.mark.long
 @given(
     st.lists(
         st.one_of(
@@ -134,6 +136,7 @@ def test_nobody_reaches_nothing() -> None:
     assert vote_result((), {}) is VoteResult.LOST
 
 
+@pytest.mark.long
 @given(st.integers(1, 7), st.dictionaries(st.integers(0, 9), st.booleans()))
 def test_a_vote_is_won_by_a_quorum_and_lost_when_none_is_left(count: int, votes: dict[int, bool]) -> None:
     voters = range(count)
@@ -177,6 +180,7 @@ def test_a_lost_probe_is_sent_again() -> None:
 # ---- entries, membership, config
 
 
+@pytest.mark.long
 @given(st.integers(0, 2**64 - 1), st.integers(0, 2**64 - 1), st.sampled_from(EntryKind), st.binary(max_size=50))
 def test_an_entry_survives_its_encoding(term: int, index: int, kind: EntryKind, data: bytes) -> None:
     entry = Entry.make(term, index, kind, 5, data, memo=object())
@@ -198,6 +202,7 @@ def test_the_golden_bytes_of_an_entry() -> None:
     )
 
 
+@pytest.mark.long
 @given(st.sets(st.integers(0, 20), max_size=5), st.sets(st.integers(21, 40), max_size=3), st.binary(max_size=16))
 def test_a_membership_survives_its_encoding(voters: set[int], learners: set[int], store: bytes) -> None:
     stores = tuple((replica, store) for replica in sorted(voters | learners))

@@ -226,6 +226,7 @@ def test_a_voter_that_has_never_had_a_leader_votes_at_once() -> None:
     assert raft.vote == 3
 
 
+@pytest.mark.long
 def test_lease_reads_stay_linearizable_through_partitions() -> None:
     for seed in range(10):
         cluster = Cluster(3, seed, config=small_config(lease_reads=True), faults=Faults(delay_ms_max=20))

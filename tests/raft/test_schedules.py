@@ -59,6 +59,7 @@ def test_one_seed() -> None:
     Schedule(BASE_SEED).run()
 
 
+@pytest.mark.long
 def test_a_few_schedules(record_property):
     run(range(BASE_SEED, BASE_SEED + 30), record_property, 50)
 

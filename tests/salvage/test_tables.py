@@ -103,6 +103,7 @@ def harm(path: Path, rng: random.Random) -> None:
             flip(path, at)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", [30, 47, *range(1, SEEDS + 1)])
 def test_random_damage(tmp_path: Path, seed: int) -> None:
     model, rng = replicas.make(tmp_path / "original", seed), random.Random(seed)

@@ -108,7 +108,7 @@ def first_violation(ablation: Ablation, likely_seed: int) -> Report | None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "rule", [pytest.param(rule, marks=() if rule in QUICK else pytest.mark.long) for rule in ABLATIONS]
+    "rule", [pytest.param(rule, marks=() if rule in QUICK else pytest.mark.release) for rule in ABLATIONS]
 )
 def test_is_noticed_when_switched_off(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
     ablation = ABLATIONS[rule]
@@ -117,6 +117,13 @@ def test_is_noticed_when_switched_off(rule: str, monkeypatch: pytest.MonkeyPatch
     assert report is not None, f"{ablation.seeds} seeds without this rule, and nothing was noticed"
     print(f"noticed with seed {report.seed}")
     assert any(name in text for name in ablation.names for text in report.violations), report.violations
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rule", ABLATIONS)
+def test_the_patch_still_applies(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A renamed method or a changed line fails here, long before a release runs the seeds."""
+    ABLATIONS[rule].patch(monkeypatch)
 
 
 CONTROLS = {
@@ -135,7 +142,7 @@ def test_with_all_rules_the_same_scenarios_pass(name: str, monkeypatch: pytest.M
     assert report.passed, report.violations
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_ownership_at_apply_is_enough_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     nothing_refused_before_the_log(monkeypatch)
     report = run_seed(1, FORGED_MAPS)

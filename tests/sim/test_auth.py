@@ -22,7 +22,7 @@ RARE = {
 }
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_seed_replays_exactly_and_every_kind_of_request_can_succeed() -> None:
     first, second = (run_seed(14, load("auth").with_seconds(8)) for _ in range(2))
     assert first.passed, first.violations

@@ -49,7 +49,7 @@ def between_clients_and_a_leader(cluster: Cluster) -> None:
     cut_between(cluster.world.network, machine(cluster, number), clients)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("cut", [between_leaders, between_clients_and_a_leader])
 def test_the_work_goes_on(cut: Callable[[Cluster], None]) -> None:

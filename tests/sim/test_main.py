@@ -19,6 +19,7 @@ from tests.sim.ablations import duplicate_applied
 pytestmark = pytest.mark.timeout(900)
 
 
+@pytest.mark.long
 def test_a_line_of_json_a_seed(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     assert main(["--seeds", "1..2", "--scenario", "calm", "--virtual-seconds", "3", "-o", "json"]) == 0
     lines = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
@@ -30,6 +31,7 @@ def test_a_line_of_json_a_seed(capsys: pytest.CaptureFixture[str], tmp_path: Pat
         assert line["virtual_seconds"] >= 3
 
 
+@pytest.mark.long
 def test_text_ends_with_the_probes(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     path = tmp_path / "history"
     assert main(["--seed", "1", "--scenario", "calm", "--virtual-seconds", "3", "--history", str(path)]) == 0
@@ -65,7 +67,7 @@ def test_a_seed_that_breaks_the_simulator_is_named_and_the_others_go_on(
     assert "replay: raftkv sim --seed 2 --scenario calm" in out
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_violated_seed_says_how_to_replay_it(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

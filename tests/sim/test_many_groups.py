@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
+import pytest
+
 from raftkv.sim.cluster import Cluster, Group, shards_of
 from raftkv.sim.network import Pipe
 from raftkv.sim.probes import Probes, listening
@@ -99,6 +101,7 @@ def traffic(groups: int, idle_s: float, has_gateways: bool = False) -> dict[str,
     }
 
 
+@pytest.mark.release
 def test_traffic_grows_no_faster_than_the_number_of_groups() -> None:
     few, many = traffic(FEW, 3.0), traffic(MANY, 3.0)
     assert all(few.values())

@@ -35,10 +35,12 @@ def rejoined_after_s(seed: int) -> float:
         return rig.now - began_s
 
 
+@pytest.mark.long
 def test_its_leader_dials_it_at_once() -> None:
     assert max(rejoined_after_s(seed) for seed in range(SEEDS)) < BACKOFF_S_MAX / 4
 
 
+@pytest.mark.long
 def test_its_leader_would_dial_it_later(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without what it hears from it."""
     monkeypatch.setattr(PeerLink, "skip_backoff", lambda link: None)

@@ -14,6 +14,8 @@ from tests.seeds import some
 
 LONG_SEEDS = {"mix": 15, "overload": 2, "resharding": 12, "transactions": 8, "expiry": 10}
 LONG_SEEDS_OTHERWISE = 5
+WITHIN_EVERYTHING = ("auth", "backups", "counters", "expiry", "integrity", "prefixes", "queues", "ranges", "watch")
+"""In CI, a seed of `everything` stands for these scenarios."""
 SHORT_S = 6
 """A history that lacks the operations or faults of its scenario goes on for twice as long."""
 
@@ -31,7 +33,7 @@ def test_a_few_seconds_of_transactions_under_faults_pass():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("name", names())
+@pytest.mark.parametrize("name", [name for name in names() if name not in WITHIN_EVERYTHING])
 def test_a_short_history_passes(name):
     report = run_seed(1000, load(name).with_seconds(SHORT_S))
     assert report.passed, explanation(report, name, SHORT_S)
@@ -44,7 +46,7 @@ def test_seed_0_passes(name):
     check(name, 0)
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_a_counted_seed_has_what_it_takes() -> None:
     report = check("mix", 11)
@@ -55,7 +57,7 @@ def test_a_counted_seed_has_what_it_takes() -> None:
     assert report.crashes > 0
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_without_faults_hardly_anything_fails() -> None:
     report = check("calm", 3)
     assert report.faults == 0
@@ -63,7 +65,7 @@ def test_without_faults_hardly_anything_fails() -> None:
     assert report.longest_operation_s < 3, "the groups' start included"
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_coordinators_are_there_if_a_scenario_says_so() -> None:
     """They are hurt like everybody, and come back like everybody; the clients of this one don't ask them anything."""

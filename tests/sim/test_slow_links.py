@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv.sim.run import run_seed
 from raftkv.sim.scenario import parse
 
 
+@pytest.mark.long
 def test_a_backup_fits_into_the_write_barrier_at_250_ms() -> None:
     scenario = parse(
         {

@@ -33,7 +33,7 @@ def test_the_rare_states_are_reached() -> None:
     assert not missing
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_one_replica_of_a_departed_group_is_enough_to_follow_its_shards() -> None:
     def prepare(cluster: Cluster) -> None:
         after, clients = cluster.world.scheduler.after, cluster.workload.processes

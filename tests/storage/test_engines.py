@@ -611,6 +611,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.long
 def test_rocksdb_on_a_disk_that_takes_no_more_fails_clearly_and_keeps_what_was_flushed(tmp_path: Path) -> None:
     directory = str(tmp_path / "db")
     done = subprocess.run([sys.executable, "-c", FULL, directory], capture_output=True, text=True, timeout=HANG_S)
@@ -651,6 +652,7 @@ def test_rocksdb_gives_back_the_room_of_what_was_deleted_and_nothing_else(tmp_pa
     engine.close()
 
 
+@pytest.mark.long
 def test_rocksdb_gives_back_the_room_of_deleted_keys_without_later_writes(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path / "db"))
     rng = random.Random(1)
@@ -701,6 +703,7 @@ def test_rocksdb_starts_no_compaction_that_could_fill_the_disk(tmp_path: Path) -
     engine.close()
 
 
+@pytest.mark.long
 def test_rocksdb_is_closed_while_it_gives_back_room(tmp_path: Path) -> None:
     async def main() -> None:
         for number in range(5):

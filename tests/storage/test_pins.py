@@ -35,6 +35,7 @@ def bounds():
     return [(b"", b"z"), (b"z", b"a"), *(sorted(rng.choices(KEYS[::50], k=2)) for _ in range(200))]
 
 
+@pytest.mark.long
 def test_reverse_scan_passes_runs_of_deleted_rows(engine, rows):
     for start, end in bounds():
         assert list(engine.scan_back(start, end)) == [row for row in rows[::-1] if start <= row[0] < end]
@@ -57,6 +58,7 @@ def test_reverse_reach_counts_from_the_end(engine):
     assert engine.reach(b"k", KEYS[1000], SAMPLE_STRIDE, True) == Reach(KEYS[800], 2 * SAMPLE_STRIDE)
 
 
+@pytest.mark.long
 def test_pin_ignores_later_writes_and_compactions(engine, rows):
     engine.write({b"buffered": b"1"})
     pin = engine.pin()

@@ -32,6 +32,7 @@ def test_tables_are_those_that_rocksdb_lists(tmp_path: Path, key_bytes: int) -> 
     assert [(table.first_sequence, table.last_sequence) for table in tables[1:]] == [(5, 6), (7, 8)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bit", [0x01, 0x80])
 def test_flipped_bit_is_corruption_at_every_offset(tmp_path: Path, bit: int) -> None:
     make_engine(tmp_path)

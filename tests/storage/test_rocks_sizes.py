@@ -33,6 +33,7 @@ def exact_sizes(engine: RocksEngine) -> list[int]:
     return [sum(len(key) - 4 + len(value) for key, value in engine.scan(*each)) for each in RANGES]
 
 
+@pytest.mark.long
 def test_estimates_account_for_compression_overwrites_and_deletions(
     engine: RocksEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

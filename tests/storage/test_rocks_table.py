@@ -37,6 +37,7 @@ def test_block_of_any_size_is_verified(tmp_path: Path, size: int) -> None:
         assert rows_of(TableReader(path, path.stat().st_size)) == ({b"k": value}, True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_range", [False, True])
 def test_damage_costs_only_the_data_blocks_that_it_hits(tmp_path: Path, has_range: bool) -> None:
     rng = random.Random(1)

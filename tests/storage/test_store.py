@@ -620,6 +620,7 @@ def test_a_checkpoint_that_fails_leaves_nothing(machine: Machine) -> None:
 # -- the whole of it over RocksDB and real files ----------------------------------------------------
 
 
+@pytest.mark.long
 def test_over_rocksdb_and_real_files(tmp_path: Path) -> None:
     disk = OsDisk()
     rng = random.Random(1)

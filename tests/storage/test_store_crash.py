@@ -95,6 +95,7 @@ def check_made(machine: Machine, store: Store) -> None:
     assert store.identity.cluster_id in (b"", b"c" * 16)
 
 
+@pytest.mark.long
 def test_making_a_directory() -> None:
     assert crash_everywhere(nothing, make, check_made, range(4)) > 60
 
@@ -186,7 +187,7 @@ def check_install(machine: Machine, store: Store) -> None:
         assert store.hard_state in (HardState(3), HardState(4, 1), HardState(4), HardState(5))
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_installing_a_snapshot() -> None:
     points = crash_everywhere(prepare_install, install, check_install, SEEDS)
     assert points > 100
@@ -241,7 +242,7 @@ def ablated(prepare: Scenario, scenario: Scenario, check: Check) -> None:
         crash_everywhere(prepare, scenario, noticing, range(6))
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_crash_test_notices_that_the_boot_rule_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_module, "reconcile", lambda *arguments: None)
     ablated(prepare_install, install, check_install)

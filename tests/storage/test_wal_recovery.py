@@ -105,6 +105,7 @@ def test_the_last_batch_cut_at_every_byte(tail: str) -> None:
         assert not any(repaired[start:]), cut
 
 
+@pytest.mark.long
 def test_a_log_goes_on_after_a_torn_tail() -> None:
     for cut in range(0, 400, 7):
         disk = FakeDisk(random.Random(cut))
@@ -210,6 +211,7 @@ def test_a_flip_in_an_older_segment_is_refused(part: str) -> None:
     open_wal(disk)
 
 
+@pytest.mark.long
 def test_the_batch_that_rolled_the_log_cut_at_every_byte() -> None:
     disk = FakeDisk(random.Random(10))
     written(disk, *[[index] for index in range(1, 9)])

@@ -30,6 +30,7 @@ def reopened(disk, image):
     return wal.is_doubtful, [each.index for each in state.entries]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("data", [b"value" * 250, bytes(1250)], ids=["text", "zeros"])
 def test_a_flipped_bit_in_the_last_batch_is_doubtful(data):
     disk, start, end = log_ending_with(data)

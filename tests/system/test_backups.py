@@ -71,6 +71,7 @@ def target(tmp_path: Path) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.release
 def test_all_comes_back_in_a_cluster_of_another_shape(source: Cluster, backup: Path, target: Cluster) -> None:
     checked = json.loads(run("raftkv-ctl", "restore", str(backup), "--check", "-o", "json").out)
     assert (checked["keys"], checked["expiring"]) == (103, 1)
@@ -88,6 +89,7 @@ def test_all_comes_back_in_a_cluster_of_another_shape(source: Cluster, backup: P
     assert b"the last backup is 0 h" in ctl(source, "status").out
 
 
+@pytest.mark.release
 def test_some_keys_come_back_into_the_running_cluster(source: Cluster, backup: Path) -> None:
     with source.client() as kv:
         kv.put(b"old:7", b"stays")
@@ -102,6 +104,7 @@ def test_some_keys_come_back_into_the_running_cluster(source: Cluster, backup: P
     assert ctl(source, "restore", backup, "--only", "nobody").code == 4
 
 
+@pytest.mark.release
 def test_a_backup_that_an_earlier_commit_has_written_is_read() -> None:
     stream = subprocess.run(["gzip", "-dc", KEPT], capture_output=True, check=True).stdout
     assert run("raftkv-ctl", "restore", "-", "--check", stdin=stream).out.startswith(
@@ -109,6 +112,7 @@ def test_a_backup_that_an_earlier_commit_has_written_is_read() -> None:
     )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL], ids=signal.strsignal)
 def test_an_interrupted_restore_leaves_no_unpacked_data(tmp_path: Path, number: signal.Signals) -> None:
     with subprocess.Popen(
@@ -126,6 +130,7 @@ def test_an_interrupted_restore_leaves_no_unpacked_data(tmp_path: Path, number: 
     wait_until(lambda: not any(tmp_path.iterdir()))
 
 
+@pytest.mark.release
 def test_keep_fails_if_it_can_not_remove_old_backups(source: Cluster, tmp_path: Path) -> None:
     (tmp_path / "golden.json").write_text('{"format": 1, "rel')
     ran = ctl(source, "backup", tmp_path, "--keep", 1)
@@ -133,7 +138,7 @@ def test_keep_fails_if_it_can_not_remove_old_backups(source: Cluster, tmp_path: 
     assert ctl(source, "backup", tmp_path).code == 0
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_an_interrupted_restore_keeps_the_cluster_closed_and_goes_on(backup: Path, target: Cluster) -> None:
     async def until_pairs_are_marked() -> None:
         async with BackupClient(target.controller_addresses) as client, asyncio.timeout(HANG_S):
@@ -163,7 +168,7 @@ def test_an_interrupted_restore_keeps_the_cluster_closed_and_goes_on(backup: Pat
     assert stored(target) == PAIRS
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_torn_stream_opens_nothing(source: Cluster, backup: Path, target: Cluster) -> None:
     stream = ctl(source, "backup", "-").out
     torn = ctl(target, "restore", "-", stdin=stream[:-1_100])
@@ -178,7 +183,7 @@ def test_a_torn_stream_opens_nothing(source: Cluster, backup: Path, target: Clus
     assert stored(target) == PAIRS
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_backups_beside_each_other_and_after_a_break(source: Cluster, tmp_path: Path) -> None:
     slow = begin(source, "backup", tmp_path, "--rate", "64k")
     wait_until(lambda: any(tmp_path.glob("files/*/*")))
@@ -193,7 +198,7 @@ def test_backups_beside_each_other_and_after_a_break(source: Cluster, tmp_path: 
     wait_until(lambda: not any(source.folder.glob("*/checkpoints/[0-9]*")))
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_group_that_is_down_holds_nobody_up(target: Cluster, tmp_path: Path) -> None:
     target.groups[2][0].kill()
     ran = ctl(target, "backup", tmp_path / "backups")
@@ -202,6 +207,7 @@ def test_a_group_that_is_down_holds_nobody_up(target: Cluster, tmp_path: Path) -
     assert target.leader(0).status()["backup_age_ms"] is None
 
 
+@pytest.mark.release
 def test_what_a_replicas_disk_has_damaged_is_no_backup(tmp_path: Path) -> None:
     with running(Cluster(tmp_path / "cluster", replicas=1, controllers=1)) as cluster, cluster.client() as kv:
         for key in (b"{k}1", b"{k}2", b"{k}3"):  # no seek caches the middle one, which a compaction would then repair

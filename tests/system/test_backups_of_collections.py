@@ -73,6 +73,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, Any]
     return folder, expected
 
 
+@pytest.mark.release
 def test_collections_come_back_in_a_cluster_of_another_shape(made: tuple[Path, dict[str, Any]], tmp_path: Path) -> None:
     folder, expected = made
     checked = json.loads(run("raftkv-ctl", "restore", str(folder / "backup"), "--check", "-o", "json").out)

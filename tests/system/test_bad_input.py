@@ -230,7 +230,7 @@ def test_an_address_in_use(folder: Path) -> None:
     assert address in line and "in use" in line
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_directory_in_use_or_of_another(folder: Path) -> None:
     with running(Cluster(folder, controllers=1)) as cluster:
         first, second, third = cluster.groups[1]
@@ -315,7 +315,7 @@ def test_a_corrupt_engine_is_refused(stopped: Cluster) -> None:
     victim.kill()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_no_controller_is_said_and_the_rest_goes_on(folder: Path) -> None:
     cluster = Cluster(folder, replicas=1, controllers=1)
     try:
@@ -347,7 +347,7 @@ def test_no_controller_is_said_and_the_rest_goes_on(folder: Path) -> None:
         cluster.stop()
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small file system needs root")
 def test_a_full_disk_ends_the_replica_and_loses_nothing(folder: Path) -> None:
     small = folder / "small"
@@ -415,7 +415,7 @@ def test_a_data_directory_that_cannot_be_written(folder: Path) -> None:
     assert str(blocked) in one_line(process, 1)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_controllers_without_their_directories_are_told_of(folder: Path) -> None:
     """They found another cluster, since they know of none. But the groups of the old one look for it there."""
     with running(Cluster(folder, replicas=1, controllers=1)) as cluster:
@@ -437,6 +437,7 @@ def test_controllers_without_their_directories_are_told_of(folder: Path) -> None
             assert found is not None and found.value == b"v"
 
 
+@pytest.mark.release
 def test_the_election_timeout_and_the_heartbeat_interval_reach_the_daemon(folder: Path) -> None:
     options = ("--heartbeat-interval", "250ms", "--election-timeout", "2s")
     cluster = Cluster(folder, groups=0, controllers=2, options=options)

@@ -38,6 +38,7 @@ def raftkv(*arguments: str, packages: Path | None = None, cwd: Path | None = Non
     ).stdout  # fmt: skip
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("scenario", "seed"),
     [

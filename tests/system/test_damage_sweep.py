@@ -46,15 +46,9 @@ FILES = {
     "engine_lock": "engine/*/LOCK",
     "checkpoint": "checkpoints/[0-9]/*",
 }
-SAMPLE = (
-    ("table", "flip", "leader", "running"),
-    ("last_batch", "flip", "follower", "crashed"),
-    ("manifest", "truncate", "follower", "crashed"),
-    ("active_segment", "zero", "leader", "running"),
-    ("engine_options", "delete", "leader", "running"),
-)
+SAMPLE = ("manifest", "truncate", "follower", "crashed")
 TRIALS = [
-    pytest.param(*trial, marks=() if trial in SAMPLE else pytest.mark.release)
+    pytest.param(*trial, marks=() if trial == SAMPLE else pytest.mark.release)
     for trial in product(FILES, DAMAGES, ("leader", "follower"), ("running", "crashed"))
 ]
 

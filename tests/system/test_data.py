@@ -116,6 +116,7 @@ def test_scan_by_prefix_in_key_order_over_all_shards(shared_cluster: Cluster) ->
         assert [key for key, _ in client.scan(b"scan/", limit=7)] == sorted(expected)[:7]
 
 
+@pytest.mark.release
 def test_four_hundred_concurrent_clients(shared_cluster: Cluster) -> None:
     """Each client's appends to a shared key are there once, in its order."""
 

@@ -27,7 +27,7 @@ def keys_at(cluster: Cluster, gid: int, count: int, prefix: bytes = b"k") -> lis
     return [key for key in numbers if latest.owner(shard_of(key, latest.shards)) == gid][:count]
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_thousands_of_locks_of_a_dead_coordinator_are_cleared(folder: Path) -> None:
     cluster = Cluster(folder, groups=2, replicas=1, controllers=1, coordinators=3, shards=2)
     with running(cluster, environment=STALLS_BEFORE_IT_ANSWERS):

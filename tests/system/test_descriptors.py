@@ -47,7 +47,7 @@ def connect(stack: ExitStack, address: str) -> socket.socket:
     return stack.enter_context(socket.create_connection((host, int(port)), timeout=HANG_S))
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("listener", ["addr", "redis"])
 def test_idle_clients_never_get_the_last_descriptors(addresses: dict[str, str], listener: str, tmp_path: Path) -> None:
     value = tmp_path / "value"

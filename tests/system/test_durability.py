@@ -124,7 +124,7 @@ def test_kill_9_of_one_replica_in_every_group_and_of_everything(folder: Path) ->
         check_appends(cluster, appenders)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_short_storm(folder: Path) -> None:
     with running(Cluster(folder, groups=2, options=["--snapshot-entries", "50"])) as cluster:
         storm(cluster, 5, seed=1)
@@ -138,7 +138,7 @@ def test_a_long_storm(folder: Path, seed: int) -> None:
         storm(cluster, 40, seed=seed)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_follower_catches_up_by_snapshot_while_writes_go_on(folder: Path) -> None:
     options = ["--snapshot-bytes", "20000"]
     with running(Cluster(folder, controllers=1, options=options)) as cluster:
@@ -179,6 +179,7 @@ def wait_caught_up(process: Process, index: int) -> None:
     wait_until(has_applied, process.log)
 
 
+@pytest.mark.release
 def test_a_wiped_directory_waits_to_be_admitted(folder: Path) -> None:
     with running(Cluster(folder, controllers=1)) as cluster, cluster.client() as client:
         client.put(b"k", b"v")
@@ -203,6 +204,7 @@ def test_a_wiped_directory_waits_to_be_admitted(folder: Path) -> None:
         wait_caught_up(victim, cluster.leader(1).status()["commit_index"])
 
 
+@pytest.mark.release
 def test_a_copy_of_a_directory_that_is_in_use_is_refused(folder: Path) -> None:
     with running(Cluster(folder, controllers=1)) as cluster:
         victim = cluster.follower(1)
@@ -223,7 +225,7 @@ def test_a_copy_of_a_directory_that_is_in_use_is_refused(folder: Path) -> None:
             twin.kill()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_an_old_directory_brought_back_is_refused(folder: Path) -> None:
     with running(Cluster(folder, controllers=1, stable_leaders=True)) as cluster, cluster.client() as client:
         client.put(b"k", b"v")

@@ -10,6 +10,7 @@ from tests.system.engines import engine_dir, rows_of, unequal
 from tests.waiting import wait_until
 
 
+@pytest.mark.release
 def test_a_replica_that_stopped_earlier_differs_only_if_it_has_diverged(tmp_path):
     with running(Cluster(tmp_path, groups=2, replicas=1)) as cluster:
         early = cluster.follower(0)
@@ -31,6 +32,7 @@ def test_a_replica_that_stopped_earlier_differs_only_if_it_has_diverged(tmp_path
         assert f"{early.name} (applied {index}) differ in 1 rows, first b'zstray'" in problem
 
 
+@pytest.mark.release
 def test_a_replica_behind_the_compacted_log_is_skipped_with_a_warning(tmp_path):
     with running(Cluster(tmp_path, groups=2, replicas=1, options=["--snapshot-entries", "5"])) as cluster:
         early = cluster.follower(0)

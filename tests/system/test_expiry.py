@@ -47,6 +47,7 @@ def test_scans_and_questions_for_many_keys_know_of_expiry(shared_cluster: Cluste
         assert all(3_000 < (value.ttl_s or 0) <= 3_600 for value in found.values())
 
 
+@pytest.mark.release
 def test_the_remaining_time_moves_and_survives(folder: Path) -> None:
     cluster = Cluster(folder, groups=2, replicas=1, controllers=1)
     with running(cluster), cluster.client() as kv, cluster.admin() as admin:

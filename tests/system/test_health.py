@@ -60,6 +60,7 @@ def steady_writes(cluster: Cluster, timeout_s: float = HANG_S) -> Iterator[list[
         assert [key for key, *_ in kv.scan(b"steady")] == written
 
 
+@pytest.mark.release
 def test_a_rolling_restart_by_readyz_with_a_throttled_catch_up_fails_no_write(folder: Path) -> None:
     options = ("--snapshot-bytes", "100000", "--snapshot-bytes-per-s", "1048576")
     rng = random.Random(1)
@@ -77,6 +78,7 @@ def test_a_rolling_restart_by_readyz_with_a_throttled_catch_up_fails_no_write(fo
             assert status["snapshots_installed"] >= 1 and status["applied_index"] >= committed
 
 
+@pytest.mark.release
 def test_deleting_large_values_frees_the_disk_while_small_writes_go_on(folder: Path) -> None:
     rng = random.Random(1)
     with running(Cluster(folder, controllers=1, replicas=1, options=("--snapshot-bytes", "4000000"))) as cluster:
@@ -90,6 +92,7 @@ def test_deleting_large_values_frees_the_disk_while_small_writes_go_on(folder: P
             wait_until(lambda: total_bytes(directories) < 1_000_000)
 
 
+@pytest.mark.release
 @needs_openssl
 def test_certificates_that_expire_soon_or_have_expired(folder: Path) -> None:
     authority = Authority(folder / "ca", days=900)

@@ -44,6 +44,7 @@ def crash_with_garbled_tail(process):
         file.write(VALUE[:4096])
 
 
+@pytest.mark.release
 def test_verify_names_a_replica_whose_row_was_changed_with_valid_checksums(tmp_path):
     with running(Cluster(tmp_path, controllers=1)) as cluster:
         write_everywhere(cluster)
@@ -61,6 +62,7 @@ def test_verify_names_a_replica_whose_row_was_changed_with_valid_checksums(tmp_p
         assert problems(cluster) == {"1/1": "damaged"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("runs", [2, pytest.param(50, marks=[pytest.mark.release, pytest.mark.timeout(3600)])])
 def test_verify_raises_no_false_alarm_under_transactions_expiry_and_migration(tmp_path, runs):
     cluster, stopping = Cluster(tmp_path, controllers=1, groups=2, coordinators=3), threading.Event()
@@ -121,6 +123,7 @@ def test_the_scrub_finds_cold_damage_and_the_leader_steps_aside(tmp_path):
         assert (victim.data_dir / "DAMAGED").read_text().startswith(f"engine/1/{table.name}: Corruption")
 
 
+@pytest.mark.release
 def test_replace_times_out_and_status_warns_if_the_new_replica_rejects_every_snapshot(tmp_path):
     with running(Cluster(tmp_path, controllers=1, options=["--snapshot-entries", "1"])) as cluster:
         write_everywhere(cluster)
@@ -139,6 +142,7 @@ def test_replace_times_out_and_status_warns_if_the_new_replica_rejects_every_sna
         assert victim.status()["snapshot_rejections"] == 0
 
 
+@pytest.mark.release
 def test_a_group_recovers_when_a_power_failure_garbles_every_log(tmp_path):
     with running(Cluster(tmp_path, controllers=1)) as cluster:
         write_everywhere(cluster)
@@ -152,6 +156,7 @@ def test_a_group_recovers_when_a_power_failure_garbles_every_log(tmp_path):
             assert kv.get("{k}cold").value == VALUE
 
 
+@pytest.mark.release
 def test_a_doubtful_replica_waits_for_an_absent_one_until_the_operator_accepts_its_log(tmp_path):
     with running(Cluster(tmp_path, controllers=1)) as cluster:
         write_everywhere(cluster)
@@ -167,6 +172,7 @@ def test_a_doubtful_replica_waits_for_an_absent_one_until_the_operator_accepts_i
         assert cluster.kv("get", "{k}cold").code == 0
 
 
+@pytest.mark.release
 def test_the_intact_replica_says_to_keep_its_directory_after_a_rollback_of_another(tmp_path):
     with running(Cluster(tmp_path, controllers=1)) as cluster:
         write_everywhere(cluster)
@@ -191,6 +197,7 @@ def test_the_intact_replica_says_to_keep_its_directory_after_a_rollback_of_anoth
         assert "keep this data directory" in intact.last_words() and "Traceback" not in intact.log()
 
 
+@pytest.mark.release
 def test_damage_beside_daemons_of_release_0_3_0(tmp_path):
     cluster = Cluster(tmp_path, controllers=1, replicas=2, options=["--snapshot-entries", "1"])
     with running(cluster, environment=old_environment("0.3.0")):

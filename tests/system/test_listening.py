@@ -31,6 +31,7 @@ def answers(host: str, port: int) -> bool:
     return True
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6")
 @pytest.mark.parametrize(
     ("host", "over"),

@@ -33,6 +33,7 @@ def leave_on_a_terminal(cluster: Cluster, answer: str) -> int | None:
     return status
 
 
+@pytest.mark.release
 def test_a_lost_group_is_given_up_and_founded_anew(folder: Path) -> None:
     """Its daemons come back with empty directories, as containers with new volumes do."""
     with (
@@ -75,6 +76,7 @@ def test_a_lost_group_is_given_up_and_founded_anew(folder: Path) -> None:
             assert found is not None and found.value == b"new"
 
 
+@pytest.mark.release
 def test_acknowledged_transaction_is_listed_before_it_is_aborted(folder: Path) -> None:
     """The coordinator dies before it sends any decision, and group 2 is lost with its vote."""
     cluster = Cluster(folder, groups=3, replicas=1, controllers=1, coordinators=1)

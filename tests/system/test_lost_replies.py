@@ -114,6 +114,7 @@ def check_all_cases(cluster: Cluster, name: str, fault: Callable[[int, str], Non
                 assert (found, result) == (applied, lost), key
 
 
+@pytest.mark.release
 def test_with_the_leader_killed(cluster: Cluster) -> None:
     def kill(shard: int, address: str) -> None:
         next(process for process in cluster.groups[1] if process.address == address).kill()
@@ -125,6 +126,7 @@ def test_with_the_leader_killed(cluster: Cluster) -> None:
             process.wait_ready()
 
 
+@pytest.mark.release
 def test_with_the_shard_moved(cluster: Cluster) -> None:
     def move(shard: int, address: str) -> None:
         with cluster.admin() as admin:

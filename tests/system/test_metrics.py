@@ -80,6 +80,7 @@ def total(processes: list[Process], name: str, **labels: str) -> float:
     )
 
 
+@pytest.mark.release
 def test_every_role_exposes_what_the_table_says(cluster: Cluster) -> None:
     for process in cluster.processes:
         role = process.arguments[0]
@@ -98,6 +99,7 @@ def test_every_role_exposes_what_the_table_says(cluster: Cluster) -> None:
                 assert labels == set(metric.labels), sample
 
 
+@pytest.mark.release
 def test_counters_go_up_with_what_clients_do(cluster: Cluster) -> None:
     group, groups = cluster.groups[1], [*cluster.groups[1], *cluster.groups[2]]
     names = (
@@ -137,6 +139,7 @@ def test_counters_go_up_with_what_clients_do(cluster: Cluster) -> None:
     assert total([leader], "raftkv_connections") >= 2
 
 
+@pytest.mark.release
 def test_blocked_clients_and_requeued_elements(cluster: Cluster) -> None:
     key, group, node = cluster.key_of(1, "jobs"), cluster.groups[1], cluster.follower(1)
     with Resp(node.redis_port) as resp:
@@ -157,6 +160,7 @@ def test_blocked_clients_and_requeued_elements(cluster: Cluster) -> None:
     assert [total(group, "raftkv_requeued_elements_total", cause=cause) for cause in causes] == [2, 0]
 
 
+@pytest.mark.release
 def test_a_move_is_measured_where_the_shard_arrives(cluster: Cluster) -> None:
     (target,) = cluster.groups[2]
     before = total([target], "raftkv_shards_serving")
@@ -171,6 +175,7 @@ def test_a_move_is_measured_where_the_shard_arrives(cluster: Cluster) -> None:
     assert total(cluster.controllers, "raftkv_controller_config_num") == 2
 
 
+@pytest.mark.release
 def test_all_are_ready_and_health_agrees(cluster: Cluster) -> None:
     for process in cluster.processes:
         wait_until(lambda process=process: fetch(process, "/readyz") == (200, "ok\n"))
@@ -192,6 +197,7 @@ def test_all_are_ready_and_health_agrees(cluster: Cluster) -> None:
     assert fetch(cluster.groups[1][0], "/livez?verbose") == (200, "[+]loop ok\n[+]store ok\nok\n")
 
 
+@pytest.mark.release
 def test_without_a_quorum_a_replica_lives_and_is_not_ready(cluster: Cluster) -> None:
     one, *others = cluster.groups[1]
     for process in others:
@@ -211,6 +217,7 @@ def test_without_a_quorum_a_replica_lives_and_is_not_ready(cluster: Cluster) -> 
     wait_until(lambda: all(fetch(process, "/readyz")[0] == 200 for process in cluster.groups[1]))
 
 
+@pytest.mark.release
 def test_every_line_of_a_log_is_an_object(cluster: Cluster) -> None:
     for process in cluster.processes:
         everything = process.log().splitlines()
@@ -222,6 +229,7 @@ def test_every_line_of_a_log_is_an_object(cluster: Cluster) -> None:
             assert line["role"] == process.arguments[0]
 
 
+@pytest.mark.release
 def test_a_replica_that_waits_for_its_group_says_for_whom(tmp_path: Path) -> None:
     mine, metrics = (f"127.0.0.1:{free_port()}" for _ in range(2))
     arguments = ["controller", "--id", "0", "--listen", mine, "--peers", f"0={mine},1={NOBODY}"]
@@ -238,6 +246,7 @@ def test_a_replica_that_waits_for_its_group_says_for_whom(tmp_path: Path) -> Non
         process.kill()
 
 
+@pytest.mark.release
 def test_an_address_that_can_t_be_had_is_one_line(cluster: Cluster, tmp_path: Path) -> None:
     mine, taken = f"127.0.0.1:{free_port()}", address_of(cluster.controllers[0])
     for where, why in ((taken, "address already in use"), ("192.0.2.1:9", "")):
@@ -251,6 +260,7 @@ def test_an_address_that_can_t_be_had_is_one_line(cluster: Cluster, tmp_path: Pa
         assert not process.data_dir.exists()
 
 
+@pytest.mark.release
 def test_who_doesn_t_ask_for_metrics_doesn_t_pay_for_the_import() -> None:
     code = (
         "import sys, raftkv.daemons.process, raftkv.cli.daemons\n"

@@ -102,6 +102,7 @@ def test_command_line(kv, shared_cluster):
     assert refused.code == 2 and "not allowed inside a transaction" in refused.err
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("form", [(), ("--format", "text"), ("--null",)])
 def test_paging_from_a_script(kv, shared_cluster, form):
     keys = [b"p/C:\\new", b"p/C:\\users", b"p/a\tb", "p/é".encode(), b"p/\xff", *[b"p/\\xff"] * bool(form)]
@@ -120,6 +121,7 @@ def test_paging_from_a_script(kv, shared_cluster, form):
         assert scan("--after", key, "--limit", "1") == printed[at + 1 : at + 2]
 
 
+@pytest.mark.release
 def test_snapshots_wait_for_the_commits_of_all_coordinator_groups(folder):
     cluster = Cluster(folder, groups=2, replicas=1, controllers=1, coordinators=1)
     address = f"127.0.0.1:{free_port()}"
@@ -146,6 +148,7 @@ def test_snapshots_wait_for_the_commits_of_all_coordinator_groups(folder):
                     writer.result()
 
 
+@pytest.mark.release
 def test_restore_completes_a_prepared_transaction_and_drops_its_range_lock(folder):
     source = Cluster(folder / "source", groups=2, replicas=1, controllers=1, coordinators=1)
     attempts = itertools.count()

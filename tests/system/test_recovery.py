@@ -264,6 +264,7 @@ def under_load(cluster: Cluster, *steps: Callable[[Load], object]) -> Load:
     return load
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("paused", [2, *(pytest.param(each, marks=pytest.mark.release) for each in (None, 1))])
 def test_two_of_three_machines(folder: Path, paused: int | None) -> None:
     """The surviving replica of group `paused` hangs for a while before the disaster."""
@@ -308,6 +309,7 @@ def test_two_of_three_machines(folder: Path, paused: int | None) -> None:
     assert not paused or (lost and torn)
 
 
+@pytest.mark.release
 def test_the_controllers(folder: Path) -> None:
     cluster = Cluster(folder, groups=2, coordinators=3)
     operator = Operator(cluster)
@@ -325,6 +327,7 @@ def test_the_controllers(folder: Path) -> None:
     assert total(restored, b"account:") == 0
 
 
+@pytest.mark.release
 def test_one_group(folder: Path) -> None:
     """Group 2 never learns the outcome of a transfer that group 1 has committed."""
     cluster = Cluster(folder, replicas=1, controllers=1, coordinators=1)

@@ -111,6 +111,7 @@ def test_transactions_of_redis_py(ports: list[int]) -> None:
         assert one.transaction(move, "from", "to") == [True, 11]
 
 
+@pytest.mark.release
 def test_watch_notices_every_write_at_any_node(shared_cluster: Cluster, ports: list[int]) -> None:
     """Also that an absent key was there for a while; and nothing else, but for a new leader."""
 

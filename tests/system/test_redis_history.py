@@ -117,7 +117,7 @@ class User(threading.Thread):
             raise self.failure
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_linearizable_history_while_leaders_die_and_shards_move(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, groups=2, controllers=1, coordinators=1, redis="plain")) as cluster:
         nodes = [process for group in cluster.groups.values() for process in group]
@@ -156,6 +156,7 @@ def test_a_linearizable_history_while_leaders_die_and_shards_move(tmp_path: Path
         assert verdict.result is Result.PASSED, verdict
 
 
+@pytest.mark.release
 def test_a_node_that_is_told_to_stop_answers_what_it_was_asked(tmp_path: Path) -> None:
     """SIGTERM under load: exit 0, and what was answered is there."""
     with running(Cluster(tmp_path, groups=1, controllers=1, redis="plain")) as cluster:

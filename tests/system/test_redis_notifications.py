@@ -58,6 +58,7 @@ def run(port: int, commands: str) -> None:
             assert not isinstance(resp.ask(*command.split()), Exception), command
 
 
+@pytest.mark.release
 @pytest.mark.cluster
 def test_flags_and_events_are_those_of_redis(shared_cluster: Cluster, tmp_path: Path) -> None:
     def settings(port: int) -> list[object]:

@@ -149,6 +149,7 @@ def test_scripts_on_a_hot_key_that_they_do_not_declare_all_get_their_turn(at: Co
     assert set(counts) == set(range(1, 65))
 
 
+@pytest.mark.release
 def test_while_a_group_is_away_its_scripts_fail_as_with_a_redis_that_is_and_others_run(tmp_path: Path) -> None:
     with running(two_nodes(tmp_path)) as cluster, ExitStack() as stack:
         near, far = (cluster.key_of(gid, "k") for gid in (1, 2))
@@ -171,6 +172,7 @@ def test_an_exec_that_would_fill_the_memory_does_so_in_a_worker(at: Connect) -> 
     assert "Script killed, and nothing was written" in str(ask(at(1), f"multi; {many}; exec")[-1])
 
 
+@pytest.mark.release
 def test_a_worker_that_gets_no_processor_is_not_taken_for_a_group_without_leader(
     at: Connect, shared_cluster: Cluster
 ) -> None:
@@ -327,6 +329,7 @@ def test_who_does_not_read_is_closed_and_the_others_go_on(at: Connect) -> None:
         stuck.rest()
 
 
+@pytest.mark.release
 def test_subscribers_stay_through_a_restart_but_not_when_a_node_is_lost_or_theirs_leaves(tmp_path: Path) -> None:
     with running(two_nodes(tmp_path)) as cluster:
         (one,), (other,) = cluster.groups.values()

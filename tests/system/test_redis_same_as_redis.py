@@ -629,6 +629,7 @@ def compare_random(real_port: int, port: int, protocol: int, commands: Commands,
     return count
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(60 if os.environ.get("SEEDS") == "all" else 6))
 @pytest.mark.parametrize(
     ("kind", "pipelines"),
@@ -675,6 +676,7 @@ def test_a_collection_cannot_be_dumped_but_a_restore_replaces_it(ports: Ports) -
         assert ours.ask("get", "queue") == b"text"
 
 
+@pytest.mark.release
 def test_approximate_trimming_is_limited_by_default(ports: Ports) -> None:
     script = "for _ = 1, 101 do redis.call('xadd', KEYS[1], '*', 'field', 'value') end"
     for port in (ports[0], ports[1][0]):

@@ -6,12 +6,14 @@ import time
 from pathlib import Path
 
 import hiredis
+import pytest
 
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp, packed
 from tests.waiting import wait_until
 
 
+@pytest.mark.release
 def test_a_command_does_not_outlive_its_client(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, groups=1, controllers=1, redis="plain")) as cluster:
         staying, *others = cluster.groups[1]

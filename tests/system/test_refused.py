@@ -49,6 +49,7 @@ REDIS = {
 }
 
 
+@pytest.mark.release
 @SIZES
 @pytest.mark.parametrize("name", REDIS)
 def test_refused_redis_commands_leave_nothing(one_replica: Cluster, name: str, times: int, kept_bytes_max: int) -> None:
@@ -84,6 +85,7 @@ NATIVE: dict[str, tuple[int, list[object]]] = {
 }
 
 
+@pytest.mark.release
 @SIZES
 @pytest.mark.parametrize("name", NATIVE)
 def test_refused_requests_leave_nothing(one_replica: Cluster, name: str, times: int, kept_bytes_max: int) -> None:
@@ -111,6 +113,7 @@ UNFINISHED = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", UNFINISHED)
 def test_what_never_came_in_whole_goes_with_its_connection(one_replica: Cluster, kind: str) -> None:
     [process] = one_replica.groups[1]

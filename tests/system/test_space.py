@@ -89,6 +89,7 @@ def total_bytes(groups: Mapping[int, list[Path]]) -> int:
             continue  # a table went between the list and the look
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("replicas", "changes"), [(1, 6), pytest.param(3, 30, marks=pytest.mark.release)])
 def test_after_a_storm_of_moves_the_disks_hold_only_the_data(folder: Path, replicas: int, changes: int) -> None:
     cluster = Cluster(folder, groups=GROUPS, replicas=replicas, controllers=replicas, options=OPTIONS)
@@ -115,7 +116,7 @@ def test_after_a_storm_of_moves_the_disks_hold_only_the_data(folder: Path, repli
         assert total_bytes(directories) <= STOPPED_RATIO_MAX * data_bytes
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_replica_that_was_stopped_first_gives_the_room_back_when_it_is_started_again(folder: Path) -> None:
     with running(Cluster(folder, groups=2, replicas=1, controllers=1, options=OPTIONS), join=False) as cluster:
         (process,) = cluster.groups[1]

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.cli.commands.sharded import sharded
 
 
+@pytest.mark.long
 def test_shards_names_an_oversized_hash_tag() -> None:
     with sharded() as cluster:
         cluster.fill({b"order:%d:{customer%d}" % (number, number % 300): bytes(100) for number in range(900)})

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from tests.ports import free_port
 from tests.system.cluster import Cluster, Process, running
 from tests.waiting import wait_until
@@ -15,6 +17,7 @@ WARNING = (
 )
 
 
+@pytest.mark.release
 def test_status_names_the_host_that_runs_two_replicas(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, groups=0, controllers=1, options=("--zone", "c"))
     addresses = [f"127.0.0.{host}:{free_port()}" for host in (2, 2, 3)]

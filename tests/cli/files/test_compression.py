@@ -32,6 +32,7 @@ def unpacked(data: bytes, part_bytes: int = 1 << 30) -> bytes:
     return found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", COMPRESS)
 @given(parts=st.lists(st.binary(max_size=50), min_size=1, max_size=3), part_bytes=st.integers(1, 100))
 def test_members_one_after_another(kind: str, parts: list[bytes], part_bytes: int) -> None:

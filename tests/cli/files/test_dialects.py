@@ -30,6 +30,7 @@ def records(dialect: str, data: bytes, from_line: int = 1) -> list[Record]:
     return [*reader.feed(data), *reader.end()]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("form", ENCODERS)
 @given(key=ANY, value=ANY)
 def test_any_bytes_come_back_from_one_line(form: str, key: bytes, value: bytes) -> None:
@@ -45,6 +46,7 @@ def test_a_tsv_is_printable_ascii(key: bytes, value: bytes) -> None:
     assert all(0x20 <= byte < 0x7F for field in fields for byte in field)
 
 
+@pytest.mark.release
 @given(value=ANY)
 def test_text_has_no_control_characters_and_no_space_at_the_end(value: bytes) -> None:
     line = encode_text(b"k", value).decode()

@@ -28,6 +28,7 @@ def pairs(shape: Shape, text: str, key: str = "key", value: str = "value") -> li
     return [(record.key, record.value) for record in whole]
 
 
+@pytest.mark.long
 @given(key=ANY, value=ANY, expires=st.none() | st.integers(0, 1 << 50))
 def test_any_bytes_come_back_from_one_line(key: bytes, value: bytes, expires: int | None) -> None:
     line = encode_jsonl(key, value, expires)
@@ -127,6 +128,7 @@ def test_what_is_no_pair(shape: Shape, text: str, line: int, why: str) -> None:
         assert caught.value.line == line
 
 
+@pytest.mark.long
 def test_a_value_that_never_ends_is_refused_before_it_fills_memory() -> None:
     reader = JsonRecords(Shape.OBJECTS)
     part = b"x" * 100_000

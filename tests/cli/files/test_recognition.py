@@ -30,6 +30,7 @@ def read(text: bytes, stated: Stated = Stated(), *, has_mark: bool = False, from
 STORES = st.dictionaries(ANY, ANY, max_size=5)
 
 
+@pytest.mark.long
 @given(store=STORES)
 def test_text_and_jsonl_are_always_recognised(store: dict[bytes, bytes]) -> None:
     pairs = sorted(store.items())
@@ -38,7 +39,7 @@ def test_text_and_jsonl_are_always_recognised(store: dict[bytes, bytes]) -> None
     assert read(b"".join(encode_jsonl(*pair) + b"\n" for pair in pairs))[0] == pairs
 
 
-@pytest.mark.long
+@pytest.mark.release
 @settings(max_examples=2000)
 @given(store=STORES)
 def test_a_tsv_of_export_is_read_as_ever_or_asked_for(store: dict[bytes, bytes]) -> None:
@@ -206,7 +207,7 @@ def test_a_quoted_code_block_is_named() -> None:
         read(b"```\na\t1\n```\n")
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_stray_quote_costs_no_time() -> None:
     """Quadratic time would take hours, so the timeout of all tests would end it."""
     lines = b"".join(b"key:%06d\tsome text\n" % number for number in range(100_000))

@@ -26,6 +26,7 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
         yield cluster
 
 
+@pytest.mark.release
 def test_up_does_not_undo_a_leave(cluster: LocalCluster) -> None:
     assert cluster.ctl("leave", "2").code == 0
     cluster.kill(cluster.processes(gid=1)[0])
@@ -40,6 +41,7 @@ def test_up_does_not_undo_a_leave(cluster: LocalCluster) -> None:
     assert cluster.ctl("query").out.startswith(b"Config #4: {Num:4 Shards:[2 2 2 2]")
 
 
+@pytest.mark.release
 def test_status_shows_what_a_dead_group_does_not_fetch(cluster: LocalCluster) -> None:
     assert cluster.kv("put", "k", "v").code == 0
     assert cluster.ctl("join", f"3:{NOBODY}", "--no-wait").code == 0

@@ -15,6 +15,7 @@ from raftkv.cli.local.state import add_groups, add_metrics, add_redis, new_state
 from tests.cli.clusters import LocalCluster, Ran, local_up, run
 
 
+@pytest.mark.release
 def test_one_more_process_gets_ports_that_are_free() -> None:
     state = new_state(2, 3, 10, 20_000)
     add_metrics(state)
@@ -34,6 +35,7 @@ def test_one_more_process_gets_ports_that_are_free() -> None:
         new_process(state, ReplicaName("3", 0))
 
 
+@pytest.mark.release
 def test_one_more_group_gets_ports_that_are_free() -> None:
     state = new_state(2, 3, 10, 20_000)
     add_redis(state)
@@ -58,7 +60,7 @@ def local(cluster: LocalCluster, *words: str) -> Ran:
     return run("raftkv", "local", *words, "--data-dir", str(cluster.data_dir))
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_up_gives_lost_replicas_their_data_back(cluster: LocalCluster) -> None:
     for role, gid in (("controller", None), ("shardkv", 1)):
         cluster.kill(cluster.processes(role=role, gid=gid, id=1)[0])
@@ -71,7 +73,7 @@ def test_up_gives_lost_replicas_their_data_back(cluster: LocalCluster) -> None:
     assert cluster.up().err == ""
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_add_and_remove(cluster: LocalCluster) -> None:
     added = local(cluster, "add", "1/3")
     assert (added.code, added.out) == (0, b""), added.err
@@ -99,7 +101,7 @@ def test_add_and_remove(cluster: LocalCluster) -> None:
     )
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_group_of_one_gets_a_second_replica_and_loses_the_first(cluster: LocalCluster) -> None:
     for change in (("add", "coordinator/1"), ("remove", "coordinator/0")):
         changed = local(cluster, *change)
@@ -111,7 +113,7 @@ def test_a_group_of_one_gets_a_second_replica_and_loses_the_first(cluster: Local
     cluster.wait_healthy()
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_group_without_a_majority_is_not_begun_anew(cluster: LocalCluster) -> None:
     """Its lost replicas wait, and what the last one has isn't overwritten."""
     lost = cluster.processes(gid=1)[:2]
@@ -125,7 +127,7 @@ def test_a_group_without_a_majority_is_not_begun_anew(cluster: LocalCluster) -> 
     assert (sick.code, b"nobody can admit it without a majority" in sick.out) == (5, True)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_more_groups_join_a_running_cluster(tmp_path: Path) -> None:
     with local_up(tmp_path, "--groups", "1", "--replicas", "1", "--coordinators", "0") as cluster:
         assert cluster.kv("put", "k", "v").code == 0

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.cluster
 UP = ("--groups", "1", "--replicas", "1", "--coordinators", "1")
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_every_process_serves_metrics(tmp_path: Path) -> None:
     where = ("--data-dir", str(tmp_path / "c"))
     started = run("raftkv", "local", "up", *UP, "--metrics", *where, RAFTKV_METRICS_LISTEN="127.0.0.1:1")

@@ -38,7 +38,7 @@ def start_up(data_dir: Path, *options: str) -> subprocess.Popen[bytes]:
     )
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_two_at_once_on_the_same_ports_have_one_winner(tmp_path: Path) -> None:
     directories = [tmp_path / "a", tmp_path / "b"]
     base_port = str(free_base_port())

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.cluster
 UP = ("--groups", "2", "--replicas", "1", "--coordinators", "1")
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_redis_clients_are_served_and_see_what_others_wrote(tmp_path: Path) -> None:
     where = ("--data-dir", str(tmp_path / "c"))
     started = run("raftkv", "local", "up", *UP, "--redis", *where, RAFTKV_REDIS_LISTEN="127.0.0.1:1")

@@ -70,6 +70,7 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     assert not cluster.data_dir.exists()
 
 
+@pytest.mark.release
 def test_only_the_admin_gets_in_and_its_secret_is_private(secured: LocalCluster) -> None:
     assert_closed(secured)
     assert as_admin(secured, lambda kv: kv.put("k", "v")) > 0
@@ -82,6 +83,7 @@ def test_only_the_admin_gets_in_and_its_secret_is_private(secured: LocalCluster)
     assert b"rkv_" not in ran.out + ran.err.encode() + logs
 
 
+@pytest.mark.release
 def test_clients_given_the_data_directory_are_the_admin_unless_they_name_another_user(secured: LocalCluster) -> None:
     there = {"RAFTKV_DATA_DIR": str(secured.data_dir)}
     assert run("raftkv-kv", "put", "app/k", "v", **there).out == b"OK\n"
@@ -93,6 +95,7 @@ def test_clients_given_the_data_directory_are_the_admin_unless_they_name_another
     assert run("raftkv-kv", "get", "app/k", **{**app, "RAFTKV_PASSWORD": "wrong"}).code == 1
 
 
+@pytest.mark.release
 def test_the_printed_commands_work(secured: LocalCluster) -> None:
     ran = secured.up()
     assert run(*shlex.split(ran.out.decode()), "put", "printed", "yes").out == b"OK\n"
@@ -102,6 +105,7 @@ def test_the_printed_commands_work(secured: LocalCluster) -> None:
     assert subprocess.check_output(["sh", "-c", f"{redis} get printed"], timeout=HANG_S) == b"yes\n"
 
 
+@pytest.mark.release
 def test_the_commands_need_no_admin_and_only_the_option_restores_it(secured: LocalCluster) -> None:
     with_key(secured, lambda client: client.set_auth("off"))
     with_key(secured, lambda client: client.remove_user("admin"))
@@ -126,6 +130,7 @@ def test_the_commands_need_no_admin_and_only_the_option_restores_it(secured: Loc
     assert call(secured, RaftKV, login, lambda kv: kv.get("k")).text == "again"
 
 
+@pytest.mark.release
 def test_an_open_cluster_is_secured_with_its_data_even_after_an_interruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,6 +184,7 @@ def test_a_cluster_of_the_first_release_is_upgraded_and_secured(tmp_path: Path) 
         cluster.down("--wipe")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_secure", [False, True])
 def test_daemons_inherit_no_credentials(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_secure: bool) -> None:
     started: dict[str, Any] = {}
@@ -194,6 +200,7 @@ def test_daemons_inherit_no_credentials(tmp_path: Path, monkeypatch: pytest.Monk
     assert started.get("RAFTKV_AUTH") == ("on" if is_secure else None)
 
 
+@pytest.mark.release
 def test_a_directory_of_the_same_name_is_neither_used_nor_wiped(tmp_path: Path) -> None:
     assert run("raftkv", "secure", str(tmp_path / "secure"), "--hosts", "db1").code == 0
     save(tmp_path, new_state(1, 1, 10, 20_000))
@@ -204,6 +211,7 @@ def test_a_directory_of_the_same_name_is_neither_used_nor_wiped(tmp_path: Path) 
     assert (tmp_path / "secure" / "ca.key").exists()
 
 
+@pytest.mark.release
 def test_a_new_cluster_does_not_inherit_the_secret_of_an_earlier_one(tmp_path: Path) -> None:
     security.create_files(tmp_path, True)
     (tmp_path / "secure" / "admin.secret").write_text("stale")

@@ -101,6 +101,7 @@ def test_metrics_are_turned_on_while_nothing_runs(tmp_path: Path) -> None:
     assert arguments[arguments.index("--metrics-listen") + 1] == "127.0.0.1:20141"
 
 
+@pytest.mark.long
 def test_nothing_is_imported_from_the_directory_of_whoever_says_up(tmp_path: Path) -> None:
     """The parent of a clone has a folder `raftkv`; and anybody's directory may have a module of a common name."""
     (tmp_path / "raftkv").mkdir()

@@ -61,6 +61,7 @@ def test_a_file_where_no_cluster_was_is_to_be_removed(tmp_path: Path) -> None:
         local_cluster.status(tmp_path)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_there", [True, False])
 def test_a_cluster_without_its_state_can_be_stopped_and_goes_on(tmp_path: Path, is_there: bool) -> None:
     base_port = free_base_port()  # not that which a new cluster would have there
@@ -103,6 +104,7 @@ def test_a_cluster_without_its_state_can_be_stopped_and_goes_on(tmp_path: Path, 
     assert wiped.code == 0 and not cluster.data_dir.exists()
 
 
+@pytest.mark.release
 def test_nobody_else_can_read_the_data(tmp_path: Path) -> None:
     """That of earlier releases neither."""
     with local_up(tmp_path / "new" / "cluster", *SMALL) as cluster:

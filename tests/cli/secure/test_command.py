@@ -80,6 +80,7 @@ def test_the_admin_settings_survive_any_directory_name() -> None:
     )
 
 
+@pytest.mark.long
 def test_a_host_certificate_is_valid_for_its_names_and_is_no_user() -> None:
     run("pki", "--hosts", f"admin+10.0.0.1+2001:db8::1+*.group.svc+{LONG}", "--hosts", "b")
     server, client = Path("pki/hosts/admin"), Path("pki/hosts/b")
@@ -153,6 +154,7 @@ def test_reissuing_a_listed_host_keeps_its_other_names(option: str) -> None:
         handshake(Path("new/hosts/c"), Path("new/hosts", host), name)
 
 
+@pytest.mark.long
 def test_each_round_of_a_rotation_works_with_the_next_and_the_last_excludes_the_first() -> None:
     run("old", "--hosts", "a", "--clients", "app")
     Path("old/ca.key").unlink()  # a lost key is one reason to rotate
@@ -228,6 +230,7 @@ def test_a_failed_run_leaves_nothing(monkeypatch: pytest.MonkeyPatch, error: Bas
     assert sorted(Path().rglob("*")) == before
 
 
+@pytest.mark.long
 def test_the_next_run_recovers_from_a_crash_at_any_rename(monkeypatch: pytest.MonkeyPatch) -> None:
     rename, crashes = Path.rename, []
 

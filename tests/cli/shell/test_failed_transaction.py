@@ -29,6 +29,7 @@ async def check_nothing_commits(rig: Rig) -> None:
     assert not rig.fakes.kv_client.data
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "keys",
     [
@@ -57,6 +58,7 @@ def test_a_failure_aborts(tmp_path: Path, keys: str) -> None:
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_an_interrupted_command_aborts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def interrupt(*arguments: object) -> None:
         signal.raise_signal(signal.SIGINT)
@@ -71,6 +73,7 @@ def test_an_interrupted_command_aborts(tmp_path: Path, monkeypatch: pytest.Monke
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_missing_keys_help_and_shell_settings_do_not_abort(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         await begin(rig)
@@ -87,6 +90,7 @@ def test_missing_keys_help_and_shell_settings_do_not_abort(tmp_path: Path) -> No
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_every_command_is_refused_until_rollback(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         await begin(rig)
@@ -115,6 +119,7 @@ def test_input_after_a_mistyped_begin_is_discarded(tmp_path: Path, line: str) ->
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_declining_a_prefix_deletion_aborts(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         await begin(rig)

@@ -52,6 +52,7 @@ def test_what_is_unfinished_is_not_wrong_yet(line: str) -> None:
     assert "wrong" not in [name for name, _ in names(line)]
 
 
+@pytest.mark.long
 @given(LINES)
 def test_nothing_of_the_line_is_lost(line: str) -> None:
     assert "".join(text for _, text in styled(KV, line)) == line

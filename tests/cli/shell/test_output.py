@@ -74,6 +74,7 @@ def test_what_is_taller_or_wider_goes_through_the_pager(tmp_path: Path, text: st
     assert reader.got() == text + "\n"
 
 
+@pytest.mark.long
 def test_a_large_scan_is_streamed(tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     assert show(Pairs(pairs(20_000)), reader.command) == ("", 20_000)

@@ -57,6 +57,7 @@ def play(
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_commands_and_their_errors(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         assert await rig.ask("put k 'a b'") == ["OK"]
@@ -78,6 +79,7 @@ def test_commands_and_their_errors(tmp_path: Path) -> None:
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_an_open_quote_goes_on_on_the_next_line_and_no_indentation_is_added(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         rig.type('put k "one' + ENTER)
@@ -94,6 +96,7 @@ def test_an_open_quote_goes_on_on_the_next_line_and_no_indentation_is_added(tmp_
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_pasted_lines_run_one_by_one_up_to_the_first_error(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         rig.type(f'{PASTE_BEGIN}put a 1\n# note\nput b "x\ny"\n{PASTE_END}{ENTER}')
@@ -107,6 +110,7 @@ def test_pasted_lines_run_one_by_one_up_to_the_first_error(tmp_path: Path) -> No
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_delete_refuses_a_comment_and_a_redirection_but_not_a_pipe(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         assert await rig.ask("put k 1") == ["OK"]
@@ -121,6 +125,7 @@ def test_delete_refuses_a_comment_and_a_redirection_but_not_a_pipe(tmp_path: Pat
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_a_semicolon_is_part_of_the_word_and_a_hint_says_so(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         assert await rig.ask("put k 1;") == [
@@ -186,6 +191,7 @@ def test_enter_right_behind_tab_finds_the_word_complete(tmp_path: Path) -> None:
     play(tmp_path, dialogue, prepare=prepare)
 
 
+@pytest.mark.long
 def test_what_was_typed_behind_a_begin_that_failed_is_not_run(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         rig.fakes.kv_client.errors = {b"begin": Busy("queue")}
@@ -200,6 +206,7 @@ def test_what_was_typed_behind_a_begin_that_failed_is_not_run(tmp_path: Path) ->
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_history_survives_and_is_searched(tmp_path: Path) -> None:
     async def first(rig: Rig) -> None:
         await rig.ask("put k 1")
@@ -220,6 +227,7 @@ def test_history_survives_and_is_searched(tmp_path: Path) -> None:
     play(tmp_path, second)
 
 
+@pytest.mark.long
 def test_the_prompt_counts_what_is_in_a_transaction_and_leaving_asks(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         txn = "raftkv-kv c:1 (txn: {})>"
@@ -270,6 +278,7 @@ def test_what_loses_data_is_asked_for(tmp_path: Path) -> None:
     play(tmp_path, dialogue, "raftkv-ctl")
 
 
+@pytest.mark.long
 def test_ctrl_c_cancels_the_request_and_keeps_the_session(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         client = rig.fakes.kv_client
@@ -291,6 +300,7 @@ def test_ctrl_c_cancels_the_request_and_keeps_the_session(tmp_path: Path) -> Non
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_timing_and_the_form_of_output(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         await rig.ask("put k v")
@@ -396,6 +406,7 @@ def test_an_error_in_the_background_is_one_line_and_swallows_no_command(tmp_path
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_a_value_in_the_editor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     files = tmp_path / "files"
     files.mkdir()
@@ -442,6 +453,7 @@ def test_no_editor_that_works(tmp_path: Path) -> None:
     play(tmp_path, dialogue, VISUAL="/no/such/editor")
 
 
+@pytest.mark.long
 def test_help_shows_what_only_the_shell_has(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         assert (await rig.ask("help \\watch"))[0] == "\\watch [N] [COMMAND …]"
@@ -478,6 +490,7 @@ def test_changes_are_said_above_the_prompt_and_what_is_typed_stays(tmp_path: Pat
     play(tmp_path, dialogue, prepare=prepare)
 
 
+@pytest.mark.long
 def test_what_happens_while_a_command_runs_is_said_before_the_next_prompt(tmp_path: Path) -> None:
     def prepare(rig: Rig) -> None:
         rig.fakes.controllers_client.shard_map = ShardMap(3, (1, 1), {1: ("g1:1",), 2: ("g2:1",)})

@@ -175,7 +175,7 @@ def test_a_change_of_the_map_is_said_above_what_is_being_typed(shared_cluster: C
     leave(shell)
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_the_prompt_while_no_controller_answers(shared_cluster: Cluster, tmp_path: Path) -> None:
     shell = terminal(shared_cluster, tmp_path)
     shell.ask("put k v")

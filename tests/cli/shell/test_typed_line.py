@@ -59,6 +59,7 @@ def test_every_part_of_a_text_belongs_to_one_word_at_most(text: str) -> None:
             assert word.start < start < end <= word.end
 
 
+@pytest.mark.long
 @given(COMMANDS)
 def test_the_roles_are_those_of_parse(words: list[str]) -> None:
     line = " ".join(words)

@@ -68,6 +68,7 @@ def wait_for_shape(screen: Screen, name: str) -> None:
     agrees(name, shape(screen))
 
 
+@pytest.mark.release
 def test_a_leader_dies_while_it_is_open(cluster: LocalCluster) -> None:
     top = Top(cluster, "top", "--sort", "state", "--interval", "0.5")
     top.wait_for(lambda lines: "  healthy" in lines[0] and not any(re.search(r" - +\S+$", line) for line in lines))
@@ -94,6 +95,7 @@ def test_a_leader_dies_while_it_is_open(cluster: LocalCluster) -> None:
     assert top.written.endswith("\x1b[?1049l\x1b[?25h")
 
 
+@pytest.mark.release
 def test_rates_and_keys(cluster: LocalCluster) -> None:
     top = Top(cluster, "top", "--interval", "500ms")
     load = Screen(
@@ -133,6 +135,7 @@ def test_rates_and_keys(cluster: LocalCluster) -> None:
     assert top.wait_for_end() == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, -signal.SIGTERM), (signal.SIGHUP, -signal.SIGHUP)]
 )
@@ -151,6 +154,7 @@ def test_signals_end_it_tidily(cluster: LocalCluster, number: signal.Signals, st
     top.child.close(force=True)
 
 
+@pytest.mark.release
 def test_a_bug_leaves_one_line_and_a_terminal_that_works(cluster: LocalCluster) -> None:
     code = (
         "from raftkv.cli.top import screen as top\n"
@@ -171,6 +175,7 @@ def test_a_bug_leaves_one_line_and_a_terminal_that_works(cluster: LocalCluster) 
     assert "Traceback" not in top.written
 
 
+@pytest.mark.release
 def test_ctrl_z_gives_the_terminal_back_and_fg_takes_it_again(cluster: LocalCluster) -> None:
     screen = Screen("/bin/bash", "--norc", "--noprofile", "-i", PS1="$ ", RAFTKV_CONTROLLERS=cluster.controllers)
     screen.wait_for(lambda lines: lines[-1:] == ["$"])
@@ -188,6 +193,7 @@ def test_ctrl_z_gives_the_terminal_back_and_fg_takes_it_again(cluster: LocalClus
     assert screen.wait_for_end() == 0
 
 
+@pytest.mark.release
 def test_without_a_terminal_it_prints_once(cluster: LocalCluster) -> None:
     cluster.wait_healthy()
     ran = run("raftkv", "top", "--interval", "0.2", RAFTKV_CONTROLLERS=cluster.controllers)
@@ -204,6 +210,7 @@ def test_without_a_terminal_it_prints_once(cluster: LocalCluster) -> None:
     cluster.up()
 
 
+@pytest.mark.release
 def test_nobody_there_is_exit_3_and_no_screen() -> None:
     ran = run("raftkv", "top", "--timeout", "0.5", RAFTKV_CONTROLLERS=NOBODY)
     assert (ran.code, ran.out, ran.err.count("\n")) == (3, b"", 1)

@@ -31,6 +31,7 @@ def test_seqs_are_counted_per_shard() -> None:
     assert [take(sessions.of_shard(0)), take(sessions.of_shard(1)), take(sessions.of_shard(0))] == [1, 1, 2]
 
 
+@pytest.mark.long
 @given(st.lists(st.one_of(st.none(), st.integers(0, WINDOW))))
 def test_first_unacked_is_the_lowest_number_in_flight(steps: list[int | None]) -> None:
     """None begins a write; a number ends one of those in flight."""

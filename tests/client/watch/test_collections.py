@@ -35,6 +35,7 @@ def seen(watcher: Watcher) -> list[tuple[Any, ...]]:
     return [(each.kind, each.key, each.value, each.ttl_s, each.type, " ".join(each.operations)) for each in changes]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keys_only", [False, True])
 def test_each_revision_is_one_change_with_its_type_and_operations(rig: WatchRig, keys_only: bool) -> None:
     watcher, kv = rig.watch(b"{c}", keys_only=keys_only), rig.admin.kv
@@ -64,6 +65,7 @@ def test_each_revision_is_one_change_with_its_type_and_operations(rig: WatchRig,
     assert revisions == sorted(set(revisions))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keys_only", [False, True])
 def test_listings_have_the_types_also_after_a_reset(rig: WatchRig, keys_only: bool) -> None:
     operate(rig, b"{c}a", [op.SORTED_ADD, 0, 1.0, b"secret"])

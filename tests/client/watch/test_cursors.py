@@ -77,6 +77,7 @@ def test_the_length_of_a_token_with_scattered_shards(shards: int, groups: int, l
     assert len(token) <= length_max and decode_token(token) == (SCOPE, cursors)
 
 
+@pytest.mark.long
 def test_a_token_fits_in_an_argument_while_all_shards_move() -> None:
     offsets = {shard: (10**9 + 7 * shard) << 20 for shard in range(SHARDS_MAX)}
     for cursor in (Cursor(awaited=dict.fromkeys(offsets, 9)), LARGE[1]._replace(offsets=offsets)):

@@ -38,6 +38,7 @@ def polls_ended(rig: WatchRig, watcher: Watcher) -> int:
     return watcher.kv._cluster.pool.ready(watcher.clerk.address_of(rig.leader())).replies_received
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("value_bytes", "replies"),
     [(1, WATCH_INTERIM_CHANGES_MAX), (7 * polls.CREDIT_BYTES, WATCH_INTERIM_CHANGES_MAX // 8)],
@@ -69,6 +70,7 @@ def test_a_closed_watch_ignores_the_rest_of_its_poll() -> None:
         assert rig.watch(key=KEY, after=token).catch_up().changes == later
 
 
+@pytest.mark.long
 def test_a_retry_continues_after_the_last_interim_reply() -> None:
     with WatchRig() as rig:
         watcher, written = busy_watcher(rig)
@@ -80,6 +82,7 @@ def test_a_retry_continues_after_the_last_interim_reply() -> None:
         assert (watcher.catch_up().changes, watcher.resets) == (written, [])
 
 
+@pytest.mark.long
 def test_a_shard_move_ends_the_poll_and_the_watch_follows() -> None:
     with WatchRig(2) as rig:
         watcher, written = busy_watcher(rig)
@@ -102,6 +105,7 @@ def test_a_watch_joins_a_poll_between_its_interim_replies() -> None:
         assert [change for event in second._events if isinstance(event, Changes) for change in event] == written
 
 
+@pytest.mark.long
 def test_a_busy_watcher_gets_progress_regularly() -> None:
     with WatchRig() as rig:
         watcher, written = busy_watcher(rig)

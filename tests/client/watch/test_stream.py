@@ -76,6 +76,7 @@ def test_every_token_resumes_with_exactly_the_rest() -> None:
             batch.token_at(3)
 
 
+@pytest.mark.long
 def test_tokens_that_do_not_fit() -> None:
     with WatchRig() as rig:
         token = rig.token(b"key")
@@ -260,6 +261,7 @@ def test_the_last_group_leaves_and_versions_keep_rising(successor: int) -> None:
         assert (watcher.catch_up().resets, watcher.pairs) == (["the data of a shard was discarded"], {b"k": b"2"})
 
 
+@pytest.mark.long
 def test_a_restore_resets_watchers_and_old_tokens() -> None:
     """etcd #14303."""
     with WatchRig() as rig:
@@ -278,6 +280,7 @@ def test_a_restore_resets_watchers_and_old_tokens() -> None:
             assert (watcher.catch_up().resets, watcher.pairs) == (["a backup was restored"], {b"restored": b"v"})
 
 
+@pytest.mark.long
 def test_a_large_flush_resets_only_the_watchers_that_it_overlaps() -> None:
     with WatchRig() as rig:
         rig.put_many(tagged(1001))
@@ -309,6 +312,7 @@ def test_a_slow_consumer_costs_the_server_nothing_and_delays_no_other_watcher() 
         assert (fast.resets, len(fast.changes)) == ([], 260)
 
 
+@pytest.mark.long
 def test_a_transaction_arrives_in_one_batch_however_large() -> None:
     with WatchRig() as rig:
         watcher = rig.watch(TAG)
@@ -316,6 +320,7 @@ def test_a_transaction_arrives_in_one_batch_however_large() -> None:
         assert [len(event.changes) for event in watcher.catch_up().events if isinstance(event, Changes)] == [3]
 
 
+@pytest.mark.long
 def test_watches_of_one_client_share_their_polls_and_stay_independent() -> None:
     with WatchRig() as rig:
         first, server = rig.watch(), watches_of(rig.leader(rig.group_of(1)))

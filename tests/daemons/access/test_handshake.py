@@ -194,6 +194,7 @@ def test_a_server_without_the_key_cannot_end_a_daemon(answer: bytes) -> None:
         assert survivor.running
 
 
+@pytest.mark.long
 def test_the_key_rotates_by_restarts() -> None:
     both = ClusterKey([*KEY.keys, *OTHER_KEY.keys])
     with SecureRig() as rig:

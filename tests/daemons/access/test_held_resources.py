@@ -46,6 +46,7 @@ def rows(rig: SecureRig) -> Any:
 # ---- revocation
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("revoked", ["write", "read,write"])
 def test_a_revocation_ends_only_the_transactions_that_lock_a_revoked_key(rig: SecureRig, revoked: str) -> None:
     app = rig.user("app", "read,write", b"lost/")
@@ -62,6 +63,7 @@ def test_a_revocation_ends_only_the_transactions_that_lock_a_revoked_key(rig: Se
     rig.do(keeping.commit())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_relayed", [False, True])
 def test_neither_a_heartbeat_nor_another_lock_renews_a_revoked_lock(rig: SecureRig, is_relayed: bool) -> None:
     app, txid = rig.user("app", "write", b"lost/"), rig.txid()
@@ -76,6 +78,7 @@ def test_neither_a_heartbeat_nor_another_lock_renews_a_revoked_lock(rig: SecureR
     assert not machine_of(rig).participants.explicit_locks
 
 
+@pytest.mark.long
 def test_a_user_without_a_grant_can_not_renew_its_snapshot(rig: SecureRig) -> None:
     app, token = rig.user("app", "read", b"k/"), rig.txid()
     renewals = read(ReadOp.SHARDS, token, flags=PINNED), read(ReadOp.GETS, [], token, flags=PINNED)
@@ -112,6 +115,7 @@ def test_a_user_without_a_grant_stores_nothing(rig: SecureRig) -> None:
     assert rows(rig) == before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("auth", ["on", "off"])
 def test_a_timestamp_in_the_far_future_is_refused(auth: str) -> None:
     with SecureRig(auth, servers=2, controllers=1, coordinators=1) as rig:
@@ -133,6 +137,7 @@ def test_a_fence_that_an_earlier_release_has_accepted_finishes(rig: SecureRig, m
     assert not isinstance(reply, RaftKVError)
 
 
+@pytest.mark.long
 def test_a_leader_that_can_not_learn_the_cluster_time_keeps_serving(rig: SecureRig) -> None:
     later_ms = txid_ms(rig.txid()) + 2 * TIMESTAMP_AHEAD_MS_MAX
     rig.cut(rig.group.hosts, rig.controllers.hosts)

@@ -27,6 +27,7 @@ ABSENT = [None, ABSENT_MARK, 0]
 # ---- modes
 
 
+@pytest.mark.long
 def test_a_cluster_created_with_auth_on_is_never_open() -> None:
     with SecureRig(controllers=3, coordinators=1) as rig:
         assert rig.do(rig.admin.users()) == ("on", 1, ())
@@ -89,6 +90,7 @@ def test_there_are_no_users_below_their_cluster_version() -> None:
         assert rig.ask(rig.open(rig.servers[0]), GET) == [None, 0, 0]
 
 
+@pytest.mark.long
 def test_a_trial_audits_and_changes_no_reply() -> None:
     with SecureRig("off") as rig:
         leader, user, txid = rig.leader(), rig.user("app", "read", b"k"), rig.txid()
@@ -150,6 +152,7 @@ def test_the_key_rescues_an_admin_through_any_controller() -> None:
 # ---- revocation and restarts
 
 
+@pytest.mark.long
 def test_a_revocation_closes_only_the_connections_that_lose_something() -> None:
     with SecureRig() as rig:
         old, other = rig.user("app", "read"), rig.user("other", "read")
@@ -165,6 +168,7 @@ def test_a_revocation_closes_only_the_connections_that_lose_something() -> None:
             assert [[each.closed for each in row] for row in channels] == [[n < closed] * 3 for n in range(3)]
 
 
+@pytest.mark.long
 def test_a_restarted_replica_serves_no_user_until_it_has_caught_up() -> None:
     with SecureRig() as rig:
         user, monitor, follower = rig.user("app", "read"), rig.user("monitor", "monitor"), rig.follower(rig.group)
@@ -240,6 +244,7 @@ def test_a_restarted_replica_serves_no_forwarder_until_it_has_caught_up() -> Non
         assert STALE_FORWARDER in str(rig.ask(channel, GET))
 
 
+@pytest.mark.long
 def test_a_relay_with_an_old_table_forwards_nothing() -> None:
     with SecureRig("off") as rig:
         user, follower = rig.user("app", "read"), rig.follower(rig.group)
@@ -287,6 +292,7 @@ def test_a_relay_ignores_the_cluster_version_in_a_clients_hello() -> None:
 # ---- transaction IDs
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_relayed", [False, True])
 def test_only_an_admin_learns_the_txid_of_another_client(is_relayed: bool) -> None:
     with SecureRig(servers=2) as rig:

@@ -371,6 +371,7 @@ def outcome(grants: dict[bytes, int], verb: int, body: list[Any]) -> bool | type
         return type(error)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_the_check_sees_every_key_that_a_handler_touches(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng, machine, grants = random.Random(seed), KvMachine(1), {b"k/": WRITE, b"r/": READ}

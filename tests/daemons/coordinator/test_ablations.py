@@ -102,7 +102,7 @@ ABLATIONS: dict[str, tuple[Patch, int, str]] = {
 fails the run too, but with another message."""
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("rule", ABLATIONS)
 def test_a_disabled_rule_is_detected(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -43,6 +43,7 @@ def bootstrap_again(rig: TxnRig) -> None:
     rig.wait_until(lambda: bool(rig.controllers_machine().coordinators), "they are registered again")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_in_doubt_transactions_are_resolved_from_their_shards(is_committed: bool) -> None:
     with TxnRig(level=LOGGED_LEVEL) as rig:
@@ -81,6 +82,7 @@ def test_in_doubt_transactions_are_resolved_from_their_shards(is_committed: bool
         rig.wait_clean()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_retried", [False, True])
 def test_an_acknowledged_commit_survives_although_no_shard_got_the_decision(is_retried: bool) -> None:
     with TxnRig(level=VOTES_LEVEL) as rig:
@@ -100,6 +102,7 @@ def test_an_acknowledged_commit_survives_although_no_shard_got_the_decision(is_r
         assert client.do(client.commit(client.txid(), parts)) is State.COMMITTED, "the groups accept the successors"
 
 
+@pytest.mark.long
 def test_live_coordinators_cannot_be_declared_lost() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
@@ -138,6 +141,7 @@ def test_other_coordinators_resolve_the_transactions_of_lost_ones(is_committed: 
         assert client.do(client.values(rig.keys())) == ([b"new"] * 2 if is_committed else [None] * 2)
 
 
+@pytest.mark.long
 @both_levels
 def test_a_transaction_of_live_coordinators_is_left_to_them(level: int) -> None:
     """Another group of coordinators has prepared it, and may be about to commit it."""

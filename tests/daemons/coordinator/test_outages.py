@@ -153,6 +153,7 @@ def run(seed: int, outage_s: float = 0.0) -> None:
         check(rig, writers, keys)
 
 
+@pytest.mark.release
 @seeds(3, 200, quick=False)
 def test_healthy_groups_keep_their_rate_while_clients_keep_trying_a_dead_one(seed: int) -> None:
     run(seed)
@@ -175,7 +176,7 @@ def parked_requests_are_dropped(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Outages, "_wake", lambda self: self.parked.clear())
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("ablate", "finding"),
     [
@@ -195,6 +196,7 @@ def commit(rig: TxnRig, client: TxnClient, keys: list[bytes], value: bytes = b"n
     return client.do(client.commit(client.txid(), rig.part(dict.fromkeys(keys, value))))
 
 
+@pytest.mark.long
 @both_levels
 def test_an_idle_leader_sends_only_health_checks(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
     with TxnRig(servers=1, level=level) as rig:
@@ -217,6 +219,7 @@ def test_an_idle_leader_sends_only_health_checks(level: int, monkeypatch: pytest
         rig.wait_clean(5.0)
 
 
+@pytest.mark.long
 @both_levels
 def test_a_transaction_locks_no_keys_while_it_waits_for_a_dead_group(level: int) -> None:
     with TxnRig(groups=3, servers=1, level=level) as rig:
@@ -232,6 +235,7 @@ def test_a_transaction_locks_no_keys_while_it_waits_for_a_dead_group(level: int)
         assert client.do(client.values([first, second, third])) == [b"late", b"new", b"late"]
 
 
+@pytest.mark.long
 def test_large_transactions_for_a_dead_group_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (open_transactions, two_phase_commit):
         monkeypatch.setattr(module, "OPEN_BYTES_MAX", 10_000)
@@ -248,6 +252,7 @@ def test_large_transactions_for_a_dead_group_leave_room_for_others(monkeypatch: 
         assert rig.now - began < 0.5
 
 
+@pytest.mark.long
 def test_a_shard_is_found_after_its_former_group_has_died() -> None:
     with TxnRig(groups=3, servers=1) as rig:
         client = TxnClient(rig)
@@ -260,6 +265,7 @@ def test_a_shard_is_found_after_its_former_group_has_died() -> None:
         assert commit(rig, client, [first, third]) is State.COMMITTED
 
 
+@pytest.mark.long
 def test_a_shard_is_found_if_the_group_that_should_fetch_it_is_dead() -> None:
     with TxnRig(groups=3, servers=1, shards=256) as rig:
         client = TxnClient(rig)

@@ -92,7 +92,7 @@ def parts_of(value: bytes, *keys: bytes) -> list[list[Any]]:
     return [[shard_of(key, 10), [], [[key, value]]] for key in keys]
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_a_cross_group_commit_survives_a_restart_of_all_daemons(cluster: LocalCluster) -> None:
     cluster.up()
     one, two, txid = keys_of_two_groups(cluster)
@@ -106,7 +106,7 @@ def test_a_cross_group_commit_survives_a_restart_of_all_daemons(cluster: LocalCl
     assert cluster.kv("get", two).out == b"v\n"
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("step", "state"),
     [("coordinator got all outcomes", TxnStatus.ABORTED), ("coordinator got all votes", TxnStatus.COMMITTED)],

@@ -119,6 +119,7 @@ def in_sequence(entries: list[Round]) -> int:
     return count
 
 
+@pytest.mark.long
 @both_levels
 @pytest.mark.parametrize("groups", [2, 3])
 def test_a_client_waits_for_one_round_of_consensus_and_for_two_below_version_2(groups: int, level: int) -> None:
@@ -148,6 +149,7 @@ def test_a_client_waits_for_one_round_of_consensus_and_for_two_below_version_2(g
             assert rounds.operations(rig.coordinators) == [[BEGIN], [DECIDE]]
 
 
+@pytest.mark.long
 def test_concurrent_commits_share_entries() -> None:
     with TxnRig() as rig:
         client = warm_client(rig)
@@ -163,6 +165,7 @@ def test_concurrent_commits_share_entries() -> None:
             assert len(entries) <= 8
 
 
+@pytest.mark.long
 def test_a_decision_shares_the_next_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(decisions, "DELAY_S", 0.5)
     with TxnRig() as rig:
@@ -177,6 +180,7 @@ def test_a_decision_shares_the_next_entry(monkeypatch: pytest.MonkeyPatch) -> No
             assert rounds.operations(group) == [[TXN_VOTE], *[[TXN_DECIDE, TXN_VOTE]] * 2, [TXN_DECIDE]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", ["read", "decision"])
 def test_a_deferred_decision_does_not_delay_a_read(first: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(decisions, "DELAY_S", 0.5)
@@ -195,6 +199,7 @@ def test_a_deferred_decision_does_not_delay_a_read(first: str, monkeypatch: pyte
 # ---- status
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("then", ["nothing", "the leader dies", "the leader dies and the commit is retried"])
 def test_status_is_never_pending_after_an_acknowledged_commit(then: str) -> None:
     with TxnRig() as rig:
@@ -224,6 +229,7 @@ def test_status_is_never_pending_after_an_acknowledged_commit(then: str) -> None
         check_outcome(rig, client, txid, keys, State.COMMITTED)
 
 
+@pytest.mark.long
 def test_status_is_not_pending_while_an_acknowledged_commit_is_resolved() -> None:
     """The coordinators have no record of the commit, so they log a fence as for a transaction that never began."""
     with TxnRig() as rig:
@@ -240,6 +246,7 @@ def test_status_is_not_pending_while_an_acknowledged_commit_is_resolved() -> Non
 # ---- aborts
 
 
+@pytest.mark.long
 def test_votes_are_withdrawn_if_another_group_is_down() -> None:
     with TxnRig() as rig:
         client = warm_client(rig)
@@ -260,6 +267,7 @@ def test_votes_are_withdrawn_if_another_group_is_down() -> None:
         assert check_outcome(rig, client, txid, keys, result) is State.ABORTED
 
 
+@pytest.mark.long
 def test_a_no_vote_is_final_even_after_the_conflict_and_the_leader_are_gone() -> None:
     with TxnRig() as rig:
         client = warm_client(rig)
@@ -274,6 +282,7 @@ def test_a_no_vote_is_final_even_after_the_conflict_and_the_leader_are_gone() ->
         assert client.do(client.values(keys)) == [b"other", None]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("late", ["answer", "request"])
 def test_a_deposed_leader_agrees_with_its_successor(late: str) -> None:
     """The old leader is never told that it has been replaced, as if it were paused, and keeps counting votes.
@@ -304,6 +313,7 @@ def test_a_deposed_leader_agrees_with_its_successor(late: str) -> None:
         assert check_outcome(rig, client, txid, keys, expected) is expected
 
 
+@pytest.mark.long
 def test_a_clients_abort_does_not_undo_a_vote() -> None:
     with TxnRig() as rig:
         client = warm_client(rig)
@@ -316,6 +326,7 @@ def test_a_clients_abort_does_not_undo_a_vote() -> None:
         check_outcome(rig, client, txid, keys, State.COMMITTED)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("voters", [1, 2])
 def test_a_fence_waits_for_the_recovery_of_votes(voters: int) -> None:
     """The votes are of another term, and no take-over has found them: the groups have to ask for recovery."""
@@ -337,6 +348,7 @@ def test_a_fence_waits_for_the_recovery_of_votes(voters: int) -> None:
 # ---- migrations
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("leader_dies", [False, True])
 @pytest.mark.parametrize("step", ["coordinator got a vote", "coordinator answered"])
 def test_a_commit_survives_migrations_between_vote_and_decision(step: str, leader_dies: bool) -> None:
@@ -360,6 +372,7 @@ def test_a_commit_survives_migrations_between_vote_and_decision(step: str, leade
         assert check_outcome(rig, client, txid, keys, rig.finish(task, 10.0)) is State.COMMITTED
 
 
+@pytest.mark.long
 def test_a_vote_request_follows_a_migrated_shard() -> None:
     """The request names two shards of one group, and one of them leaves before it is logged."""
     with TxnRig() as rig:
@@ -471,6 +484,7 @@ def test_outcomes_stay_bounded_although_more_expire_than_one_sweep_examines() ->
         rig.wait_until(lambda: not outcomes_at(rig, group), "last sweep", 8.0)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("short_lifetime")
 def test_an_outcome_stays_while_a_group_that_holds_a_vote_is_down() -> None:
     with TxnRig(servers=1) as rig:
@@ -518,6 +532,7 @@ def test_nothing_of_a_transaction_stays_in_the_leaders_memory() -> None:
         assert alive() == before
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("short_lifetime")
 def test_a_fence_does_not_mistake_a_dropped_outcome_for_an_abort(monkeypatch: pytest.MonkeyPatch) -> None:
     """The coordinators' clock is behind that of the groups, so they still accept the txid."""

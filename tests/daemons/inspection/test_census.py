@@ -59,6 +59,7 @@ def test_a_collection_counts_with_its_pages_and_without_orphans(engine: RocksEng
     }
 
 
+@pytest.mark.long
 def test_large_values_and_deleted_rows_end_a_step(engine: RocksEngine) -> None:
     put(engine, {b"large%d" % number: bytes(1 << 20) for number in range(3)})
     assert scan(engine)[1] == 4
@@ -70,6 +71,7 @@ def test_large_values_and_deleted_rows_end_a_step(engine: RocksEngine) -> None:
     assert census.reply()["keys"] == 3 and steps >= 7
 
 
+@pytest.mark.long
 def test_a_scattered_tag_is_found_among_many_in_bounded_memory(engine: RocksEngine) -> None:
     pairs = {b"%05d{%05d}" % (number, number): bytes(100) for number in range(20_000)}
     pairs |= {b"%05d{heavy}" % number: b"v" for number in range(5_000, 20_000, 5)}

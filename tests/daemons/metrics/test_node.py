@@ -72,7 +72,7 @@ def test_busy_metrics_port_is_reported_before_the_directory_is_created(tmp_path:
 
 
 @pytest.mark.cluster
-@pytest.mark.long
+@pytest.mark.release
 def test_metrics_probes_and_health_follow_the_cluster(tmp_path: Path) -> None:
     base = free_base_port()
     first, second = (node_at(tmp_path, port, base, free_port()) for port in (base, base + 100))

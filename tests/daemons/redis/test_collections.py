@@ -219,6 +219,7 @@ def test_pages_that_the_transaction_has_added_may_be_among_the_siblings_to_fetch
     assert run_remotely(kv, commands)[0] == in_worker(kv, [commands]) == in_event_loop(kv, [commands])
 
 
+@pytest.mark.long
 def test_a_run_that_lacked_pages_leaves_no_trace() -> None:
     rng, kv = random.Random(1), Kv()
     for _ in range(60):

@@ -100,6 +100,7 @@ def test_watch_fails_only_if_the_holder_of_the_lock_writes(
     assert (rig.queued(rig.a), rig.queued(rig.b)) == (0, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["exec", "eval"])
 def test_watch_sees_that_an_absent_key_was_written_and_deleted(rig: ContentionRig, command: str) -> None:
     gateway = Gateway(rig)
@@ -112,6 +113,7 @@ def test_watch_sees_that_an_absent_key_was_written_and_deleted(rig: ContentionRi
     assert rig.value(rig.a) == b"1"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keys", [1, 2])
 def test_contended_scripts_write_once(rig: ContentionRig, keys: int) -> None:
     """A script with one key may write outside its transaction, so a validation afterwards would repeat the write."""
@@ -124,6 +126,7 @@ def test_contended_scripts_write_once(rig: ContentionRig, keys: int) -> None:
     assert {rig.value(key) for key in used} == {b"4"}
 
 
+@pytest.mark.long
 def test_no_reply_depends_on_a_deposed_leader() -> None:
     with ContentionRig(servers=3) as rig:
         reader, watcher = Gateway(rig), Gateway(rig)
@@ -136,6 +139,7 @@ def test_no_reply_depends_on_a_deposed_leader() -> None:
         assert (script.result, multi.result, rig.value(rig.a)) == (b"7", NO_ARRAY, b"7")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keys", [1, 2])
 def test_batched_execs_of_several_gateways_are_serializable(rig: ContentionRig, keys: int) -> None:
     used = [rig.a, rig.b][:keys]

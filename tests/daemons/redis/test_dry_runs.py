@@ -61,6 +61,7 @@ def put_all(rig: ContentionRig, pairs: dict[bytes, bytes]) -> None:
     rig.other.do(rig.other.kv.run_transaction(put))
 
 
+@pytest.mark.long
 def test_keys_named_by_other_keys_are_prefetched(rig: ContentionRig, prefetches: list[int]) -> None:
     put_all(rig, {b"%c%d" % (name, i): b"v%d" % i for name in b"kv" for i in range(200)})
     script = b"""local n = 0
@@ -94,6 +95,7 @@ def test_wrong_guess_leaves_no_trace(
     assert prefetches and rig.value(b"trace") is None and "absent" not in caplog.text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_used", [False, True])
 def test_prefetched_key_is_validated_only_if_used(
     rig: ContentionRig, monkeypatch: pytest.MonkeyPatch, is_used: bool
@@ -114,6 +116,7 @@ def test_prefetched_key_is_validated_only_if_used(
     assert len(changes) == 1
 
 
+@pytest.mark.long
 def test_wrong_guess_in_a_dead_group_is_skipped(rig: ContentionRig) -> None:
     rig.leader_of(rig.b).kill()
     script = b"""for i = 1, %d do redis.call('get', '{%b}' .. i) end

@@ -174,6 +174,7 @@ def test_commands_that_wait_for_a_stalled_log_are_refused(monkeypatch: pytest.Mo
     on_a_leader(script)
 
 
+@pytest.mark.long
 def test_many_keys_are_read_in_steps_as_a_consistent_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     keys = [b"%d" % n for n in range(5_000)]
 

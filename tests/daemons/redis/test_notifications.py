@@ -241,6 +241,7 @@ async def test_a_subscriber_hears_only_of_keys_that_it_may_read(node: Node) -> N
     assert (app.transport.closed, admin.transport.closed) == (True, False)
 
 
+@pytest.mark.long
 @with_flags("EA")
 async def test_a_slow_subscriber_is_closed_within_one_batch(node: Node) -> None:
     slow = await node.subscriber(f"subscribe {SETS}")

@@ -21,6 +21,7 @@ def in_pieces(data: bytes, cuts: list[int]) -> list[bytes]:
     return [data[a:b] for a, b in pairwise(places)]
 
 
+@pytest.mark.long
 @given(st.lists(WORDS, min_size=1, max_size=6), st.lists(st.integers(min_value=0), max_size=6))
 def test_requests_come_out_as_they_went_in(requests: list[Request], cuts: list[int]) -> None:
     parser = Parser()
@@ -33,6 +34,7 @@ def test_requests_come_out_as_they_went_in(requests: list[Request], cuts: list[i
     assert parser.error is None and parser.held_bytes == 0
 
 
+@pytest.mark.long
 @given(
     st.lists(
         st.sampled_from(

@@ -72,6 +72,7 @@ def test_a_command_without_its_permission_reaches_nothing(name: str) -> None:
     with_users(script, app=row.too_little or {})
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", [name for name, row in ROWS.items() if (row.too_little or {}).get(b"", 0) & SCRIPT])
 def test_each_call_of_a_script_is_checked(name: str) -> None:
     row = ROWS[name]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from raftkv.daemons.redis import pipeline
 from raftkv.daemons.redis.execution.local import LOAD_STEP, LocalStore
 from tests.daemons.redis.rig import RedisRig, many, on_a_leader
@@ -32,6 +34,7 @@ def test_commands_that_come_while_others_wait_are_in_the_right_database() -> Non
     on_a_leader(script)
 
 
+@pytest.mark.long
 def test_after_a_refused_select_no_data_is_touched() -> None:
     async def script(rig: RedisRig) -> None:
         connection, transport = rig.connect()

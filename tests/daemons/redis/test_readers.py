@@ -149,6 +149,7 @@ def execute(gateway: Gateway, watched: Any, *requests: list[bytes]) -> Any:
     return gateway.clerk.do(gateway._run(ExecJob(commands, watched, CancelScope(0.0), _set)))
 
 
+@pytest.mark.long
 def test_a_reader_that_keeps_losing_conflicts_reads_a_snapshot(rig: ContentionRig, monkeypatch: Any) -> None:
     other = Interference(rig, monkeypatch, 99, ("put", rig.a, b"0"))
     assert execute(Gateway(rig), {}, [b"GET", rig.a], [b"GET", rig.b]) == [b"0", b"0"]
@@ -176,6 +177,7 @@ def before_each_call(patch: pytest.MonkeyPatch, owner: type, name: str, write: A
     patch.setattr(owner, name, disturbed)
 
 
+@pytest.mark.long
 def test_prefetched_keys_come_from_the_snapshot_of_the_script(rig: ContentionRig, monkeypatch: Any) -> None:
     gateway, values = Gateway(rig), itertools.count()
     kv = gateway.clerk.kv
@@ -191,6 +193,7 @@ def test_prefetched_keys_come_from_the_snapshot_of_the_script(rig: ContentionRig
     assert first == last and int(first) >= OPTIMISTIC_MAX
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_script", [False, True])
 def test_the_pages_of_a_busy_collection_come_from_the_snapshot(
     rig: ContentionRig, monkeypatch: Any, is_script: bool
@@ -206,6 +209,7 @@ def test_the_pages_of_a_busy_collection_come_from_the_snapshot(
     assert list(elements) == [bytes(50)] * 150
 
 
+@pytest.mark.long
 def test_a_writer_that_keeps_losing_conflicts_locks_only_its_own_keys(rig: ContentionRig, monkeypatch: Any) -> None:
     other = Interference(rig, monkeypatch, 5, ("put", rig.a, b"0"))
     assert execute(Gateway(rig), {}, [b"GET", rig.a], [b"INCR", b"own"]) == [b"0", 1]
@@ -223,6 +227,7 @@ def test_a_watched_absent_key_is_locked_only_for_the_commit(
     assert (other.locked, rig.value(b"own")) == ([b"absent"], None if is_written else b"1")
 
 
+@pytest.mark.long
 def test_a_read_only_transaction_does_not_lock_a_watched_absent_key(rig: ContentionRig, monkeypatch: Any) -> None:
     gateway, other = Gateway(rig), Interference(rig, monkeypatch, 0)
     assert execute(gateway, gateway.watch(b"absent"), [b"GET", rig.a]) == [b"0"]

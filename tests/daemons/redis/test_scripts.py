@@ -44,6 +44,7 @@ def test_all_who_wait_hear_why_no_worker_starts_and_the_next_one_tries_again() -
     asyncio.run(run())
 
 
+@pytest.mark.long
 def test_a_worker_ignores_the_signals_of_its_daemon_and_exits_with_it() -> None:
     process, daemon = spawn()
     with process, daemon, daemon.makefile("rb") as incoming:

@@ -46,6 +46,7 @@ def usage_after(*commands: str | list[bytes], options: str = "") -> tuple[int | 
     return reply, 0 if view.read_budget is None else view.read_budget.sent_bytes
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("count", [1, 100, 2_000])
 @pytest.mark.parametrize(
     ("form", "element_bytes"),

@@ -9,6 +9,7 @@ from tests.daemons.redis.rig import RedisRig, many, on_a_leader
 from tests.system.resp import packed
 
 
+@pytest.mark.long
 def test_a_multi_has_a_limit_on_arguments() -> None:
     async def script(rig: RedisRig) -> None:
         connection, transport = rig.connect()

@@ -46,6 +46,7 @@ def small_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica_module, "BACKLOG_BYTES_MAX", BACKLOG_BYTES)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_backlog")
 def test_followers_with_a_backlog_hold_writes_until_they_catch_up() -> None:
     with Rig(3, 1) as rig:
@@ -66,6 +67,7 @@ def test_followers_with_a_backlog_hold_writes_until_they_catch_up() -> None:
         assert [replica_of(each).applier.queued_bytes for each in followers] == [0, 0]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_backlog")
 def test_follower_with_a_backlog_delays_neither_writes_nor_an_election() -> None:
     with Rig(3, 1) as rig:
@@ -85,7 +87,7 @@ def test_follower_with_a_backlog_delays_neither_writes_nor_an_election() -> None
         rig.wait_equal()
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("scenario", ["snapshots", "disks"])
 def test_pauses_and_backlogs_are_safe_under_faults(scenario: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Any change to a message shifts the histories, so seeds run until one has had a backlog."""
@@ -111,6 +113,7 @@ def test_pauses_and_backlogs_are_safe_under_faults(scenario: str, monkeypatch: p
     pytest.fail("no seed had a stalled engine and a backlog")
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("small_backlog")
 def test_new_leader_serves_reads_with_a_backlogged_follower() -> None:
     with Rig(3, 1) as rig:
@@ -124,6 +127,7 @@ def test_new_leader_serves_reads_with_a_backlogged_follower() -> None:
         assert clerk.do(clerk.get(b"k0")).value == VALUE and replica_of(slow).has_backlog()
 
 
+@pytest.mark.long
 def test_small_write_does_not_queue_behind_a_paced_load() -> None:
     with Rig(3, 1) as rig:
         loader, clerk = rig.clerk(), rig.clerk()

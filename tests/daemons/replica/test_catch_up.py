@@ -65,6 +65,7 @@ async def write(rig: Rig, count: int) -> None:
         await asyncio.sleep(0.001)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_room", [True, False])
 def test_a_follower_needs_one_snapshot_although_the_log_moves_on(
     has_room: bool, monkeypatch: pytest.MonkeyPatch

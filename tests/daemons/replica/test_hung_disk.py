@@ -7,6 +7,7 @@ import pytest
 from tests.acceptance.kv_rig import Rig
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_after_10_seconds_another_one_leads(seed: int) -> None:
     with Rig(3, seed) as rig:
@@ -34,6 +35,7 @@ def test_after_10_seconds_another_one_leads(seed: int) -> None:
         assert found is not None and found.value == b"after"
 
 
+@pytest.mark.long
 def test_a_leader_that_nobody_could_follow_stays() -> None:
     """Without it there would be no reads either."""
     with Rig(3, 1) as rig:

@@ -90,6 +90,7 @@ def run(request: Callable[[RaftKV], Coroutine[Any, Any, None]], groups: int, pat
         assert 0 < misses.longest < 10, "an iteration is too long"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("work", "groups"), [(check_existence, 1), (delete, 1), (delete, 2), (replace_with_ttls, 1)])
 def test_other_clients_overtake_a_request_for_many_large_rows(
     work: Callable[[RaftKV], Coroutine[Any, Any, None]], groups: int, monkeypatch: pytest.MonkeyPatch
@@ -97,6 +98,7 @@ def test_other_clients_overtake_a_request_for_many_large_rows(
     run(work, groups, monkeypatch)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("module", "finding"), [(prefetch, "other clients wait"), (applying, "wait|too long")])
 def test_ablation(module: object, finding: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "ROWS_MIN", 10**9)

@@ -41,6 +41,7 @@ def run_long_entries(seed: int) -> None:
         assert not any(server.long_entries for server in rig.servers)
 
 
+@pytest.mark.long
 @seeds(3, 80)
 def test_long_entries_cause_no_election(seed: int) -> None:
     run_long_entries(seed)
@@ -69,6 +70,7 @@ def test_ablation(ablate: Callable[[pytest.MonkeyPatch], None], monkeypatch: pyt
             run_long_entries(seed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("makes_progress", [False, True])
 def test_a_hung_leader_is_replaced(makes_progress: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not makes_progress:

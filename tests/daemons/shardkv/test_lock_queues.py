@@ -10,6 +10,7 @@ from tests.client.lock_rig import TTL_S, replicated, rig, spy  # noqa: F401
 # ruff: noqa: F811
 
 
+@pytest.mark.long
 def test_each_release_wakes_only_the_first_waiter(rig):
     holder, waiters = rig.holder(), [rig.waiter() for _ in range(4)]
     puts = [spy(waiter.kv, "put") for waiter in waiters]
@@ -19,6 +20,7 @@ def test_each_release_wakes_only_the_first_waiter(rig):
         assert ([len(calls) for calls in puts], rig.waiting()) == ([1] * done + [0] * (4 - done), 4 - done)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("how", ["delete", "expiry"])
 def test_a_deletion_or_an_expiry_wakes_one_waiter(rig, how):
     holder, first, second = rig.holder(ttl_s=1.1), rig.waiter(), rig.waiter()
@@ -31,6 +33,7 @@ def test_a_deletion_or_an_expiry_wakes_one_waiter(rig, how):
     assert puts == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("how", "within_s"), [("kill", 0.02), ("pause", TICK_S + 0.02)])
 def test_a_dead_waiter_does_not_hold_up_the_next(rig, how, within_s):
     holder, dead, second = rig.holder(), rig.waiter(), rig.waiter()
@@ -51,6 +54,7 @@ def test_a_failed_conditional_delete_hands_nothing_over(rig):
     waiters[1].wait(0.02)
 
 
+@pytest.mark.long
 def test_a_timed_out_waiter_is_removed_with_its_queue(rig):
     rig.holder()
     waiter = rig.waiter(wait_s=0.6)
@@ -80,6 +84,7 @@ def test_waiters_follow_a_new_leader(replicated, how):
     pass_lock_to_each(rig, holder, waiters)
 
 
+@pytest.mark.long
 def test_the_holder_and_the_waiters_follow_a_moved_shard(rig):
     holder, waiters, old = rig.holder(), [rig.waiter() for _ in range(3)], rig.leader_of(rig.name)
     rig.other.do(rig.other.controllers.move(shard_of(rig.name, rig.shards), rig.group_of_key(rig.b).gid))

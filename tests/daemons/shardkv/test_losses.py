@@ -74,6 +74,7 @@ class LossRig(Rig):
         assert self.values() == [None if shard in lost else b"old" for shard in range(SHARDS)]
 
 
+@pytest.mark.long
 def test_the_shards_of_a_lost_group_are_recreated_empty_and_others_are_kept() -> None:
     with LossRig() as rig:
         lost = rig.owned_by(2)
@@ -91,6 +92,7 @@ def test_the_shards_of_a_lost_group_are_recreated_empty_and_others_are_kept() ->
         assert rig.values() == [b"new"] * SHARDS, "it gets its shards from their holders"
 
 
+@pytest.mark.long
 def test_a_dead_group_can_be_declared_lost_after_it_has_left() -> None:
     """The shard map assigns its shards to other groups, which are waiting for the data."""
     with LossRig(1) as rig:
@@ -103,6 +105,7 @@ def test_a_dead_group_can_be_declared_lost_after_it_has_left() -> None:
         rig.check_values(lost)
 
 
+@pytest.mark.long
 def test_a_shard_that_has_not_yet_migrated_to_the_lost_group_is_kept() -> None:
     with LossRig(2) as rig:
         lost = rig.owned_by(2)
@@ -115,6 +118,7 @@ def test_a_shard_that_has_not_yet_migrated_to_the_lost_group_is_kept() -> None:
         rig.check_values(lost)
 
 
+@pytest.mark.long
 def test_a_shard_that_was_frozen_for_the_lost_group_is_served_again() -> None:
     with LossRig(3) as rig:
         lost = rig.owned_by(2)
@@ -131,6 +135,7 @@ def test_a_shard_that_was_frozen_for_the_lost_group_is_served_again() -> None:
         rig.check_values(lost)
 
 
+@pytest.mark.long
 def test_unsafe_declarations_of_loss_are_refused() -> None:
     with LossRig(4, groups=2) as rig:
         with pytest.raises(BadRequest, match=r"group 2 responds at .*, so its disks are not all lost"):
@@ -147,6 +152,7 @@ def test_unsafe_declarations_of_loss_are_refused() -> None:
             rig.foresee(2, 1)
 
 
+@pytest.mark.long
 def test_an_unformed_daemon_does_not_prevent_declaring_its_group_lost() -> None:
     with LossRig(5) as rig:
         rig.lose(2)
@@ -159,6 +165,7 @@ def test_an_unformed_daemon_does_not_prevent_declaring_its_group_lost() -> None:
         rig.give_up(rig.foresee(2))
 
 
+@pytest.mark.long
 def test_a_write_from_before_the_loss_is_refused() -> None:
     with LossRig(6) as rig:
         lost = rig.owned_by(2)

@@ -16,6 +16,7 @@ KEYS = [
 ]
 
 
+@pytest.mark.long
 def test_sizes_are_reported_renewed_and_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(*_: object) -> None:
         raise CheckFailed("data", "no child process")

@@ -69,6 +69,7 @@ def test_orphans_are_freed_and_live_collections_cost_no_log_entries(monkeypatch:
     with_reaper(script)
 
 
+@pytest.mark.long
 def test_a_backlog_of_orphans_is_reaped_without_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reaper, "EXAMINED_MAX", 4)
 

@@ -66,6 +66,7 @@ def test_pause_after_a_slice_grows_with_the_delay_of_other_clients(pressure: flo
     run_virtual(run())
 
 
+@pytest.mark.long
 def test_pauses_do_not_outlast_the_timeouts_of_waiting_slices() -> None:
     async def run() -> None:
         leader, loop = Leader(1 + WAITING_MAX), asyncio.get_running_loop()

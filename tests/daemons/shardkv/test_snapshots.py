@@ -41,6 +41,7 @@ def readers_at(rig):
     return sum(len(process.daemon._role.pins) for group in rig.cluster.serving_groups for process in group.processes)
 
 
+@pytest.mark.release
 def test_snapshot_outlasts_writes_migrations_a_new_leader_and_idleness(rig):
     clerk = rig.clerk()
     clerk.do(clerk.kv.put(b"brief", b"", ttl_s=5))
@@ -63,6 +64,7 @@ def test_snapshot_outlasts_writes_migrations_a_new_leader_and_idleness(rig):
         clerk.do(snap.get(b"k00"))
 
 
+@pytest.mark.long
 def test_delayed_duplicates_do_not_change_a_snapshot(rig):
     requests, leader = [], rig.leader()
     verbs = leader.daemon._service._verbs
@@ -83,6 +85,7 @@ def test_delayed_duplicates_do_not_change_a_snapshot(rig):
     assert clerk.do(contents(snap)) == PAIRS
 
 
+@pytest.mark.long
 def test_exported_expiry_counts_from_the_snapshot(rig):
     clerk = rig.clerk()
     clerk.do(clerk.kv.put(b"brief", b"", ttl_s=60))
@@ -91,6 +94,7 @@ def test_exported_expiry_counts_from_the_snapshot(rig):
     assert expiry_in_files(clerk.do(snap.get(b"brief"))) == pytest.approx(1_060_000, abs=1_000)
 
 
+@pytest.mark.long
 def test_snapshot_is_lost_with_its_replica(rig):
     clerk = rig.clerk(timeout_s=8)
     snap = take(clerk)
@@ -100,6 +104,7 @@ def test_snapshot_is_lost_with_its_replica(rig):
     assert clerk.do(contents(take(clerk))) == PAIRS
 
 
+@pytest.mark.long
 def test_snapshots_of_killed_readers_expire_or_make_room(rig, monkeypatch):
     monkeypatch.setattr(pins, "PINS_MAX", 1)
     reader, other = rig.clerk(), rig.clerk(timeout_s=2)
@@ -115,6 +120,7 @@ def test_snapshots_of_killed_readers_expire_or_make_room(rig, monkeypatch):
     assert readers_at(rig) == 0
 
 
+@pytest.mark.long
 def test_low_disk_space_ends_snapshots(rig, monkeypatch):
     clerk = rig.clerk(timeout_s=2)
     snap = take(clerk)
@@ -126,6 +132,7 @@ def test_low_disk_space_ends_snapshots(rig, monkeypatch):
         take(clerk)
 
 
+@pytest.mark.long
 def test_memory_limit_refuses_new_snapshots_but_keeps_open_ones(rig, monkeypatch):
     clerk = rig.clerk(timeout_s=2)
     snap = take(clerk)
@@ -137,6 +144,7 @@ def test_memory_limit_refuses_new_snapshots_but_keeps_open_ones(rig, monkeypatch
     assert clerk.do(contents(take(clerk))) == PAIRS
 
 
+@pytest.mark.long
 def test_dead_group_fails_snapshots_without_pausing_the_other(rig):
     clerk, reader = rig.clerk(), rig.clerk(timeout_s=5)
     shard_map = clerk.do(clerk.controllers.query())
@@ -152,6 +160,7 @@ def test_dead_group_fails_snapshots_without_pausing_the_other(rig):
     assert type(taking.error) is Busy and "group 2" in str(taking.error)
 
 
+@pytest.mark.long
 def test_writes_resume_if_the_coordinator_dies_during_a_cut(rig):
     clerk, reader = rig.clerk(), rig.clerk(timeout_s=1)
     reader.spawn(reader.kv.snapshot().__aenter__())
@@ -165,6 +174,7 @@ def test_writes_resume_if_the_coordinator_dies_during_a_cut(rig):
     assert 0.3 < rig.now - began_s < 1
 
 
+@pytest.mark.release
 def test_continuous_snapshots_leave_writers_most_of_their_rate(rig):
     async def transfer(kv, count, until_s):
         while rig.now < until_s:
@@ -219,6 +229,7 @@ def test_earlier_cluster_version_refuses_what_it_cannot_guarantee():
 # ---- transactions
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("writes", [False, True])
 @pytest.mark.parametrize(
     ("options", "inserted", "conflicts"),
@@ -244,6 +255,7 @@ def test_commit_depends_on_the_range_up_to_the_limit(rig, options, inserted, con
         clerk.do(race(clerk.kv))
 
 
+@pytest.mark.long
 def test_repeated_scans_count_as_one_range_and_must_agree(rig):
     async def consume(kv):
         async with kv.transaction() as txn:
@@ -260,6 +272,7 @@ def test_repeated_scans_count_as_one_range_and_must_agree(rig):
         clerk.do(consume(clerk.kv))
 
 
+@pytest.mark.long
 def test_reader_falls_back_to_a_snapshot(rig):
     clerk, counts = rig.clerk(), []
 
@@ -272,6 +285,7 @@ def test_reader_falls_back_to_a_snapshot(rig):
     assert readers_at(rig) == 0
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("yields", [True, False])
 def test_overlapping_range_locks_starve_an_insert_unless_votes_yield(rig, monkeypatch, yields):
     async def scan(kv, key):

@@ -215,6 +215,7 @@ def test_bad_requests_are_refused_and_the_daemon_keeps_serving() -> None:
         assert rig.finish(ask(rig, leader, poll(token)), 1.0)[0] == CONFIRMED
 
 
+@pytest.mark.long
 def test_a_daemon_without_watches_is_skipped() -> None:
     with WatchRig() as rig:
         for process in [rig.leader(), *rig.followers()]:
@@ -239,6 +240,7 @@ def test_a_watch_that_skips_the_leader_and_is_not_confirmed_polls_once_per_tick(
         assert 4 <= channel.replies_received - before <= 9
 
 
+@pytest.mark.long
 def test_a_watch_that_skips_the_leader_does_not_wait_for_a_dead_replica_each_time() -> None:
     with WatchRig() as rig:
         watcher = rig.watch(KEY, timeout_s=10.0)
@@ -266,6 +268,7 @@ def test_a_change_wakes_exactly_the_matching_polls_among_many_lengths() -> None:
         assert sorted(watches_of(leader).polls.parked._lengths) == [3, 4, 5]
 
 
+@pytest.mark.long
 def test_the_memory_of_parked_polls_is_bounded() -> None:
     with WatchRig() as rig:
         leader, token = rig.leader(), rig.token()

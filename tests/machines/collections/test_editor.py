@@ -198,6 +198,7 @@ class StreamModel(Model):
 MODELS = [ListModel, HashModel, SetModel, SortedModel, StreamModel]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("model_class", MODELS)
 def test_a_collection_behaves_as_its_model(model_class: type[Model], shape: str, seed: int = 1) -> None:
@@ -234,6 +235,7 @@ REMOVING_FIRST: dict[int, Operation] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", READ_ALL)
 def test_a_point_operation_uses_a_few_pages_of_many(kind: int) -> None:
     stored = filled(kind, 12_000)
@@ -245,6 +247,7 @@ def test_a_point_operation_uses_a_few_pages_of_many(kind: int) -> None:
     assert not stored.fetched and stored.kind == ABSENT
 
 
+@pytest.mark.long
 def test_a_queue_needs_no_more_pages_after_many_pops() -> None:
     stored = filled(op.LIST, 2_000)
     pages = len(stored.pages)
@@ -255,6 +258,7 @@ def test_a_queue_needs_no_more_pages_after_many_pops() -> None:
     assert stored.contents(op.LIST) == [b"x" * 16] and not stored.pages
 
 
+@pytest.mark.long
 def test_a_set_that_shrinks_gives_its_pages_back() -> None:
     stored = filled(op.SET, 5_000)
     pages, left = len(stored.pages), set(stored.contents(op.SET))
@@ -314,6 +318,7 @@ def test_searching_the_same_pages_again_counts_as_work() -> None:
         stored.run(*[[op.LIST_REMOVE, 0, b"y"]] * 1_024)
 
 
+@pytest.mark.long
 def test_copying_the_same_value_again_counts_as_work() -> None:
     stored = Stored()
     stored.one(op.HASH_PUT, 0, b"f", bytes(VALUE_BYTES_MAX))

@@ -37,6 +37,7 @@ def any_removal(rng: random.Random, kind: int) -> Operation:
     return rng.choice([keeping_last(kind, start // 2), [op.STREAM_ADD, op.NEXT_ID, FIRST_ID, 9, FIRST_ID, 0, b"", b""]])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("kind", KINDS)
 def test_rebuilding_matches_removal_in_place(kind: int, shape: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -70,6 +71,7 @@ def test_large_survivors_are_not_copied(kind: int) -> None:
     assert stored.one(op.LENGTH, kind) == 9 and not stored.rebuilds
 
 
+@pytest.mark.long
 def test_removal_is_refused_if_both_parts_are_too_large() -> None:
     stored = filled(op.LIST, [1_000_000] * 54)
     with pytest.raises(TooLarge):
@@ -94,12 +96,14 @@ def with_backlog(kind: int, level: int) -> Kv:
     return kv
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_backlog_is_refused_below_cluster_version_3(kind: int) -> None:
     kv = with_backlog(kind, REBUILD_LEVEL - 1)
     assert kv.group.run_one(kv.command(KEY, keeping_last(kind, 3)))[0] == TOO_LARGE
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kept", [0, 3])
 @pytest.mark.parametrize("kind", KINDS)
 def test_prepared_removal_survives_a_migration_and_its_old_pages_are_reaped(kind: int, kept: int) -> None:

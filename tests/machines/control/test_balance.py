@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from itertools import product
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -35,6 +36,7 @@ small = st.tuples(
 )
 
 
+@pytest.mark.long
 @given(small)
 def test_the_result_is_even_with_the_fewest_migrations(case: tuple[tuple[int, ...], set[int]]) -> None:
     owners, gids = case
@@ -44,6 +46,7 @@ def test_the_result_is_even_with_the_fewest_migrations(case: tuple[tuple[int, ..
         assert len(moves(owners, balanced)) == least_moves(owners, gids)
 
 
+@pytest.mark.long
 @given(
     st.lists(st.integers(0, 40), min_size=1, max_size=100),
     st.sets(st.integers(1, 40), max_size=30),
@@ -58,6 +61,7 @@ def test_rebalancing_is_deterministic_and_idempotent(owners: list[int], gids: se
     assert rebalance(balanced, gids) == balanced, "a balanced assignment doesn't change"
 
 
+@pytest.mark.long
 @given(st.integers(1, 60), st.sets(st.integers(1, 30), min_size=1, max_size=20), st.data())
 def test_no_shard_migrates_between_two_remaining_groups(shards: int, gids: set[int], data: st.DataObject) -> None:
     before = rebalance((0,) * shards, gids)

@@ -151,6 +151,7 @@ def test_a_coordinators_report_overrides_its_registration(controllers: Directory
     assert controllers.machine.coordinators == {3: ("t:1", "u:2")}
 
 
+@pytest.mark.long
 def test_the_number_of_listings_is_limited() -> None:
     controllers = Controllers()
     controllers.machine.set_level(1)

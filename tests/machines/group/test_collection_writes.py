@@ -91,6 +91,7 @@ def test_a_full_entry_defers_further_work_on_collections() -> None:
     assert kv.group.run_one(commands[2]) == [0, msgpack.packb([1])]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("level", "code"), [(2, CONFLICT), (3, 0)])
 def test_a_transaction_may_write_as_many_collections_as_keys(level: int, code: int) -> None:
     kv = Kv(level=level)
@@ -255,6 +256,7 @@ def arbitrary_command(rng: random.Random, kv: Kv, undecided: list[bytes]) -> lis
     return rng.choice([*owners, [PURGE, SHARD, 3], [PURGE, SHARD, 99], kv.client.command(DELETE, key)])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_arbitrary_operations_never_raise_and_a_restarted_replica_writes_the_same_rows(seed: int) -> None:
     rng, kv, restarted = random.Random(seed), Kv(), Kv()

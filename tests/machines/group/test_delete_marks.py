@@ -35,6 +35,7 @@ def one_bucket(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(delete_marks, "BUCKETS_MAX", 1)
 
 
+@pytest.mark.long
 def test_unrelated_deletes_restarts_and_migrations_abort_nothing() -> None:
     kv = Kv()
     churn(kv, KEYS[:20])

@@ -252,6 +252,7 @@ def test_a_page_ends_after_skipping_too_many_expired_keys(monkeypatch: pytest.Mo
     assert kv.scan() == [keys[0], keys[7]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(15))
 def test_random_writes_purges_and_restarts_match_a_model(seed: int) -> None:
     """Reads match a dict with expiry times, and no row is left once all keys have expired."""

@@ -235,6 +235,7 @@ def test_large_values_are_evicted_before_other_records() -> None:
     assert [number for number in range(600) if history.large_value(number)] == list(range(590, 600))
 
 
+@pytest.mark.long
 def test_the_accounted_size_is_close_to_the_memory_used() -> None:
     history = History()
     history.bytes_max = 1 << 20

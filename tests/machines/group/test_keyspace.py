@@ -48,6 +48,7 @@ def names_in(source: str) -> set[str]:
     return found
 
 
+@pytest.mark.long
 def test_only_the_keyspace_names_value_rows_or_advances_revisions() -> None:
     found = {str(path.relative_to(SOURCE)): names_in(path.read_text("utf-8")) for path in SOURCE.rglob("*.py")}
     del found["machines/group/keyspace.py"], found["machines/rows.py"]

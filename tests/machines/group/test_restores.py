@@ -102,6 +102,7 @@ def test_a_group_waits_for_its_migrations_and_rejects_other_groups_keys() -> Non
     assert group(CLOSE, config=elsewhere).run_one(FILL) == [BAD_REQUEST, "a key does not belong to this group"]
 
 
+@pytest.mark.long
 def test_malformed_restore_commands_never_raise() -> None:
     rng = random.Random(1)
     for _ in range(150):

@@ -61,6 +61,7 @@ def test_a_poll_gets_the_matching_changes_of_its_shards() -> None:
     assert (idle.status, idle.position, idle.is_due, idle.is_complete) == (CURRENT, group.end, False, True)
 
 
+@pytest.mark.long
 def test_the_work_of_a_poll_is_bounded_but_a_revision_is_never_split() -> None:
     group = Group()
     cursor = now(group)

@@ -17,6 +17,7 @@ def lose(model, role, gid):
     return controllers.run_one(controllers.client.command(LOSE, role, [gid], controllers.latest.num, [], [], shard=-1))
 
 
+@pytest.mark.long
 def test_the_table_is_rebuilt_from_its_rows():
     model = Model(4, 2).settle()
     model.decommission(model.machines[0])
@@ -43,6 +44,7 @@ def test_clients_cannot_send_a_decision_and_a_malformed_one_is_refused():
     assert controllers.run_one([PLACE, 1, 0, msgpack.packb([7])])[0] == BAD_REQUEST
 
 
+@pytest.mark.long
 def test_an_operators_leave_is_not_undone():
     model = Model(3, 3).settle()
     model.controllers.leave(1)
@@ -51,6 +53,7 @@ def test_an_operators_leave_is_not_undone():
     assert GroupId(SHARDKV, 1) not in model.table.groups
 
 
+@pytest.mark.long
 def test_a_group_can_join_again_only_until_it_has_ended():
     model = Model(3, 2).settle()
     model.controllers.leave(2)
@@ -78,6 +81,7 @@ def test_the_directories_of_a_lost_group_are_released_but_not_deleted():
     assert not any(reason.startswith(("delete", "create")) for reason in model.run(30))
 
 
+@pytest.mark.long
 def test_lost_coordinators_are_succeeded_and_cannot_register_again():
     model = Model().settle()
     assert lose(model, COORDINATOR, 1)[0] == 0

@@ -56,6 +56,7 @@ def test_decommission_is_refused_unless_all_replicas_fit():
         operations.decommission(model.facts(), Departure("n9:7000"))
 
 
+@pytest.mark.long
 def test_decommission_can_be_cancelled_until_it_is_complete():
     model = Model(4).settle()
     leaving = model.machines[0]
@@ -74,6 +75,7 @@ def test_the_repair_delay_has_limits():
         operations.set_repair(Model().facts(), Repair(True, 999))
 
 
+@pytest.mark.long
 def test_the_nodes_of_a_lost_zone_can_be_decommissioned_one_by_one():
     model = Model(6, 2, zones="abcabc").settle()
     lost = model.machines[2::3]

@@ -46,11 +46,13 @@ def check_convergence(seed):
     assert is_redundant(model) and not model.waits
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_replica_and_leader_counts_end_within_one(seed):
     check_convergence(seed)
 
 
+@pytest.mark.long
 def test_a_new_cluster_needs_no_moves_and_one_configuration():
     model = Model(5, 4).settle()
     assert not copies(model.reasons)
@@ -67,6 +69,7 @@ def test_a_reboot_shorter_than_the_delay_moves_nothing():
     assert not copies(model.run(DELAY_S))
 
 
+@pytest.mark.long
 def test_a_dead_node_is_replaced_then_cleaned_up_and_refilled():
     model = Model(4, 2).settle()
     dead = model.machines[0]
@@ -80,6 +83,7 @@ def test_a_dead_node_is_replaced_then_cleaned_up_and_refilled():
     assert dead.node.address in model.table.addresses_of(CONTROLLERS)
 
 
+@pytest.mark.long
 def test_a_replaced_node_does_not_count_as_silent():
     model = Model(5, 2).settle()
     for machine in model.machines[3:]:
@@ -88,12 +92,14 @@ def test_a_replaced_node_does_not_count_as_silent():
     assert is_redundant(model)
 
 
+@pytest.mark.long
 def test_a_node_that_is_only_cut_off_from_the_controllers_keeps_its_replicas():
     model = Model(5, 2).settle()
     model.machines[4].reaches_controllers = False
     assert not copies(model.run(2 * DELAY_S))
 
 
+@pytest.mark.long
 def test_repair_pauses_while_over_a_third_is_silent_and_its_delay_restarts():
     model = Model(5, 2).settle()
     model.machines[0].is_up = model.machines[4].is_up = False
@@ -131,6 +137,7 @@ def test_only_a_replica_without_usable_data_is_rebuilt_at_once(fault, is_rebuilt
     assert [reason[:22] for reason in copies(model.run(20))] == ["rebuild 1/1 on n1:7000"] * is_rebuilt
 
 
+@pytest.mark.long
 def test_an_empty_directory_at_a_known_address_waits_for_its_predecessor():
     model = Model().settle()
     model.machines[2].is_up = False
@@ -140,6 +147,7 @@ def test_an_empty_directory_at_a_known_address_waits_for_its_predecessor():
     assert is_redundant(model) and len(model.rows(successor)) == 3 and len(model.table.nodes) == 3
 
 
+@pytest.mark.long
 def test_a_zone_outage_does_not_crowd_the_other_zones():
     model = Model(5, 2, zones="abcab").settle()
     model.machines[2].is_up = False
@@ -150,12 +158,14 @@ def test_a_zone_outage_does_not_crowd_the_other_zones():
     assert is_redundant(model)
 
 
+@pytest.mark.long
 def test_a_third_zone_gets_a_replica_of_every_group():
     model = Model(4, 3, zones="abab").settle()
     third = model.add("c")
     assert {row.group for row in model.settle().rows(third)} == model.table.groups.keys()
 
 
+@pytest.mark.long
 def test_a_copy_needs_twice_its_size_in_free_space():
     model = Model().settle()
     model.size_bytes = 1 << 30
@@ -167,6 +177,7 @@ def test_a_copy_needs_twice_its_size_in_free_space():
     assert len(copies(model.run(30))) == 3
 
 
+@pytest.mark.long
 def test_a_node_receives_one_copy_at_a_time_and_a_stalled_one_is_retried():
     model = Model().settle()
     model.add()
@@ -194,6 +205,7 @@ def test_a_retired_directory_is_kept_until_its_group_is_fully_repaired():
     assert old.id not in model.table.assignments
 
 
+@pytest.mark.long
 def test_a_group_whose_member_fails_while_forming_is_abandoned_and_its_gid_is_not_reused():
     model = Model(4).settle()
     model.scale(2)
@@ -209,6 +221,7 @@ def forming(model):
     return model.table.of_group(GroupId(SHARDKV, 2))[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seconds", "gids"), [(110, [1, 2]), (130, [1, 3])])
 def test_a_process_may_take_two_minutes_to_start(seconds, gids):
     model = Model(4).settle()
@@ -240,12 +253,14 @@ def test_a_cancelled_copy_is_deleted_although_its_group_is_degraded():
     assert target.id not in model.table.assignments and not is_redundant(model)
 
 
+@pytest.mark.long
 def test_with_two_zones_each_group_has_a_replica_in_both():
     model = Model(6, 2, zones="aaabbb").settle()
     for group in model.table.groups:
         assert {model.table.nodes[row.node].zone for row in model.table.of_group(group)} == {"a", "b"}
 
 
+@pytest.mark.long
 def test_a_full_node_does_not_make_planning_quadratic():
     model = Model(12, 12).settle()
     _, calls = count_calls(lambda: plan(model.facts()))

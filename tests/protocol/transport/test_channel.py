@@ -403,6 +403,7 @@ def test_a_server_that_stops_reading_causes_backpressure(loop: str) -> None:
     run(loop, main)
 
 
+@pytest.mark.long
 def test_a_connect_timeout_at_any_moment_leaves_no_unretrieved_exception() -> None:
     """It used to print "Future exception was never retrieved" if the timeout came before the connection."""
 

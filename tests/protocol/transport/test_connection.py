@@ -370,6 +370,7 @@ def test_an_address_in_use_is_an_os_error(loop: str) -> None:
     run(loop, main)
 
 
+@pytest.mark.long
 @both_loops
 def test_four_hundred_connections_are_served_concurrently(loop: str) -> None:
     async def main() -> None:

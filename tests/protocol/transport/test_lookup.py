@@ -127,6 +127,7 @@ def test_an_ip_address_is_not_looked_up(address: str, monkeypatch: pytest.Monkey
     assert asked == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("code", "status"),
     [

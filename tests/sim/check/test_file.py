@@ -127,6 +127,7 @@ def test_the_picture_says_where_it_is_stuck() -> None:
     ]
 
 
+@pytest.mark.long
 def test_every_report_is_a_violation_itself() -> None:
     reported = 0
     for seed in range(60):

@@ -53,6 +53,7 @@ def operations(draw: st.DrawFn) -> Operation:
     return Operation.write(client, kind, key, value, output, call_ns, end_ns, expected=expected, if_version=if_version)
 
 
+@pytest.mark.release
 @given(st.lists(operations(), max_size=5), st.dictionaries(st.text(max_size=5), st.integers() | st.text(max_size=5)))
 @settings(max_examples=120, deadline=None)
 def test_what_is_written_is_read(items: list[Operation], header: dict[str, Any]) -> None:

@@ -208,7 +208,7 @@ def agree(seeds: range) -> Counter[bool]:
     return counts
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_all_modes_agree_with_the_exhaustive_checker() -> None:
     counts = agree(range(4000))
     assert counts[False] >= 600 and counts[True] >= 2000, counts
@@ -221,6 +221,7 @@ def test_all_modes_agree_with_the_exhaustive_checker_on_many(first: int) -> None
     assert counts[False] >= 3_000, counts
 
 
+@pytest.mark.long
 def test_what_is_passed_has_a_true_linearization() -> None:
     for seed in range(300):
         operations = random_history(random.Random(seed), Shape(lies=0, operations=30, clients=4))
@@ -239,6 +240,7 @@ def busy(seed: int, clients: int, *, lies: float = 0.0, unknown: float = 0.0, ve
     return random_history(random.Random(seed), shape)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("versions", [0.0, 1.0])
 def test_ten_busy_clients_on_one_key(versions: float) -> None:
     for seed in range(5):
@@ -248,6 +250,7 @@ def test_ten_busy_clients_on_one_key(versions: float) -> None:
         assert calls < 400 * len(operations)  # about 80 each
 
 
+@pytest.mark.long
 def test_ten_busy_clients_with_a_lie() -> None:
     results = Counter(
         check_linearizability(busy(seed, 10, lies=1.0), deadline_s=None, explain=False).result for seed in range(12)
@@ -268,6 +271,7 @@ def calls_to_check(keys: int) -> int:
     return calls
 
 
+@pytest.mark.long
 def test_the_cost_is_linear_in_the_number_of_keys() -> None:
     few, many = calls_to_check(5), calls_to_check(40)
     assert few < 400 * 500  # about 80 for each operation

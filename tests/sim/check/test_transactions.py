@@ -143,6 +143,7 @@ def calls_to_check(parts: int) -> int:
     return calls
 
 
+@pytest.mark.long
 def test_the_cost_is_linear_in_the_number_of_transactions() -> None:
     few, many = calls_to_check(1), calls_to_check(6)
     assert few < 750 * 500  # about 150 for each transaction

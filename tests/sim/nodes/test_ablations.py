@@ -10,7 +10,7 @@ from tests.sim.nodes.ablations import ABLATIONS, SLOW_START
 SEEDS = 25
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("rule", ABLATIONS)
 def test_missing_rule_is_noticed(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:

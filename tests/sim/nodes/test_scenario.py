@@ -16,7 +16,7 @@ SEED = 4
 SECONDS = 20
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.timeout(400)
 def test_trace_does_not_depend_on_the_process_or_its_hash_seed() -> None:
     report = run_seed(SEED, load("nodes").with_seconds(SECONDS))

@@ -6,6 +6,8 @@ import random
 from collections import Counter
 from collections.abc import Sequence
 
+import pytest
+
 from raftkv.cli.commands.admin import balance_plan
 from raftkv.cli.commands.admin.balance_plan import Move, plan_moves, totals_of
 from raftkv.machines.control.balance import rebalance
@@ -35,6 +37,7 @@ def busiest(owners: Sequence[int], weights: Sequence[float]) -> float:
     return max(totals_of(owners, GIDS, weights).values()) * len(GIDS) / sum(weights)
 
 
+@pytest.mark.long
 def test_zipf_tags_are_balanced_as_far_as_possible_in_one_run() -> None:
     for seed in range(100):
         weights = weights_of(seed)
@@ -48,6 +51,7 @@ def test_zipf_tags_are_balanced_as_far_as_possible_in_one_run() -> None:
             assert set(Counter(after(moves[:length])).values()) <= {7, 8, 9}
 
 
+@pytest.mark.long
 def test_sampling_noise_causes_no_moves_after_a_first_run() -> None:
     for seed in range(50):
         rng, weights = random.Random(seed), weights_of(seed)

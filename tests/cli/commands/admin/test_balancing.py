@@ -18,6 +18,7 @@ from tests.cli.commands.sharded import Sharded, during, sharded, zipf
 TAGS = zipf(3, exponent=0.9)
 
 
+@pytest.mark.long
 def test_zipf_sizes_are_balanced_online_and_a_second_run_moves_nothing() -> None:
     pairs = {tag: bytes(int(50_000 * weight)) for tag, weight in TAGS.items()}
 
@@ -43,6 +44,7 @@ def test_zipf_sizes_are_balanced_online_and_a_second_run_moves_nothing() -> None
         assert len(pairs) > len(TAGS) + 20 and cluster.with_kv(read).items() >= pairs.items()
 
 
+@pytest.mark.long
 def test_zipf_load_is_balanced_and_a_second_run_moves_nothing() -> None:
     rng, cumulative = random.Random(0), list(itertools.accumulate(TAGS.values()))
 

@@ -35,6 +35,7 @@ def slow_scans(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sizes, "REST_S", 0.05)
 
 
+@pytest.mark.long
 def test_rates_are_counted_for_each_shard() -> None:
     async def work(kv: RaftKV) -> None:
         await asyncio.sleep(1)
@@ -68,6 +69,7 @@ def test_reads_of_all_replicas_are_added_and_restarts_are_ignored() -> None:
     assert loads_between({**before, "a": None}, after) == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["move 0 2", "leave 1", "restart"])
 @pytest.mark.usefixtures("slow_scans")
 def test_sizes_are_exact_across_migrations_and_restarts(fault: str) -> None:
@@ -105,6 +107,7 @@ def test_a_dead_group_gives_a_marked_partial_answer() -> None:
     assert [row["bytes"] for row in shown["shards"]] == [*BYTES[:2], None, None]
 
 
+@pytest.mark.long
 def test_names_are_shown_only_to_users_who_may_read_them() -> None:
     with sharded(shards=1, groups=1) as cluster:
         cluster.fill({b"open/{tag}": bytes(9), b"secret/{tag}": bytes(99)})

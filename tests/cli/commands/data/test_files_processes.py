@@ -27,7 +27,7 @@ def pairs(rng: random.Random) -> Iterator[tuple[bytes, bytes]]:
         yield b"pair:%06d" % number, value
 
 
-@pytest.mark.long
+@pytest.mark.release
 def test_an_interrupted_import_resumes_and_loses_no_pair(shared_cluster: Cluster, tmp_path: Path) -> None:
     source = tmp_path / "pairs.tsv"
     source.write_bytes(b"".join(encode_tsv(*pair) + b"\n" for pair in pairs(random.Random(1))))

@@ -84,6 +84,7 @@ def test_json_output_has_the_counts(tmp_path: Path) -> None:
     assert json.loads(shell.out.getvalue()) == {"ok": True, "pairs": 2, "lines": 3, "new": 2, "replaced": 0}
 
 
+@pytest.mark.long
 def test_writes_are_batched_and_stay_in_order_per_key(tmp_path: Path) -> None:
     shell = Shell()
     client = shell.fakes.kv_client
@@ -157,6 +158,7 @@ def test_import_reports_the_format_and_a_summary(tmp_path: Path, capsys: pytest.
     )
 
 
+@pytest.mark.long
 def test_a_dry_run_shows_the_first_pairs_and_counts_all(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     shell = Shell()
     path = file_of(tmp_path, b"".join(b"k%02d\t%d\n" % (n, n) for n in range(50)))
@@ -217,6 +219,7 @@ def test_a_write_after_a_failed_one_of_the_same_key_is_not_sent(tmp_path: Path) 
     assert shell.fakes.kv_client.order.count(("txn put", b"k0")) == 1
 
 
+@pytest.mark.long
 def test_ctrl_c_names_the_line_to_resume_from(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     shell = Shell()
     client = shell.fakes.kv_client
@@ -375,6 +378,7 @@ LONG = b"".join(b"k%03d\t%s\n" % (n, b"x" * 10_000) for n in range(300))
 """More than the first part."""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_pipe", [False, True])
 def test_nothing_of_a_damaged_gzip_file_is_stored(
     is_pipe: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -400,6 +404,7 @@ def test_memory_does_not_grow_with_the_decompressed_size(kind: str, tmp_path: Pa
         tracemalloc.stop()
 
 
+@pytest.mark.long
 def test_format_detection_uses_the_end_of_a_long_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -410,6 +415,7 @@ def test_format_detection_uses_the_end_of_a_long_file(
     assert capsys.readouterr().err.endswith("stored as tsv and may be wrong: check them, and start again\n")
 
 
+@pytest.mark.long
 def test_a_truncated_export_stores_no_truncated_value(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for text in (b"# raftkv text 1\nk\t2500\texpires_unix_ms=4102444800000\n", b'{"key": "k", "value": "2500"}\n'):
         for size in range(len(text)):

@@ -115,6 +115,7 @@ def test_a_script_that_ends_inside_a_transaction_aborts_it(store: Store) -> None
     assert store.cluster.locks() == 0
 
 
+@pytest.mark.long
 def test_a_cross_group_commit_fails_without_coordinators(store: Store) -> None:
     store.cluster.with_coordinators = False
     ran = store.kv(stdin=b"begin\nput %s 1\nput %s 1\ncommit\n" % (A, C))
@@ -176,6 +177,7 @@ def test_the_shell_tracks_the_transaction_and_confirms_before_exiting(store: Sto
     assert store.cluster.locks() == 0
 
 
+@pytest.mark.long
 def test_plain_commands_do_not_load_transactions() -> None:
     code = (
         "import sys\nimport raftkv.cli.programs, raftkv.cli.commands.data.kv, raftkv.client.kv\n"

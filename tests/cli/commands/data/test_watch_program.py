@@ -45,6 +45,7 @@ def put(key=b"k", value=LARGE):
     return WatchEvent("put", str, key, value, 7)
 
 
+@pytest.mark.long
 def test_the_event_is_in_the_environment_and_the_value_on_standard_input(capfdbinary, monkeypatch):
     asyncio.run(running(SHOW, put("my-café $(x)".encode())))
     assert capfdbinary.readouterr().out == "put|7|my-café $(x)|".encode() + LARGE
@@ -53,6 +54,7 @@ def test_the_event_is_in_the_environment_and_the_value_on_standard_input(capfdbi
     assert capfdbinary.readouterr().out == b"synced|||"
 
 
+@pytest.mark.long
 def test_a_collection_has_a_type_and_operations_instead_of_a_value(capfdbinary, monkeypatch):
     monkeypatch.setenv("RAFTKV_TYPE", "inherited")
     for event in (WatchEvent("put", str, b"k", type="list", operations=("rpush", "lpop")), put(value=b"v")):
@@ -60,12 +62,14 @@ def test_a_collection_has_a_type_and_operations_instead_of_a_value(capfdbinary, 
     assert capfdbinary.readouterr().out == b"list|rpush,lpop|" + b"||v"
 
 
+@pytest.mark.long
 def test_any_key_can_be_passed_back_in_a_script(capfdbinary):
     key = bytes(range(256)) + b"\x001\\x41"
     asyncio.run(running('printf \'get "%s"\\n\' "$RAFTKV_KEY"', put(key)))
     assert [word.data for word in split_words(capfdbinary.readouterr().out)] == [b"get", key]
 
 
+@pytest.mark.long
 def test_a_command_need_not_read_the_value(capfdbinary, tmp_path):
     os.mkfifo(tmp_path / "fifo")
     asyncio.run(running("echo first", put()))
@@ -103,6 +107,7 @@ def test_an_interrupted_command_that_ignores_sigterm_is_killed(tmp_path, monkeyp
         os.kill(asyncio.run(main()), 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("action", "grace_s"), [("-", 600), ("''", 0.01)])
 def test_an_interrupted_command_leaves_no_descendants(action, grace_s, tmp_path, monkeypatch):
     monkeypatch.setattr(job, "STOP_S", grace_s)

@@ -109,6 +109,7 @@ def test_the_table_of_strings_has_room_to_grow_when_python_returns_a_string() ->
         Rig(1850 << 10).run(script)
 
 
+@pytest.mark.long
 def test_neither_garbage_nor_cached_scripts_pile_up() -> None:
     rig = Rig(SMALL_BYTES)
     for index in range(100):

@@ -103,6 +103,7 @@ def test_generated_values_there_and_back(port: int, write: str, read: str) -> No
     compare(port, (f"local s = {write}({value(random)}) return {{s, {write}({read}(s))}}" for _ in range(CASES)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lenient", ["true", "false"])
 def test_generated_json_texts(port: int, lenient: str) -> None:
     random = Random(2)
@@ -114,12 +115,14 @@ def test_generated_json_texts(port: int, lenient: str) -> None:
     compare(port, (f"{start} return cmsgpack.pack(c.decode({literal(text.encode())}))" for text in texts))
 
 
+@pytest.mark.long
 def test_every_tag_of_messagepack(port: int) -> None:
     tails = [b"", b"\0\1" * 20, b"\0\0\0\1ab", b"\xfe" * 8, b"\xc0\1"]
     inputs = (literal(bytes([tag]) + tail) for tag in range(0x7F, 0xE2) for tail in tails)
     compare(port, (f"return cmsgpack.pack(cmsgpack.unpack_one({data}))" for data in inputs))
 
 
+@pytest.mark.long
 def test_generated_structs(port: int) -> None:
     random, scripts = Random(3), []
     options = [*"bBhHiIlLTfdxsc<>! ", "i3", "I7", "I9", "c0", "c3", "!2"]
@@ -138,6 +141,7 @@ def test_a_signalling_nan_becomes_quiet_only_in_a_conversion(port: int) -> None:
     compare(port, (f"return struct.pack('>{to}', (struct.unpack('>{of}', {nans[of]})))" for of in nans for to in nans))
 
 
+@pytest.mark.long
 def test_generated_bit_operations(port: int) -> None:
     random = Random(4)
     names = ["tobit", "bnot", "band", "bor", "bxor", "lshift", "rshift", "arshift", "rol", "ror", "bswap"]
