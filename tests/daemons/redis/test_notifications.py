@@ -91,7 +91,10 @@ def with_flags(flags: str, mode: str = "plain") -> Callable[[Callable[[Node], Aw
             await node.configure(flags)
             await script(node)
 
-        return lambda: on_a_leader(run, mode)
+        def test() -> None:
+            on_a_leader(run, mode)
+
+        return test
 
     return decorate
 

@@ -301,7 +301,7 @@ def test_leave_lost_says_how_to_stop_a_replica_on_a_node(fake: NodeCluster) -> N
 
 def top_text(client: Any, view: View) -> str:
     console = Console(file=io.StringIO(), width=80)
-    console.print(body(None, asyncio.run(Watch(client, CONTROLLERS, 5).poll()), view))
+    console.print(body(None, run_virtual(Watch(client, CONTROLLERS, 5).poll()), view))
     return "".join(f"{line.rstrip()}\n" for line in cast(io.StringIO, console.file).getvalue().splitlines())
 
 
