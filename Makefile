@@ -12,13 +12,13 @@
 #   make test-install  install the last commit, compiled, on the newest Python (needs micromamba); then put and get
 #   make wheel      build a compiled wheel for this platform; needs a C compiler
 #
-# PYTHON=… selects the interpreter, and WORKERS=… sets the number of test processes. Tests that share a cluster run in
+# PYTHON=… selects the interpreter, and WORKERS=… the number of cores for tests. Tests that share a cluster run in
 # the same process (tests/conftest.py).
 
 VENV := .venv
 BIN := $(VENV)/bin
 WORKERS ?= 2
-# Tests with daemons spend much of their time waiting.
+# Tests with daemons spend much of their time waiting, as does the process that has the cluster in `make test`.
 DAEMON_WORKERS ?= $(shell expr 2 \* $(WORKERS))
 MINUTES ?= 30
 PYTHON_VERSIONS := 3.11 3.12 3.13 3.14
@@ -40,7 +40,7 @@ stop: $(VENV)/.installed
 	@scripts/run --stop
 
 test: $(VENV)/.installed-dev
-	$(PYTEST) -n $(WORKERS) -m 'not long and not release and not soak'
+	$(PYTEST) -n $$(($(WORKERS) + 1)) -m 'not long and not release and not soak'
 
 test-long: test-in-process test-daemons
 

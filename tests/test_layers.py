@@ -140,6 +140,7 @@ def called(node: ast.Call) -> str:
     return function.id if isinstance(function, ast.Name) else ""
 
 
+@pytest.mark.long
 def test_the_source_keeps_to_the_architecture() -> None:
     problems = [problem for path in modules() for problem in findings(path)]
     assert problems == []

@@ -109,6 +109,7 @@ def basic_leave_join(rig: Administered[P]) -> None:
     rig.wait_equal()
 
 
+@pytest.mark.long
 @seeds(2, 10)
 @pytest.mark.parametrize("shards", [10, 12])
 def test_basic_leave_join(seed: int, shards: int) -> None:
@@ -194,6 +195,7 @@ def concurrent_leave_join(rig: Administered[P]) -> None:
     rig.wait_equal()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("unreliable", [False, True], ids=["reliable", "unreliable"])
 @seeds(2, 10)
 def test_basic_concurrent_leave_join_and_minimal_transfer(seed: int, unreliable: bool) -> None:
@@ -238,6 +240,7 @@ def multi_leave_join(rig: Administered[P]) -> None:
     rig.wait_equal()
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_multi_leave_join(seed: int) -> None:
     with ControllersRig(seed) as rig:
@@ -273,6 +276,7 @@ def multi_concurrent_leave_join(rig: Administered[P]) -> None:
     rig.wait_equal()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("unreliable", [False, True], ids=["reliable", "unreliable"])
 @seeds(2, 10)
 def test_multi_concurrent_leave_join_and_minimal_transfer(seed: int, unreliable: bool) -> None:

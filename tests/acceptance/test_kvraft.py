@@ -199,6 +199,7 @@ def no_read_from_the_old_leader(rig: BaseRig[P]) -> None:
     rig.finish_all(reads, 3.0)
 
 
+@pytest.mark.long
 @seeds(3, 20)
 def test_one_partition_no_read_from_the_old_leader_4a(seed: int) -> None:
     with Rig(5, seed) as rig:

@@ -75,6 +75,7 @@ def append_shows_what_was_there(rig: BaseRig[P], row: Row) -> None:
     assert value is not None and value.version == 10 * row.clients
 
 
+@pytest.mark.long
 @rows
 @seeds(1, 5)
 def test_append_shows_what_was_there(row: Row, seed: int) -> None:
@@ -97,6 +98,7 @@ def unreliable_one_key_2(rig: BaseRig[P]) -> None:
         assert -1 not in places and places == sorted(places)
 
 
+@pytest.mark.long
 @seeds(3, 20)
 def test_unreliable_one_key_2(seed: int) -> None:
     with Rig(1, seed, unreliable=True) as rig:
@@ -301,6 +303,7 @@ def memory_rig(seed: int = 0) -> Rig:
     return rig
 
 
+@pytest.mark.long
 def test_mem_get_2(record_property: Record) -> None:
     """A large value that two clients have read, and that was overwritten, is nowhere any more."""
     with memory_rig() as rig:

@@ -213,6 +213,7 @@ def test_rejoin_3b(seed: int) -> None:
             assert [command for command in peer.commands if command in kept] == kept
 
 
+@pytest.mark.long
 @seeds(3, 30)
 def test_backup_3b(seed: int, record_property: Record) -> None:
     with Rig(5, seed) as rig:
@@ -530,6 +531,7 @@ def snapshots(seed: int, record: Record, *, cut: bool = False, crash: bool = Fal
             assert not rig.requests["InstallSnapshot"], "nobody was behind, and yet a snapshot was sent"
 
 
+@pytest.mark.long
 @seeds(3, 30)
 def test_snapshot_basic_3d(seed: int, record_property: Record) -> None:
     snapshots(seed, record_property)

@@ -63,6 +63,7 @@ def concurrent(rig: BaseRig[P]) -> None:
     check_counter(rig, 50)
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_concurrent_4a(seed: int) -> None:
     with Rig(3, seed) as rig:
@@ -84,6 +85,7 @@ def leader_failure(rig: BaseRig[P]) -> None:
     check_counter(rig, 3)
 
 
+@pytest.mark.long
 @seeds(3, 10)
 def test_leader_failure_4a(seed: int) -> None:
     with Rig(3, seed) as rig:
@@ -117,6 +119,7 @@ def leader_partition(rig: BaseRig[P], record: Record) -> None:
     check_counter(rig, 3)
 
 
+@pytest.mark.long
 @seeds(3, 20)
 def test_leader_partition_4a(seed: int, record_property: Record) -> None:
     with Rig(3, seed) as rig:
@@ -219,6 +222,7 @@ def waiters_of_a_lost_leader(rig: BaseRig[P]) -> None:
     assert clerk.do(clerk.get(b"other")) is None
 
 
+@pytest.mark.long
 @seeds(3, 20)
 def test_waiters_of_a_lost_leader_4a(seed: int) -> None:
     with Rig(3, seed) as rig:

@@ -124,6 +124,7 @@ def test_a_retry_after_the_leader_changed_applies_once(seed: int, how: str) -> N
         assert found is not None and found.value == b"once " and [0, found.version] == first
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_a_refusal_is_remembered_as_well(seed: int) -> None:
     """A conditional put that did not match stays refused, even when it would match by now."""
@@ -141,6 +142,7 @@ def test_a_refusal_is_remembered_as_well(seed: int) -> None:
         assert clerk.do(clerk.kv.get(KEY)) == (b"second", version + 1)
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_a_retry_after_its_reply_was_acknowledged_is_refused(seed: int) -> None:
     with Rig(3, seed) as rig:
@@ -171,6 +173,7 @@ def map_time_ms(process: DaemonProcess) -> int:
     return process.daemon._role.machine.map_time_ms
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restarted", [False, True], ids=["running", "restarted"])
 @seeds(2, 10)
 def test_a_request_of_an_evicted_session_is_refused(seed: int, restarted: bool) -> None:
@@ -202,6 +205,7 @@ def test_a_request_of_an_evicted_session_is_refused(seed: int, restarted: bool) 
         rig.wait_equal()
 
 
+@pytest.mark.long
 @seeds(1, 5)
 def test_a_client_that_slept_through_its_session_goes_on(seed: int) -> None:
     """The SDK is told that its time is too old, fetches a new one, and the write is done once."""
@@ -217,6 +221,7 @@ def test_a_client_that_slept_through_its_session_goes_on(seed: int) -> None:
 # ---- which group serves a shard
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_ownership_is_decided_when_a_command_is_applied(seed: int) -> None:
     """Before the log as well; but what got into it is refused too, leaves no session behind, and is no use later."""
@@ -241,6 +246,7 @@ def test_ownership_is_decided_when_a_command_is_applied(seed: int) -> None:
         assert found is not None and found.value == b"foreign"
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_the_last_group_does_not_leave_with_the_data(seed: int) -> None:
     with Rig(3, seed) as rig:
@@ -353,6 +359,7 @@ def test_a_controller_cut_off_shows_no_old_configuration(seed: int) -> None:
         rig.wait_equal()
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_a_group_takes_configurations_in_order_only(seed: int) -> None:
     """A late or a forged one, whoever sends it, changes nothing: not who owns what, and no data."""
@@ -450,6 +457,7 @@ def test_invalid_changes_are_refused_and_change_nothing(seed: int) -> None:
         rig.wait_equal()
 
 
+@pytest.mark.long
 @seeds(2, 10)
 def test_invalid_writes_are_refused_and_change_nothing(seed: int) -> None:
     with Rig(3, seed) as rig:

@@ -128,6 +128,7 @@ def test_a_repeated_restore_completes_a_list_without_duplicates(overwrite: bool)
     simulate(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_interrupted", [False, True])
 def test_a_write_to_an_incomplete_collection_is_kept_and_reported(is_interrupted: bool) -> None:
     saved, expected = backed_up(op.LIST, *filling(op.LIST, 40))

@@ -21,6 +21,7 @@ from tests.virtual import run_virtual
 BATCHES = 30
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("busy_s", "latency_s"), [(0.02, 0.2), (0.1, 0.0), (0.3, 0.0), (0.45, 0.0), (0.9, 0.0)])
 def test_a_slow_cluster_is_kept_busy_but_gets_no_batch_twice(
     busy_s: float, latency_s: float, monkeypatch: pytest.MonkeyPatch

@@ -106,6 +106,7 @@ def slow(report: Report, above_s: float) -> int:
     return sum(count for low_ns, _, count in report.total.latency.buckets() if low_ns >= above_s * 1e9)
 
 
+@pytest.mark.long
 def test_an_open_loop_measures_from_when_a_request_was_due() -> None:
     """The server stalls for half a second in which a hundred requests fall due. A closed loop meets that once."""
     closed = run(PLAN, MemoryKv(), stall_after_s=0.2)
@@ -119,6 +120,7 @@ def test_an_open_loop_measures_from_when_a_request_was_due() -> None:
     assert opened.measured.ending.late.max_ns < 1e6
 
 
+@pytest.mark.long
 def test_a_rate_that_is_not_kept_is_reported() -> None:
     """One client and one millisecond a request: some hundred a second, and the other requests stay undone."""
     report = run(replace(PLAN, rate=20_000.0, duration_s=1.3), MemoryKv())
@@ -132,6 +134,7 @@ def test_a_rate_that_is_not_kept_is_reported() -> None:
     assert report.as_object()["open_loop"]["kept"] is False
 
 
+@pytest.mark.long
 def test_a_rate_that_nobody_could_keep_ends_in_time() -> None:
     """What was due is not gone through one by one."""
     ending = run(replace(PLAN, rate=1e12, duration_s=1.0), MemoryKv()).measured.ending
@@ -272,6 +275,7 @@ def test_arrivals_are_fixed_in_advance_and_random() -> None:
     assert statistics.stdev(gaps_s) == pytest.approx(0.01, rel=0.05)  # of an exponential distribution, as its mean
 
 
+@pytest.mark.long
 def test_pairs_conflict_as_often_as_they_should() -> None:
     plan = replace(PLAN, scenario="txn", conflict=0.25, keys=500, clients=4)
     world = World(plan, OWNERS)

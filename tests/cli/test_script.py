@@ -152,6 +152,7 @@ def test_a_line_that_never_ends_is_refused(tmp_path: Path, capsys: pytest.Captur
     assert capsys.readouterr().err == f"raftkv-kv: line 1: a line is longer than {LINE_BYTES_MAX} bytes\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("window", [1, 16])
 def test_keep_going_goes_on_behind_a_line_that_is_too_long(
     tmp_path: Path, window: int, capsys: pytest.CaptureFixture[str]

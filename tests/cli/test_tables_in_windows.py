@@ -29,6 +29,7 @@ def test_a_long_value_is_cut_at_the_edge_of_the_window() -> None:
     assert 78 <= width_of(line) <= 80
 
 
+@pytest.mark.long
 @given(key=st.binary(max_size=24), value=st.binary(max_size=300), columns=st.integers(40, 200))
 def test_no_pair_is_wider_than_the_window(key: bytes, value: bytes, columns: int) -> None:
     lines = shown(key, value, columns)

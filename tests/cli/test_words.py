@@ -75,6 +75,7 @@ def test_quoted_words_are_read_back(words: list[bytes]) -> None:
     assert all(0x20 <= byte < 0x7F for byte in line)
 
 
+@pytest.mark.long
 @given(st.lists(st.binary(max_size=40), min_size=1, max_size=6))
 def test_a_quoted_line_is_one_line_and_no_comment(words: list[bytes]) -> None:
     line = b" ".join(quote_word(word) for word in words)

@@ -130,6 +130,7 @@ def test_a_password_file_may_be_a_pipe():
         assert from_file(f"/dev/fd/{read}") == SECRET
 
 
+@pytest.mark.long
 @needs_openssl
 def test_the_local_admins_secret_goes_only_to_the_local_cluster(tmp_path, monkeypatch):
     processes = [{"role": "controller", "addr": A}, {"role": "controller", "addr": B}]

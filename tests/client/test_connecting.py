@@ -119,6 +119,7 @@ def test_the_output_form_of_the_command_line_does_not_matter(options, monkeypatc
     assert options() == options(A)
 
 
+@pytest.mark.long
 @needs_openssl
 def test_tls_files(options, tmp_path, monkeypatch):
     files = dict(zip(("tls_cert", "tls_key", "tls_ca"), Authority(tmp_path / "tls").issue("client"), strict=True))

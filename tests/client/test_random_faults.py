@@ -132,6 +132,7 @@ def run_seed(seed: int) -> None:
     assert len(told) == 8 * 12
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_each_write_ends_as_the_client_was_told(seed: int) -> None:
     run_seed(seed)

@@ -196,6 +196,7 @@ def test_at_a_deposed_leader_only_the_bodies_of_run_transaction_see_stale_values
         assert rig.value(rig.b) == b"1"
 
 
+@pytest.mark.long
 def test_a_mispredicted_version_does_not_escape() -> None:
     """A commit that isn't applied yet is handed over with the shard's next revision, which another write then takes."""
     with ContentionRig() as rig:

@@ -15,6 +15,7 @@ def restart(rig, processes, **options):
         process.start()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("timeout_ms", [100, 500, 3000])
 def test_a_dead_leader_is_replaced_after_one_to_two_timeouts(timeout_ms):
     with Rig(3, seed=1) as rig:
@@ -70,6 +71,7 @@ def answers_a_read(rig, process):
     return errors == [None]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ablated", [False, True])
 def test_a_leader_with_a_long_timeout_serves_no_read_once_it_has_a_successor(ablated, monkeypatch):
     if ablated:

@@ -147,6 +147,7 @@ def test_a_leader_answers_a_change_of_members_that_somebody_has_passed_on_to_it(
         assert rig.clerk().do(remove_nobody()) == [-1, True]
 
 
+@pytest.mark.long
 def test_a_leader_is_elected_though_one_replica_is_dead_and_another_has_moved() -> None:
     with Rig(3, 7) as rig:
         clerk = rig.clerk()
@@ -159,6 +160,7 @@ def test_a_leader_is_elected_though_one_replica_is_dead_and_another_has_moved() 
         assert rig.leader(rig.cluster.group_of(stays)) in (stays, moves)
 
 
+@pytest.mark.long
 def test_a_store_that_was_admitted_and_never_began_may_found_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     """The group was lost before it had begun, and was given up."""
 

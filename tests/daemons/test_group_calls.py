@@ -42,6 +42,7 @@ def test_tls_that_only_one_end_speaks_is_named() -> None:
     run_virtual(main())
 
 
+@pytest.mark.long
 def test_concurrent_requests_share_a_failed_dial(monkeypatch: pytest.MonkeyPatch) -> None:
     dials = []
 

@@ -7,6 +7,7 @@ import pytest
 from tests.acceptance.kv_rig import Rig
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(5))
 def test_a_leader_waits_for_no_successor_where_all_are_told_to_stop(seed: int) -> None:
     with Rig(3, seed) as rig:

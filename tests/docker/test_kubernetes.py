@@ -82,6 +82,7 @@ def test_the_groups_differ_in_their_names_only() -> None:
     assert len({common(group) for group in GROUPS}) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("group", GROUPS)
 def test_every_pod_knows_who_it_is(group: str) -> None:
     stateful_set = manifests(group)["StatefulSet"]["spec"]

@@ -140,6 +140,7 @@ def check_refusal(replica: Replica[Any], command: Any) -> None:
         assert replica.engine.rows == rows
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_spoiled_commands(seed: int) -> None:
     rng = random.Random(seed)
@@ -185,6 +186,7 @@ def test_commands_of_votes_need_level_2(command: list[Any]) -> None:
     assert replica.run_one(command)[0] == 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_spoiled_commands_of_votes(seed: int) -> None:
     rng = random.Random(seed)

@@ -155,6 +155,7 @@ def test_rows_of_a_newer_version_are_not_guessed_at() -> None:
         unpack_export(b"\x01" + bytes(60))
 
 
+@pytest.mark.long
 @given(st.integers(0, SLOTS - 1), st.integers(0, SLOTS - 1))
 def test_meta_keys_sort_by_shard(one: int, other: int) -> None:
     assert (meta_key(one) < meta_key(other)) == (one < other)
@@ -177,6 +178,7 @@ def test_no_prefix_covers_another_incarnation(
         assert (prefix < other_prefix) == ((shard, one) < (other_shard, other))
 
 
+@pytest.mark.long
 @given(st.binary(min_size=1, max_size=4).filter(lambda prefix: prefix.strip(b"\xff")), st.binary(max_size=6))
 def test_prefix_end(prefix: bytes, key: bytes) -> None:
     assert (prefix <= key < prefix_end(prefix)) == key.startswith(prefix)

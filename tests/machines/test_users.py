@@ -96,6 +96,7 @@ def effect(grants: set[tuple[int, bytes]]) -> set[tuple[int, bytes]]:
     }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_allow_and_deny_agree_with_a_model(seed: int) -> None:
     rng, table = random.Random(seed), Table()
@@ -313,6 +314,7 @@ def variants(value: Any) -> list[Any]:
     return found
 
 
+@pytest.mark.long
 def test_a_malformed_command_never_raises_and_leaves_a_table_that_can_be_copied() -> None:
     table, refusals = Table(), 0
     commands: list[list[Any]] = [

@@ -120,6 +120,7 @@ def test_requests_and_links(loop: str, world: World) -> None:
     run(loop, main)
 
 
+@pytest.mark.long
 @both_loops
 @pytest.mark.parametrize(
     ("server", "client", "client_hears", "server_hears"),
@@ -504,6 +505,7 @@ def test_a_burst_of_handshakes_evicts_no_client(world: World) -> None:
     run("virtual", main)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", [1, 7, 100_000_000])
 def test_however_the_bytes_come(step: int, world: World) -> None:
     pair = Pair(world, step)
@@ -570,6 +572,7 @@ def odd(world: World, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str
     return good | {name: str(folder / name) for name in names} | {"folder": str(folder), "endless": "/dev/zero"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("cert", "key", "ca", "text"),
     [

@@ -132,6 +132,7 @@ def test_heartbeats_name_an_entry_that_every_log_has_while_the_log_is_read() -> 
     assert of(actions, EntriesWanted) == [EntriesWanted(2, 16, 19)]
 
 
+@pytest.mark.long
 def test_nothing_is_kept_for_a_follower_that_is_silent_for_long() -> None:
     raft, _ = outrun()
     drain(raft)

@@ -123,6 +123,7 @@ def test_quorum_sizes(voters: int, size: int) -> None:
     assert quorum_size(voters) == size == Membership(tuple(range(voters))).quorum
 
 
+@pytest.mark.long
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=7))
 def test_a_quorum_has_reached_the_quorum_value_and_none_a_higher_one(values: list[int]) -> None:
     found = quorum_value(list(values))

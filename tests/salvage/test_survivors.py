@@ -181,6 +181,7 @@ def test_versions_exceed_those_of_a_lost_tail_of_any_length() -> None:
     assert floor_of(manifest, manifest.made_ms + year_ms) > 9_000 + year_ms
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("witness", ["controllers", "log", "engine", "engine, old log damaged"])
 def test_directories_from_before_a_group_was_bootstrapped_again_are_skipped(witness: str) -> None:
     first, loss, rejoined = config(1, 1, 2), lossy(config(2, 1, 1), [2], [1]), config(3, 1, 2)

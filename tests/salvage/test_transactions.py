@@ -56,6 +56,7 @@ def check(findings: Findings, verdict: str | None, keys: set[bytes], is_behind: 
     assert findings.is_complete == (not is_behind and verdict not in ("in doubt", "partial"))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("one", "two", "stale", "verdict", "keys"),
     [
@@ -95,6 +96,7 @@ def test_vote_of_a_shard_with_only_a_range_counts(other_voted: bool, verdict: st
     check(salvage(one, two), verdict, keys, False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("one", "two", "decisions", "stale", "verdict", "keys"),
     [

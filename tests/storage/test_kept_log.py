@@ -111,6 +111,7 @@ def test_nothing_more_is_kept_when_less_room_is_left_than_the_kept_log_takes() -
     run(scenario())
 
 
+@pytest.mark.long
 @seeds(60, 0)
 def test_whatever_the_log_went_through_committed_entries_are_read_back(seed: int) -> None:
     """Entries are replaced, the log restarts behind a snapshot, the process restarts, and at last the power fails."""

@@ -68,6 +68,7 @@ def filter_bits_per_row(engine: RocksEngine) -> float:
     return 8 * int(found["filter block size"]) / int(found["# entries"])
 
 
+@pytest.mark.long
 def test_options_hold_after_a_restart(tmp_path: Path) -> None:
     for restart, cache_bytes in enumerate((32 << 20, 32 << 20, 16 << 20)):
         engine = RocksEngine(str(tmp_path), cache_bytes=cache_bytes, write_buffer_bytes=cache_bytes >> 4)

@@ -67,6 +67,7 @@ def test_small_ranges_are_exact_without_a_flush_or_a_child(
     assert engine.tables() == {}
 
 
+@pytest.mark.long
 def test_writes_and_compactions_during_an_estimate_do_not_change_it(
     engine: RocksEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -56,6 +56,7 @@ def one_line(error: BaseException) -> str:
 # -- life -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_new_directory_is_whole_after_a_power_loss() -> None:
     """RocksDB makes its own folder, and syncs what is in it only; the data directory may be somebody's `mkdir`."""
     for seed in range(20):

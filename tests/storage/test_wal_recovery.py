@@ -77,6 +77,7 @@ def put(disk: FakeDisk, path: str, data: bytes) -> None:
     disk.write_durably(path, data)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("tail", ["zeros", "garbage", "old file end"])
 def test_the_last_batch_cut_at_every_byte(tail: str) -> None:
     """All earlier batches come back, the cut one is gone whole, and the log goes on."""
@@ -382,11 +383,13 @@ def crash_rounds(seed: int, rounds: int, kind: type[FakeDisk] = FakeDisk) -> Non
             disk.power_loss()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(40))
 def test_random_crashes_lose_nothing_acknowledged(seed: int) -> None:
     crash_rounds(seed, 6)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(15))
 def test_one_flipped_bit_anywhere_is_refused_or_costs_no_more_than_the_last_batch(seed: int) -> None:
     rng = random.Random(seed)
@@ -439,6 +442,7 @@ def test_the_crash_test_notices_a_missing_sync() -> None:
     assert noticed > 5
 
 
+@pytest.mark.long
 def test_the_crash_test_notices_batches_cut_too_eagerly(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ablation: a segment's end is taken for the log's end."""
     monkeypatch.setattr(wal_recovery, "_continues", lambda *arguments: False)

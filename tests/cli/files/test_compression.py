@@ -39,6 +39,7 @@ def test_members_one_after_another(kind: str, parts: list[bytes], part_bytes: in
     assert unpacked(b"".join(map(COMPRESS[kind], parts)), part_bytes) == b"".join(parts)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", COMPRESS)
 def test_little_that_unpacks_to_much_comes_in_parts(kind: str) -> None:
     data = COMPRESS[kind](bytes(20 * PART_BYTES_MAX))

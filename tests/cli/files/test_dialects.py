@@ -39,6 +39,7 @@ def test_any_bytes_come_back_from_one_line(form: str, key: bytes, value: bytes) 
     assert DECODERS[form](line) == (key, value, None)
 
 
+@pytest.mark.long
 @given(key=ANY, value=ANY)
 def test_a_tsv_is_printable_ascii(key: bytes, value: bytes) -> None:
     fields = encode_tsv(key, value).split(b"\t")
@@ -102,6 +103,7 @@ def test_what_is_no_line_of_a_tsv(line: bytes, why: str) -> None:
         decode_tsv(line)
 
 
+@pytest.mark.long
 @given(key=ANY, value=ANY)
 def test_what_scan_prints_comes_back_unless_it_looks_like_an_escape(key: bytes, value: bytes) -> None:
     (line,) = PAIRS.lines((key, value), "plain")
@@ -133,6 +135,7 @@ def test_lines_before_the_first_may_hold_anything() -> None:
     assert [record.key for record in records("tsv", b"no tab\n\\q\t1\nb\t2\n", 3)] == [b"b"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("dialect", DECODERS)
 @given(data=st.binary(max_size=80), cut=st.integers(0, 80))
 def test_any_bytes_are_pairs_or_say_why_not_however_they_arrive(dialect: str, data: bytes, cut: int) -> None:

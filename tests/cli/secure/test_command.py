@@ -146,6 +146,7 @@ def test_renewal_keeps_the_ca_the_key_and_all_names() -> None:
     handshake(Path("old/clients/app"), Path("new/hosts/a"), "::2")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("option", ["--renew", "--rotate"])
 def test_reissuing_a_listed_host_keeps_its_other_names(option: str) -> None:
     run("old", "--hosts", "a+192.0.2.1,b+b2")

@@ -108,6 +108,7 @@ def test_every_command_is_refused_until_rollback(tmp_path: Path) -> None:
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("line", ["begn", "begin;", "begin transaction", "multi"])
 def test_input_after_a_mistyped_begin_is_discarded(tmp_path: Path, line: str) -> None:
     async def dialogue(rig: Rig) -> None:

@@ -139,6 +139,7 @@ def test_a_semicolon_is_part_of_the_word_and_a_hint_says_so(tmp_path: Path) -> N
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_ctrl_c_clears_the_line_and_ctrl_d_leaves(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         rig.type("put typed 1" + CTRL_C)
@@ -179,6 +180,7 @@ def test_completion_hints_and_suggestions_on_the_screen(tmp_path: Path) -> None:
     play(tmp_path, dialogue, prepare=prepare)
 
 
+@pytest.mark.long
 def test_enter_right_behind_tab_finds_the_word_complete(tmp_path: Path) -> None:
     def prepare(rig: Rig) -> None:
         rig.fakes.kv_client.data = {b"user:1": FakeValue(b"x", 1), b"other": FakeValue(b"y", 2)}
@@ -472,6 +474,7 @@ def test_help_shows_what_only_the_shell_has(tmp_path: Path) -> None:
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_changes_are_said_above_the_prompt_and_what_is_typed_stays(tmp_path: Path) -> None:
     def prepare(rig: Rig) -> None:
         rig.fakes.controllers_client.shard_map = ShardMap(3, (1, 1, 1, 1), {1: ("g1:1",)})
@@ -509,6 +512,7 @@ def test_what_happens_while_a_command_runs_is_said_before_the_next_prompt(tmp_pa
     play(tmp_path, dialogue, prepare=prepare)
 
 
+@pytest.mark.long
 def test_a_change_that_this_session_has_made_is_no_news(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         client, prompt = rig.fakes.controllers_client, "raftkv-ctl c:1>"
@@ -525,6 +529,7 @@ def test_a_change_that_this_session_has_made_is_no_news(tmp_path: Path) -> None:
     play(tmp_path, dialogue, "raftkv-ctl")
 
 
+@pytest.mark.long
 def test_the_prompt_says_when_nobody_answers_and_is_right_again_afterwards(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         client = rig.fakes.controllers_client
@@ -539,6 +544,7 @@ def test_the_prompt_says_when_nobody_answers_and_is_right_again_afterwards(tmp_p
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("no_color", ["", "1"])
 def test_no_color(tmp_path: Path, no_color: str) -> None:
     async def dialogue(rig: Rig) -> None:
@@ -558,6 +564,7 @@ def test_delete_does_not_ask_about_zero_keys(tmp_path: Path) -> None:
     play(tmp_path, dialogue)
 
 
+@pytest.mark.long
 def test_the_watcher_restarts_with_a_new_secret(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         old = rig.shell._watcher

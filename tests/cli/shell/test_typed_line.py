@@ -29,6 +29,7 @@ def typed(text: str) -> TypedCommand:
     return command
 
 
+@pytest.mark.long
 @given(LINES)
 def test_the_words_are_those_of_split_words(text: str) -> None:
     command = typed(text)
@@ -47,6 +48,7 @@ def test_the_words_are_those_of_split_words(text: str) -> None:
         assert all(word.wrong is None and word.closed for word in command.words)
 
 
+@pytest.mark.long
 @given(LINES)
 def test_every_part_of_a_text_belongs_to_one_word_at_most(text: str) -> None:
     position = 0

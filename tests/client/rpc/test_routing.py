@@ -212,6 +212,7 @@ def test_an_unknown_holder_is_searched_for_only_once() -> None:
     with_cluster(run)
 
 
+@pytest.mark.long
 def test_a_request_waits_for_the_first_group_to_join() -> None:
     async def run(cluster: FakeCluster) -> None:
         full = cluster.shard_map

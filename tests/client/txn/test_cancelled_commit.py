@@ -98,6 +98,7 @@ async def cancelled(cluster: TxnCluster, at: int, keys: list[bytes], locks: bool
         return committing.reached
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lossy", [False, True], ids=["", "a reply is lost"])
 @pytest.mark.parametrize("late", [False, True], ids=["immediately", "when it would resume"])
 @pytest.mark.parametrize("locks", [False, True], ids=["", "with locks"])

@@ -22,6 +22,7 @@ LARGE = {1: Cursor(5 << 20, 3, (1 << SHARDS_MAX) - 1)}
 ARGUMENT_BYTES_MAX = 128 * 1024
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("cursors", "form"), [({}, PLAIN), (SMALL, PLAIN), (LARGE, COMPRESSED)])
 def test_a_token_round_trips_and_every_damage_is_noticed(cursors: dict[int, Cursor], form: str) -> None:
     token = encode_token(SCOPE, cursors)

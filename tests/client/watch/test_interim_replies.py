@@ -53,6 +53,7 @@ def test_a_poll_gets_interim_replies_until_its_credit_is_used(value_bytes: int, 
         assert (watcher.changes, polls_ended(rig, watcher)) == (written, before + 1)
 
 
+@pytest.mark.long
 def test_a_watch_that_closes_after_one_change_is_sent_one_more_at_most() -> None:
     with WatchRig() as rig:
         watcher, server = rig.watch(key=KEY), watches_of(rig.leader())
@@ -62,6 +63,7 @@ def test_a_watch_that_closes_after_one_change_is_sent_one_more_at_most() -> None
         assert (server.polls.changes_sent, len(server)) == (2, 0)
 
 
+@pytest.mark.long
 def test_a_closed_watch_ignores_the_rest_of_its_poll() -> None:
     with WatchRig() as rig:
         watcher, written = busy_watcher(rig)
@@ -92,6 +94,7 @@ def test_a_shard_move_ends_the_poll_and_the_watch_follows() -> None:
         assert (watcher.catch_up().changes, watcher.resets) == (written, [])
 
 
+@pytest.mark.long
 def test_a_watch_joins_a_poll_between_its_interim_replies() -> None:
     with WatchRig() as rig:
         (first, _), server = busy_watcher(rig), watches_of(rig.leader())
@@ -115,6 +118,7 @@ def test_a_busy_watcher_gets_progress_regularly() -> None:
         assert max(later - earlier for earlier, later in pairwise(times_s)) < 1.2 * WAIT_S_MAX
 
 
+@pytest.mark.long
 def test_a_server_that_ignores_the_flag_answers_each_poll_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(polls, "STREAMS", 0)
     with WatchRig() as rig:
@@ -124,6 +128,7 @@ def test_a_server_that_ignores_the_flag_answers_each_poll_once(monkeypatch: pyte
         assert (watcher.changes, polls_ended(rig, watcher)) == (written, before + 3)
 
 
+@pytest.mark.long
 def test_a_watcher_that_is_behind_gets_one_reply() -> None:
     with WatchRig() as rig:
         _, cursors = decode_token(rig.token())
@@ -133,6 +138,7 @@ def test_a_watcher_that_is_behind_gets_one_reply() -> None:
         assert len(changes) == len(written)
 
 
+@pytest.mark.long
 def test_a_relayed_poll_is_answered_once() -> None:
     with WatchRig() as rig:
         _, cursors = decode_token(rig.token())

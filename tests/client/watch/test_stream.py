@@ -30,6 +30,7 @@ def tagged(count: int, value: bytes = b"v") -> dict[bytes, bytes]:
     return {TAG + b"%04d" % number: value for number in range(count)}
 
 
+@pytest.mark.long
 def test_each_kind_of_change_reaches_the_watchers_that_match() -> None:
     """Consul #195: a deletion wakes a prefix watcher. Redis #2541: the expiry of any group's key is reported."""
     with WatchRig() as rig:
@@ -56,6 +57,7 @@ def test_each_kind_of_change_reaches_the_watchers_that_match() -> None:
         assert keys.changes == [change._replace(value=None) for change in prefix.changes]
 
 
+@pytest.mark.long
 def test_every_token_resumes_with_exactly_the_rest() -> None:
     """etcd #15220: the token of a progress event skips nothing, either."""
     with WatchRig() as rig:
@@ -98,6 +100,7 @@ def test_tokens_that_do_not_fit() -> None:
             assert (watcher.resets, watcher.pairs) == ([reason], dict.fromkeys(KEYS, b"old"))
 
 
+@pytest.mark.long
 def test_misuse_and_closing() -> None:
     with WatchRig() as rig:
         with pytest.raises(BadRequest, match="either a prefix or a key"):
@@ -191,6 +194,7 @@ def test_a_lost_group_causes_a_reset() -> None:
         assert watcher.pairs == rig.stored() and len(watcher.pairs) == SHARDS // 2
 
 
+@pytest.mark.long
 def test_listing_continues_after_pages_that_end_among_deleted_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     def reach(self: MemoryEngine, start: bytes, end: bytes, skips_max: int, is_reverse: bool = False) -> Reach:
         base = start[: start.find(TAG)] + TAG
@@ -347,6 +351,7 @@ def test_watches_of_one_client_share_their_polls_and_stay_independent() -> None:
         assert first.changes == written[:2]
 
 
+@pytest.mark.long
 def test_a_watch_that_is_closed_while_it_starts_ends():
     async def scenario(watch):
         await asyncio.gather(watch.__aenter__(), watch.close())

@@ -33,6 +33,7 @@ def essentials(records: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [{name: each[name] for name in each.keys() - {"daemon", "address", "table"}} for each in records]
 
 
+@pytest.mark.long
 def test_refusals_and_failed_logins(rig: SecureRig) -> None:
     user, leader = rig.user("zoë", "read"), rig.leader()
     rig.logged.clear()
@@ -96,6 +97,7 @@ def test_a_misplaced_secret_is_in_no_log_line_or_reply(rig: SecureRig) -> None:
         assert known not in packed(rig.ask(channel, request))
 
 
+@pytest.mark.long
 def test_a_flood_of_refusals_is_counted(rig: SecureRig) -> None:
     channel = rig.open(rig.leader(), rig.user("flood"))
     rig.logged.clear()

@@ -50,6 +50,7 @@ def kinds(frames: list[list[Any]]) -> list[int]:
     return [frame[0] for frame in frames]
 
 
+@pytest.mark.long
 def test_a_proof_is_accepted_once(rig: SecureRig) -> None:
     hello, wire = hello_array(Hello(credentials=KEY)), wire_to(rig)
     proof = answer_challenge(KEY, hello, wire.send(hello)[0])
@@ -209,6 +210,7 @@ def test_the_key_rotates_by_restarts() -> None:
             rig.open(rig.leader(rig.group), KEY)
 
 
+@pytest.mark.long
 def test_a_new_daemon_with_another_key_logs_why_it_waits() -> None:
     with SecureRig(servers=1) as rig:
         [process] = rig.group.processes

@@ -107,6 +107,7 @@ def timestamped_requests(rig: SecureRig, timestamp_ms: int) -> list[Request]:
     return [put, txn(op.TXN_LOCK, txid, txid, 0, [b"k"]), *transaction_requests(txid)]
 
 
+@pytest.mark.long
 def test_a_user_without_a_grant_stores_nothing(rig: SecureRig) -> None:
     user, before = rig.user("monitor", "monitor"), rows(rig)
     for request in transaction_requests(rig.txid()):
@@ -130,6 +131,7 @@ def test_a_timestamp_in_the_far_future_is_refused(auth: str) -> None:
             assert not isinstance(ask(rig, KEY, request), RaftKVError), request
 
 
+@pytest.mark.long
 def test_a_fence_that_an_earlier_release_has_accepted_finishes(rig: SecureRig, monkeypatch: pytest.MonkeyPatch) -> None:
     coordinator: Any = daemon_of(rig.leader(rig.cluster.groups[-1])).role
     monkeypatch.setattr(coordinator._follower, "check_timestamp", lambda *_: None)

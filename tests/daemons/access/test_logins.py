@@ -135,6 +135,7 @@ def test_authentication_needs_the_key_at_all_daemons() -> None:
         assert "has no cluster key" in str(rig.ask(rig.open(process, root), rig.control(AUTH, Mode.ON)))
 
 
+@pytest.mark.long
 def test_the_key_rescues_an_admin_through_any_controller() -> None:
     with SecureRig(groups=0, controllers=3) as rig:
         rig.user("root", "admin")
@@ -229,6 +230,7 @@ def test_a_forwarder_is_fenced_until_it_has_the_last_revocation() -> None:
         assert rig.do(get_after_announcing(table)) == ABSENT
 
 
+@pytest.mark.long
 def test_a_restarted_replica_serves_no_forwarder_until_it_has_caught_up() -> None:
     with SecureRig(servers=2) as rig:
         rig.user("app", "read")
@@ -263,6 +265,7 @@ def test_a_relay_with_an_old_table_forwards_nothing() -> None:
         assert channel.closed and rig.ask(other, relayed(GET)) == ABSENT
 
 
+@pytest.mark.long
 def test_a_forwarded_read_that_waits_for_a_revocation_is_refused() -> None:
     with SecureRig(servers=2) as rig:
         rig.user("app", "read")
@@ -281,6 +284,7 @@ def test_a_forwarded_read_that_waits_for_a_revocation_is_refused() -> None:
             rig.do(get_while_it_catches_up())
 
 
+@pytest.mark.long
 def test_a_relay_ignores_the_cluster_version_in_a_clients_hello() -> None:
     with SecureRig(servers=2) as rig:
         user, follower = rig.user("app", "read"), rig.follower(rig.group)
@@ -313,6 +317,7 @@ def test_only_an_admin_learns_the_txid_of_another_client(is_relayed: bool) -> No
             assert (lock["txid"], lock["keys"]) == (shown, [b"k"] if shown else [])
 
 
+@pytest.mark.long
 def test_a_coordinator_shows_txids_only_to_an_admin() -> None:
     with SecureRig(servers=1, coordinators=1) as rig:
         coordinator, txid = rig.cluster.daemons[-1], rig.txid()

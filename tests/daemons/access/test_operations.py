@@ -252,6 +252,7 @@ def shared() -> Iterator[Shared]:
         yield Shared(rig)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("row", OPERATIONS, ids=lambda row: f"{Verb(row[0]).name} {row[1]:d} {OPERATIONS[row].name}")
 def test_an_operation_needs_exactly_its_permission(shared: Shared, row: tuple[int, int]) -> None:
     allowed, request = samples(shared.rig)[row]

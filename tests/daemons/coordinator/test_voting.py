@@ -550,6 +550,7 @@ def test_a_fence_does_not_mistake_a_dropped_outcome_for_an_abort(monkeypatch: py
         rig.wait_clean()
 
 
+@pytest.mark.long
 def test_votes_for_an_unreachable_group_are_dropped_with_their_transaction() -> None:
     with TxnRig(servers=1) as rig:
         client = warm_client(rig)

@@ -83,6 +83,7 @@ def refused(patch: pytest.MonkeyPatch, commands: list[Any], *, leads: bool = Tru
     return replies
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("leads", [True, False], ids=["local", "forwarded"])
 @pytest.mark.parametrize("command", [*COMMANDS, EVAL, "WATCH {}"])
 def test_each_command_of_a_run_is_admitted(monkeypatch: pytest.MonkeyPatch, command: str, leads: bool) -> None:
@@ -109,6 +110,7 @@ def test_each_command_of_a_multi_is_admitted(monkeypatch: pytest.MonkeyPatch, co
     assert queued == [b"OK", b"QUEUED", NOPERM] and aborted.startswith("EXECABORT")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_in_multi", [False, True])
 @pytest.mark.parametrize("command", [*COMMANDS, "PUBSUB NUMSUB {}"])
 def test_each_call_of_a_script_is_admitted(monkeypatch: pytest.MonkeyPatch, command: str, is_in_multi: bool) -> None:

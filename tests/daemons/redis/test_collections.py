@@ -255,6 +255,7 @@ def with_collections(script: Callable[[RedisRig], Awaitable[None]]) -> None:
     on_a_leader(run)
 
 
+@pytest.mark.long
 def test_a_pipeline_keeps_its_order_and_shares_log_entries() -> None:
     async def script(rig: RedisRig) -> None:
         last = rig.rig.replica.raft.last_index

@@ -24,6 +24,7 @@ def test_the_replies_of_a_run_leave_in_one_write() -> None:
     on_a_leader(script)
 
 
+@pytest.mark.long
 def test_a_client_that_does_not_read_gets_backpressure() -> None:
     async def script(rig: RedisRig) -> None:
         connection, transport = rig.connect()
@@ -47,6 +48,7 @@ def test_a_client_that_does_not_read_gets_backpressure() -> None:
     on_a_leader(script)
 
 
+@pytest.mark.long
 def test_many_waiting_commands_pause_reading() -> None:
     async def script(rig: RedisRig) -> None:
         connection, transport = rig.connect()

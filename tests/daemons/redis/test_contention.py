@@ -85,6 +85,7 @@ def rig() -> Iterator[ContentionRig]:
         yield made
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["exec", "eval"])
 @pytest.mark.parametrize("holder_writes", [False, True])
 def test_watch_fails_only_if_the_holder_of_the_lock_writes(

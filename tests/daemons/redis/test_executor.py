@@ -92,6 +92,7 @@ def submit(rig: RedisRig, line: str, results: list[Any], token: Any = None) -> N
 # ---- batches
 
 
+@pytest.mark.long
 def test_the_updates_that_wait_for_a_key_share_a_commit() -> None:
     async def script(rig: RedisRig) -> None:
         results: list[Any] = []

@@ -12,6 +12,7 @@ from raftkv.daemons.redis.wire.globs import Glob
 from tests.virtual import count_calls
 
 
+@pytest.mark.long
 @given(st.text("ab*?", max_size=8), st.text("ab", max_size=8))
 def test_stars_and_question_marks(pattern: str, key: str) -> None:
     assert Glob(pattern.encode()).matches(key.encode()) is fnmatchcase(key, pattern)

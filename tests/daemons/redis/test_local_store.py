@@ -49,6 +49,7 @@ def test_a_read_is_answered_when_a_majority_confirms_the_leader() -> None:
     on_a_leader(script)
 
 
+@pytest.mark.long
 def test_a_session_row_keeps_one_reply_however_many_writes_are_in_flight() -> None:
     async def script(rig: RedisRig) -> None:
         connection, transport = rig.connect()
@@ -202,6 +203,7 @@ def test_many_keys_are_read_in_steps_as_a_consistent_snapshot(monkeypatch: pytes
     on_a_leader(script)
 
 
+@pytest.mark.long
 def test_large_values_are_read_in_steps_and_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     """EXISTS and DEL need none of them, MGET answers with so much at most."""
     monkeypatch.setattr(local, "LOAD_BYTES", 1_000)

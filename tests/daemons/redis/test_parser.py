@@ -178,6 +178,7 @@ def test_what_is_no_number(text: bytes) -> None:
     assert parse_int(text) is None
 
 
+@pytest.mark.long
 @given(st.integers(min_value=-(1 << 63), max_value=(1 << 63) - 1))
 def test_numbers(number: int) -> None:
     assert parse_int(b"%d" % number) == number

@@ -86,6 +86,7 @@ def test_each_call_of_a_script_is_checked(name: str) -> None:
     with_users(script, app=row.too_little or {})
 
 
+@pytest.mark.long
 def test_the_literal_prefix_is_the_one_that_scans_use() -> None:
     rng = random.Random(1)
     for _ in range(3_000):

@@ -216,6 +216,7 @@ def test_a_writer_that_keeps_losing_conflicts_locks_only_its_own_keys(rig: Conte
     assert set(other.locked) == {b"own"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_written", [False, True])
 def test_a_watched_absent_key_is_locked_only_for_the_commit(
     rig: ContentionRig, monkeypatch: Any, is_written: bool

@@ -15,6 +15,7 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import Busy
 
 
+@pytest.mark.long
 def test_no_loaded_script_makes_room_for_another() -> None:
     sources = Sources()
     *fitting, last = (bytes([number]) * SOURCE_BYTES_MAX for number in range(64))

@@ -49,6 +49,7 @@ def test_the_docstring_lists_every_layer_once() -> None:
     assert sorted(LAYERS) == sorted(set(map(layer, GATEWAY)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", LAYERS)
 def test_a_layer_imports_only_from_those_below_it(name: str) -> None:
     above = LAYERS[: LAYERS.index(name)]

@@ -26,6 +26,7 @@ async def put_keys(clerk: Clerk, count: int) -> None:
         await clerk.put(b"k%d" % number, VALUE)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("pause_s", "expected_s"), [(0.3, 0.3), (60.0, PAUSE_MS_MAX / 1000)])
 def test_pause_delays_writes_but_not_reads(pause_s: float, expected_s: float) -> None:
     with Rig(3, 1) as rig:

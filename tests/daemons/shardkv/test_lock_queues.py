@@ -44,6 +44,7 @@ def test_a_dead_waiter_does_not_hold_up_the_next(rig, how, within_s):
     assert rig.waiting() == 0
 
 
+@pytest.mark.long
 def test_a_failed_conditional_delete_hands_nothing_over(rig):
     holder, waiters = rig.holder(), [rig.waiter(), rig.waiter()]
     with pytest.raises(VersionMismatch):

@@ -12,6 +12,7 @@ from raftkv.protocol.move_messages import ShardOp
 from tests.acceptance.kv_rig import Rig
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("level", range(PRESENT.highest))
 def test_a_group_at_a_lower_cluster_version_gets_no_shard(level: int) -> None:
     """Its replicas may be downgraded to the earlier release, which can't read the shard's rows."""

@@ -200,6 +200,7 @@ def test_continuous_snapshots_leave_writers_most_of_their_rate(rig):
     assert beside[0] > 0.85 * alone[0] and snapshots[0] > 20
 
 
+@pytest.mark.long
 def test_one_group_needs_no_coordinators_but_several_do():
     with Rig(1, 1, groups=2, join=False) as rig:
         addresses = {gid: [group.processes[0].options.address] for gid, group in enumerate(rig.cluster.groups) if gid}

@@ -81,6 +81,7 @@ def test_a_snapshot_install_ends_a_waiting_poll_and_its_position_is_gone() -> No
         assert rig.finish(ask(rig, follower, poll(token)), 1.0)[0] == GONE
 
 
+@pytest.mark.long
 def test_a_lagging_replica_waits_for_the_position() -> None:
     """etcd #20221: it neither resets nor sends changes from before the position."""
     with WatchRig() as rig:
@@ -156,6 +157,7 @@ def test_progress_waits_only_for_prepared_transactions_on_watched_keys() -> None
         assert [change.value for change in rig.admin.do(anext(late))] == [b"committed"]
 
 
+@pytest.mark.long
 def test_nothing_is_published_while_the_engine_is_stalled() -> None:
     with WatchRig() as rig:
         leader, token, watcher = rig.leader(), rig.token(), rig.watch(timeout_s=10.0)
@@ -200,6 +202,7 @@ def test_a_pause_of_the_client_is_not_a_stall() -> None:
         assert (watcher.catch_up().changes, watcher.resets) == (written, [])
 
 
+@pytest.mark.long
 def test_bad_requests_are_refused_and_the_daemon_keeps_serving() -> None:
     with WatchRig() as rig:
         leader, token = rig.leader(), rig.token()
@@ -226,6 +229,7 @@ def test_a_daemon_without_watches_is_skipped() -> None:
             rig.watch(KEY)
 
 
+@pytest.mark.long
 def test_a_watch_that_skips_the_leader_and_is_not_confirmed_polls_once_per_tick() -> None:
     with WatchRig() as rig:
         leader, watcher = rig.leader(), rig.watch(KEY)
@@ -254,6 +258,7 @@ def test_a_watch_that_skips_the_leader_does_not_wait_for_a_dead_replica_each_tim
             assert watcher.changes == written
 
 
+@pytest.mark.long
 def test_a_change_wakes_exactly_the_matching_polls_among_many_lengths() -> None:
     with WatchRig() as rig:
         leader, token = rig.leader(), rig.token()

@@ -284,6 +284,7 @@ def test_the_largest_elements_are_added_and_removed_one_by_one(kind: int) -> Non
         stored.run(*adding(kind, [elements[0] + b"!"]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shape", ["short", "equal CRCs"])
 def test_a_scan_returns_each_lasting_member_once_amid_changes(shape: str) -> None:
     rng, stored = random.Random(1), Stored()

@@ -80,6 +80,7 @@ def test_removal_is_refused_if_both_parts_are_too_large() -> None:
     assert stored.rebuilds == 1
 
 
+@pytest.mark.long
 def test_members_removed_in_place_are_not_a_reply() -> None:
     stored = filled(op.SORTED_SET, [500_000] * 40)
     assert stored.run(keeping_last(op.SORTED_SET, 22)) == [18] and not stored.rebuilds

@@ -65,6 +65,7 @@ def test_a_retry_that_outlives_a_large_reply_is_not_applied_again() -> None:
     assert kv.elements() == MANY[100:] and not kv.rows(b"re")
 
 
+@pytest.mark.long
 def test_a_refusal_changes_nothing_and_is_final() -> None:
     kv = with_huge_list()
     rows = kv.rows(DATA)
@@ -81,6 +82,7 @@ def test_a_refusal_changes_nothing_and_is_final() -> None:
 # ---- the work of an entry
 
 
+@pytest.mark.long
 def test_a_full_entry_defers_further_work_on_collections() -> None:
     kv = with_huge_list()
     search = [op.LIST_FIND, b"?", 1, 0, 20]
@@ -99,6 +101,7 @@ def test_a_transaction_may_write_as_many_collections_as_keys(level: int, code: i
     assert kv.commit(*writes)[0] == code
 
 
+@pytest.mark.long
 def test_decisions_count_as_work_but_are_never_refused() -> None:
     kv = with_huge_list()
     kv.operate(OTHER, [op.LIST_PUSH, 0, b"a"])

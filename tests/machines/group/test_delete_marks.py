@@ -110,6 +110,7 @@ def test_a_range_delete_is_noticed() -> None:
     assert aborts()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("one_bucket")
 @pytest.mark.parametrize("seed", range(3))
 def test_no_write_is_ever_missed(seed: int) -> None:

@@ -3,9 +3,12 @@
 import random
 from collections import Counter
 
+import pytest
+
 from raftkv.machines.group.key_samples import WEIGHT_MAX, TopKeys
 
 
+@pytest.mark.long
 def test_counts_are_lower_bounds_within_a_thousandth_even_for_a_key_that_becomes_hot_late():
     rng, top = random.Random(1), TopKeys()
     keys = [b"early%d" % rng.randrange(1500) for _ in range(30_000)]

@@ -28,6 +28,7 @@ def test_the_table_is_rebuilt_from_its_rows():
     assert list(model.table.assignments) == list(before.assignments)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("revisions_behind", "configs_behind"), [(1, 0), (0, 1)])
 def test_a_stale_decision_has_no_effect(revisions_behind, configs_behind):
     model = Model(3, 2).settle()
@@ -67,6 +68,7 @@ def test_a_group_can_join_again_only_until_it_has_ended():
     assert controllers.run_one(controllers.client.command(JOIN, [[2, ["n1:7099"]]], shard=-1))[0] == BAD_REQUEST
 
 
+@pytest.mark.long
 def test_a_hand_started_group_is_left_alone():
     model = Model().settle()
     model.controllers.join(9)
@@ -74,6 +76,7 @@ def test_a_hand_started_group_is_left_alone():
     assert (model.table.policy.groups, list(model.controllers.latest.groups)) == (1, [1, 9])
 
 
+@pytest.mark.long
 def test_the_directories_of_a_lost_group_are_released_but_not_deleted():
     model = Model(3, 2).settle()
     assert lose(model, SHARDKV, 2)[0] == 0

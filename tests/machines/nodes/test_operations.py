@@ -87,6 +87,7 @@ def test_the_nodes_of_a_lost_zone_can_be_decommissioned_one_by_one():
     assert all(group.healthy == 3 for group in model.settle().facts().groups)
 
 
+@pytest.mark.long
 def test_an_address_with_a_lost_and_a_new_node_is_ambiguous():
     model = Model(4).settle()
     model.machines[2].is_up = False

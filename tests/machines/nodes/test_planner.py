@@ -60,6 +60,7 @@ def test_a_new_cluster_needs_no_moves_and_one_configuration():
     assert overview(model.facts(), (), 0).is_scaled
 
 
+@pytest.mark.long
 def test_a_reboot_shorter_than_the_delay_moves_nothing():
     model = Model(5, 2).settle()
     model.machines[1].is_up = False
@@ -110,6 +111,7 @@ def test_repair_pauses_while_over_a_third_is_silent_and_its_delay_restarts():
     assert copies(model.run(20))
 
 
+@pytest.mark.long
 def test_an_election_among_the_controllers_restarts_the_delay():
     model = Model(4).settle()
     model.machines[0].is_up = False
@@ -118,6 +120,7 @@ def test_an_election_among_the_controllers_restarts_the_delay():
     assert not model.run(DELAY_S - 10)
 
 
+@pytest.mark.long
 def test_repair_off_stops_repair_but_not_decommissioning():
     model = Model(4).settle()
     model.commit(operations.set_repair(model.facts(), Repair(False)))
@@ -128,6 +131,7 @@ def test_repair_off_stops_repair_but_not_decommissioning():
     assert is_redundant(model) and model.table.nodes[model.machines[0].node.id].state is NodeState.REMOVED
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("fault", "is_rebuilt"), [(Fault.DAMAGED, True), (Fault.LOST, True), (Fault.MISCONFIGURED, False)]
 )
@@ -231,6 +235,7 @@ def test_a_process_may_take_two_minutes_to_start(seconds, gids):
     assert list(model.settle().controllers.latest.groups) == gids
 
 
+@pytest.mark.long
 def test_a_forming_group_does_not_block_decommissioning():
     model = Model(4).settle()
     row = forming(model)
@@ -269,6 +274,7 @@ def test_a_full_node_does_not_make_planning_quadratic():
     assert count_calls(lambda: plan(model.facts()))[1] < 1.5 * calls
 
 
+@pytest.mark.long
 def test_a_leader_on_a_hung_node_does_not_block_repair():
     model = Model(5).settle()
     leader, follower, _ = model.table.of_group(GROUP_1)

@@ -66,6 +66,7 @@ def test_undecided(tmp_path: Path) -> None:
     assert out == 'undecided: 1 operations (key "k": 1 acknowledged appends were not followed by a read)\n'
 
 
+@pytest.mark.long
 def test_undecided_by_the_deadline(tmp_path: Path) -> None:
     shape = Shape(400, 15, unique=False, versions=0, conditional=0, lies=1, spread=90)
     path = write(tmp_path / "h", random_history(random.Random(1), shape))

@@ -74,6 +74,7 @@ def skewed() -> Iterator[Sharded]:
         yield cluster
 
 
+@pytest.mark.long
 def test_balance_prints_its_plan_and_makes_the_moves(skewed: Sharded) -> None:
     planned, made = skewed.ok("plan balance --by size"), skewed.ok("balance --by size")
     summary = "the busiest group from 2.00 to 1.01 times the mean size\n"
@@ -106,6 +107,7 @@ def test_a_full_destination_stops_it_before_the_move(skewed: Sharded) -> None:
     assert skewed.json("query")["num"] == 1
 
 
+@pytest.mark.long
 def test_a_blocked_migration_stops_it(skewed: Sharded) -> None:
     skewed.world.network.cut("g2r0", "g1r0")
     ran = skewed.ctl("balance --by size --timeout 3")
@@ -115,6 +117,7 @@ def test_a_blocked_migration_stops_it(skewed: Sharded) -> None:
     assert skewed.json("query")["num"] == 2
 
 
+@pytest.mark.long
 def test_another_change_of_the_map_stops_it(skewed: Sharded) -> None:
     async def interfere() -> None:
         await asyncio.sleep(2)
@@ -125,6 +128,7 @@ def test_another_change_of_the_map_stops_it(skewed: Sharded) -> None:
     assert ran.code == 1 and "another client has changed the shard map (configuration 3)" in ran.err
 
 
+@pytest.mark.long
 def test_ctrl_c_says_that_the_map_is_valid(skewed: Sharded) -> None:
     skewed.world.network.cut("g2r0", "g1r0")
     ran = skewed.ctl("balance --by size", ctrl_c_s=2)

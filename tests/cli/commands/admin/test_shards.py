@@ -89,6 +89,7 @@ def test_sizes_are_exact_across_migrations_and_restarts(fault: str) -> None:
     assert [each["key"] for each in shown["largest_keys"]] == [f"key{number}" for number in range(199, 189, -1)]
 
 
+@pytest.mark.long
 def test_a_follower_is_scanned(monkeypatch: pytest.MonkeyPatch) -> None:
     scanned, step = [], census.Census.step
     monkeypatch.setattr(census.Census, "step", lambda self, engine: (scanned.append(engine), step(self, engine)))
@@ -98,6 +99,7 @@ def test_a_follower_is_scanned(monkeypatch: pytest.MonkeyPatch) -> None:
         assert [replica.is_leader for replica in replicas if replica.store.engine in scanned] == [False]
 
 
+@pytest.mark.long
 def test_a_dead_group_gives_a_marked_partial_answer() -> None:
     with sharded(shards=4, groups=2) as cluster:
         cluster.fill(PAIRS)

@@ -78,6 +78,7 @@ def test_a_command_need_not_read_the_value(capfdbinary, tmp_path):
     assert capfdbinary.readouterr() == (b"first\nsecond\n", b"")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("script", "how"), [("exit 3", "exited with status 3"), ("kill $$", "was killed by signal 15")]
 )
@@ -86,12 +87,14 @@ def test_a_failure_names_the_event(script, how):
         asyncio.run(running(script, put()))
 
 
+@pytest.mark.long
 def test_a_script_without_an_interpreter_line_is_reported(tmp_path):
     (tmp_path / "script").touch(0o700)
     with pytest.raises(LocalFailure, match=r"can't run .*a script needs a #! line"):
         asyncio.run(run_program([bytes(tmp_path / "script")], put()))
 
 
+@pytest.mark.long
 def test_an_interrupted_command_that_ignores_sigterm_is_killed(tmp_path, monkeypatch):
     monkeypatch.setattr(job, "STOP_S", 0.01)
     os.mkfifo(tmp_path / "pid")
