@@ -54,7 +54,7 @@ MODULES = (
     "daemons/redis/commands/collections/lists", "daemons/redis/commands/collections/sorted_sets",
     "daemons/redis/session/multi", "daemons/redis/session/pauses", "daemons/redis/session/state",
     "daemons/redis/wire/parser",
-    "sim/disk", "sim/next_release", "sim/process",
+    "salvage/uncertainty", "sim/disk", "sim/next_release", "sim/nodes/machine", "sim/process",
 )  # fmt: skip
 """Includes every module that subclasses a compiled class, because an interpreted class can't."""
 NEVER_ON_THE_WAY = "raftkv/raft/invariants.py"

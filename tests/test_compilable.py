@@ -52,3 +52,18 @@ def test_no_coroutine_function_is_nested() -> None:
     assert list(nested_coroutines("def f():\n async def g(): pass")) == [2]
     sources = {path.relative_to(ROOT): path.read_text(encoding="utf-8") for path in compiled_modules()}
     assert [f"{path}:{line}" for path, source in sources.items() for line in nested_coroutines(source)] == []
+
+
+@pytest.mark.long
+def test_no_interpreted_class_inherits_from_a_compiled_one() -> None:
+    """Creating an instance raises TypeError, but only in a compiled installation."""
+    compiled = {".".join(path.relative_to(ROOT).with_suffix("").parts) for path in compiled_modules()}
+    found = []
+    for path in sorted(set(ROOT.glob("raftkv/**/*.py")) - set(compiled_modules())):
+        nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+        imports = (node for node in nodes if isinstance(node, ast.ImportFrom) and node.module in compiled)
+        names = {alias.asname or alias.name for node in imports for alias in node.names}
+        for node in nodes:
+            if isinstance(node, ast.ClassDef) and names & {ast.unparse(base) for base in node.bases}:
+                found.append(f"{path.relative_to(ROOT)}: {node.name}")
+    assert found == []

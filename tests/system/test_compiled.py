@@ -47,6 +47,7 @@ def raftkv(*arguments: str, packages: Path | None = None, cwd: Path | None = Non
         pytest.param("resharding", 2, marks=pytest.mark.release),
         pytest.param("expiry", 4, marks=pytest.mark.release),
         pytest.param("members", 600009, marks=pytest.mark.release),
+        pytest.param("everything-nodes", 1, marks=pytest.mark.release),
     ],
 )
 def test_a_seed_has_the_same_history(compiled: Path, tmp_path: Path, scenario: str, seed: int) -> None:
