@@ -258,13 +258,13 @@ def wait_healthy(timeout_s: float = TIMEOUT_S) -> None:
         time.sleep(POLL_S)
 
 
-def in_turn() -> Iterator[str]:
-    """Each daemon's container once; of each group, its leader comes first if it is still to come."""
+def in_turn(per_group: int = 3) -> Iterator[str]:
+    """Yield `per_group` different containers of each group: each time its leader, unless that has had its turn."""
     for role, gid in GROUPS:
         prefix = f"{role}{gid or ''}-"
         left = {name for name in DAEMONS if name.startswith(prefix)}
         assert len(left) == 3
-        while left:
+        for _ in range(per_group):
             now = leader(role, gid)["container"]
             chosen = now if now in left else min(left)
             left.remove(chosen)

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.docker, pytest.mark.timeout(600), pytest.mark.usefixtu
 
 KV = ("kv", "raftkv-kv")
 TURNS = 3
-MORE_ANSWERS = 50
+ANSWERS_PER_GROUP = 150
 COORDINATORS = [name for name in stack.DAEMONS if name.startswith("coordinator")]
 UP = ("up", "-d", "--no-deps")
 
@@ -107,15 +107,18 @@ def wait_locked(*, gids: set[int]) -> None:
         time.sleep(stack.POLL_S)
 
 
-def test_any_container_crashes_and_comes_back_from_its_volume(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "per_group", [pytest.param(1, id="leaders"), pytest.param(3, id="all", marks=pytest.mark.release)]
+)
+def test_any_container_crashes_and_comes_back_from_its_volume(tmp_path: Path, per_group: int) -> None:
     """Money is handed on, a ring changes its order and lists grow all the while, in transactions."""
     with Load(tmp_path, "crashed", transactors=3) as load:
-        for name in stack.in_turn():
+        for name in stack.in_turn(per_group):
             with load.fault("kill", name):
                 stack.out("docker", "kill", name)
                 stack.out("docker", "start", name)
                 stack.wait_healthy()
-                load.wait_for(MORE_ANSWERS)
+                load.wait_for(ANSWERS_PER_GROUP // per_group)
     outcomes = load.history.header["transactions"]
     wait_locked(gids=set())
     print(load.report())
