@@ -195,21 +195,6 @@ tests:
               summary: "the TLS certificate of a:9000, or its CA, has 29d 23h 50m 0s left"
               action: "Run raftkv-ctl status to see which file expires. Renew the certificate, and restart the daemons one at a time"
 
-  - interval: 4m
-    name: no backup for a day
-    input_series:
-      - series: raftkv_backup_age_seconds{role="controller", instance="controller-0:9000"}
-        values: -1x400
-    alert_rule_test:
-      - {eval_time: 25h, alertname: RaftKVNoBackup}
-      - eval_time: 26h10m
-        alertname: RaftKVNoBackup
-        exp_alerts:
-          - exp_labels: {severity: warning}
-            exp_annotations:
-              summary: "the cluster has never been backed up"
-              action: "Schedule a nightly raftkv-ctl backup"
-
   - interval: 1m
     name: a client that keeps using a wrong secret, a single typo, and a gap in the audit log
     input_series:
@@ -309,13 +294,12 @@ tests:
               action: "Run raftkv-ctl nodes to see what blocks the repair. It may need another node, or more free space"
 
   - interval: 30s
-    name: silent and dead nodes, and repair that is paused or off
+    name: silent and dead nodes, and repair that is paused
     input_series:
       - {series: 'raftkv_nodes{instance="a", state="up"}', values: 5x9 3x10}
       - {series: 'raftkv_nodes{instance="a", state="silent"}', values: 0x9 1x10}
       - {series: 'raftkv_nodes{instance="a", state="dead"}', values: 0x9 1x10}
       - {series: 'raftkv_repair_paused{instance="a"}', values: 0x9 1x10}
-      - {series: 'raftkv_repair_enabled{instance="a"}', values: 1x19 0x800}
     alert_rule_test:
       - {eval_time: 4m, alertname: RaftKVNodeSilent}
       - eval_time: 8m
@@ -333,11 +317,3 @@ tests:
             exp_annotations:
               summary: "repair is paused because too many nodes are silent"
               action: "Check the network and the silent nodes. Decommission those that are lost"
-      - {eval_time: 6h5m, alertname: RaftKVRepairOff}
-      - eval_time: 6h15m
-        alertname: RaftKVRepairOff
-        exp_alerts:
-          - exp_labels: {severity: warning}
-            exp_annotations:
-              summary: "repair has been off for 6 hours"
-              action: "Run raftkv-ctl repair on when the maintenance is over"

@@ -140,7 +140,7 @@ def test_compose_takes_the_files_together(more: list[str]) -> None:
     [
         ["check", "config", "compose/prometheus.yml"],
         ["check", "rules", "compose/alerts.yml"],
-        ["test", "rules", "tests/docker/alerts_test.yml"],
+        ["test", "rules", "tests/docker/alerts_test.yml", "tests/docker/slow_alerts_test.yml"],
     ],
 )
 def test_prometheus_takes_its_files_and_the_alerts_fire(words: list[str]) -> None:
