@@ -8,13 +8,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 from raftkv.client.kv import RaftKV
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
-from raftkv.protocol.errors import RaftKVError, WrongGroup
+from raftkv.protocol.errors import NotLeader, RaftKVError, WrongGroup
 from raftkv.protocol.limits import SCAN_PAIRS_MAX
 from raftkv.protocol.messages import FOLLOWER_OK, Hello, ReadOp, Verb
 from raftkv.protocol.transport.channel import Channel
@@ -23,6 +23,7 @@ from raftkv.sim.txn_invariants import decisions_differ, locks_left
 from raftkv.storage.rocks import RocksEngine
 from tests.chaos.cluster import COORDINATORS, ChaosCluster, Daemon
 from tests.system.engines import engine_dir, misplaced, unequal
+from tests.waiting import attempts
 
 Content = dict[tuple[int, bytes], tuple[bytes, int]]
 """(shard, key) -> (value, version)"""
@@ -204,7 +205,7 @@ async def content_of(daemon: Daemon, shards: int) -> tuple[list[int], Content]:
             while more:
                 body = [-1, FOLLOWER_OK, ReadOp.SCAN, shard, b"", after, SCAN_PAIRS_MAX, 1 << 20]
                 try:
-                    pairs, more = await channel.request(Verb.READ, body, timeout_s=30)
+                    pairs, more = await follower_read(channel, body)
                 except WrongGroup:
                     break
                 if after is None:
@@ -215,6 +216,13 @@ async def content_of(daemon: Daemon, shards: int) -> tuple[list[int], Content]:
     finally:
         channel.close()
     return served, content
+
+
+async def follower_read(channel: Channel, body: list[Any]) -> Any:
+    """A follower answers NotLeader if its leader doesn't confirm the read within an election timeout."""
+    for _ in attempts("a follower read"):
+        with suppress(NotLeader):
+            return await channel.request(Verb.READ, body, timeout_s=30)
 
 
 def bad_logs(cluster: ChaosCluster) -> list[str]:

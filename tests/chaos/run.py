@@ -12,6 +12,7 @@ import re
 import shutil
 import tempfile
 import time
+import traceback
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -481,4 +482,5 @@ def _complaint(about: dict[str, Any]) -> str:
 def _texts(error: BaseException) -> list[str]:
     if isinstance(error, BaseExceptionGroup):
         return [text for inner in error.exceptions for text in _texts(inner)]
-    return [f"{type(error).__name__}: {error}"]
+    calls = " > ".join(frame.name for frame in traceback.extract_tb(error.__traceback__))
+    return [f"{type(error).__name__}: {error} (in {calls})"]

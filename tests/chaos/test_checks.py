@@ -2,6 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest.mock import AsyncMock
+
+import pytest
+
+from raftkv.protocol.errors import NotLeader
+from tests.chaos.checks import follower_read
 from tests.chaos.nemesis import Event
 from tests.chaos.run import stalls
 from tests.chaos.workload import Wait
@@ -24,3 +31,11 @@ def test_the_table_of_stalls() -> None:
         "kill": ["2", "2.0", "5.0", "3.0"],
         "(none)": ["4.0", "4.0"],
     }
+
+
+def test_a_follower_read_that_keeps_timing_out_fails_the_check():
+    channel = AsyncMock(**{"request.side_effect": [NotLeader(None), "page", *[NotLeader(None)] * 3, "too late"]})
+    with pytest.warns(UserWarning, match="a follower read timed out"):
+        assert asyncio.run(follower_read(channel, [])) == "page"
+        with pytest.raises(AssertionError, match="timed out 3 times"):
+            asyncio.run(follower_read(channel, []))
