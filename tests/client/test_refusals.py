@@ -1,5 +1,7 @@
 """Refused logins and permissions under faults: they are reported quickly, never as a death or a false certainty."""
 
+import random
+
 import pytest
 
 from raftkv.cli.top.poll import Watch
@@ -7,7 +9,7 @@ from raftkv.client import losses, members, upgrade
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.sync import SyncRaftKV
-from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, OutcomeUnknown, Unavailable
+from raftkv.protocol.errors import BadRequest, Busy, Denied, NotAuthenticated, OutcomeUnknown, Unavailable
 from raftkv.protocol.messages import Verb
 from tests.client.fakes import apply_and_reset, first, on_verb, refusing, with_cluster
 from tests.virtual import now
@@ -67,6 +69,35 @@ def test_one_replica_with_an_old_user_table_does_not_fail_a_request():
         for n in range(10):
             async with RaftKV(cluster.addresses, password="new") as kv:
                 assert await kv.put(f"k{n}", "v")
+
+    with_cluster(run)
+
+
+def refuse_connections(server):
+    server._server._connections_max = 0
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_followers_at_their_connection_limit_are_skipped(seed):
+    async def run(cluster):
+        for server in cluster.servers:
+            if server not in cluster.leaders.values():
+                refuse_connections(server)
+        async with RaftKV(cluster.addresses, rng=random.Random(seed)) as kv:
+            started = now()
+            await kv.put("k", "v")
+            assert now() - started < 0.5
+
+    with_cluster(run)
+
+
+def test_busy_is_raised_if_all_replicas_are_at_their_connection_limit():
+    async def run(cluster):
+        for server in (*cluster.groups[1], *cluster.groups[2]):
+            refuse_connections(server)
+        async with RaftKV(cluster.addresses) as kv:
+            with pytest.raises(Busy, match="connection limit"):
+                await kv.put("k", "v")
 
     with_cluster(run)
 

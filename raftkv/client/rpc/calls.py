@@ -18,6 +18,7 @@ from raftkv.client.rpc.pool import Pool
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call, Step
 from raftkv.protocol.errors import (
+    Busy,
     ConnectFailed,
     ConnectionLost,
     HandshakeRefused,
@@ -142,7 +143,11 @@ class Caller:
                     channel = None
                 if channel is None:
                     dial_s = DIAL_TIMEOUT_S if len(replicas.addresses) > 1 else CONNECT_TIMEOUT_S
-                    channel = await self.pool.get(address, timeout_s=min(dial_s, call.deadline - now))
+                    try:
+                        channel = await self.pool.get(address, timeout_s=min(dial_s, call.deadline - now))
+                    except Busy:  # unlike the refusal of a request, this may come from a follower
+                        replicas.failed(address, loop.time(), silent=False)
+                        raise
                     now = loop.time()
                     if call.task_deadline is not None and now >= call.task_deadline.deadline_s:
                         continue  # cancelled while dialling: the caller's permission may have been revoked

@@ -62,7 +62,7 @@ class Pool:
     async def get(self, address: str, *, timeout_s: float) -> Channel:
         """Return the connection to `address`. Dial first if there is none.
 
-        Raise ConnectFailed, or the server's HandshakeRefused.
+        Raise ConnectFailed, or the server's HandshakeRefused or Busy.
         """
         channel = self.ready(address)
         if channel is not None:
