@@ -102,7 +102,7 @@ def _replica_options(function: F) -> F:
         option("--peers", type=PeersType(), required=True, help="All replicas of the group, including this one."),
         option("--data-dir", metavar="DIR", required=True, help="This replica's data directory."),
         option("--advertise", metavar="HOST:PORT", help="Address to advertise, if different from the one in --peers."),
-        option("--zone", metavar="NAME", help="This machine's rack or availability zone, for `raftkv-ctl status`."),
+        option("--zone", metavar="NAME", help="This machine's rack or zone, for node placement and status warnings."),
         option("--metrics-listen", metavar="HOST:PORT", help="HTTP address for /metrics, /livez and /readyz."),
         option("--snapshot-entries", type=int, default=SNAPSHOT_ENTRIES_DEFAULT, help="Log entries between snapshots."),
         option("--snapshot-bytes", type=int, default=SNAPSHOT_BYTES_DEFAULT, help="Log bytes between snapshots."),
