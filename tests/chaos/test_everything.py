@@ -5,7 +5,7 @@ import json
 import random
 from collections import defaultdict
 from datetime import datetime
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, PropertyMock
 
 import pytest
 
@@ -19,7 +19,16 @@ from raftkv.sim.queues.users import Records
 from raftkv.sim.workloads.counter_workload import CounterHistory, Observation
 from tests.chaos.everything.backups import Snapshot
 from tests.chaos.everything.commands import READ_CODES, command_problem, verify_problems
-from tests.chaos.everything.disks import EXITED, GONE, RECOVERED, REPORTED, Disks, Incident, false_reports
+from tests.chaos.everything.disks import (
+    EXITED,
+    GONE,
+    RECOVERED,
+    REPORTED,
+    RESTORED_LINE,
+    Disks,
+    Incident,
+    false_reports,
+)
 from tests.chaos.everything.features import REQUIRED, missing
 from tests.chaos.everything.gateway import Connection
 from tests.chaos.everything.locks import RESOURCES, LockHistory
@@ -202,7 +211,14 @@ def test_damage_has_no_outcome_if_it_is_ignored(stage, monkeypatch, running, sta
     monkeypatch.setattr("tests.chaos.everything.disks.LOOK_S", 0)
     victim = Mock(running=running, status_now=AsyncMock(return_value=status), log_of_this_start=lambda: log)
     path = file and Mock(exists=lambda: file == "present")
-    assert asyncio.run(Disks(stage, None)._outcome(victim, path)) == outcome
+    assert asyncio.run(Disks(stage, None)._outcome(victim, path, lambda: False)) == outcome
+
+
+def test_a_banned_replica_must_exit_even_if_its_log_was_restored(stage, monkeypatch):
+    monkeypatch.setattr("tests.chaos.everything.disks.LOOK_S", 0)
+    victim = Mock(status_now=AsyncMock(return_value={}), log_of_this_start=lambda: RESTORED_LINE)
+    type(victim).running = PropertyMock(side_effect=[True, True, False])
+    assert asyncio.run(Disks(stage, None)._outcome(victim, None, lambda: True)) == EXITED
 
 
 @pytest.mark.parametrize(

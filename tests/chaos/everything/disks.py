@@ -30,6 +30,8 @@ REPORTED = "damage reported while running"
 EXITED = "exits with 78"
 RECOVERED = "doubtful logs restored"
 GONE = "damaged files compacted away"
+RESTORED_LINE = "the group has confirmed the end of the log"
+BAN_LINE = re.compile(r" ERROR .*: replica \d+ must be replaced: its log ends at")
 DAMAGE_LINE = re.compile(rb"^.*(?:the replica must be replaced|may have been acknowledged).*$", re.MULTILINE)
 
 
@@ -77,7 +79,10 @@ class Disks:
     async def _damage(self, harm, expected, *, kills=True):
         """`harm` damages a file of a data directory and returns its path, or None if there is no suitable file."""
         stage, scene = self._stage, self._scene
-        victim = await scene.rng.choice([scene.leader, scene.follower])(replaceable_group(scene))
+        choose, gid = scene.rng.choice([scene.leader, scene.follower]), replaceable_group(scene)
+        victim = await choose(gid)
+        group = scene.cluster.groups[gid]
+        bans_before = _bans(group)
         incident = Incident(scene.cluster.place_of(victim), victim.log_path, victim.log_path.stat().st_size)
         self.incidents.append(incident)
         victim.kill() if kills else victim.pause()
@@ -89,7 +94,7 @@ class Disks:
             return ""
         victim.wanted = False
         text = f"{path.relative_to(victim.data_dir)} of {victim.name}"
-        outcome = await self._outcome(victim, None if kills else path)
+        outcome = await self._outcome(victim, None if kills else path, lambda: _bans(group) > bans_before)
         assert outcome in expected, f"{text}: expected {expected}, got {outcome}: {victim.log_of_this_start()[-2000:]}"
         stage.probes.hit(outcome)
         if outcome == REPORTED:
@@ -108,8 +113,11 @@ class Disks:
         incident.end_s = stage.now
         return "" if outcome == GONE else f"{text}: {outcome}"
 
-    async def _outcome(self, victim, live_path):
-        """Return the reaction to damage, or None after a timeout. A running replica may delete `live_path` unread."""
+    async def _outcome(self, victim, live_path, is_banned):
+        """Return the reaction to damage, or None after a timeout. A running replica may delete `live_path` unread.
+
+        A leader that bans a replica still sends it entries, which may restore its log before the refusal arrives.
+        """
         deadline_s = self._stage.now + OUTCOME_TIMEOUT_S
         while self._stage.now < deadline_s:
             is_gone = live_path is not None and not live_path.exists()
@@ -121,7 +129,7 @@ class Disks:
                     return REPORTED
             elif status is not None and is_gone:
                 return GONE
-            elif live_path is None and "the group has confirmed the end of the log" in victim.log_of_this_start():
+            elif live_path is None and RESTORED_LINE in victim.log_of_this_start() and not is_banned():
                 return RECOVERED
             await asyncio.sleep(LOOK_S)
         return None
@@ -142,6 +150,11 @@ def false_reports(log, incidents):
         for line in DAMAGE_LINE.finditer(log)
         if not any(each.log_start <= line.start() < each.log_end for each in incidents)
     ]
+
+
+def _bans(group):
+    """Count how often the group's leaders have banned a replica for losing acknowledged entries."""
+    return sum(len(BAN_LINE.findall(daemon.log())) for daemon in group)
 
 
 def _harm_when_stopped(victim, harm, rng):

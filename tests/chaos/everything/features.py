@@ -75,11 +75,13 @@ class Features:
         stage = self.stage
         async with asyncio.TaskGroup() as group:
             tasks = [(each, group.create_task(client)) for each in self._workloads for client in each.clients()]
-            await faults
-            deadline_s = stage.now + OVERTIME_S
-            while missing(stage.probes.hits, UNDER_LOAD) and stage.now < deadline_s:
-                await asyncio.sleep(RETRY_S)
-            stage.stopping = True
+            try:
+                await faults
+                deadline_s = stage.now + OVERTIME_S
+                while missing(stage.probes.hits, UNDER_LOAD) and stage.now < deadline_s:
+                    await asyncio.sleep(RETRY_S)
+            finally:
+                stage.stopping = True  # a client that misses its cancellation must not keep a failed run alive
             for workload, task in tasks:
                 async with _step(f"the last operation of {type(workload).__name__}"):
                     await task
