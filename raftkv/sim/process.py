@@ -234,8 +234,17 @@ class SimEngine(MemoryEngine):
 
 
 def rows_under(rows: Overlay | StorageEngine, prefix: bytes) -> dict[bytes, bytes]:
-    """Return the rows whose keys begin with `prefix`, by the rest of the key."""
-    return {key[len(prefix) :]: row for key, row in rows.scan(prefix, prefix_end(prefix))}
+    """Return the rows whose keys begin with `prefix`, by the rest of the key.
+
+    This is for checkers, so it also reads a bad block. Only a daemon's own reads may find the damage.
+    """
+    engine = rows._engine if isinstance(rows, Overlay) else rows
+    assert isinstance(engine, MemoryEngine)
+    bad_block, engine.bad_block = engine.bad_block, None
+    try:
+        return {key[len(prefix) :]: row for key, row in rows.scan(prefix, prefix_end(prefix))}
+    finally:
+        engine.bad_block = bad_block
 
 
 class ObservedKvMachine(KvMachine):

@@ -4,9 +4,23 @@ from dataclasses import replace
 
 import pytest
 
+from raftkv.sim.process import rows_under
 from raftkv.sim.run import run_seed
 from raftkv.sim.watch import writers
+from raftkv.storage.disk import OsDisk
+from raftkv.storage.engine import Overlay
+from raftkv.storage.errors import EngineFailed
+from raftkv.storage.memory import MemoryEngine
 from tests.sim.queue_ablations import BACKED_UP, REQUEUED, WATCHED, WATCHES, many_requeues
+
+
+def test_checkers_read_a_bad_block_and_leave_it_damaged(tmp_path):
+    engine = MemoryEngine(OsDisk(), str(tmp_path))
+    engine.write({b"sa": b"1", b"sb": b"2"})
+    engine.bad_block = (b"sa", b"sb")
+    assert rows_under(engine, b"s") == rows_under(Overlay(engine), b"s") == {b"a": b"1", b"b": b"2"}
+    with pytest.raises(EngineFailed):
+        engine.get(b"sa")
 
 
 @pytest.mark.release

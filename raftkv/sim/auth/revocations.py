@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftkv.machines.rows import DATA_END, DATA_PREFIX
+from raftkv.machines.rows import DATA_PREFIX
 from raftkv.protocol.errors import RaftKVError
+from raftkv.sim.process import rows_under
 
 if TYPE_CHECKING:
     from raftkv.sim.cluster import Cluster
@@ -139,8 +140,8 @@ class Revocations:
         marker = PROBER.encode()
         for process in self._cluster.daemons:
             if process.started and process.daemon is not None:
-                rows = process.daemon.store.engine.scan(DATA_PREFIX, DATA_END)
-                keys.update(row[row.index(marker) :] for row, _ in rows if marker in row)
+                rows = rows_under(process.daemon.store.engine, DATA_PREFIX)
+                keys.update(row[row.index(marker) :] for row in rows if marker in row)
         return keys
 
     def _violated(self, request: Request, result: str) -> None:
