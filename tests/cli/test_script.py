@@ -349,7 +349,7 @@ def test_ctrl_c_says_what_may_still_apply(capsys: pytest.CaptureFixture[str]) ->
         read_end, write_end = os.pipe()
         os.write(write_end, b"put a 1\nput stuck 1\n")
         running = asyncio.get_running_loop().create_task(make_script(shell).run(read_end))
-        while shell.fakes.kv_client.in_flight == 0 or b"a" not in shell.fakes.kv_client.data:
+        while not shell.out.getvalue() or not shell.fakes.kv_client.in_flight:
             await asyncio.sleep(0.001)
         shell.session.interrupt(running)
         with pytest.raises(asyncio.CancelledError):

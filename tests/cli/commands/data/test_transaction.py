@@ -340,7 +340,7 @@ def test_ctrl_c_in_a_script_aborts_the_transaction_unless_its_commit_was_sent(
         read_end, write_end = os.pipe()
         os.write(write_end, lines)
         running = asyncio.get_running_loop().create_task(make_script(shell).run(read_end))
-        while not shell.fakes.kv_client.in_flight or shell.session.transaction is None:
+        while len(shell.out.getvalue().splitlines()) < 2 or not shell.fakes.kv_client.in_flight:
             await asyncio.sleep(0.001)
         shell.session.interrupt(running)
         with pytest.raises(asyncio.CancelledError):
