@@ -216,7 +216,8 @@ def test_daemons_say_once_why_they_find_nobody(secured: Secured, plain: str, tmp
     daemon.kill()
     assert daemon.log().count("requires TLS") == 1
     log = secured.cluster.controllers[0].log()
-    assert log.count("from 127.0.0.1:") == len({line.partition("refused")[2] for line in log.splitlines()} - {""})
+    reasons = [line.partition("refused")[2] for line in log.splitlines() if "connection from 127.0.0.1:" in line]
+    assert len(reasons) == len(set(reasons))
     assert "it does not use TLS; it needs --tls-cert, --tls-key and --tls-ca" in log
 
     arguments = [*base, "--controllers", plain, *secured.client.options]
