@@ -83,6 +83,12 @@ def test_script_workers_are_left_to_the_daemon() -> None:
     assert (settings("KillMode"), settings("OOMPolicy")) == (["mixed"], ["continue"])
 
 
+@pytest.mark.parametrize("unit", [UNIT, NODE_UNIT], ids=["daemon", "node"])
+def test_home_directories_appear_empty_instead_of_unreadable(unit: Path) -> None:
+    """A missing settings file is fine, but an unreadable one is an error, so nothing starts with ProtectHome=yes."""
+    assert settings("ProtectHome", unit) == ["tmpfs"]
+
+
 def test_node_unit_differs_only_in_its_command_files_and_timeouts() -> None:
     daemon, node = (
         {line for line in unit.read_text(encoding="utf-8").splitlines() if not line.startswith("#")}
