@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.compare.clients import table
+from bench.compare.clients import ROWS, table
 
 
 def test_times_have_upper_bars_and_rates_lower_ones():
@@ -31,4 +31,4 @@ def test_the_workload_prints_a_ratio_for_each_row():
     )
     assert ran.returncode == 0, ran.stderr
     ratios = [float(line.split(" | ")[3].split()[0]) for line in ran.stdout.splitlines()[2:]]
-    assert len(ratios) == 17 and min(ratios) > 0
+    assert len(ratios) == len(ROWS) and min(ratios) > 0
