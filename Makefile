@@ -26,6 +26,8 @@ PLATFORM_CHECKS := $(foreach platform,linux darwin,$(addprefix check-$(platform)
 NEWEST := $(lastword $(PYTHON_VERSIONS))
 PYTEST := $(BIN)/python -m pytest --dist loadgroup --no-loadscope-reorder --durations 10
 COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled"
+# Runs alone; its docstring says why.
+STORM := tests/system/test_storm.py
 
 .PHONY: run stop test test-long test-in-process test-daemons test-all test-docker test-release soak
 .PHONY: check check-platforms $(PLATFORM_CHECKS) test-install wheel help
@@ -58,7 +60,8 @@ test-docker: $(VENV)/.installed-dev
 # With SEEDS=all the long tests have more seeds, too.
 test-release: $(VENV)/.installed-dev check-platforms test-install $(if $(filter all,$(SEEDS)),test-long)
 	$(PYTEST) -n $(WORKERS) -m 'release and not cluster'
-	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'release and cluster and not docker'
+	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'release and cluster and not docker' --ignore $(STORM)
+	$(COMPILED) $(PYTEST) -m release $(STORM)
 	$(PYTEST) -m 'release and docker' tests/docker
 
 soak: $(VENV)/.installed-dev

@@ -1,6 +1,9 @@
 """A storm of connections that never log in causes no election, takes bounded memory, and locks out no user.
 
 `pytest -s` prints the figures. tests/protocol/transport/test_strangers.py tests the mechanisms deterministically.
+
+Don't run it beside other clusters. A storm's longest event-loop iteration takes about 50 ms of CPU, which exceeds the
+election timeout if the leader gets only a tenth of a core.
 """
 
 from __future__ import annotations
