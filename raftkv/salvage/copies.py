@@ -249,9 +249,10 @@ class Copy:
                 Path(target).symlink_to(Path(source).absolute())
             elif not name.startswith(_NOT_COPIED) and not disk.is_directory(source):
                 self._disk.write_durably(target, _read(disk, source) or b"")
-        manifests = [name for name in self._disk.list(self.engine_directory) if name.startswith("MANIFEST-")]
-        if len(manifests) == 1:  # the engine's CURRENT can only have named that one
-            self._disk.write_durably(join(self.engine_directory, "CURRENT"), os.fsencode(f"{manifests[0]}\n"))
+        names = [name for name in self._disk.list(self.engine_directory) if name.startswith("MANIFEST-")]
+        if names:
+            manifest = tables.choose_manifest(Path(self.engine_directory), names)
+            self._disk.write_durably(join(self.engine_directory, "CURRENT"), os.fsencode(f"{manifest}\n"))
 
     # ---- opening
 

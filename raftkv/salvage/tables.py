@@ -11,7 +11,7 @@ import asyncio
 import heapq
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import chain, groupby
 from pathlib import Path
 
@@ -19,9 +19,9 @@ from raftkv.machines.rows import DATA_PREFIX
 from raftkv.salvage.holes import EVERYTHING, Holes, only
 from raftkv.storage.disk import FILL_BYTES
 from raftkv.storage.engine import Range, StorageEngine, write_through_stalls
-from raftkv.storage.errors import EngineFailed, EngineUnreadable
+from raftkv.storage.errors import Corruption, EngineFailed, EngineUnreadable
 from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.rocks_manifest import LiveTable, encode_manifest
+from raftkv.storage.rocks_manifest import LiveTable, current_manifest, encode_manifest, read_manifest
 from raftkv.storage.rocks_table import Row, TableReader
 from raftkv.storage.store import read_applied
 
@@ -34,6 +34,22 @@ async def read_through(engine: StorageEngine, start: bytes, end: bytes) -> None:
     for count, _ in enumerate(engine.scan(start, end)):
         if count % ROWS_AT_ONCE == 0:
             await asyncio.sleep(0)
+
+
+def choose_manifest(directory: Path, names: Sequence[str]) -> str:
+    """Return the MANIFEST that CURRENT names, or else the newest one that lists tables.
+
+    A crash while RocksDB replaces its MANIFEST leaves two. The newer one lists all tables in one record, or none yet.
+    """
+    with suppress(Corruption):
+        if (name := current_manifest(str(directory)).name) in names:
+            return name
+    newest_first = sorted(names, key=lambda name: (len(name), name), reverse=True)
+    for name in newest_first:
+        with suppress(Corruption):
+            if read_manifest(directory / name).live:
+                return name
+    return newest_first[0]
 
 
 def oldest_first(tables: Sequence[LiveTable]) -> list[LiveTable]:

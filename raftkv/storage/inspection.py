@@ -54,7 +54,10 @@ class Inspector(Protocol):
         ...
 
     async def listed_tables(self, directory: str) -> set[str] | Damage:
-        """Verify the engine's metadata files, and return the tables that they list."""
+        """Verify the engine's metadata files, and return the tables that they list or have listed.
+
+        A running engine logs the deletion of a table before `StorageEngine.tables` omits it.
+        """
         ...
 
     async def digest(self, directory: str, prefix_bytes: Mapping[bytes, int], on_read: OnRead) -> list[Section]:

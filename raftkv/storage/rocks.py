@@ -91,6 +91,11 @@ NICENESS: Final = 5
 """On a busy machine, flushes and compactions get the processor after clients' requests. With 10, or with RocksDB's own
 setting, compactions can't keep up with a bulk load."""
 LOG_FILE_BYTES_MAX: Final = 1 << 20
+MANIFEST_BYTES_MAX: Final = 1 << 20
+"""RocksDB replaces a larger MANIFEST by one that lists only the live tables. A checkpoint replays the MANIFEST while it
+holds the GIL, which takes 20 ms for this size, or 6,000 flushes."""
+TABLE_ENTRY_BYTES: Final = 128
+"""What a table takes in the MANIFEST, besides its first and last key."""
 READ_ONLY_FILES_MAX: Final = 32
 """How many files a read-only engine, or a salvage's working copy, keeps open. A restore has one for each group."""
 READ_AHEAD_BYTES: Final = 256 << 10
@@ -170,7 +175,11 @@ class RocksEngine:
             if read_only or not compacts:
                 options.set_max_open_files(READ_ONLY_FILES_MAX)
                 options.set_table_cache_num_shard_bits(0)  # each of the default 64 shards would keep a file open
-            self._db = _open(directory, options, AccessType.read_only(False) if read_only else AccessType.read_write())
+            self._db = (
+                _open(directory, options, AccessType.read_only(False))
+                if read_only
+                else _open_for_writing(directory, options)
+            )
             self._db.set_write_options(write_options)
         except Exception as error:  # rocksdict raises bare Exception
             raise EngineUnreadable(directory, _one_line(error)) from error
@@ -566,6 +575,22 @@ def _open(directory: str, options: rocksdict.Options, access: AccessType) -> Rdi
     keeps neither the filter nor the size of the cache.
     """
     return Rdict(directory, options, {"default": options}, access)
+
+
+def _open_for_writing(directory: str, options: rocksdict.Options) -> Rdict:
+    """Open a database with a MANIFEST limit of at least twice what its live tables take.
+
+    If they alone exceed the limit, every flush and compaction rewrites the MANIFEST. RocksDB can't change the limit of
+    an open database, so that still happens to one that outgrows it, until it is opened again.
+    """
+    options.set_max_manifest_file_size(MANIFEST_BYTES_MAX)
+    db = _open(directory, options, AccessType.read_write())
+    live_bytes = sum(TABLE_ENTRY_BYTES + len(file["start_key"]) + len(file["end_key"]) for file in db.live_files())
+    if 2 * live_bytes <= MANIFEST_BYTES_MAX:
+        return db
+    db.close()
+    options.set_max_manifest_file_size(MANIFEST_BYTES_MAX + 2 * live_bytes)
+    return _open(directory, options, AccessType.read_write())
 
 
 def _options(cache_bytes: int, write_buffer_bytes: int, level0_files_max: int) -> rocksdict.Options:

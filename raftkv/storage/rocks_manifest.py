@@ -9,12 +9,13 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from typing import NamedTuple
+from typing import BinaryIO, NamedTuple
 
 from raftkv.storage.engine import TABLE_SUFFIX
-from raftkv.storage.errors import Corruption
+from raftkv.storage.errors import UNREADABLE, Corruption
 
 _BLOCK_BYTES = 32 << 10
 _HEADER = struct.Struct("<IHB")
@@ -46,6 +47,13 @@ class LiveTable(NamedTuple):
     """The encoded edit that adds the table."""
 
 
+class Listing(NamedTuple):
+    """The `live` tables of a MANIFEST, ordered by name, and the names of all that it has `ever` listed."""
+
+    live: list[LiveTable]
+    ever: set[str]
+
+
 class Fields:
     """Decodes RocksDB's variable-length fields in order. Raises IndexError beyond the end of `data`."""
 
@@ -74,32 +82,60 @@ class Fields:
 
 
 def read_tables(directory: str) -> list[LiveTable]:
-    """Return the tables of the engine in `directory`, ordered by name. Raise Corruption and OSError.
+    return read_listing(directory).live
+
+
+def read_listing(directory: str) -> Listing:
+    """Return the tables of the engine in `directory`. Raise Corruption and OSError.
 
     An incomplete last record is ignored, as RocksDB ignores it. So a truncated MANIFEST may describe an earlier state.
+    A running engine may replace its MANIFEST at any time: it switches CURRENT, and then deletes the old file.
     """
+    path = current_manifest(directory)
+    while True:
+        try:
+            return read_manifest(path)
+        except Corruption:
+            failed, path = path, current_manifest(directory)
+            if path == failed:
+                raise
+
+
+def current_manifest(directory: str) -> Path:
+    """Return the MANIFEST that CURRENT names. Raise Corruption and OSError."""
     current = Path(directory, "CURRENT")
+    with _opened(current) as file:
+        name = re.fullmatch(rb"(MANIFEST-\d+)\n", file.read())
+    if name is None:
+        raise Corruption(str(current), 0, "it does not name a MANIFEST")
+    return Path(directory, name[1].decode())
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[BinaryIO]:
     try:
-        name = re.fullmatch(rb"(MANIFEST-\d+)\n", current.read_bytes())
-        if name is None:
-            raise Corruption(str(current), 0, "it does not name a MANIFEST")
-        return read_manifest(Path(directory, name[1].decode()))
-    except FileNotFoundError as error:
-        raise Corruption(str(error.filename), 0, "the file is missing") from None
+        with path.open("rb") as file:
+            yield file
+    except OSError as error:
+        if error.errno not in UNREADABLE:
+            raise
+        reason = "the file is missing" if isinstance(error, FileNotFoundError) else str(error.strerror)
+        raise Corruption(str(path), 0, reason) from None
 
 
-def read_manifest(path: Path) -> list[LiveTable]:
-    """Like `read_tables`, for a given MANIFEST."""
+def read_manifest(path: Path) -> Listing:
+    """Like `read_listing`, for a given MANIFEST."""
     tables: dict[int, LiveTable] = {}
+    ever: set[str] = set()
     offset = None
     for offset, record in _records(path):
         try:
-            _apply_edit(Fields(record), tables)
+            _apply_edit(Fields(record), tables, ever)
         except (LookupError, ValueError):
             raise Corruption(str(path), offset, "a record can't be decoded") from None
     if offset is None:
         raise Corruption(str(path), 0, "it has no complete record")
-    return [tables[number] for number in sorted(tables)]
+    return Listing([tables[number] for number in sorted(tables)], ever)
 
 
 def encode_manifest(tables: Sequence[LiveTable]) -> bytes:
@@ -121,7 +157,7 @@ def _varint(number: int) -> bytes:
     return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + _varint(number >> 7)
 
 
-def _apply_edit(fields: Fields, tables: dict[int, LiveTable]) -> None:
+def _apply_edit(fields: Fields, tables: dict[int, LiveTable], ever: set[str]) -> None:
     """An edit that moves a table to another level deletes it first."""
     while fields.position < len(fields.data):
         start, tag = fields.position, fields.number()
@@ -133,6 +169,7 @@ def _apply_edit(fields: Fields, tables: dict[int, LiveTable]) -> None:
                 fields.string()
             edit = fields.data[start : fields.position]
             tables[number] = LiveTable(f"{number:06}{TABLE_SUFFIX}", size_bytes, level, first, last, *sequences, edit)
+            ever.add(tables[number].name)
         elif tag == _DELETED_FILE:
             fields.number()
             del tables[fields.number()]
@@ -158,7 +195,7 @@ def _records(path: Path) -> Iterator[tuple[int, bytes]]:
 
 def _fragments(path: Path) -> Iterator[tuple[int, int, bytes]]:
     """Yield (offset, type, data). No fragment crosses the end of a block."""
-    with path.open("rb") as file:
+    with _opened(path) as file:
         blocks = iter(lambda: file.read(_BLOCK_BYTES), b"")
         for number, block in enumerate(blocks):
             position = 0

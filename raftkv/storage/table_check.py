@@ -24,7 +24,7 @@ from raftkv.storage.errors import UNREADABLE, Corruption
 from raftkv.storage.inspection import STATE_ROWS, Damage, OnRead, Section, sections_of
 from raftkv.storage.rocks import BLOOM_BITS_PER_KEY, RocksEngine
 from raftkv.storage.rocks_inspector import FAILURE, PROGRESS, RESULT
-from raftkv.storage.rocks_manifest import read_tables
+from raftkv.storage.rocks_manifest import read_listing
 from raftkv.storage.rocks_samples import sample_rows
 
 
@@ -83,17 +83,16 @@ def _repair_alone(table: Path, scratch: str) -> str | None:
 
 def listed_tables(directory: str) -> tuple[list[str], Damage | None]:
     for path in (Path(directory, "CURRENT"), *Path(directory).glob("MANIFEST-*")):
-        if reason := _read_from_device(path):
-            return [], Damage(path.name, reason)
+        _read_from_device(path)  # only `read_listing` can tell whether an unreadable file is still in use
     try:
-        tables = read_tables(directory)
+        listing = read_listing(directory)
     except Corruption as error:
         return [], Damage(Path(error.path).name, error.reason)
-    for table in tables:
+    for table in listing.live:
         with suppress(FileNotFoundError):  # a compaction may have deleted it; `check_tables` reports missing files
             if (size_bytes := Path(directory, table.name).stat().st_size) != table.size_bytes:
                 return [], Damage(table.name, f"it has {size_bytes} bytes instead of {table.size_bytes}")
-    return [table.name for table in tables], None
+    return sorted(listing.ever), None
 
 
 def digest(on_read: OnRead, directory: str, prefix_bytes: Mapping[bytes, int]) -> list[Section]:

@@ -185,6 +185,19 @@ def test_tables_without_their_manifest_need_allow_older(case: Case, damage: Any)
     assert found == case.model and "may be an older one" in report["shards"][0]["reason"]
 
 
+@pytest.mark.parametrize("new_bytes", [0, 200, -1, None])
+def test_crash_while_the_manifest_is_replaced_costs_nothing_without_current(case: Case, new_bytes: int | None) -> None:
+    engine = case.data / "replica/engine/1"
+    [old] = engine.glob("MANIFEST-*")
+    data = old.read_bytes()
+    RocksEngine(str(engine), compacts=False).close()
+    [new] = engine.glob("MANIFEST-*")
+    new.write_bytes(new.read_bytes()[:new_bytes])
+    old.write_bytes(data)
+    (engine / "CURRENT").unlink()
+    assert case.salvage()[1] == case.model
+
+
 def test_group_of_a_directory_without_identity_is_inferred(case: Case) -> None:
     (case.data / "replica/identity").unlink()
     for others in ([], ["controller"]):

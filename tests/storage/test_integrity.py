@@ -16,7 +16,7 @@ import pytest
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.last_words import ForGood
 from raftkv.raft.actions import HardState
-from raftkv.storage import rocks_inspector, table_check
+from raftkv.storage import rocks, rocks_inspector, table_check
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.errors import CheckFailed, Damaged, EngineFailed, SnapshotDamaged, StateLost
 from raftkv.storage.inspection import Damage, sections_of
@@ -168,6 +168,44 @@ def test_a_table_that_is_compacted_away_during_a_scrub_is_no_damage(tmp_path, mo
             await store.scrub(math.inf)
             assert missing and store.integrity.damage is None
 
+    run(scenario())
+
+
+@long
+def test_a_compaction_that_is_logged_but_not_yet_installed_is_no_damage(tmp_path, monkeypatch):
+    async def scenario():
+        async with opened(tmp_path) as store:
+            before = store.engine.tables()
+            store.engine._db.compact_range(None, None)
+            assert before.keys().isdisjoint(store.engine.tables())
+            monkeypatch.setattr(store.engine, "tables", lambda: before)
+            assert await store.integrity.check_metadata() is None
+
+    run(scenario())
+
+
+@pytest.mark.release
+def test_scrubs_and_snapshots_succeed_while_every_flush_replaces_the_manifest(tmp_path, monkeypatch):
+    async def flush_forever(engine):
+        while True:
+            engine.write({b"busy": b""})
+            await engine.flush()
+
+    async def scenario():
+        async with opened(tmp_path / "a") as store, opened(tmp_path / "b") as receiver:
+            flushing = asyncio.create_task(flush_forever(store.engine))
+            for _ in range(50):
+                assert await store.integrity.check_metadata() is None
+            for _ in range(3):
+                await store.scrub(math.inf)
+                snapshot = await store.make_checkpoint()
+            flushing.cancel()
+            data = await snapshot.read(0, snapshot.total_bytes)
+            await receiver.receive_chunk(snapshot.id, len(data), 0, data)
+            await receiver.install(snapshot.id, snapshot.index, snapshot.term, snapshot.membership, HardState(2))
+            assert store.integrity.damage is None and receiver.engine.get(b"busy") == b""
+
+    monkeypatch.setattr(rocks, "MANIFEST_BYTES_MAX", 1)
     run(scenario())
 
 

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import errno
+from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 import rocksdict
 
+from raftkv.storage import rocks
 from raftkv.storage.errors import Corruption
-from raftkv.storage.rocks_manifest import read_tables
+from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks_manifest import current_manifest, read_tables
+from raftkv.storage.table_check import listed_tables
+from tests.storage.helpers import run
 
 
 def make_engine(directory: Path, key_bytes: int = 1) -> list[tuple[str, int, int, bytes, bytes]]:
@@ -67,3 +74,73 @@ def test_empty_or_missing_file_is_corruption(tmp_path: Path, pattern: str) -> No
     path.unlink()
     with pytest.raises(Corruption, match="the file is missing"):
         read_tables(str(tmp_path))
+
+
+def add_table(engine: RocksEngine, key: bytes) -> None:
+    engine.write({key: b"value"})
+    run(engine.flush())
+
+
+@pytest.mark.long
+def test_files_other_than_tables_stop_growing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rocks, "LOG_FILE_BYTES_MAX", 20_000)
+    with closing(RocksEngine(str(tmp_path))) as engine:
+        for number in range(100):
+            engine.set_loading(number % 20 == 0)  # each change writes an OPTIONS file
+            add_table(engine, b"k" * 8_000)
+    sizes = {path.name: path.stat().st_size for path in tmp_path.iterdir() if path.suffix != ".sst"}
+    assert len(sizes) <= 10 and sum(sizes.values()) < 1_200_000, sizes
+
+
+def test_manifest_limit_leaves_room_beyond_the_live_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def manifests_while_adding(letters: bytes) -> int:
+        seen = set()
+        with closing(RocksEngine(str(tmp_path), compacts=False)) as engine:
+            for letter in letters:
+                add_table(engine, bytes([letter]) * 8_000)
+                seen.add(current_manifest(str(tmp_path)))
+        return len(seen)
+
+    monkeypatch.setattr(rocks, "MANIFEST_BYTES_MAX", 10_000)
+    assert [manifests_while_adding(b"abc"), manifests_while_adding(b"def")] == [3, 1]
+
+
+@pytest.mark.parametrize("moment", range(4))
+def test_manifest_that_is_replaced_during_a_check_is_no_damage(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, moment: int
+) -> None:
+    """The engine replaces it just before the check opens a file: CURRENT and the MANIFEST, twice each."""
+    opened: list[Path] = []
+    open_file = Path.open
+
+    def open_late(path: Path, *arguments: Any, **options: Any) -> Any:
+        if len(opened) == moment:
+            add_table(engine, b"b")
+            old.unlink(missing_ok=True)  # RocksDB may do so a little later
+        opened.append(path)
+        return open_file(path, *arguments, **options)
+
+    monkeypatch.setattr(rocks, "MANIFEST_BYTES_MAX", 1)
+    with closing(RocksEngine(str(tmp_path))) as engine:
+        add_table(engine, b"a")
+        old = current_manifest(str(tmp_path))
+        monkeypatch.setattr(Path, "open", open_late)
+        assert listed_tables(str(tmp_path)) == (sorted(engine.tables()), None)
+        assert len(engine.tables()) == 2
+
+
+def test_bad_sector_is_damage_only_in_the_manifest_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    open_file = Path.open
+
+    def open_unless_bad(path: Path, *arguments: Any, **options: Any) -> Any:
+        if path == bad:
+            raise OSError(errno.EIO, "Input/output error")
+        return open_file(path, *arguments, **options)
+
+    make_engine(tmp_path)
+    bad = tmp_path / "MANIFEST-000001"
+    bad.touch()
+    monkeypatch.setattr(Path, "open", open_unless_bad)
+    assert listed_tables(str(tmp_path))[1] is None
+    bad = current_manifest(str(tmp_path))
+    assert listed_tables(str(tmp_path))[1] == (bad.name, "Input/output error")

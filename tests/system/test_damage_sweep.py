@@ -83,7 +83,8 @@ class Trial:
             self.write(10)
         known = {path for pattern in FILES.values() for path in self.victim.data_dir.glob(pattern)}
         lasting = [path for folder in ("", "wal/", "engine/*/") for path in self.victim.data_dir.glob(folder + "*")]
-        unknown = {path.name for path in set(lasting) - known if path.suffix not in (".tmp", ".sst") and path.is_file()}
+        transient = (".tmp", ".dbtmp", ".sst")
+        unknown = {path.name for path in set(lasting) - known if path.suffix not in transient and path.is_file()}
         assert not unknown, "add these kinds of files to the sweep"
 
     async def copy(self):
