@@ -1,7 +1,7 @@
 """The planner's input: the node table, joined with the nodes' reports and the observer's timers.
 
-A report may be several seconds old, and its leader deposed. Whatever is irreversible must therefore rest on facts that
-stay true, such as a committed removal.
+A report may be up to SILENT_S old, and its leader deposed. The safety of an irreversible step must therefore rest on
+facts that stay true, such as a committed removal. Health is not such a fact: it may only delay a step.
 """
 
 from __future__ import annotations
@@ -205,6 +205,7 @@ class GroupFacts:
         return 0 if self.leader is None else sum(member.is_healthy for member in self.leader.members)
 
     def is_repaired(self, policy: Policy) -> bool:
+        """Whether the group had full redundancy at its leader's last report."""
         return self.leader is not None and not self.leader.is_changing and self.healthy >= policy.replicas
 
     def is_settled(self, config_num: int) -> bool:
