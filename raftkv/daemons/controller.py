@@ -145,9 +145,9 @@ class ControllerRole:
     async def _found_cluster(self) -> None:
         """Found the cluster if there is none yet: raise the controllers' level, then log the cluster's new id.
 
-        The level, which says what all replicas understand, is the highest one that all controllers know, or 0 if they
-        don't all say within FOUNDING_WAIT_S what they know. Several leaders may propose an id; the first one in the log
-        counts.
+        The level, which says what all replicas understand, is the highest one that all controllers know, or the lowest
+        possible one if they don't all say within FOUNDING_WAIT_S what they know. Several leaders may propose an id; the
+        first one in the log counts.
 
         After a crash of all controllers, an existing cluster's id may be in the log and not applied yet. So this first
         waits until the log is applied: only the operator may raise the level of an existing cluster.
@@ -162,16 +162,17 @@ class ControllerRole:
                 await asyncio.sleep(FOUNDING_PAUSE_S)
         if self.machine.cluster_id:
             return
-        while self._options.supervision is not None and self._store.level.number < NODES_LEVEL:
-            with suppress(RaftKVError):
-                level = self._store.release.level(self._replica.known_by_all() or NODES_LEVEL)
-                await raise_level(self._replica, level, new_cluster=True)
-            await asyncio.sleep(FOUNDING_PAUSE_S)
-        while self._options.auth == "on" and self._store.level.number < USERS_LEVEL:
+        is_on_node = self._options.supervision is not None
+        while self._options.auth == "on" and not is_on_node and self._store.level.number < USERS_LEVEL:
             await self._try_highest_level(USERS_LEVEL)
         deadline_s = self._loop.time() + FOUNDING_WAIT_S
         while not self._store.level.number and self._loop.time() < deadline_s and self._replica.known_by_all() != 0:
             await self._try_highest_level(1)
+        while is_on_node and self._store.level.number < NODES_LEVEL:
+            with suppress(RaftKVError):
+                level = self._store.release.level(self._replica.known_by_all() or NODES_LEVEL)
+                await raise_level(self._replica, level, new_cluster=True)
+            await asyncio.sleep(FOUNDING_PAUSE_S)
         if not self._store.level.number:
             log.warning(
                 "the new cluster starts at cluster version 0, because a controller runs release 0.1.0 or has not "

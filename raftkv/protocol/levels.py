@@ -31,8 +31,8 @@ class Release(NamedTuple):
         return Level(number, self.first[number])
 
 
-PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0", "0.4.0"))
-"""The release of this program. All its cluster versions are frozen; docs/upgrading.md says how to start the next."""
+PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"))
+"""The release of this program. Only its last cluster version may still change (docs/upgrading.md)."""
 
 GROUND: Final[Level] = PRESENT.level(0)
 """Level 0: that of a group whose log has no LEVEL entry, and the only one that a daemon of release 0.1.0 knows."""
@@ -90,6 +90,9 @@ WHOLE_TXN_LEVEL: Final = 3
 
 NODES_LEVEL: Final = 3
 """From this version on, the controllers have a node table. Every daemon that a node runs supports it."""
+
+LOG_END_LEVEL: Final = 4
+"""A leader that supports this version tells a doubtful follower where its log ends."""
 
 
 def too_old(who: str, release: str, needed: Level) -> str:

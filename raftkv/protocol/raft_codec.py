@@ -28,6 +28,8 @@ from raftkv.raft.messages import (
     AppendEntries,
     AppendReply,
     InstallSnapshot,
+    LogEndReply,
+    LogEndRequest,
     Message,
     ReadIndexReply,
     ReadIndexRequest,
@@ -48,8 +50,11 @@ READ_INDEX_REQUEST: Final = 27
 READ_INDEX_REPLY: Final = 28
 DOUBTFUL_VOTE_REPLY: Final = 29
 """Only for peers that support cluster version 3. It is a separate kind because decoders reject appended fields."""
+LOG_END_REQUEST: Final = 30
+"""Only for peers that support cluster version 4."""
+LOG_END_REPLY: Final = 31
 
-RAFT_KINDS: Final = range(REQUEST_VOTE, DOUBTFUL_VOTE_REPLY + 1)
+RAFT_KINDS: Final = range(REQUEST_VOTE, LOG_END_REPLY + 1)
 
 _TERM: Final = 1
 _SOURCE: Final = 2
@@ -113,6 +118,8 @@ _TO_ARRAY: dict[type, Callable[[Any], list[Any]]] = {
     TimeoutNow: lambda m: [TIMEOUT_NOW, m.term, m.source],
     ReadIndexRequest: lambda m: [READ_INDEX_REQUEST, m.term, m.source, m.context],
     ReadIndexReply: lambda m: [READ_INDEX_REPLY, m.term, m.source, m.context, m.index],
+    LogEndRequest: lambda m: [LOG_END_REQUEST, m.term, m.source, m.context],
+    LogEndReply: lambda m: [LOG_END_REPLY, m.term, m.source, m.context, m.last_index],
 }  # fmt: skip
 
 
@@ -275,6 +282,20 @@ def _read_index_reply(array: list[Any]) -> Message:
     return ReadIndexReply(term, source, context, index)
 
 
+def _log_end_request(array: list[Any]) -> Message:
+    _check_header(array, 4)
+    kind, term, source, context = array
+    _check_numbers(kind, context)
+    return LogEndRequest(term, source, context)
+
+
+def _log_end_reply(array: list[Any]) -> Message:
+    _check_header(array, 5)
+    kind, term, source, context, last_index = array
+    _check_numbers(kind, context, last_index)
+    return LogEndReply(term, source, context, last_index)
+
+
 _FROM_ARRAY: dict[int, Callable[[list[Any]], Message]] = {
     REQUEST_VOTE: _request_vote,
     VOTE_REPLY: _vote_reply,
@@ -286,4 +307,6 @@ _FROM_ARRAY: dict[int, Callable[[list[Any]], Message]] = {
     TIMEOUT_NOW: _timeout_now,
     READ_INDEX_REQUEST: _read_index_request,
     READ_INDEX_REPLY: _read_index_reply,
+    LOG_END_REQUEST: _log_end_request,
+    LOG_END_REPLY: _log_end_reply,
 }

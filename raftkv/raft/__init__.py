@@ -15,6 +15,7 @@ returns a Commit.
     election.py     timeouts, pre-votes, votes, stickiness, check-quorum
     replication.py  the leader's side: proposals, appends, acknowledgements, commit
     following.py    the follower's side: consistency check, truncation, acknowledgements
+    doubt.py        when a follower that may have lost acknowledged entries has regained them
     reads.py        ReadIndex rounds, leases, reads forwarded by followers
     changes.py      membership: single-server changes, learners, the own-term barrier
     plans.py        multi-step membership changes that preserve the majority

@@ -20,6 +20,7 @@ from raftkv.raft.actions import Action, Commit, HardState, Persist, Send
 from raftkv.raft.catch_up import CatchUp
 from raftkv.raft.changes import Change, Changes
 from raftkv.raft.config import RaftConfig
+from raftkv.raft.doubt import Doubt
 from raftkv.raft.election import Election
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.following import Following
@@ -29,6 +30,8 @@ from raftkv.raft.messages import (
     AppendEntries,
     AppendReply,
     InstallSnapshot,
+    LogEndReply,
+    LogEndRequest,
     Message,
     ReadIndexReply,
     ReadIndexRequest,
@@ -52,7 +55,7 @@ class Raft:
     The code around it, its shell, does that. What it has to do stands in `actions.py`.
     """
 
-    __slots__ = ("_following", "_handlers", "node")
+    __slots__ = ("_doubt", "_following", "_handlers", "node")
 
     def __init__(
         self,
@@ -89,6 +92,7 @@ class Raft:
         node.plans = Plans(node)
         node.catch_up = CatchUp(node)
         self._following = Following(node)
+        self._doubt = Doubt(node)
         node.snapshots = Snapshots(node, self._following)
         self._handlers: dict[type, Callable[[Any], None]] = {
             AppendEntries: self._following.on_append,
@@ -100,6 +104,8 @@ class Raft:
             TimeoutNow: lambda message: node.transfer.on_timeout_now(message),
             ReadIndexRequest: lambda message: node.reads.on_request(message),
             ReadIndexReply: lambda message: node.reads.on_reply(message),
+            LogEndRequest: self._doubt.on_request,
+            LogEndReply: self._doubt.on_reply,
         }
 
     # ---- events
@@ -328,6 +334,8 @@ class Raft:
         log = node.log
         if not node.installing and (node.hard_state_dirty or log.queued_index < log.last_index):
             self._persist()
+        if node.is_doubtful:
+            self._doubt.flush()
         self._following.flush()
         if node.emitted_index < node.commit_index:
             node.out.append(Commit(log.slice(node.emitted_index + 1, node.commit_index)))

@@ -19,16 +19,7 @@ from raftkv.raft.state import FOLLOWER, LEADER, LEARNER, Node
 class Following:
     """On a follower: takes in the leader's entries, and acknowledges those of several messages together."""
 
-    __slots__ = (
-        "ack_index",
-        "ack_round",
-        "ack_term",
-        "ack_to",
-        "node",
-        "promised_index",
-        "repaired_index",
-        "round_echoed",
-    )
+    __slots__ = ("ack_index", "ack_round", "ack_term", "ack_to", "node", "promised_index", "round_echoed")
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -45,8 +36,6 @@ class Following:
         self.promised_index = 0
         """Up to this index an acknowledgement was handed to the shell already. It leaves once the entries are on
         disk."""
-        self.repaired_index = 0
-        """A doubtful log is repaired when it is durable up to this index; 0 while that index is unknown."""
 
     def on_append(self, message: AppendEntries) -> None:
         node = self.node
@@ -81,8 +70,6 @@ class Following:
             commit = message.commit if message.commit < matched else matched
             if commit > commit_index:
                 node.replication.commit_to(commit)
-        if node.is_doubtful and not self.repaired_index and self._covers_lost_entries(message.commit):
-            self.repaired_index = message.commit
         if self.ack_to is None:
             self.ack_to = message.source
             self.ack_index = matched
@@ -92,14 +79,6 @@ class Following:
                 self.ack_index = matched
             if message.round > self.ack_round:
                 self.ack_round = message.round
-
-    def _covers_lost_entries(self, leader_commit: int) -> bool:
-        """Whether the log matches the leader's up to its commit index, at an entry of the leader's own term.
-
-        A new leader's commit index may be too low until it has committed such an entry.
-        """
-        node = self.node
-        return leader_commit <= node.commit_index and node.log.term_at(leader_commit) == node.term
 
     def follow(self, leader: int) -> None:
         """Accept `leader` as this term's leader, and put off the next election.
@@ -207,8 +186,6 @@ class Following:
         leaves at once. It echoes the round, and covers only what is on disk already.
         """
         node = self.node
-        if node.is_doubtful and 0 < self.repaired_index <= node.log.stable_index:
-            node.end_doubt()
         to = self.ack_to
         if to is None:
             return

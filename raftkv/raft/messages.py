@@ -155,6 +155,25 @@ class ReadIndexReply:
     index: int
 
 
+@dataclass(slots=True)
+class LogEndRequest:
+    """A doubtful follower asks its leader for the last index of its log (`doubt.py`). The reply echoes `context`."""
+
+    term: int
+    source: int
+    context: int
+
+
+@dataclass(slots=True)
+class LogEndReply:
+    """The leader's last index, committed or not, when it received the LogEndRequest with this `context`."""
+
+    term: int
+    source: int
+    context: int
+    last_index: int
+
+
 Message = (
     RequestVote
     | VoteReply
@@ -165,4 +184,6 @@ Message = (
     | TimeoutNow
     | ReadIndexRequest
     | ReadIndexReply
+    | LogEndRequest
+    | LogEndReply
 )

@@ -18,7 +18,7 @@ from raftkv.backup.requests import BackupClient
 from raftkv.daemons.replica.replica import Replica
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import INTEGRITY_LEVEL, PRESENT
+from raftkv.protocol.levels import INTEGRITY_LEVEL, LOG_END_LEVEL, PRESENT
 from raftkv.raft.invariants import violated
 from raftkv.sim.damaged_files import engine_of
 from raftkv.sim.process import DaemonProcess
@@ -136,7 +136,8 @@ class IntegrityChecker:
 def _deadlines(process: DaemonProcess, replica: Replica) -> dict[str, float]:
     """Return the time limit, in seconds, of each liveness invariant that the replica has yet to satisfy."""
     limits_s = {}
-    if replica.store.wal.is_doubtful:
+    leader = replica.raft.leader
+    if replica.store.wal.is_doubtful and (leader is None or replica.peer_supports(leader, LOG_END_LEVEL)):
         limits_s["DoubtEnds"] = RECOVERY_S_MAX
     if replica.store.integrity.damage is None:
         if engine_of(replica).bad_block and process.checks_tables:

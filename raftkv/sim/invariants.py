@@ -113,15 +113,20 @@ class GroupInvariants:
         self._note_promise(number, raft)
 
     def _check_doubt(self, replica: int, raft: Raft) -> None:
-        """Check that a doubt ends only when the committed entries that the replica had are durable there again."""
+        """Check that a doubt ends only when the replica has regained its entries that are, or may get, committed."""
         if raft.node.is_doubtful:
             self._doubtful.add(raft)
         elif raft in self._doubtful:
             self._doubtful.remove(raft)
-            index = min(self._former[replica].node.log.stable_index, self._cluster.commit_index)
-            entry = self._cluster.committed.get(index)
-            if entry and _holds(self._former[replica], index, entry.term) and not _holds(raft, index, entry.term):
-                violated("DoubtOutlastsLoss", f"replica {replica} of {self.name} still lacks entry {index}")
+            former = self._former[replica]
+            last = former.node.log.stable_index
+            # While the term lasts, its leader may still count the acknowledgement of the last entry.
+            needed = [(last, raft.term)]
+            if entry := self._cluster.committed.get(min(last, self._cluster.commit_index)):
+                needed.append((entry.index, entry.term))
+            for index, term in needed:
+                if _holds(former, index, term) and not _holds(raft, index, term):
+                    violated("DoubtOutlastsLoss", f"replica {replica} of {self.name} still lacks entry {index}")
 
     def _check_own_term(self, replica: int, raft: Raft) -> None:
         """Check that a leader moves its commit index only to entries of its own term (Raft paper, §5.4.2)."""

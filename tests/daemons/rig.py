@@ -74,7 +74,7 @@ class Rig:
         self.store: Store
         self.replica: Replica
 
-    async def start(self) -> Rig:
+    async def start(self, *, is_doubtful: bool = False) -> Rig:
         members = tuple(range(self.voters))
         identity = Identity("shardkv", 1, 0, members)
         store = Store.open(
@@ -91,6 +91,7 @@ class Rig:
             store.form(membership, HardState(), lambda: formed.set_result(None))
             await formed
         assert store.membership is not None
+        store.wal.is_doubtful |= is_doubtful
         raft = Raft(
             RaftConfig(
                 replica=0,
@@ -107,6 +108,7 @@ class Rig:
             entries=store.entries,
             applied_index=store.applied.index,
             stamp_ms=store.applied.stamp_ms,
+            is_doubtful=store.wal.is_doubtful,
         )
         self.replica = Replica(
             name="rig",

@@ -19,6 +19,8 @@ from raftkv.raft.messages import (
     AppendEntries,
     AppendReply,
     InstallSnapshot,
+    LogEndReply,
+    LogEndRequest,
     Message,
     ReadIndexReply,
     ReadIndexRequest,
@@ -56,6 +58,8 @@ GOLDEN: list[tuple[Message, str]] = [
     (TimeoutNow(5, 1), "00000004 93 1a 05 01"),
     (ReadIndexRequest(5, 2, 77), "00000005 94 1b 05 02 4d"),
     (ReadIndexReply(5, 1, 77, -1), "00000006 95 1c 05 01 4d ff"),
+    (LogEndRequest(5, 2, 77), "00000005 94 1e 05 02 4d"),
+    (LogEndReply(5, 1, 77, 10), "00000006 95 1f 05 01 4d 0a"),
 ]
 IDS = [type(message).__name__ for message, _ in GOLDEN]
 

@@ -19,6 +19,7 @@ from typing import TypeVar
 from raftkv.raft.actions import (
     Action,
     Commit,
+    DoubtEnded,
     EntriesWanted,
     HardState,
     Persist,
@@ -73,6 +74,9 @@ class Disk:
     entries: list[Entry] = field(default_factory=list)
     engine: list[tuple[int, int, int, bytes, Membership]] = field(default_factory=list)
     """(index, term, stamp, digest, membership) of applied states; the first is flushed."""
+    is_doubtful: bool = False
+    lost: set[tuple[int, int]] = field(default_factory=set)
+    """(index, term) of entries that were durable, and that damage has removed."""
 
     def write(self, persist: Persist) -> None:
         if persist.hard_state is not None:
@@ -90,6 +94,8 @@ class Disk:
     def holds(self, index: int, term: int) -> bool:
         if index <= self.start_index or index <= self.engine[0][0]:
             return True
+        if (index, term) in self.lost:
+            return True  # its acknowledgement may still be in flight
         offset = index - self.start_index - 1
         return offset < len(self.entries) and self.entries[offset].term == term
 
@@ -146,6 +152,7 @@ class Server:
             entries=tuple(disk.entries),
             applied_index=index,
             stamp_ms=stamp,
+            is_doubtful=disk.is_doubtful,
         )
         self.checker = ReplicaChecker(self.raft)
         self.truncations = 0
@@ -168,6 +175,15 @@ class Server:
         self.disk.engine = [self.disk.engine[kept]]
         self.raft = None
         self.incarnation += 1
+
+    def lose_log_end(self, count: int) -> None:
+        """Crash, and lose the last `count` durable entries."""
+        self.crash()
+        disk = self.disk
+        kept = max(0, len(disk.entries) - count)
+        disk.lost.update((entry.index, entry.term) for entry in disk.entries[kept:])
+        del disk.entries[kept:]
+        disk.is_doubtful = True
 
     def later(self, delay_ms: int, what: Callable[[Raft], object]) -> None:
         """Do this to the core, unless it has died until then."""
@@ -250,6 +266,8 @@ class Server:
                     )
                 cluster.reads_done += 1
             assert raft.applied_index >= action.index
+        elif isinstance(action, DoubtEnded):
+            self.disk.is_doubtful = False
         elif isinstance(action, ReadFailed):
             for read_id in range(action.first_id, action.last_id + 1):
                 del self.read_floor[read_id]

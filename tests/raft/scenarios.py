@@ -188,3 +188,36 @@ def stale_ack(make: MakeRaft = Raft) -> Cluster:
         cluster.servers[1].step(lambda raft, message=message: raft.step(message, cluster.now_ms))  # type: ignore[misc]
     assert cluster.reads_done == 0
     return cluster
+
+
+def late_acknowledgement(make: MakeRaft = Raft) -> Cluster:
+    """A follower loses an entry whose acknowledgement is still in flight, and then hears only heartbeats."""
+    cluster = Cluster(3, config=calm, raft_class=make)
+    cluster.make_leader(1)
+    cluster.run(100)
+    cluster.partition([1, 2])
+    late: list[Message] = []
+    cluster.message_filter = lambda source, to, message: source != 2 or bool(late.append(message))
+    write = cluster.propose(b"write", 1)
+    assert write is not None
+    cluster.run(10)
+    cluster.servers[2].lose_log_end(1)
+    cluster.servers[2].boot()
+    cluster.raft(1).peer_unreachable(2)
+    cluster.message_filter = lambda source, to, message: not (isinstance(message, AppendEntries) and message.entries)
+    cluster.run(100)
+    for message in late:
+        cluster.deliver(2, 1, message)
+    assert cluster.raft(1).commit_index == write.index
+    cluster.servers[1].crash()
+    cluster.message_filter = None
+    cluster.heal()
+    cluster.campaign(3)
+    cluster.run(200)
+    cluster.servers[1].boot()
+    cluster.campaign(1)  # the term in which the others have voted for 3
+    cluster.run(20)
+    cluster.make_leader(1)
+    assert cluster.run(1000, cluster.converged)
+    assert b"write" in cluster.payloads and not cluster.servers[2].disk.is_doubtful
+    return cluster

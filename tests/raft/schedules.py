@@ -295,3 +295,20 @@ class Schedule:
         if self.final not in cluster.payloads:
             return False
         return all(cluster.raft(member).applied_index == raft.last_index for member in raft.membership.members)
+
+
+class DamageSchedule(Schedule):
+    """One replica also loses the end of its durable log, repeatedly, on a network that delays many messages."""
+
+    def __init__(self, seed: int, raft_class: Callable[..., Raft] | None = None, *, steps: int = 40) -> None:
+        super().__init__(seed, raft_class, steps=steps)
+        self.cluster.faults.slow = 0.2
+        self.weights |= {self.lose_log_end: 4, self.change: 0}
+
+    def lose_log_end(self) -> None:
+        server = self.cluster.servers[1]
+        self.propose()
+        self.cluster.run(self.rng.randint(0, 30))
+        if server.raft is not None:
+            server.lose_log_end(self.rng.choice((1, 3, 10)))
+            server.boot()

@@ -15,15 +15,23 @@ import pytest
 from raftkv.raft.actions import Action, HardState, Persist, Send
 from raftkv.raft.changes import Changes
 from raftkv.raft.core import Raft
+from raftkv.raft.doubt import Doubt
 from raftkv.raft.election import Election
 from raftkv.raft.entry import Entry
 from raftkv.raft.following import Following
 from raftkv.raft.invariants import InvariantViolation
 from raftkv.raft.log import Log
-from raftkv.raft.messages import AppendEntries, AppendReply, RequestVote
+from raftkv.raft.messages import AppendEntries, AppendReply, LogEndReply, LogEndRequest, RequestVote
 from raftkv.raft.reads import Reads
 from raftkv.raft.replication import Replication
-from tests.raft.scenarios import figure_8, overwritten_twice, stale_ack, two_memberships, vote_and_reboot
+from tests.raft.scenarios import (
+    figure_8,
+    late_acknowledgement,
+    overwritten_twice,
+    stale_ack,
+    two_memberships,
+    vote_and_reboot,
+)
 from tests.raft.schedules import Schedule
 
 
@@ -116,6 +124,14 @@ class CutsAlways(Following):
         super().on_append(message)
 
 
+class ReportsCommitIndex(Doubt):
+    """A doubt ends at the leader's commit index instead of its last index."""
+
+    def on_request(self, message: LogEndRequest) -> None:
+        node = self.node
+        node.send(message.source, LogEndReply(node.term, node.replica, message.context, node.commit_index))
+
+
 def part(name: str, kind: type) -> Callable[..., Raft]:
     """A Raft with one part replaced."""
 
@@ -130,6 +146,8 @@ def part(name: str, kind: type) -> Callable[..., Raft]:
             raft._following = kind(node)
             raft._handlers[AppendEntries] = raft._following.on_append
             node.snapshots.following = raft._following
+        elif name == "doubt":
+            raft._handlers[LogEndRequest] = kind(node).on_request
         else:
             setattr(node, name, kind(node))
         return raft
@@ -174,6 +192,7 @@ DIRECTED: dict[str, tuple[Callable[..., Raft], Callable[..., object], set[str]]]
     "own-term barrier": (part("changes", NoBarrier), two_memberships, {"LeaderCompleteness"}),
     "ABA rule": (part("log", ForgetsOverwrites), overwritten_twice, {"AckedBeforeDurable"}),
     "fresh round for reads": (part("replication", CountsAnyAck), stale_ack, {"LinearizableRead"}),
+    "doubt outlasts late acks": (part("doubt", ReportsCommitIndex), late_acknowledgement, {"LeaderCompleteness"}),
 }
 
 

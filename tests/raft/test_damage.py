@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.raft.actions import DoubtEnded, PeerRegressed
 from raftkv.raft.core import Raft
-from raftkv.raft.messages import TimeoutNow, VoteReply
+from raftkv.raft.messages import LogEndReply, LogEndRequest, TimeoutNow, VoteReply
 from raftkv.raft.quorum import VoteResult, quorum_size, vote_result
 from tests.raft.solo import (
     ELECTION_MS_MAX,
@@ -69,16 +69,56 @@ def test_a_doubtful_replica_marks_its_vote(pre):
     assert sent(drain(raft), VoteReply) == [VoteReply(1, 1, True, pre, doubtful=True)]
 
 
-def test_the_doubt_ends_when_the_leaders_commit_in_its_own_term_is_durable():
+def test_doubt_ends_when_an_entry_of_a_later_term_is_durable():
     raft = doubtful(log=[1, 1])
     raft.step(append(2, 2, (2, 1), commit=2), 0)  # the new leader doesn't know yet that entry 3 is committed
-    assert not of(drain(raft), DoubtEnded)
-    raft.step(append(2, 2, (2, 1), entries(1, 2, first=3), commit=5), 0)
-    assert not of(drain(raft), DoubtEnded)
-    raft.step(append(2, 2, (4, 2), entries(2, first=5), commit=5), 0)
+    raft.step(append(2, 2, (2, 1), entries(1, first=3), commit=3), 0)
+    actions = drain(raft)
+    assert not of(actions, DoubtEnded) and not sent(actions, LogEndRequest)
+    raft.step(append(2, 2, (3, 1), entries(2, first=4), commit=3), 0)
     actions = raft.take_actions()
     assert not of(actions, DoubtEnded)
     assert of(sync(raft, actions), DoubtEnded) == [DoubtEnded()]
+
+
+def test_doubt_ends_in_the_same_term_when_the_leaders_last_entry_is_durable():
+    raft = doubtful(log=[1, 1])
+    raft.step(append(1, 2, (2, 1), commit=2), 0)
+    (request,) = sent(actions := drain(raft), LogEndRequest, 2)
+    raft.step(LogEndReply(1, 2, request.context, 4), 0)
+    raft.step(append(1, 2, (2, 1), entries(1, first=3), commit=3), 0)
+    actions += drain(raft)
+    raft.step(append(1, 2, (3, 1), entries(1, first=4), commit=3), 0)
+    unsynced = raft.take_actions()
+    assert not of(actions + unsynced, DoubtEnded)
+    assert of(sync(raft, unsynced), DoubtEnded) == [DoubtEnded()]
+
+
+def test_log_end_reply_from_before_the_restart_is_ignored():
+    earlier, raft = doubtful(log=[1, 1], seed=1), doubtful(log=[1, 1], seed=2)
+    earlier.step(append(1, 2, (2, 1), commit=2), 0)
+    (request,) = sent(drain(earlier), LogEndRequest)
+    raft.step(LogEndReply(1, 2, request.context, 2), 0)
+    assert not of(drain(raft), DoubtEnded)
+
+
+def test_lost_log_end_request_is_repeated_once_per_heartbeat_interval():
+    raft = doubtful(log=[1, 1])
+    interval_ms, asked_ms = raft.node.config.heartbeat_ms, []
+    for now_ms in range(2 * interval_ms + 1):
+        raft.step(append(1, 2, (2, 1), commit=2), now_ms)
+        asked_ms += [now_ms for _ in sent(drain(raft), LogEndRequest)]
+    assert asked_ms == [0, interval_ms, 2 * interval_ms]
+
+
+def test_only_a_leader_reports_its_log_end_and_includes_uncommitted_entries():
+    raft = follower(log=[1, 1])
+    raft.step(LogEndRequest(1, 2, 7), 0)
+    assert not sent(drain(raft), LogEndReply)
+    now_ms = leader(raft)
+    entry = raft.propose(b"write", now_ms)
+    raft.step(LogEndRequest(raft.term, 2, 7), now_ms)
+    assert sent(drain(raft), LogEndReply, 2) == [LogEndReply(raft.term, 1, 7, entry.index)]
 
 
 def test_a_follower_that_is_back_at_a_longer_overwritten_log_has_regressed():

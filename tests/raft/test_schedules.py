@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.raft.schedules import Schedule
+from tests.raft.schedules import DamageSchedule, Schedule
 from tests.seeds import BASE_SEED, some
 
 CHUNKS = 24
@@ -53,6 +53,18 @@ def test_schedules(record_property: Callable[[str, object], None]) -> None:
     probes = run(range(BASE_SEED, BASE_SEED + 300), record_property, 50)
     # The schedules are worth something only if they get to the rare states.
     assert not [name for name in PROBES if not probes[name]], probes
+
+
+@pytest.mark.parametrize(
+    "count", [pytest.param(40, marks=pytest.mark.long), pytest.param(2000, marks=pytest.mark.release)]
+)
+def test_lost_log_ends_never_lose_a_committed_entry(count):
+    doubts_ended = 0
+    for seed in range(BASE_SEED, BASE_SEED + count):
+        schedule = DamageSchedule(seed)
+        schedule.harm()
+        doubts_ended += schedule.cluster.probes["DoubtEnded"]
+    assert doubts_ended > count / 4
 
 
 def test_one_seed() -> None:

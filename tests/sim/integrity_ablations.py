@@ -11,6 +11,7 @@ from raftkv.client.members import View
 from raftkv.daemons.replica.peers.versions import Versions
 from raftkv.daemons.replica.scrub import Scrub
 from raftkv.raft import election, quorum
+from raftkv.raft.doubt import Doubt
 from raftkv.raft.election import Election
 from raftkv.raft.following import Following
 from raftkv.raft.messages import AppendEntries, VoteReply
@@ -91,6 +92,12 @@ def doubt_ends_at_first_append(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Following, "on_append", end_doubt)
 
 
+def has_leaders_commit(self: Doubt) -> bool:
+    node = self.node
+    is_durable = node.commit_index <= node.log.stable_index
+    return node.leader is not None and is_durable and node.log.term_at(node.commit_index) == node.term
+
+
 def checked_before_checksums(patch: pytest.MonkeyPatch) -> None:
     checkpoint_of = Store.checkpoint_of
 
@@ -129,13 +136,19 @@ INTEGRITY_ABLATIONS = {
         replacing(wal_recovery, "_record_doubt", lambda *_: None), TAILS, LOST
     ),
     "doubt ends at the first append": Ablation(doubt_ends_at_first_append, TAILS, ("DoubtOutlastsLoss",)),
-    "doubt ends at an earlier term's commit index": Ablation(
-        replacing(Following, "_covers_lost_entries", lambda self, commit: commit <= self.node.commit_index),
+    "doubt ends at the leader's commit index": Ablation(
+        replacing(Doubt, "has_regained_entries", has_leaders_commit), TAILS, ("DoubtOutlastsLoss",)
+    ),
+    "doubt ends in a later term, without its entry": Ablation(
+        replacing(Doubt, "has_regained_entries", lambda self: self.node.term > self.term),
         TAILS,
         ("DoubtOutlastsLoss",),
     ),
     "a follower's doubt never ends": Ablation(
-        replacing(Following, "_covers_lost_entries", lambda *_: False), POWER, ("DoubtEnds",)
+        replacing(Doubt, "has_regained_entries", lambda self: False), POWER, ("DoubtEnds",)
+    ),
+    "leader doesn't report its last index": Ablation(
+        replacing(Doubt, "on_request", lambda *_: None), TAILS, ("DoubtEnds",)
     ),
     "mark's offset ignored": Ablation(mark_read_as(offset=0), LOST_ENDS, ("DurableEntriesStay", *FORGOTTEN)),
     "doubtful vote sent to an earlier release": Ablation(

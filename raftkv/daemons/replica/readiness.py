@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftkv.protocol.levels import LOG_END_LEVEL
+
 if TYPE_CHECKING:
     from raftkv.daemons.replica.lag_probe import LagProbe
     from raftkv.daemons.replica.replica import Replica
@@ -75,7 +77,14 @@ def _why_damaged(replica: Replica) -> str | None:
         return f"{damage.file} in its data directory is damaged; the replica must be replaced (see docs/integrity.md)"
     if not replica.store.wal.is_doubtful:
         return None
-    return DOUBTFUL if replica.raft.leader is None else "the leader is restoring the damaged end of its log"
+    if replica.raft.leader is None:
+        return DOUBTFUL
+    if not replica.peer_supports(replica.raft.leader, LOG_END_LEVEL):
+        return (
+            "the end of its log was damaged, and its leader runs an earlier release, which can't confirm the repair; "
+            "transfer the leadership with `raftkv-ctl lead GROUP/ID`"
+        )
+    return "the leader is restoring the damaged end of its log"
 
 
 def _why_rejecting(replica: Replica) -> str | None:

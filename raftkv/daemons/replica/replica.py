@@ -36,14 +36,14 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.header import NUMBER
 from raftkv.machines.machine import Machine
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, RaftKVError, ShuttingDown, Unavailable
-from raftkv.protocol.levels import INTEGRITY_LEVEL, too_old
+from raftkv.protocol.levels import INTEGRITY_LEVEL, LOG_END_LEVEL, too_old
 from raftkv.protocol.messages import encode_raft
 from raftkv.raft import actions as act
 from raftkv.raft import errors as refusal
 from raftkv.raft.core import Raft
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.level import Level
-from raftkv.raft.messages import AppendEntries, Message, VoteReply
+from raftkv.raft.messages import AppendEntries, LogEndRequest, Message, VoteReply
 from raftkv.storage.errors import StorageError
 from raftkv.storage.store import Store
 
@@ -493,6 +493,8 @@ class Replica:
                 frame = message.frame = encode_raft(message)
         elif type(message) is VoteReply and not self.peer_supports(action.to, INTEGRITY_LEVEL):
             frame = encode_raft(VoteReply(message.term, message.source, message.granted, message.pre))
+        elif type(message) is LogEndRequest and not self.peer_supports(action.to, LOG_END_LEVEL):
+            return
         else:
             frame = encode_raft(message)
         self._send(action.to, frame)

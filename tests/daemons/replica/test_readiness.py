@@ -11,7 +11,7 @@ import pytest
 from raftkv.daemons.replica.lag_probe import PERIOD_S, LagProbe
 from raftkv.daemons.replica.readiness import Check, readiness
 from raftkv.raft.entry import Entry, EntryKind
-from raftkv.raft.messages import AppendEntries, ReadIndexReply, ReadIndexRequest
+from raftkv.raft.messages import AppendEntries, LogEndRequest, ReadIndexReply, ReadIndexRequest
 from raftkv.storage.errors import WriteStall
 from tests.daemons.rig import Rig
 from tests.virtual import now, run_virtual
@@ -64,6 +64,26 @@ def test_a_stalled_engine_makes_a_replica_fall_behind(monkeypatch: pytest.Monkey
         assert problems(rig, later_s=3) == {}
         assert rig.replica.writes.pending == 0
         assert [token for token, _ in rig.answers] == [2, 1]
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(("leaders_version", "advice"), [(3, "raftkv-ctl lead"), (4, "the leader is restoring")])
+def test_doubtful_follower_asks_only_a_leader_that_knows_the_request(leaders_version, advice) -> None:
+    async def run() -> None:
+        rig = Rig(voters=3)
+        await rig.start()
+        rig.replica.step(AppendEntries(1, 1, 0, 0, (), 0, 1))
+        await rig.until(lambda: rig.sent and rig.replica.raft.node.after() == 0)
+        rig.replica.stop()
+        rig.store.close()
+        await rig.start(is_doubtful=True)
+        rig.replica.peer_supports = lambda peer, version: version <= leaders_version
+        rig.sent.clear()
+        rig.replica.step(AppendEntries(1, 1, 0, 0, (), 0, 2))
+        await rig.until(lambda: rig.sent)
+        assert any(isinstance(message, LogEndRequest) for _, message in rig.sent) == (leaders_version == 4)
+        assert advice in problems(rig)["disk"]
 
     asyncio.run(run())
 

@@ -44,8 +44,10 @@ class Versions:
 
     def lagging(self, version: Level) -> str | None:
         """Return a message that names a member that is silent or doesn't support `version`; None if there is none."""
-        if self._options.supervision is not None and version.number <= NODES_LEVEL:
-            return None  # otherwise a new group that loses a member at once could never replace it
+        if self._options.supervision is not None and self.current.number < NODES_LEVEL:
+            # A new group is placed only on nodes that support the cluster's version. If it waited for a member that
+            # it has lost, it could never replace that member.
+            return None
         directory = self._directory
         assert directory.replica is not None
         now_ms = directory.replica.now_ms()
