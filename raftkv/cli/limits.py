@@ -93,18 +93,20 @@ _TRANSACTIONS = (
     ),
     Limit(
         "protocol.limits.TXN_BYTES_MAX",
-        "total size of a transaction's keys and values",
+        "total size of the keys that a transaction reads, the keys and values that it writes, and its ranges' prefixes "
+        "and bounds, once per shard",
         "the transaction is larger than",
     ),
     Limit(
         "protocol.limits.TXN_RANGES_MAX",
-        "scanned ranges per transaction; each counts once per shard, or once if its prefix has a hash tag",
+        "scanned ranges per transaction; each counts once per shard, once if its prefix has a hash tag, and not at all "
+        "if it lies within another",
         "the number of the transaction's ranges is larger than",
         3,
     ),
     Limit(
         "client.txn.scanned.VALUE_BYTES_MAX",
-        "values that one scan in a transaction returns",
+        "stored values that one scan in a transaction returns",
         "the result of a scan in a transaction is larger than",
     ),
     Limit(

@@ -133,15 +133,15 @@ class Attempts:
             self._can_take_snapshot = False
 
     async def _lock(self, txn: Transaction) -> None:
-        if self._prefixes and len(self._keys) > TXN_KEYS_MAX // 2 - len(self._prefixes):
-            return None  # locked keys count towards the limit, and the next scan may find others
+        """These locks don't count towards the transaction's limits: the next run may use other keys."""
         if self._can_lock_reads:
             try:
-                await txn.lock(*self._prefixes)  # first, so that a waiting attempt holds no key in the winner's range
-                return await txn.lock(*[key for key in self._keys if key.startswith(self._lockable)])
+                await txn._take_locks(self._prefixes)  # first, so that a waiter holds no key in the winner's range
+                lockable = [key for key in self._keys if key.startswith(self._lockable)]
+                return await txn._take_locks(lockable[:TXN_KEYS_MAX])
             except Denied:
                 self._can_lock_reads = False
-        await txn.lock(*self._written)
+        await txn._take_locks(self._written)
 
     def _will_queue(self, txn: Transaction) -> bool:
         """Whether an attempt takes advisory locks. Those of `next` don't: their callers might never release them."""
@@ -165,3 +165,8 @@ async def run_transaction(attempts: Attempts, body: Callable[[Transaction], Awai
                 return await work
         except (Conflict, Aborted) as error:
             await attempts.failed(txn, error)
+        except ExceptionGroup as group:  # from a TaskGroup
+            _, others = group.split((Conflict, Aborted))
+            if others is not None or not isinstance(txn._error, (Conflict, Aborted)):
+                raise
+            await attempts.failed(txn, txn._error)

@@ -1,12 +1,12 @@
 """`Snapshot`: consistent reads of the whole store.
 
-    async with kv.snapshot() as snap:
-        total = sum([int(found.value) async for _, found in snap.scan("account/")])
+async with kv.snapshot() as snap:
+    total = sum([int(found.value) async for _, found in snap.scan("account/")])
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
 from functools import partial
 from types import TracebackType
 from typing import Any
@@ -15,7 +15,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.client.pins import Pins, pin
 from raftkv.client.rpc.retry import Call
 from raftkv.client.values import Value, Values
-from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.errors import BadRequest, SnapshotLost
 
 
 class _PinnedKV(RaftKV):
@@ -24,11 +24,15 @@ class _PinnedKV(RaftKV):
     def __init__(self, kv: RaftKV, pins: Pins) -> None:
         self._cluster = kv._cluster
         self.pins = pins
+        self.is_closed = False
 
-    def _read(
-        self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0
-    ) -> Coroutine[Any, Any, Any]:
-        return self.pins.read(call, shard, op, args, decode, flags)
+    async def _read(self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0) -> Any:
+        try:
+            return await self.pins.read(call, shard, op, args, decode, flags)
+        except SnapshotLost:
+            if self.is_closed:
+                raise BadRequest("the snapshot was closed during the read") from None
+            raise
 
 
 class Snapshot:
@@ -37,6 +41,7 @@ class Snapshot:
     def __init__(self, kv: RaftKV) -> None:
         self._kv = kv
         self._pinned: _PinnedKV | None = None
+        self._is_being_taken = False
 
     @property
     def _view(self) -> _PinnedKV:
@@ -82,12 +87,17 @@ class Snapshot:
     async def close(self) -> None:
         """Free the servers' resources. The end of the `with` block does this."""
         if self._pinned is not None:
+            self._pinned.is_closed = True
             await self._pinned.pins.release()
 
     async def __aenter__(self) -> Snapshot:
-        if self._pinned is not None:
+        if self._pinned is not None or self._is_being_taken:
             raise BadRequest("the snapshot has already been taken; call `snapshot()` for a new one")
-        self._pinned = _PinnedKV(self._kv, await pin(self._kv._cluster))
+        self._is_being_taken = True
+        try:
+            self._pinned = _PinnedKV(self._kv, await pin(self._kv._cluster))
+        finally:
+            self._is_being_taken = False
         return self
 
     async def __aexit__(

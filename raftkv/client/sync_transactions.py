@@ -2,17 +2,21 @@
 
 Only locks, commits and retries need the event loop. Reads use the `Shortcut`, and writes are buffered in the calling
 thread. While a transaction has explicit locks, the event loop keeps running between calls, for their heartbeat.
+
+Threads may share a transaction. A step runs in the calling thread only while no other step runs; otherwise it goes to
+the event loop, too. A mutex won't do, because a signal handler that interrupts its holder would block the loop.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import sys
+import time
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
 from functools import partial
-from time import monotonic
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -23,6 +27,7 @@ from raftkv.client.shortcut import Shortcut
 from raftkv.client.transactions import Transaction, TxnPhase
 from raftkv.client.txn.scanned import ScanOptions
 from raftkv.client.values import Value, as_key, as_keys
+from raftkv.client.waiting import caller_id
 from raftkv.protocol.errors import Aborted, Conflict, Interrupted, RaftKVError, Unavailable
 from raftkv.protocol.messages import TYPED
 from raftkv.protocol.signal_errors import is_from_signal_handler
@@ -32,6 +37,8 @@ if TYPE_CHECKING:
     from raftkv.client.sync_watch import SyncKeptKey
 
 T = TypeVar("T")
+
+STEP_POLL_S = 0.0001
 
 
 class SyncTransaction:
@@ -43,6 +50,9 @@ class SyncTransaction:
         self._runner = runner
         self._handled = id(sys.exception())
         """Identifies the exception that the program was handling already."""
+        self._local_callers: set[int] = set()
+        self._loop_callers: set[int] = set()
+        """The callers in `_locally`, and those in `_in_loop`. Each adds itself before it looks for others."""
 
     @property
     def txid(self) -> bytes:
@@ -56,7 +66,7 @@ class SyncTransaction:
 
     def begin(self) -> SyncTransaction:
         """Begin the transaction and assign its ID. Raise Timeout if no controller responds."""
-        if self._runner.closed or not self._txn._try_begin(monotonic()):
+        if self._runner.closed or not self._txn._try_begin(time.monotonic()):
             self._runner.run(self._txn.begin())
         return self
 
@@ -67,7 +77,7 @@ class SyncTransaction:
         WrongType if it holds a collection.
         """
         if for_update:
-            return self._runner.run(self._keeping_locks(partial(self._txn.get, key, for_update=True)))
+            return self._in_loop(self._keeping_locks(partial(self._txn.get, key, for_update=True)))
         return self._locally(self._txn.get(self._read(key)))
 
     def read_ahead(self, keys: Iterable[bytes | str]) -> None:
@@ -75,7 +85,7 @@ class SyncTransaction:
 
         Some keys may be skipped; `get` then reads them on demand.
         """
-        self._runner.run(self._txn.read_ahead(as_keys(keys)))
+        self._in_loop(self._txn.read_ahead(as_keys(keys)))
 
     def put(
         self, key: bytes | str, value: bytes | str, *, ttl_s: float | None = None, expires_ms: int | None = None
@@ -120,20 +130,20 @@ class SyncTransaction:
         that, raise TooLarge. Requires cluster version (level) 3.
         """
         keys = key_range(prefix, start, end, after, reverse)
-        pairs = self._runner.run(self._txn._scan(keys, ScanOptions(limit, reverse, keys_only)))
+        pairs = self._in_loop(self._txn._scan(keys, ScanOptions(limit, reverse, keys_only)))
         yield from pairs if keys_only else strings_in(pairs, skipped or (lambda key: None))
 
     def count(
         self, prefix: bytes | str = b"", *, start: bytes | str | None = None, end: bytes | str | None = None
     ) -> int:
         """Return the number of keys in the range, including collections. The commit depends on them as in `scan`."""
-        return self._runner.run(self._txn.count(prefix, start=start, end=end))
+        return self._in_loop(self._txn.count(prefix, start=start, end=end))
 
     def delete_prefix(
         self, prefix: bytes | str, *, start: bytes | str | None = None, end: bytes | str | None = None
     ) -> int:
         """Delete the keys in the range at commit, and return their number. The commit depends on them as in `scan`."""
-        return self._runner.run(self._txn.delete_prefix(prefix, start=start, end=end))
+        return self._in_loop(self._txn.delete_prefix(prefix, start=start, end=end))
 
     def lock(self, *keys: bytes | str) -> None:
         """Lock keys against writes by other clients until the transaction ends. Wait for keys that are already locked.
@@ -141,7 +151,7 @@ class SyncTransaction:
         Raise Locked if the wait times out, Aborted if the transaction has lost its locks to an older transaction, and
         Conflict if a key has changed since this transaction read it.
         """
-        self._runner.run(self._keeping_locks(partial(self._txn.lock, *keys)))
+        self._in_loop(self._keeping_locks(partial(self._txn.lock, *keys)))
 
     def guard(self, held: SyncKeptKey) -> None:
         """Commit only if `held`, a named lock or kept key of this client, is still held. Otherwise raise LockLost.
@@ -152,8 +162,12 @@ class SyncTransaction:
 
         if not isinstance(held, SyncKeptKey):
             raise TypeError(f"guard needs a lock or kept key of this blocking client, not {type(held).__name__}")
+
+        async def guard() -> None:
+            self._txn.guard(held._kept)
+
         held.check()
-        self._txn.guard(held._kept)
+        self._locally(guard())
 
     def commit(self) -> None:
         """Apply all writes atomically.
@@ -161,12 +175,14 @@ class SyncTransaction:
         After Conflict or Aborted, nothing was written and the transaction can be retried. After CommitUnknown, it may
         have committed; call `resolve_txn` to determine the outcome. After any other error, nothing was written. If the
         call is cancelled or interrupted, `phase` reports the transaction's state.
+
+        Concurrent calls that succeed are part of the commit. It does not wait for the others, which raise BadRequest.
         """
-        self._runner.run(self._txn.commit())
+        self._in_loop(self._txn.commit())
 
     def abort(self) -> None:
         """Abort the transaction; nothing is written. Do nothing if it is already aborted."""
-        self._runner.run(self._txn.abort())
+        self._in_loop(self._txn.abort())
 
     def __enter__(self) -> SyncTransaction:
         return self.begin()
@@ -180,7 +196,7 @@ class SyncTransaction:
             if _is_interruption(error, self._handled):
                 self._cancel()
             else:
-                self._runner.run(self._txn.__aexit__(kind, error, where))
+                self._in_loop(self._txn.__aexit__(kind, error, where))
         except RaftKVError:
             raise
         except BaseException:  # the request may not have started
@@ -190,28 +206,38 @@ class SyncTransaction:
     def _cancel(self) -> None:
         """Release all locks without validating the reads: a Conflict would replace the caller's exception."""
         if not self._runner.closed:
-            self._runner.run(self._txn.__aexit__(asyncio.CancelledError, asyncio.CancelledError(), None))
+            self._in_loop(self._txn.__aexit__(asyncio.CancelledError, asyncio.CancelledError(), None))
 
     def _read(self, key: bytes | str) -> bytes:
         """Read a key unless the transaction knows its value. Return the key as bytes."""
         txn, wanted = self._txn, as_key(key)
-
-        def record(body: Any) -> None:
-            self._locally(txn._read(wanted, txn._decode(wanted, body)))
-
         txn._check_open()
         if txn.has_read(wanted):
             return wanted
-        if wanted in txn._versions or txn._pins is not None:  # a conflict would release the locks
-            self._runner.run(txn._read(wanted))
-        elif txn._granted(wanted) is not None:
-            self._locally(txn._read(wanted))
+        if txn._pins is not None:
+            self._in_loop(txn._read(wanted))
         else:
-            self._shortcut.read(wanted, txn._flags | TYPED, record, txn._read)
+            decode, flags = partial(txn._decode, wanted), txn._flags | TYPED
+            found = txn._granted(wanted) or self._shortcut.read(wanted, flags, decode, txn._fetch)
+            self._locally(txn._read(wanted, found), new_key=wanted)
         return wanted
 
-    def _locally(self, step: Coroutine[Any, Any, T]) -> T:
-        """Run a step that sends no request, and so never waits, in the calling thread."""
+    def _locally(self, step: Coroutine[Any, Any, T], new_key: bytes | None = None) -> T:
+        """Run a step that sends no request, and so never waits, in the calling thread if no other step runs.
+
+        If `new_key` is in the read set already, the step may find a conflict, and wait for the release of the locks.
+        """
+        caller = caller_id()
+        try:
+            self._local_callers.add(caller)
+            is_alone = len(self._local_callers) == 1 and not self._loop_callers
+            if is_alone and new_key not in self._txn._versions:
+                return self._complete(step)
+        finally:
+            self._local_callers.discard(caller)
+        return self._in_loop(step)
+
+    def _complete(self, step: Coroutine[Any, Any, T]) -> T:
         try:
             if self._runner.closed:
                 raise Unavailable(CLOSED)
@@ -222,6 +248,17 @@ class SyncTransaction:
         finally:
             step.close()
         raise AssertionError("the step needs the event loop")
+
+    def _in_loop(self, step: Coroutine[Any, Any, T]) -> T:
+        """Run a step in the event loop, once no step runs in another caller's thread."""
+        caller = caller_id()
+        try:
+            self._loop_callers.add(caller)
+            while self._local_callers - {caller} and self._txn._process == os.getpid() and not self._runner.closed:
+                time.sleep(STEP_POLL_S)
+            return self._runner.run(step)
+        finally:
+            self._loop_callers.discard(caller)
 
     async def _keeping_locks(self, step: Callable[[], Awaitable[T]]) -> T:
         try:

@@ -9,6 +9,9 @@ The transaction commits at the end of the block, and aborts if the block raises 
 serializable: a committed transaction takes effect atomically at one point between its start and its end. Before the
 commit, its reads may not form a consistent snapshot. Conflict or Aborted means that it lost to a concurrent transaction
 and wrote nothing; `RaftKV.run_transaction` then retries automatically.
+
+Tasks may share a transaction. So each call must check that it is still open after every wait, and then make all its
+changes without waiting again. Once the transaction isn't open, only its commit may change the phase.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from enum import Enum
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.cluster import ReadAt as ReadAt
@@ -31,7 +34,7 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.client.txn.advisory_locks import AdvisoryLocks, Found
 from raftkv.client.txn.commit import Commit
 from raftkv.client.txn.locking import Locks
-from raftkv.client.txn.scanned import ADVICE, ScannedRanges, ScanOptions, list_range
+from raftkv.client.txn.scanned import ADVICE, Listing, ScannedRanges, ScanOptions, list_range
 from raftkv.client.txn.versions import current_versions
 from raftkv.client.values import (
     Collection,
@@ -135,9 +138,12 @@ class Transaction:
         self._bytes = 0
         self._keys = 0
         """How many keys are read, locked or written: at most TXN_KEYS_MAX."""
-        self._locked: dict[bytes, None] = {}
+        self._locked: dict[bytes, int] = {}
+        """The version of each key when it was locked."""
         self._locks: Locks | None = None
         self._guards: dict[KeptKey, None] = {}
+        self._commit_ended: asyncio.Event | None = None
+        """Exists while the end of the `with` block waits for another task's commit."""
         self._process = 0
         """The id of the process in which the transaction has begun. It can't go on in the child of a fork."""
         self.timeout_s = cluster.timeout_s
@@ -175,7 +181,7 @@ class Transaction:
     @property
     def keys(self) -> list[bytes]:
         """All keys read, written or locked, ascending."""
-        return sorted({*self._versions, *self._writes})
+        return sorted({*self._versions, *self._writes, *self._locked})
 
     async def begin(self) -> Transaction:
         """Begin the transaction and assign its ID. Raise Timeout if no controller responds."""
@@ -189,14 +195,18 @@ class Transaction:
 
     def _try_begin(self, now: float) -> bool:
         """Begin the transaction if that needs no request."""
-        if self._phase is not TxnPhase.NEW:
-            raise BadRequest("the transaction has already begun")
+        self._check_new()
         self._cluster.reset_after_fork()
         if (shard_map := self._cluster.router.fresh_map(now)) is not None:
             self._open(shard_map.shards)
         return shard_map is not None
 
+    def _check_new(self) -> None:
+        if self._phase is not TxnPhase.NEW:
+            raise BadRequest("the transaction has already begun")
+
     def _open(self, shards: int) -> None:
+        self._check_new()
         self._shards = shards
         self._txid = make_txid(self._cluster.router.map_time_ms, self._cluster.rng.getrandbits(64).to_bytes(8))
         self._locks = Locks(self._cluster, self._txid, self)
@@ -280,6 +290,8 @@ class Transaction:
 
         Use this for prefetched keys whose values were never used. Locked keys and scanned ranges are unaffected.
         """
+        if self._phase is not TxnPhase.OPEN:
+            return
         were_together = len(self._versions) == self._read_together
         for key in as_keys(keys):
             if key in self._versions and key not in self._locked and not (self._ranges and self._ranges.holds(key)):
@@ -359,11 +371,15 @@ class Transaction:
         self, prefix: bytes | str, *, start: bytes | str | None = None, end: bytes | str | None = None
     ) -> int:
         """Delete the keys in the range at commit, and return their number. The commit depends on them as in `scan`."""
-        keys = [key for key, _ in await self._scan(key_range(prefix, start, end), _ALL_KEYS)]
-        self._check_room(0, sum(len(key) for key in keys if key not in self._writes), ADVICE)
-        for key in keys:
+        keys = key_range(prefix, start, end)
+        listing = await self._list(keys, _ALL_KEYS)
+        own = {key: item for key, item in self._writes.items() if keys.holds(key)}  # other tasks may have added some
+        unwritten = [key for key in listing.versions if key not in own] if listing else []
+        freed_bytes = sum(len(value_of(item) or b"") for item in own.values())
+        self._check_room(0, sum(map(len, unwritten)) - freed_bytes, ADVICE)
+        for key in [*own, *unwritten]:
             self._write(key, None)
-        return len(keys)
+        return len(unwritten) + sum(item is not None for item in own.values())
 
     async def lock(self, *keys: bytes | str) -> None:
         """Lock keys against writes by other clients until the transaction ends. Wait for keys that are already locked.
@@ -373,15 +389,25 @@ class Transaction:
         """
         wanted = as_keys(keys)
         self._check_open()
-        by_shard: dict[int, list[bytes]] = {}
-        for key in sorted(wanted - self._locked.keys()):
-            by_shard.setdefault(shard_of(key, self._shards), []).append(key)
-        new = [key for keys_there in by_shard.values() for key in keys_there if key not in self._versions]
+        new = [key for key in wanted if key not in self._versions]
         self._check_room(len([key for key in new if key not in self._writes]), sum(map(len, new)))
+        await self._take_locks(wanted, joins_reads=True)
+
+    async def _take_locks(self, keys: Iterable[bytes], *, joins_reads: bool = False) -> None:
+        """Lock keys, shard by shard. They count towards the limits only if they join the read set."""
+        self._check_open()
+        by_shard: dict[int, list[bytes]] = {}
+        for key in sorted(keys):
+            by_shard.setdefault(shard_of(key, self._shards), []).append(key)
         if self._age is None and by_shard:
-            self._age = await self._make_age()
+            age = await self._make_age()
+            self._check_open()
+            self._age = self._age or age
         for shard in sorted(by_shard):
-            await self._lock_at(shard, by_shard[shard])
+            if unlocked := [key for key in by_shard[shard] if key not in self._locked]:
+                await self._lock_at(shard, unlocked)
+            for key in by_shard[shard] if joins_reads else ():
+                await self._note_version(key, self._locked[key])
 
     def guard(self, held: KeptKey) -> None:
         """Commit only if `held`, a named lock or kept key of this client, is still held. Otherwise raise LockLost.
@@ -409,9 +435,16 @@ class Transaction:
         After Conflict or Aborted, nothing was written and the transaction can be retried. After CommitUnknown, it may
         have committed; call `resolve_txn` to determine the outcome. After any other error, nothing was written. If the
         call is cancelled or interrupted, `phase` reports the transaction's state.
+
+        Concurrent calls that succeed are part of the commit. It does not wait for the others, which raise BadRequest.
         """
         self._check_open()
-        await (self._commit_guarded() if self._guards else self._commit())
+        self._phase = TxnPhase.COMMITTING
+        try:
+            await (self._commit_guarded() if self._guards else self._commit())
+        finally:
+            if self._commit_ended is not None:
+                self._commit_ended.set()
 
     async def _commit_guarded(self) -> None:
         """Commit as if the transaction had read the key of each guard, at the version that its holder wrote last."""
@@ -420,19 +453,18 @@ class Transaction:
         try:
             async with contextlib.AsyncExitStack() as pins:
                 for held in self._guards:
-                    pin = held._pinned(is_locked=held.key in self._locked)
-                    await self._note_version(held.key, await pins.enter_async_context(pin))
-                self._check_open()
+                    version = await pins.enter_async_context(held._pinned(is_locked=held.key in self._locked))
+                    if not is_as_read(self._versions.get(held.key, version), version):
+                        raise Conflict([held.key])
+                    await self._note_version(held.key, version)
                 await self._commit()
-        except Conflict as conflict:
+        except BaseException as error:
+            if self._phase is TxnPhase.COMMITTING:
+                await self._abort(error)
             for held in self._guards:
-                if held.key in conflict.keys:
+                if isinstance(error, Conflict) and held.key in error.keys:
                     await held._verify()
                     held.check()
-            raise
-        except BaseException as error:
-            if self._phase is TxnPhase.OPEN:
-                await self._fail(error)
             raise
         finally:
             for key in unread:  # a retry must not lock them, which would block renewals
@@ -441,7 +473,6 @@ class Transaction:
     async def _commit(self) -> None:
         locks = self._locks
         assert locks is not None
-        self._phase = TxnPhase.COMMITTING
         ending: Commit | None = None
         try:
             if self._contended and not locks.shards and any(key in self._writes for key in self._contended):
@@ -456,26 +487,24 @@ class Transaction:
                 await self._check_reads()
         except CommitUnknown:
             self._phase = TxnPhase.UNKNOWN
-            locks.stop()
+            locks.end()
             raise
         except BaseException as error:
             if ending is not None and ending.may_have_applied:  # nothing may abort the commit now
                 self._phase = TxnPhase.UNKNOWN
-                locks.stop()
+                locks.end()
             else:
-                await self._fail(error)
+                await self._abort(error)
             raise
         self._phase = TxnPhase.COMMITTED
-        locks.stop()
+        locks.end()
 
     async def abort(self) -> None:
         """Abort the transaction; nothing is written. Do nothing if it is already aborted."""
         self._check_process()
         if self._phase in (TxnPhase.COMMITTING, TxnPhase.COMMITTED, TxnPhase.UNKNOWN):
             raise BadRequest(f"the transaction can't be aborted: it is {self._phase.value}")
-        self._phase = TxnPhase.ABORTED
-        if self._locks is not None:
-            await self._locks.release()
+        await self._abort(None)
 
     async def __aenter__(self) -> Transaction:
         return await self.begin()
@@ -485,9 +514,15 @@ class Transaction:
     ) -> None:
         self._check_process()
         try:
-            if kind is None and (self._phase is TxnPhase.OPEN or self._error is not None):
+            if kind is None and self._phase is TxnPhase.COMMITTING:
+                await self._wait_for_commit()
+            if kind is None and self._phase is TxnPhase.OPEN:
                 await self.commit()
+            elif kind is None and self._error is not None:
+                await self.abort()
+                raise self._error
             elif self._phase in (TxnPhase.OPEN, TxnPhase.ABORTED):
+                self._phase = TxnPhase.ABORTED
                 try:
                     if self._always_validates and self._needs_validation() and _may_reveal_reads(error):
                         await self._check_reads()
@@ -500,6 +535,15 @@ class Transaction:
                 await self._pins.release()
 
     # ---- inside
+
+    async def _wait_for_commit(self) -> None:
+        """Wait for another task's commit, so that the `with` block doesn't end normally unless that succeeds."""
+        self._commit_ended = self._commit_ended or asyncio.Event()
+        await self._commit_ended.wait()
+        if self._phase is TxnPhase.UNKNOWN:
+            raise CommitUnknown(self._txid, "the task that was committing it was cancelled, or got no reply")
+        if self._phase is TxnPhase.ABORTED and self._error is None:
+            self._error = Aborted("the task that was committing it was cancelled")
 
     async def _latest(self, key: bytes) -> Value | None:
         await self.get(key)
@@ -557,24 +601,30 @@ class Transaction:
         """Add a key to the read set. `found` is the reply, if the caller has made the request."""
         if key not in self._versions:
             self._check_room(key not in self._writes, len(key))
-        found = found or self._granted(key)
-        if found is None:
-            call, shard, flags = self._call("get", key), shard_of(key, self._shards), self._flags | TYPED
-            found = await self._read_at(call, shard, ReadOp.GET, [key], partial(self._decode, key), flags)
-            self._check_open()  # it may have ended meanwhile
+        value, version = found or self._granted(key) or await self._fetch(key)
+        self._check_open()
         if self._flags & UNCONFIRMED:
             self._is_confirmed = False
-        value, version = found
         if key not in self._values:  # else somebody else has read it meanwhile
             await self._note_version(key, version)
             self._values[key] = value
 
+    async def _fetch(self, key: bytes) -> Found:
+        call, shard, flags = self._call("get", key), shard_of(key, self._shards), self._flags | TYPED
+        found: Found = await self._read_at(call, shard, ReadOp.GET, [key], partial(self._decode, key), flags)
+        return found
+
     async def _scan(self, keys: KeyRange, options: ScanOptions) -> list[Pair]:
-        """Add a range and its keys to the read set. Return its pairs of all types, with this transaction's writes."""
+        """Return a range's pairs of all types, with the writes that this transaction has made before the call."""
+        listing = await self._list(keys, options)
+        return listing.visible if listing else []
+
+    async def _list(self, keys: KeyRange, options: ScanOptions) -> Listing | None:
+        """Add a range and its keys to the read set. Return None if the arguments select nothing."""
         self._check_open()
         check_limit(options.limit)
         if keys.is_empty or options.limit == 0:
-            return []
+            return None
         own = [key for key, item in self._writes.items() if keys.holds(key) and not has_operations(item)]
         written = {key: self._written(key) for key in own}
         listing = await list_range(self._cluster, self._read_at, self.timeout_s, keys, options, written)
@@ -582,23 +632,22 @@ class Transaction:
         is_first = not self._versions and not self._ranges
         before = self._ranges or ScannedRanges()
         try:
-            ranges = before.plus(listing.scanned)
+            ranges = before.plus(listing.scanned, sorted(listing.versions))
         except Conflict as conflict:
             await self._fail(conflict)
-            raise
         range_bytes = ranges.size_bytes - before.size_bytes
-        new = [key for key, _ in listing.stored if key not in self._versions]
+        new = [key for key in listing.versions if key not in self._versions]
         self._check_room(sum(key not in self._writes for key in new), sum(map(len, new)) + range_bytes, ADVICE)
         self._ranges = ranges
         self._bytes += range_bytes
-        for key, found in listing.stored:
-            await self._note_version(key, found.version)
-            if not options.keys_only:
-                self._values.setdefault(key, found)
+        for key, version in listing.versions.items():
+            await self._note_version(key, version)
+        for key, value in listing.values.items():
+            self._values.setdefault(key, value)
         self._has_one_atomic_scan = is_first and listing.is_atomic
         if self._has_one_atomic_scan:
             self._read_together = len(self._versions)
-        return listing.visible
+        return listing
 
     async def _read_from_snapshot(self) -> None:
         """Send all reads to a new snapshot. They then need validation only if the transaction writes."""
@@ -610,9 +659,8 @@ class Transaction:
             try:
                 return await pins.read(call, shard, op, args, decode, flags)
             except SnapshotLost as lost:
-                error = Aborted(f"its snapshot was lost: {lost.reason}")
-                await self._fail(error)
-                raise error from None
+                reason = lost.reason
+            await self._fail(Aborted(f"its snapshot was lost: {reason}"))
 
         self._read_at = read
 
@@ -648,9 +696,7 @@ class Transaction:
             self._bytes += len(key)
             self._versions[key] = version
         elif not is_as_read(self._versions[key], version):
-            error = Conflict([key])
-            await self._fail(error)
-            raise error
+            await self._fail(Conflict([key]))
 
     async def _make_age(self) -> bytes:
         """Return the age for a transaction that asks for its first lock now: the map time, and 8 bytes of its id.
@@ -666,17 +712,10 @@ class Transaction:
         assert self._age is not None
         try:
             versions = await self._locks.take(shard, keys, self._age, self.timeout_s)
-        except Aborted as error:
-            await self._fail(error)
-            raise
-        except Expired as error:
-            too_old = TooOld(error.reason)
-            await self._fail(too_old)
-            raise too_old from None
+        except (Aborted, Expired) as error:
+            await self._fail(TooOld(error.reason) if isinstance(error, Expired) else error)
         self._check_open()
-        for key, version in zip(keys, versions, strict=True):
-            self._locked[key] = None
-            await self._note_version(key, version)
+        self._locked.update(zip(keys, versions, strict=True))
 
     def _lost(self, error: RaftKVError) -> None:
         """Take note that the transaction has lost its locks, as the heartbeat found out: it is aborted."""
@@ -684,13 +723,20 @@ class Transaction:
             self._error = error  # first, because the blocking client checks the phase in another thread
             self._phase = TxnPhase.ABORTED
 
-    async def _fail(self, error: BaseException) -> None:
+    async def _fail(self, error: RaftKVError) -> NoReturn:
+        """Abort the transaction, and raise `error`. Leave the transaction alone if another task is ending it."""
+        if error is not self._error:  # the heartbeat has aborted it, but not released the other locks
+            self._check_open()
+        await self._abort(error)
+        raise error
+
+    async def _abort(self, error: BaseException | None) -> None:
         """End the transaction as aborted; it has certainly not written anything."""
-        self._phase = TxnPhase.ABORTED
         if isinstance(error, RaftKVError):
             self._error = error
-        assert self._locks is not None
-        await self._locks.release()
+        self._phase = TxnPhase.ABORTED
+        if self._locks is not None:
+            await self._locks.release()
 
     async def _run(self, ending: Commit) -> None:
         try:
@@ -712,7 +758,7 @@ class Transaction:
             for key, item in sorted(pairs.items()):
                 shard = shard_of(key, self._shards)
                 parts.setdefault(shard, [shard, [], []])[position].append([key, item])
-        for shard, ranges in self._ranges.by_shard().items() if self._ranges else ():
+        for shard, ranges in self._ranges.by_shard(self._shards).items() if self._ranges else ():
             parts.setdefault(shard, [shard, [], []]).append(ranges)
         return [parts[shard] for shard in sorted(parts)]
 

@@ -80,6 +80,8 @@ class Locks:
         self._waiting[task] = None
         try:
             versions = await task
+            if self._lost is not None:  # a heartbeat started now would never be stopped
+                raise self._lost
         except asyncio.CancelledError:
             current = asyncio.current_task()
             if self._lost is None or (current is not None and current.cancelling()):
@@ -102,11 +104,10 @@ class Locks:
         A release that fails is retried in the background, because other transactions may wait for the locks. The
         blocking client's loop stops when it is idle, so there the locks are left to expire.
         """
-        self.stop()
+        self.end()
         shards = self.shards
-        self._held.clear()
-        self._requested.clear()
         released = await gather_ordered([self._release(shard, RELEASE_S) for shard in shards], SHARDS_AT_ONCE)
+        self._requested.clear()  # only now: if this task is cancelled, the end of the `with` block releases them
         loop = asyncio.get_running_loop()
         if not all(released) and not self._cluster.pool.closed and not isinstance(loop, IsolatedLoop):
             held = [shard for shard, is_released in zip(shards, released, strict=True) if not is_released]
@@ -115,12 +116,19 @@ class Locks:
             on_close[cancel] = None
             task.add_done_callback(lambda _: on_close.pop(cancel, None))
 
-    def stop(self) -> None:
-        """Send no more heartbeats.
+    def end(self) -> None:
+        """Stop the heartbeats, and make the pending calls of `take` raise Aborted.
 
         This method must not wait. Otherwise a cancellation right after a commit could hide that the commit has
         succeeded.
         """
+        self.stop()
+        for task in self._waiting:
+            self._lost = self._lost or Aborted("it has ended")
+            task.cancel()
+
+    def stop(self) -> None:
+        """Send no more heartbeats."""
         self._cluster.on_close.pop(self.stop, None)
         task, self._heartbeat = self._heartbeat, None
         if task is not None:

@@ -6,8 +6,9 @@ is too large fails early, and writes during the iteration don't change it.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Any, NamedTuple
@@ -18,14 +19,14 @@ from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.scan import Scanner, require_ranges
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import Collection, Value
-from raftkv.machines.key_ranges import KeyRange
+from raftkv.machines.key_ranges import KeyRange, RangeSet
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Conflict, TooLarge
 from raftkv.protocol.limits import PAGES_SHARDS_MAX, TXN_KEYS_MAX, TXN_RANGES_MAX
 from raftkv.protocol.messages import ReadOp
 
 VALUE_BYTES_MAX = 64 * 1024 * 1024
-"""The values that one scan in a transaction may hold."""
+"""The stored values that one scan in a transaction may return."""
 CHECKS_AT_ONCE = 16
 ADVICE = "narrow the range; if you only read, use a snapshot, which has no size limit"
 
@@ -33,30 +34,25 @@ Origin = tuple[int, ...]
 
 
 class Scanned(NamedTuple):
-    """A range as the servers had it: the shard of each key `found`, and the state in which each shard was read."""
+    """A range, and the state in which each of its shards was first read. An origin holds only for its own scan."""
 
     keys: KeyRange
-    found: dict[bytes, int]
     origins: dict[int, Origin]
 
     @property
     def size_bytes(self) -> int:
         return len(self.origins) * (len(self.keys.prefix) + len(self.keys.low) + len(self.keys.high or b""))
 
-    def covers(self, other: Scanned) -> bool:
-        """Whether this range includes the other one. If so, raise Conflict unless they have the same keys there."""
-        if not self.keys.covers(other.keys) or not self.origins.keys() >= other.origins.keys():
-            return False
-        if different := set(filter(other.keys.holds, self.found)) ^ other.found.keys():
-            raise Conflict([min(different)])
-        return True
-
 
 class Listing(NamedTuple):
-    """The result of a scan. `stored` has the servers' pairs, and `visible` those with the transaction's writes."""
+    """The result of a scan. `visible` includes the transaction's writes.
+
+    `versions` has all stored keys of the range, and `values` the stored strings that the scan returns.
+    """
 
     scanned: Scanned
-    stored: list[Pair]
+    versions: dict[bytes, int]
+    values: dict[bytes, Value]
     visible: list[Pair]
     is_atomic: bool
 
@@ -87,32 +83,49 @@ async def list_range(
     )
     _check_range_count(len(await scanner.shards()))
     deletions = sum(value is None for value in written.values())
-    stored = await _fetch(scanner, TXN_KEYS_MAX + 1 if limit is None else limit + deletions, reverse)
-    merged = {**dict(stored), **written}
-    visible = [(key, value) for key in sorted(merged, reverse=reverse) if (value := merged[key]) is not None]
-    counted = [key for key, value in visible if keys_only or type(value) is not Collection]
-    if limit is not None and len(counted) >= limit:
-        last = counted[limit - 1]
-        keys = KeyRange(keys.prefix, last, keys.high) if reverse else KeyRange(keys.prefix, keys.low, last + b"\0")
-        stored, visible = ([(key, value) for key, value in pairs if keys.holds(key)] for pairs in (stored, visible))
-    origins = {shard: reply.origin for reply in reversed(replies) for shard in reply.served}
-    shards = (await cluster.router.shard_map(cluster.call("scan", timeout_s=timeout_s))).shards
-    found = {key: shard_of(key, shards) for key, _ in stored}
-    return Listing(Scanned(keys, found, origins), stored, visible, len(replies) == 1)
-
-
-async def _fetch(scanner: Scanner, limit: int, reverse: bool) -> list[Pair]:
-    pairs: list[Pair] = []
-    size_bytes = 0
-    async with aclosing(await scanner.begin(limit, reverse)) as batches:
-        async for batch in batches:
-            pairs += batch
-            size_bytes += sum(len(found.value) for _, found in batch)
-            if len(pairs) > TXN_KEYS_MAX:
+    batches = await scanner.begin(TXN_KEYS_MAX + 1 if limit is None else limit + deletions, reverse)
+    versions: dict[bytes, int] = {}
+    values: dict[bytes, Value] = {}
+    visible: list[Pair] = []
+    counted = size_bytes = 0
+    async with aclosing(batches), aclosing(_interleave(batches, written, reverse)) as pairs:
+        async for key, stored in pairs:
+            if stored is not None:
+                versions[key] = stored.version
+            value = written.get(key, stored)
+            if value is not None and not keys_only and type(value) is Collection:
+                visible.append((key, Collection(b"", value.version)))  # only its key is reported
+            elif value is not None:
+                visible.append((key, value))
+                counted += 1
+                if value is stored and not keys_only:
+                    values[key] = value
+                    size_bytes += len(value.value)
+            if len(versions) > TXN_KEYS_MAX:
                 raise TooLarge("the number of the transaction's keys", TXN_KEYS_MAX, advice=ADVICE)
             if size_bytes > VALUE_BYTES_MAX:
                 raise TooLarge("the result of a scan in a transaction", VALUE_BYTES_MAX, advice=ADVICE)
-    return pairs
+            if counted == limit:
+                low, high = (key, keys.high) if reverse else (keys.low, key + b"\0")
+                keys = KeyRange(keys.prefix, low, high)
+                break
+    origins = {shard: reply.origin for reply in reversed(replies) for shard in reply.served}
+    return Listing(Scanned(keys, origins), versions, values, visible, len(replies) == 1)
+
+
+async def _interleave(
+    batches: AsyncIterator[list[Pair]], written: Mapping[bytes, object], reverse: bool
+) -> AsyncGenerator[tuple[bytes, Value | None], None]:
+    """Yield the stored pairs, and with None the written keys that aren't stored, in the order of the scan."""
+    pending = sorted(written, reverse=not reverse)
+    async for batch in batches:
+        for key, stored in batch:
+            while pending and (pending[-1] >= key if reverse else pending[-1] <= key):
+                if (own := pending.pop()) != key:
+                    yield own, None
+            yield key, stored
+    for own in reversed(pending):
+        yield own, None
 
 
 def _check_range_count(count: int) -> None:
@@ -122,16 +135,22 @@ def _check_range_count(count: int) -> None:
 
 
 class ScannedRanges:
-    """The ranges of one transaction. One that another covers is dropped, so repeated scans don't slow the commit."""
+    """The ranges of one transaction, and the keys `found` in them, ascending. Immutable.
 
-    def __init__(self) -> None:
-        self._ranges: list[Scanned] = []
+    All scans agree where they overlap. So it suffices to validate each key range by any one scan that has read it,
+    whichever came first, and a range within another one is dropped.
+    """
+
+    def __init__(self, ranges: Sequence[Scanned] = (), found: Sequence[bytes] = ()) -> None:
+        self._ranges = ranges
+        self._found = found
+        self._union = RangeSet(each.keys for each in ranges)
 
     def __len__(self) -> int:
         return len(self._ranges)
 
     def holds(self, key: bytes) -> bool:
-        return any(each.keys.holds(key) for each in self._ranges)
+        return self._union.holds(key)
 
     @property
     def prefixes(self) -> list[bytes]:
@@ -141,30 +160,50 @@ class ScannedRanges:
     def size_bytes(self) -> int:
         return sum(each.size_bytes for each in self._ranges)
 
-    def plus(self, new: Scanned) -> ScannedRanges:
-        """Return these ranges and `new`. Raise TooLarge, or Conflict if it contradicts an earlier scan."""
-        result = ScannedRanges()
-        for earlier in self._ranges:
-            if earlier.covers(new):
-                return self
-            if new.covers(earlier):
-                new = new._replace(origins=new.origins | earlier.origins)
-            else:
-                result._ranges.append(earlier)
-        result._ranges.append(new)
-        _check_range_count(sum(len(each.origins) for each in result._ranges))
-        if sum(len(each.found) for each in result._ranges) > TXN_KEYS_MAX:
-            raise TooLarge("the number of keys in the transaction's ranges", TXN_KEYS_MAX, advice=ADVICE)
-        return result
+    def plus(self, new: Scanned, found: list[bytes]) -> ScannedRanges:
+        """Return these ranges and `new`, which has the sorted keys `found`.
 
-    def by_shard(self) -> dict[int, list[list[Any]]]:
+        Raise TooLarge, or Conflict if it contradicts another scan.
+        """
+        known = self._span(new.keys)
+        if different := set(self._found[known]).symmetric_difference(filter(self.holds, found)):
+            raise Conflict([min(different)])
+        if any(each.keys.covers(new.keys) for each in self._ranges):
+            return self
+        ranges = [each for each in self._ranges if not new.keys.covers(each.keys)] + [new]
+        _check_range_count(sum(len(each.origins) for each in ranges))
+        return ScannedRanges(ranges, [*self._found[: known.start], *found, *self._found[known.stop :]])
+
+    def by_shard(self, shards: int) -> dict[int, list[list[Any]]]:
         """Return the ranges of each part of the commit. A shard without keys has one too: it must refuse inserts."""
         parts: dict[int, list[list[Any]]] = {}
-        for keys, found, origins in self._ranges:
-            counts = Counter(found.values())
+        for keys, origins in self._disjoint():
+            counts = Counter(shard_of(key, shards) for key in self._found[self._span(keys)])
             for shard in origins:
                 parts.setdefault(shard, []).append([*keys.to_wire(), counts[shard]])
         return parts
+
+    def _span(self, keys: KeyRange) -> slice:
+        end = len(self._found) if keys.end is None else bisect_left(self._found, keys.end)
+        return slice(bisect_left(self._found, keys.start), end)
+
+    def _disjoint(self) -> list[Scanned]:
+        """Return the ranges without their overlaps, whose keys the servers would count twice towards the limit.
+
+        Two ranges are cut at the shorter of their inner bounds, so the result never exceeds `size_bytes`.
+        """
+        pieces: list[Scanned] = []
+        for keys, origins in sorted(self._ranges, key=lambda each: each.keys.start):
+            while pieces and keys.covers(pieces[-1].keys):
+                pieces.pop()
+            if pieces and (last := pieces[-1].keys).holds(keys.start):
+                assert last.end is not None
+                if len(keys.start) < len(last.end):
+                    pieces[-1] = pieces[-1]._replace(keys=KeyRange(last.prefix, last.low, keys.start))
+                else:
+                    keys = KeyRange(keys.prefix, last.end, keys.high)
+            pieces.append(Scanned(keys, origins))
+        return pieces
 
     async def check(self, cluster: Cluster, read: ReadAt, timeout_s: float) -> None:
         """Raise Conflict if a key may have been written in one of the ranges since its scan. Nothing is logged."""
@@ -176,7 +215,7 @@ class ScannedRanges:
                 shards = await read(call, shards[0], ReadOp.CHECK_RANGE, args, decode)
 
         checks = []
-        for keys, _, origins in self._ranges:
+        for keys, origins in self._ranges:
             distinct = sorted(set(origins.values()))
             numbers = {shard: distinct.index(origin) for shard, origin in origins.items()}
             for number, shards in split_by_group(numbers, numbers.__getitem__, PAGES_SHARDS_MAX):

@@ -117,12 +117,12 @@ class Interference:
 
     def __init__(self, rig: ContentionRig, patch: pytest.MonkeyPatch, runs: int, *writes: Any) -> None:
         self.locked: list[bytes] = []
-        lock, run = Transaction.lock, RemoteStore._run_with_pages
+        lock, run = Transaction._take_locks, RemoteStore._run_with_pages
         left = iter(range(runs))
 
-        async def recorded(txn: Transaction, *keys: bytes) -> None:
+        async def recorded(txn: Transaction, keys: list[bytes], **options: bool) -> None:
             self.locked += keys
-            await lock(txn, *keys)
+            await lock(txn, keys, **options)
 
         async def disturbed(store: RemoteStore, *args: Any) -> Any:
             view = await run(store, *args)
@@ -131,7 +131,7 @@ class Interference:
                     await getattr(store._kv, name)(*arguments)
             return view
 
-        patch.setattr(Transaction, "lock", recorded)
+        patch.setattr(Transaction, "_take_locks", recorded)
         patch.setattr(RemoteStore, "_run_with_pages", disturbed)
 
 

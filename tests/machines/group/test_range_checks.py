@@ -3,11 +3,13 @@
 import pytest
 
 from raftkv.machines import commands as op
+from raftkv.machines import txn_commands
 from raftkv.machines.group import range_checks
 from raftkv.machines.group.history import position_after
 from raftkv.machines.txn_commands import make_txid
 from raftkv.protocol import errors
-from raftkv.protocol.limits import TXN_KEYS_MAX, TXN_RANGES_MAX
+from raftkv.protocol.levels import RANGES_LEVEL
+from raftkv.protocol.limits import KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, TXN_RANGES_MAX
 from raftkv.protocol.messages import CheckRangeBody
 from tests.machines.group.test_moves import SHARD
 from tests.machines.group.test_ranges import KEYS, TXID, Filled
@@ -158,6 +160,30 @@ def test_check_fails_if_the_history_proves_nothing(group, doubt, monkeypatch):
 def test_malformed_ranges_are_refused(group, finish, ranges, error):
     group.part[3] = ranges
     assert finish(group)[0] == error.code
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_limits_of_ranges_are_exact(excess):
+    def refusal(ranges):
+        return txn_commands.refuse_parts([[SHARD, [], [], ranges]], 0, RANGES_LEVEL)
+
+    refusals = [
+        refusal([[*RANGE, 0]] * (TXN_RANGES_MAX + excess)),
+        refusal([[*RANGE, TXN_KEYS_MAX - 1], [b"other", b"", None, 1 + excess]]),
+        refusal([[bytes(KEY_BYTES_MAX), b"k" * excess, None, 0]] * (TXN_BYTES_MAX // KEY_BYTES_MAX)),
+    ]
+    limits = [TXN_RANGES_MAX, TXN_KEYS_MAX, TXN_BYTES_MAX]
+    assert [each and each[-1] for each in refusals] == (limits if excess else [None] * 3)
+
+
+@pytest.mark.long
+def test_check_passes_up_to_the_limit_of_other_writes(group):
+    writes = [[b"{%b}%d" % (OUTSIDE, number), b""] for number in range(range_checks.RECORDS_MAX)]
+    assert group.run_one([op.TXN_COMMIT, TXID, [[SHARD, [], writes]]])[0] == 0
+    assert group.check() == []
+    group.put(OUTSIDE)
+    with pytest.raises(errors.Conflict):
+        group.check()
 
 
 def test_ranges_need_cluster_version_3(group, finish):
