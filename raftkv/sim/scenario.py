@@ -100,6 +100,8 @@ class TxnPlan:
     """How many more run theirs as scripts at the Redis gateway. The workload's `redis` must not be 0 then."""
     range_users: int = 0
     """How many more scan ranges, in transactions and snapshots (`workloads/range_workload.py`)."""
+    task_users: int = 0
+    """How many more run several tasks in each of them (`workloads/task_workload.py`). They need `range_users`."""
     lists: int = 8
     elements: int = 10_000
     accounts: int = 6

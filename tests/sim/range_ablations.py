@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.txn.scanned import ScannedRanges
+from raftkv.client.transactions import Transaction
+from raftkv.client.txn.scanned import Scanned, ScannedRanges
 from raftkv.daemons.coordinator.broadcasts import Groups
 from raftkv.daemons.coordinator.commit_gate import CommitGate
 from raftkv.daemons.shardkv.pins import Pins
@@ -29,18 +30,25 @@ RANGES = replace(
     operations_min=0,
     faults_min=0,
     backups=BackupPlan(),
-    transactions=replace(_WHOLE.transactions, think_s=(0.02, 0.05)),
+    transactions=replace(_WHOLE.transactions, think_s=(0.02, 0.05), task_users=0),
     nemesis=replace(_WHOLE.nemesis, faults={"clog": 1.0, "slow_disk": 1.0, "move": 1.0}),
 )
 """A short and dense form of the scenario."""
+TASKS = replace(
+    RANGES,
+    name="ranges: tasks",
+    workload=replace(RANGES.workload, think_s=(0.3, 0.3)),
+    transactions=replace(RANGES.transactions, users=0, range_users=0, task_users=2),
+)
 ANOMALIES = ("G2", "G-single", "internal", "OneTokenMoves", "SeatsAreNeverOverbooked", "BankKeepsItsMoney")
 
 
 def empty_shards_not_asked(patch: pytest.MonkeyPatch) -> None:
     by_shard = ScannedRanges.by_shard
 
-    def with_keys(self: ScannedRanges) -> Any:
-        return {shard: ranges for shard, ranges in by_shard(self).items() if any(count for *_, count in ranges)}
+    def with_keys(self: ScannedRanges, shards: int) -> Any:
+        parts = by_shard(self, shards)
+        return {shard: ranges for shard, ranges in parts.items() if any(count for *_, count in ranges)}
 
     patch.setattr(ScannedRanges, "by_shard", with_keys)
 
@@ -68,6 +76,37 @@ def read_set_instead_of_count(patch: pytest.MonkeyPatch) -> None:
 
 def history_not_searched(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RangeChecks, "_changed_key", lambda *_: None)
+
+
+def origins_of_another_scan(patch: pytest.MonkeyPatch) -> None:
+    """A range is validated from when a range within it was read, although its own scan may have begun earlier."""
+    plus = ScannedRanges.plus
+
+    def inheriting(self: ScannedRanges, new: Scanned, found: list[bytes]) -> ScannedRanges:
+        for inner in self._ranges:
+            if new.keys.covers(inner.keys):
+                new = new._replace(origins=new.origins | inner.origins)
+        return plus(self, new, found)
+
+    patch.setattr(ScannedRanges, "plus", inheriting)
+
+
+def prefix_deletion_ignores_other_tasks(patch: pytest.MonkeyPatch) -> None:
+    async def delete_prefix(self: Transaction, prefix: bytes, **bounds: Any) -> int:
+        keys = [key async for key, _ in self.scan(prefix, keys_only=True, **bounds)]
+        for key in keys:
+            await self.delete(key)
+        return len(keys)
+
+    patch.setattr(Transaction, "delete_prefix", delete_prefix)
+
+
+def late_call_aborts(patch: pytest.MonkeyPatch) -> None:
+    async def fail(self: Transaction, error: Exception) -> None:
+        await self._abort(error)
+        raise error
+
+    patch.setattr(Transaction, "_fail", fail)
 
 
 def late_at_group_1(number: int) -> Patch:
@@ -141,4 +180,11 @@ RANGE_ABLATIONS = {
     "read-only check ignores the history": ablation(history_not_searched),
     "cut not confirmed": ablation(cut_not_confirmed, holds_lapse),
     "prepared transaction pinned": ablation(prepared_transaction_pinned, commits_not_drained),
+    "range validated from another scan's origin": Ablation(origins_of_another_scan, TASKS, ("OrdersMatchTheirTotal",)),
+    "prefix deletion ignores other tasks": Ablation(
+        prefix_deletion_ignores_other_tasks, TASKS, ("CallsAreAtomic", "OrdersMatchTheirTotal")
+    ),
+    "failed call aborts an ended transaction": Ablation(
+        late_call_aborts, TASKS, ("OutcomeIsAsReported", "CallsAreAtomic")
+    ),
 }

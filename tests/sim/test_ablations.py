@@ -88,6 +88,7 @@ LIKELY_SEEDS = {
     "read-only check ignores prepared inserts": 20,
     "range validated by the read set": 4,
     "read-only check ignores the history": 7,
+    "range validated from another scan's origin": 8,
     "single-key script writes unconditionally": 2,
     "user table not reloaded after a snapshot": 2,
     "subscriber stays connected after a possible message loss": 3,

@@ -10,6 +10,7 @@
                      model is the sequential specification; tokens traces a value to its writes
     appends          unique appends: each is applied exactly once
     transactions     strict serializability, by finding cycles in a dependency graph
+    calls            the concurrent calls within one transaction are atomic
 
 This package never contacts a store, and reads the clock only to enforce the deadline.
 """

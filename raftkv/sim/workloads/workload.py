@@ -23,6 +23,7 @@ from raftkv.sim.workloads.gateway_workload import GatewayUsers
 from raftkv.sim.workloads.range_workload import RangeUser
 from raftkv.sim.workloads.redis_user import Gateways, RedisUser
 from raftkv.sim.workloads.script_user import ScriptUser
+from raftkv.sim.workloads.task_workload import TaskUser
 from raftkv.sim.workloads.txn_workload import TxnRecorder, TxnUser
 from raftkv.sim.workloads.users import KeyUser, User
 
@@ -135,6 +136,9 @@ class Workload:
         for _ in range(self.transactions.plan.range_users):
             own = random.Random(rng.getrandbits(64))
             users.append(loop.create_task(self._transact(RangeUser(process.host, kv, self.transactions, own), own)))
+        for _ in range(self.transactions.plan.task_users):
+            own = random.Random(rng.getrandbits(64))
+            users.append(loop.create_task(self._transact(TaskUser(process.host, kv, self.transactions, own), own)))
         if self.plan.messages:
             others = self._gateway_users
             for work in (others.subscribe, others.publish if number else others.flush):
