@@ -10,7 +10,7 @@ from collections import Counter
 
 from tests.chaos.cluster import PRESENT, ChaosCluster, Daemon, Release
 from tests.chaos.faults import DOWN_S, Fault, Scene
-from tests.compatibility.old_release import VERSION, old_environment
+from tests.compatibility.old_release import VERSION, old_environment, release_of
 
 PAUSE_S = (0.1, 1.0)
 """Between two exchanges."""
@@ -65,7 +65,8 @@ class Exchange:
         report = await victim.status_now()
         if report is None:
             return victim, False
-        assert report["version"] == victim.release.version, f"{victim.name} should run {victim.release.name}"
+        expected = victim.release.version, None if victim.release is PRESENT else victim.release.version
+        assert (report["version"], release_of(victim.pid)) == expected, f"{victim.name} runs the wrong release"
         return victim, report["state"] == "leader"
 
     async def _come_back(self, scene: Scene, victim: Daemon, leads: bool) -> str:

@@ -16,6 +16,8 @@ from raftkv.cli import catalogue, exit_codes
 from raftkv.daemons.redis.table import SPECS
 from tests.compatibility import command_uses, python_uses
 
+PROTOCOLS = ("__iter__", "__next__", "__aiter__", "__anext__", "__len__", "__contains__", "__getitem__")
+
 
 def python_api() -> Iterator[str]:
     yield from python_uses.all_uses()
@@ -31,7 +33,7 @@ def _exported(place: str, found: Any) -> Iterator[str]:
     yield place
     if inspect.isfunction(found):
         yield from python_uses._uses_of_call(place, found, is_method=False)
-        yield from _positions(place, found)
+        yield from _signature(place, found)
     elif isinstance(found, type):
         yield f"{place} is pickled as {found.__module__}.{found.__name__}"
         for base in found.__mro__:
@@ -43,15 +45,20 @@ def _exported(place: str, found: Any) -> Iterator[str]:
                 yield from (f"{place}.{name}" for name in attributes if name[0] != "_")
         for name, method in inspect.getmembers(found, inspect.isfunction):
             if name[0] != "_":
-                yield from _positions(f"{place}.{name}", method)
+                yield from _signature(f"{place}.{name}", method)
+        yield from (f"{place}.{name}()" for name in PROTOCOLS if hasattr(found, name))
         if issubclass(found, Enum):
             yield from (f"{place}.{member.name} = {member.value}" for member in found)
         if hasattr(found, "_fields"):
             yield f"{place} unpacks to {found._fields}"
 
 
-def _positions(place: str, function: Any) -> Iterator[str]:
+def _signature(place: str, function: Any) -> Iterator[str]:
+    if inspect.iscoroutinefunction(function):
+        yield f"{place}() is a coroutine"
     for position, parameter in enumerate(inspect.signature(function).parameters.values()):
+        if isinstance(parameter.default, int | float | str | bytes):
+            yield f"{place}({parameter.name}) is {parameter.default!r} by default"
         if parameter.kind is parameter.POSITIONAL_OR_KEYWORD:
             yield f"{place}({parameter.name}) is argument {position}"
 

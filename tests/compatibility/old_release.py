@@ -3,6 +3,9 @@
 `subprocess.run(old_command("kv", "get", "k"), env=old_environment())` runs the old client. Any other `python -m raftkv`
 in that environment is the old program too: the daemons that it starts, and those of `tests/system/cluster.py`, whose
 `Process.start` takes an environment.
+
+Until the next release is begun, the working tree has the same version number as the newest release here. Tests
+therefore identify a process with `release_of`, not by the version that it reports.
 """
 
 from __future__ import annotations
@@ -23,8 +26,8 @@ import raftkv
 from tests.compatibility.archives import unpack_all
 
 VERSION = "0.1.0"
-COMMITS = {"0.1.0": "7e34237", "0.2.0": "da6b9bd", "0.3.0": "20f8883"}
-LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2}
+COMMITS = {"0.1.0": "7e34237", "0.2.0": "da6b9bd", "0.3.0": "20f8883", "0.4.0": "08b6eef3"}
+LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2, "0.4.0": 3}
 """The highest cluster version of each release."""
 ROOT = Path(__file__).parents[2]
 
@@ -45,6 +48,22 @@ def old_environment(version: str = VERSION) -> dict[str, str]:
     """This process's environment, but Python imports the old package, whatever else is installed or in its folder."""
     path = [str(old_source(version)), *filter(None, [os.environ.get("PYTHONPATH")])]
     return {**os.environ, "PYTHONPATH": os.pathsep.join(path), "PYTHONSAFEPATH": "1"}
+
+
+def release_of(pid: int) -> str | None:
+    """Return the earlier release that a running `python -m raftkv` has imported, or None for any other code."""
+    process = Path(f"/proc/{pid}")
+    python, *arguments = (process / "cmdline").read_text().split("\0")
+    variables = tuple(each for each in (process / "environ").read_text().split("\0") if each.startswith("PYTHON"))
+    return _release_imported_by((python, *arguments[: arguments.index("-m")]), variables, (process / "cwd").readlink())
+
+
+@cache
+def _release_imported_by(python: tuple[str, ...], variables: tuple[str, ...], directory: Path) -> str | None:
+    environment = dict(each.split("=", 1) for each in variables)
+    command = [*python, "-c", "import raftkv; print(raftkv.__path__[0], end='')"]
+    package = Path(subprocess.check_output(command, env=environment, cwd=directory, text=True))
+    return next((version for version in COMMITS if package == old_source(version) / "raftkv"), None)
 
 
 def old_command(*arguments: str) -> list[str]:

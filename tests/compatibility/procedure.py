@@ -19,10 +19,11 @@ from raftkv.sim.check.file import check_history
 from raftkv.sim.check.history import History, Kind, Operation
 from tests.cli.clusters import run
 from tests.compatibility import application
-from tests.compatibility.old_release import ROOT, old_environment
+from tests.compatibility.old_release import ROOT, old_environment, release_of
 from tests.waiting import HANG_S, wait_until
 
-NEW = raftkv.__version__
+NEW = "present"
+"""The working tree. Its version number may still be that of the newest release."""
 HOST = "127.0.0.1"
 DAY_S = 86_400
 DATA = {f"app/data/{number:03}": f"{number}." * 100 for number in range(500)}
@@ -34,6 +35,14 @@ MISSED_DEADLINE = re.compile("is silent|can't check the cluster key|could not ta
 def release(version):
     """Return the variables that select the programs of a release."""
     return {} if version == NEW else {name: old_environment(version)[name] for name in ("PYTHONPATH", "PYTHONSAFEPATH")}
+
+
+def version_number(version):
+    return raftkv.__version__ if version == NEW else version
+
+
+def check_release(pid, version):
+    assert (release_of(pid) or NEW) == version
 
 
 def settings_in(file):
@@ -89,7 +98,8 @@ class Load:
             reply = process.stdout.readline()
             assert reply, f"a request of the {version} application failed; see standard error"
             sdk, pauses_s, redis_errors = json.loads(reply)
-            assert sdk == version, sdk
+            assert sdk == version_number(version), sdk
+            check_release(process.pid, version)
             stopped = {daemon.redis_port for daemon in restarted}
             self.redis_failures += [error for error in redis_errors if error["port"] not in stopped]
             self.pauses_s |= Counter(pauses_s)

@@ -1,6 +1,6 @@
 """The users, collections, counters and votes of release 0.3.0 survive an upgrade, a rollback and a restore.
 
-test_releases.py has the tests that 0.3.0 shares with 0.2.0.
+test_releases.py has the tests that 0.3.0 shares with other releases.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import pytest
 import raftkv
 from raftkv.protocol.levels import PRESENT
 from tests.cli.commands.secured import KEY
-from tests.compatibility.old_release import old_environment
+from tests.compatibility.old_release import LEVELS, old_environment
 from tests.compatibility.test_old_clients import is_same
 from tests.compatibility.test_releases import typed
 from tests.system.cluster import Cluster, Process, running
@@ -26,6 +26,8 @@ from tests.waiting import HANG_S
 
 OLD = "0.3.0"
 CLIENTS = Path(__file__).parent / "clients"
+COLLECTIONS = ("HSET c:h f v", "RPUSH c:l a b", "SADD c:s m", "ZADD c:z 1.5 m", "XADD c:x 1-1 f v")
+"""Those that kv-0.3.0.txt shows."""
 
 
 def new_cluster(folder: Path) -> Cluster:
@@ -66,17 +68,18 @@ def check_login(cluster: Cluster, secret: str) -> None:
             kv.put("other", "v")
 
 
-def test_data_and_backups_open_in_both_releases_until_the_upgrade(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", [OLD, pytest.param("0.4.0", marks=pytest.mark.release)])
+def test_data_and_backups_open_in_both_releases_until_the_upgrade(release: str, tmp_path: Path) -> None:
     """In each direction one group stops and the other crashes, both with the vote of an acknowledged transaction."""
-    old, old_backup, new_backup = old_environment(OLD), str(tmp_path / "old-backup"), str(tmp_path / "new-backup")
+    old, old_backup, new_backup = old_environment(release), str(tmp_path / "old-backup"), str(tmp_path / "new-backup")
     with running(new_cluster(tmp_path / "first"), environment=old) as cluster:
         script = b"secret app\nallow app write app/\nsecret root\nallow root admin\n"
-        secret = ctl(cluster, release=OLD, stdin=script).split()[0].decode()
+        secret = ctl(cluster, release=release, stdin=script).split()[0].decode()
         with redis(cluster) as client, cluster.client() as kv:
             write_collections(client)
             kv.incr("n", 42)
         backed_up = contents(cluster)
-        ctl(cluster, "backup", old_backup, release=OLD)
+        ctl(cluster, "backup", old_backup, release=release)
 
         for name, writer, reader, ends in [
             ("rollout", old, {}, ("kill", "terminate", "kill", "kill")),
@@ -93,18 +96,18 @@ def test_data_and_backups_open_in_both_releases_until_the_upgrade(tmp_path: Path
             assert contents(cluster) == expected
             with cluster.client() as kv:
                 assert [kv.get(key).value for key in voted.keys] == [b"voted"] * 2
-            assert {process.status()["level"] for process in cluster.processes} == {2}
+            assert {process.status()["level"] for process in cluster.processes} == {LEVELS[release]}
 
         restart(cluster.processes, ["terminate"] * 4)
         ctl(cluster, "backup", new_backup)
-        ctl(cluster, "restore", new_backup, "--check", release=OLD)
+        ctl(cluster, "restore", new_backup, "--check", release=release)
         ctl(cluster, "upgrade")
         assert {process.status()["level"] for process in cluster.processes} == {PRESENT.highest}
         assert contents(cluster) == expected
-        ctl(cluster, "auth", "on", release=OLD)
+        ctl(cluster, "auth", "on", release=release)
         check_login(cluster, secret)
         program = [sys.executable, str(CLIENTS / "program_0_3_0.py"), cluster.addresses, secret]
-        for version, environment in ((OLD, old), (raftkv.__version__, None)):
+        for version, environment in ((release, old), (raftkv.__version__, None)):
             assert subprocess.check_output(program, env=environment, text=True) == f"{version}\n"
 
     with running(new_cluster(tmp_path / "second")) as restored:
@@ -118,7 +121,7 @@ def transcript(folder: Path, *, daemons: str | None, client: str | None) -> list
     """Return the output of the scripts in all forms. None stands for this release."""
     with running(new_cluster(folder), environment=old_environment(daemons) if daemons else None) as cluster:
         with redis(cluster) as node:
-            for command in ("HSET c:h f v", "RPUSH c:l a b", "SADD c:s m", "ZADD c:z 1.5 m", "XADD c:x 1-1 f v"):
+            for command in COLLECTIONS:
                 assert not isinstance(node.ask(*command.split()), Exception)
         output = typed(cluster, "kv", release=client, stdin=in_all_forms("kv-0.3.0.txt"))
         output += ctl(cluster, release=client, stdin=in_all_forms("ctl-0.3.0.txt"))

@@ -6,10 +6,12 @@ The old release bootstraps the controllers, so the cluster starts at that releas
 
 import pytest
 
+from raftkv.protocol.levels import PRESENT
 from tests.chaos.faults import MAP
 from tests.chaos.releases import old_release
 from tests.chaos.run import Plan
 from tests.chaos.test_chaos import run_clean
+from tests.compatibility.old_release import COMMITS, LEVELS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
@@ -20,14 +22,14 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
         ("0.1.0", "", 1, []),
         ("0.2.0", "", 1, []),
         ("0.3.0", "back upgrade", 1, ["move"]),
-        pytest.param("0.1.0", "back upgrade", 6, [*MAP], marks=pytest.mark.release),
-        pytest.param("0.2.0", "back upgrade", 6, [*MAP], marks=pytest.mark.release),
-        pytest.param("0.3.0", "back upgrade", 6, [*MAP], marks=pytest.mark.release),
+        ("0.4.0", "back upgrade", 1, ["move"]),
+        *(pytest.param(version, "back upgrade", 6, [*MAP], marks=pytest.mark.release) for version in COMMITS),
     ],
 )
 def test_an_exchange_that_ends_with(version, ends, each, map_changes, tmp_path):
     """In an upgrade shards move and transactions commit while the level rises."""
-    old, ends = old_release(version), ends.split()
+    old = old_release(version)
+    ends = [end for end in ends.split() if end != "upgrade" or LEVELS[version] < PRESENT.highest]
     plan = Plan(minutes=0, each=each, think_s=0.15, spares=(), network=(), map_changes=map_changes, old=old, ends=ends)
     report = run_clean(plan, tmp_path)
     assert report.faults["exchange_stopped"] >= each

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.messages import Hello, encode_hello
 from tests.compatibility import old_release
 from tests.compatibility.old_release import ROOT, old_command, old_environment, old_source
@@ -21,9 +22,16 @@ def test_it_says_its_version() -> None:
     assert output(old_command("--version")) == "raftkv, version 0.1.0\n"
 
 
-def test_its_package_is_that_of_the_history() -> None:
-    where = output([sys.executable, "-c", "import raftkv.cli.main as main; print(main.__file__)"])
-    assert where == f"{old_source() / 'raftkv' / 'cli' / 'main.py'}\n"
+@pytest.mark.long
+@pytest.mark.parametrize("version", old_release.COMMITS)
+def test_its_package_is_that_of_the_history(version: str) -> None:
+    program = "import raftkv, raftkv.cli.main as main; print(raftkv.__version__, main.__file__)"
+    assert output([sys.executable, "-c", program], version) == f"{version} {old_source(version)}/raftkv/cli/main.py\n"
+
+
+def test_every_release_before_this_one_is_a_baseline() -> None:
+    earlier = {release: level for level, release in enumerate(PRESENT.first) if release != PRESENT.name}
+    assert earlier.items() <= old_release.LEVELS.items() and list(old_release.LEVELS) == list(old_release.COMMITS)
 
 
 @pytest.mark.long

@@ -3,21 +3,32 @@
 from __future__ import annotations
 
 import os
+import pkgutil
 import re
 import subprocess
 import sys
+from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
 
 import pytest
 
+import raftkv
 from raftkv.protocol.levels import PRESENT
 from tests.compatibility.new_calls import check_new_calls
-from tests.compatibility.old_release import COMMITS, LEVELS, ROOT, old_command, old_environment
+from tests.compatibility.old_release import COMMITS, LEVELS, ROOT, old_command, old_environment, old_source, release_of
 from tests.system.cluster import Cluster, running
 from tests.waiting import wait_until
 
-each_release = pytest.mark.parametrize("version", [version for version in COMMITS if LEVELS[version]])
 
+def releases_since(first: str) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("version", [version for version in COMMITS if LEVELS[version] >= LEVELS[first]])
+
+
+each_release = releases_since("0.2.0")
+
+MAIN = "import runpy; runpy.run_module({!r}, run_name='__main__')"
+IMPORT_PATHS = "for name, module in raftkv._MODULES.items(): print(f'raftkv.{module}:{name}')"
 STATES = """
 from tests.machines.streams import state_digest
 
@@ -46,32 +57,45 @@ with SyncRaftKV(sys.argv[1:], timeout_s=60) as kv:
 """Two conflicting transactions over all groups, and what their client learns of them."""
 
 
-def printed_by_both(version: str, *arguments: str) -> tuple[list[str], list[str]]:
-    """Return the lines that `python ARGUMENTS` prints with the old package, and with today's."""
-    environment = old_environment(version)
-    environment["PYTHONPATH"] += os.pathsep + str(ROOT)
-    old, new = (
-        subprocess.check_output([sys.executable, *arguments], env=each, cwd=ROOT, text=True).splitlines()
-        for each in (environment, None)
-    )
-    return old, new
+@cache
+def printed(version: str | None, program: str) -> list[str]:
+    """Return the lines that the program prints with the package of an earlier release, or with today's."""
+    environment = old_environment(version) if version else dict(os.environ)
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, [environment.get("PYTHONPATH"), str(ROOT)]))
+    command = [sys.executable, "-c", f"import raftkv\nprint(raftkv.__path__[0])\n{program}"]
+    package, *lines = subprocess.check_output(command, env=environment, cwd=ROOT, text=True).splitlines()
+    assert Path(package).parent == (old_source(version) if version else ROOT)
+    return lines
+
+
+def printed_by_both(version: str, program: str) -> tuple[list[str], list[str]]:
+    return printed(version, program), printed(None, program)
 
 
 @each_release
 def test_every_function_argument_command_option_and_exit_code_is_still_there(version: str) -> None:
-    old, new = printed_by_both(version, "-m", "tests.compatibility.interface")
+    old, new = printed_by_both(version, MAIN.format("tests.compatibility.interface"))
     assert len(old) > 1000
     assert set(old) - set(new) == set()
 
 
+@releases_since("0.3.0")
+def test_public_names_can_be_imported_from_the_modules_that_defined_them(version: str) -> None:
+    paths = printed(version, IMPORT_PATHS)
+    assert len(paths) > 80
+    for path in paths:
+        assert pkgutil.resolve_name(path) is getattr(raftkv, path.partition(":")[2]), path
+
+
 @each_release
 def test_streams_of_commands_leave_the_same_rows_at_its_level(version: str) -> None:
-    old, new = printed_by_both(version, "-c", STATES.format(level=LEVELS[version]))
+    old, new = printed_by_both(version, STATES.format(level=LEVELS[version]))
     assert old == new and len(set(old)) == 15
 
 
-def test_changes_of_users_leave_the_same_rows() -> None:
-    old, new = printed_by_both("0.3.0", "-m", "tests.compatibility.user_stream")
+@releases_since("0.3.0")
+def test_changes_of_users_leave_the_same_rows(version: str) -> None:
+    old, new = printed_by_both(version, MAIN.format("tests.compatibility.user_stream"))
     assert old == new and len(set(old)) == 5
 
 
@@ -92,6 +116,16 @@ def typed(cluster: Cluster, *words: str, release: str | None = None, stdin: byte
     return wait_until(attempt).stdout
 
 
+def switch(cluster: Cluster, before: str | None, after: str | None, ends: Sequence[str]) -> None:
+    """End each daemon in the given way, and start it with another release. None stands for this one."""
+    for process, end in zip(cluster.processes, ends, strict=True):
+        assert release_of(process.pid) == before
+        getattr(process, end)()
+        process.start(environment=old_environment(after) if after else None)
+        process.wait_ready()
+        assert release_of(process.pid) == after
+
+
 @each_release
 def test_its_data_backups_and_exports_open_and_its_clients_work(version: str, tmp_path: Path) -> None:
     script = b'put a 1\nput "b\\tc" "\\x00\\xff"\nput e ""\nbegin\nput t1 x\nput t2 y\nput t3 z\ncommit\ndelete t2\n'
@@ -106,15 +140,15 @@ def test_its_data_backups_and_exports_open_and_its_clients_work(version: str, tm
         assert len(pairs.splitlines()) == 5
         typed(first, "ctl", "backup", backups, release=version)
         export.write_bytes(typed(first, "kv", "export", "--format", "jsonl", release=version))
-        for process, end in zip(first.processes, ("terminate", "kill") * 2, strict=True):
-            getattr(process, end)()
-            process.start()
-            process.wait_ready()
+        switch(first, version, None, ("terminate", "kill") * 2)
         assert typed(first, "kv", "scan") == pairs
         typed(first, "kv", release=version, stdin=script)
         assert typed(first, "kv", "scan", release=version) == pairs
         typed(first, "ctl", "backup", backups, "--keep", "2")
         check_new_calls(first, level=LEVELS[version])
+        switch(first, None, version, ("kill", "terminate") * 2)
+        assert typed(first, "kv", "scan", release=version) == pairs
+        switch(first, version, None, ("kill", "terminate") * 2)
         assert {process.status()["level"] for process in first.processes} == {LEVELS[version]}
         typed(first, "ctl", "upgrade")
         reports = [process.status() for process in first.processes]

@@ -33,6 +33,7 @@ from tests.compatibility.procedure import (
     logs_of,
     release,
     settings_in,
+    version_number,
 )
 from tests.system.cluster import Cluster, running
 from tests.waiting import HANG_S, wait_until
@@ -73,7 +74,7 @@ class SecureOperator(Operator):
                 self.restart(machine, version, self.daemon_settings)
                 for login in self.revoked:
                     check_refused(self.cluster, login)
-        assert self.daemons() == {(version, LEVELS[OLD])}
+        assert self.daemons() == {(version_number(version), LEVELS[OLD])}
 
     def daemons(self):
         """Return the releases and cluster versions of the daemons."""
@@ -238,7 +239,7 @@ def test_no_request_fails_in_an_upgrade_a_rollback_and_a_second_upgrade(transpor
             operator.roll("forward again", NEW)
             with operator.step("raftkv-ctl upgrade"):
                 operator.type("raftkv-ctl upgrade")
-                assert operator.daemons() == {(NEW, PRESENT.highest)}
+                assert operator.daemons() == {(raftkv.__version__, PRESENT.highest)}
             with operator.step(f"{OLD} refuses the data"):
                 check_old_release_refuses(operator)
             with operator.step("new features"):
