@@ -42,7 +42,7 @@ class Node(Process):
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env=clean_environment(**DAEMONS_ENVIRONMENT, **self.environment),
+                env=clean_environment(**DAEMONS_ENVIRONMENT | self.environment),
                 start_new_session=True,
             )
 
@@ -90,8 +90,8 @@ class NodeCluster:
         self.environment = {"RAFTKV_CONTROLLERS": ",".join(self.join), "RAFTKV_TIMEOUT": str(HANG_S)}
         self.login: Mapping[str, Any] = {}
 
-    def run(self, program: str, *arguments: str, **environment: str) -> Ran:
-        return run(program, *arguments, timeout_s=5 * HANG_S, **self.environment | environment)
+    def run(self, program: str, *arguments: str, stdin: bytes = b"", **environment: str) -> Ran:
+        return run(program, *arguments, stdin=stdin, timeout_s=5 * HANG_S, **self.environment | environment)
 
     def ctl(self, *arguments: str) -> str:
         """Run raftkv-ctl, which must succeed, and return its output."""

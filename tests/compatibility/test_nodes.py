@@ -1,0 +1,220 @@
+"""The nodes of releases since 0.4.0: their directories and backups open, and they run together with this release's."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raftkv
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.levels import PRESENT
+from tests.compatibility import application_0_4_0
+from tests.compatibility.nodes import MixedNodes, initialized, table_of
+from tests.compatibility.old_release import LEVELS
+from tests.compatibility.procedure import DATA, DAY_S, NEW, Load
+from tests.compatibility.test_releases import releases_since
+from tests.nodes.cluster import Node
+from tests.system.test_backups_of_collections import READS, SIZES, write_collections
+from tests.system.undelivered import UNDELIVERED_DECISIONS
+from tests.waiting import HANG_S, wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200), releases_since("0.4.0")]
+
+SNAPSHOTS = ("--snapshot-entries", "50")
+"""Part of the state is then only in the engine, and part of it only in the log."""
+
+
+def client(cluster: MixedNodes) -> raftkv.SyncRaftKV:
+    return raftkv.connect(cluster.join, timeout_s=HANG_S)
+
+
+def end(node: Node, how: str) -> None:
+    if how == "stop":
+        assert node.terminate() == 0
+    else:
+        node.kill_all()
+
+
+def fill(cluster: MixedNodes, version: str) -> None:
+    cluster.type(version, "raftkv-ctl", b"secret app\nallow app write app/\n")
+    with client(cluster) as kv, cluster.redis() as redis:
+        kv.put_many(DATA)
+        kv.put("app/expiring", "v", ttl_s=DAY_S)
+        write_collections(redis)
+        assert redis.ask("SELECT", 1) == redis.ask("SET", "name", "database 1") == b"OK"
+
+
+def contents(cluster: MixedNodes) -> dict[str, Any]:
+    """Return the keys that `fill` has written, and the users."""
+    with client(cluster) as kv, raftkv.SyncControllers(cluster.join, timeout_s=HANG_S, **cluster.login) as admin:
+        assert {key.decode(): found.text for key, found in kv.scan("app/data/")} == DATA
+        assert 0 < kv.get("app/expiring").ttl_s <= DAY_S
+        found = {"users": admin.users().users}
+    with cluster.redis() as redis:
+        for kind, (command, *arguments) in READS.items():
+            found[kind] = [redis.ask(command, f"c:{kind}:{size}", *arguments) for size in SIZES]
+        assert redis.ask("SELECT", 1) == b"OK" and redis.ask("GET", "name") == b"database 1"
+    return found
+
+
+def stored(cluster: MixedNodes) -> dict[str, Any]:
+    """Return what a restart must not change. A replica that was rebuilt would have another directory."""
+    overview = cluster.wait_healthy()
+    with client(cluster) as kv:
+        key_versions = {key: found.version for key, found in kv.scan("app/data/")}
+    table = table_of(overview) | {"revision": overview.revision, "decisions": overview.decisions}
+    return table | contents(cluster) | {"directories": cluster.directories(), "versions": key_versions}
+
+
+def cluster_versions(cluster: MixedNodes) -> set[int]:
+    addresses = [replica.address for node in cluster.overview().nodes for replica in node.replicas]
+    with raftkv.SyncControllers(cluster.join, timeout_s=HANG_S, **cluster.login) as admin:
+        return {admin.status_of(address)["level"] for address in addresses}
+
+
+def upgrade(cluster: MixedNodes, version: str) -> None:
+    assert cluster_versions(cluster) == {LEVELS[version]}
+    cluster.type(NEW, "raftkv-ctl upgrade")
+    assert cluster_versions(cluster) == {PRESENT.highest}
+
+
+def commit_with_a_range(cluster: MixedNodes, name: str) -> list[str]:
+    """Write a key of every shard after a scan. Each attempt has new keys, because a failed one may keep its locks."""
+
+    def write(txn: raftkv.SyncTransaction) -> list[str]:
+        prefix = f"{name}/{txn.txid.hex()}/"
+        keys = {shard_of(f"{prefix}{number}".encode(), 4): f"{prefix}{number}" for number in range(100)}
+        assert txn.count(prefix) == 0
+        for key in keys.values():
+            txn.put(key, "voted")
+        return sorted(keys.values())
+
+    with client(cluster) as kv:
+        return kv.run_transaction(write)
+
+
+def test_directory_and_backup_of_a_node_open_whole(version: str, tmp_path: Path) -> None:
+    """Groups of one replica can't hide a loss. Each end leaves the votes of an acknowledged transaction undecided."""
+    backup = tmp_path / "backup"
+    with initialized(tmp_path / "first", version, *SNAPSHOTS) as cluster:
+        [node] = cluster.nodes
+        fill(cluster, version)
+        cluster.type(version, f"raftkv-ctl backup {backup}")
+        backed_up, expected = contents(cluster), stored(cluster)
+        for writer, how, reader in [(version, "stop", NEW), (version, "crash", NEW), (NEW, "crash", version)]:
+            end(node, "stop")
+            cluster.start([node], writer, **UNDELIVERED_DECISIONS)
+            cluster.wait_healthy()
+            voted = commit_with_a_range(cluster, writer)
+            end(node, how)
+            cluster.start([node], reader)
+            assert stored(cluster) == expected, (writer, how)
+            with client(cluster) as kv:
+                prefix = voted[0].rpartition("/")[0]
+                assert [(key.decode(), found.text) for key, found in kv.scan(prefix)] == [(k, "voted") for k in voted]
+                kv.put(f"{prefix}/unlocked", "v")
+        if LEVELS[version] < PRESENT.highest:
+            end(node, "stop")
+            cluster.start([node], NEW)
+            cluster.wait_healthy()
+            upgrade(cluster, version)
+            check_refuses_upgraded_data(cluster, node, version)
+            assert stored(cluster) == expected
+    with initialized(tmp_path / "second", NEW, groups=1) as restored:
+        restored.type(NEW, f"raftkv-ctl restore {backup} --users")
+        assert contents(restored) == backed_up
+
+
+def check_refuses_upgraded_data(cluster: MixedNodes, node: Node, version: str) -> None:
+    """The old node must not take the refusal of its daemons for damage, and discard their directories."""
+    refusal = f"is at cluster version {PRESENT.highest}, which this release, {version}, doesn't support"
+    end(node, "stop")
+    cluster.start([node], version)
+
+    def refused() -> set[str]:
+        return set(re.findall(rf"(\w+-\d+-\d+)\S* {refusal}", node.recent_log()))
+
+    wait_until(lambda: refused() == node.directories(), node.recent_log)
+    end(node, "stop")
+    cluster.start([node], NEW)
+
+
+class Rollout:
+    """An operator who follows docs/releases.md on a cluster of nodes under load."""
+
+    def __init__(self, cluster: MixedNodes, load: Load) -> None:
+        self.cluster = cluster
+        self.load = load
+
+    def switch(self, number: int, how: str, version: str) -> None:
+        cluster, node = self.cluster, self.cluster.nodes[number]
+        before = table_of(cluster.overview()), cluster.directories()
+        end(node, how)
+        cluster.start([node], version)
+        after = table_of(cluster.wait_healthy()), cluster.directories()
+        assert after == before
+        self.load.goes_on(restarted=[node])
+
+    def change(self, version: str, command: str) -> None:
+        """Run a command that moves data. Then compare the rows of each group's replicas, whatever their releases."""
+        self.cluster.type(version, f"raftkv-ctl {command}")
+        self.cluster.wait_for(lambda overview: overview.is_scaled and not overview.waits)
+        self.cluster.wait_healthy()
+        self.load.goes_on()
+        self.cluster.type(version, "raftkv-ctl verify")
+
+    def replace(self, leaving: int, new: int, version: str) -> None:
+        cluster = self.cluster
+        cluster.start([cluster.nodes[new]], version)
+        cluster.wait_healthy()
+        cluster.type(version, f"raftkv-ctl decommission {cluster.nodes[leaving].address}")
+        end(cluster.nodes[leaving], "stop")
+        self.change(version, "wait")
+
+    def lead_from_first_node(self, version: str) -> None:
+        replicas = self.cluster.overview().nodes[0].replicas
+        script = "".join(f"lead {replica.group.label}/{replica.replica}\n" for replica in replicas)
+        self.cluster.type(version, "raftkv-ctl", script.encode())
+
+
+def test_rolling_upgrade_and_rollback_of_nodes(version: str, tmp_path: Path) -> None:
+    """In each direction, the first node to switch leads the others while the number of groups changes."""
+    with initialized(tmp_path, version, *SNAPSHOTS, "--election-timeout", "1", count=3, groups=1) as cluster:
+        fill(cluster, version)
+        expected, load = contents(cluster), Load(cluster, version, application_0_4_0)
+        rollout = Rollout(cluster, load)
+        with load.running():
+            for before, after, groups in [(version, NEW, 2), (NEW, version, 1)]:
+                rollout.switch(0, "stop", after)
+                rollout.lead_from_first_node(after)
+                rollout.change(before, f"scale {groups}")
+                rollout.switch(1, "crash", after)
+                rollout.switch(2, "stop", after)
+                assert cluster_versions(cluster) == {LEVELS[version]}
+        load.check_history()
+        assert contents(cluster) == expected
+
+
+@pytest.mark.release
+def test_nodes_are_replaced_across_releases_and_then_upgraded(version: str, tmp_path: Path) -> None:
+    """Each new node receives all its replicas as snapshots from leaders of the other release."""
+    with initialized(tmp_path, version, *SNAPSHOTS, "--election-timeout", "1", count=5) as cluster:
+        fill(cluster, version)
+        expected, load = contents(cluster), Load(cluster, version, application_0_4_0)
+        rollout = Rollout(cluster, load)
+        with load.running():
+            rollout.replace(1, 3, NEW)
+            rollout.switch(0, "crash", NEW)
+            rollout.switch(2, "stop", NEW)
+            rollout.replace(2, 4, version)
+            if LEVELS[version] < PRESENT.highest:
+                refused = cluster.attempt(NEW, "raftkv-ctl upgrade")
+                assert refused.code == 1 and f"runs release {version}" in refused.err, refused
+            rollout.switch(4, "stop", NEW)
+            upgrade(cluster, version)
+            rollout.change(version, "scale 1")
+        load.check_history()
+        assert contents(cluster) == expected

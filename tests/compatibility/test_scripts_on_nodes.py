@@ -1,0 +1,145 @@
+"""Scripts and programs for release 0.4.0 get the same output from its commands and daemons as from this release's.
+
+Each combination has a new cluster of one node, so that the versions of keys are the same.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+import raftkv
+from tests.cli.clusters import clean_environment
+from tests.compatibility.nodes import MixedNodes, initialized
+from tests.compatibility.old_release import ROOT, old_source
+from tests.compatibility.procedure import DAY_S, NEW, release
+from tests.compatibility.test_cluster_version_2 import CLIENTS, COLLECTIONS, in_all_forms
+from tests.compatibility.test_old_clients import is_same
+from tests.waiting import HANG_S, wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+
+OLD = "0.4.0"
+TXID = re.compile(r"\b[0-9a-f]{32}\b")
+ONE_SHOTS = {
+    "raftkv-kv import - --format csv --key id --record --prefix i:": 0,
+    "raftkv-kv scan i: --null": 0,
+    "raftkv-kv delete i:1 --if-version 999": 1,
+    "raftkv-kv get absent --snapshot": 4,
+    "raftkv-ctl init": 1,
+    "raftkv-ctl decommission {node}": 1,
+}
+"""Commands and their exit codes."""
+CSV = b"id,name\n1,a\n2,b\n"
+HOT = "hot --duration 0.2"
+REPORTS = {
+    "raftkv-kv": ["locks"],
+    "raftkv-ctl": [
+        "nodes",
+        "status --strict",
+        "shards --sizes --duration 0.2",
+        HOT,
+        "slow --limit 3",
+        "clients",
+        "verify",
+        "plan balance --by size",
+        "balance --by size",
+        "decommission {node} --cancel",
+        "upgrade --dry-run",
+        "query -1",
+        "version",
+    ],
+}
+"""Their values vary, so only the members and types of their JSON are compared, and the headings of their tables."""
+
+
+class Transcript(NamedTuple):
+    lines: list[str]
+    reports: dict[str, Any]
+    headings: list[list[str]]
+
+
+@contextmanager
+def activity(cluster: MixedNodes) -> Iterator[None]:
+    """Give the reports something to show: a hot key, a lock, and both kinds of clients."""
+    done = threading.Event()
+
+    def read() -> None:
+        while not done.wait(0.02):
+            kv.get("{tag}hot")
+
+    with raftkv.connect(cluster.join, timeout_s=HANG_S) as kv, cluster.redis() as redis, ThreadPoolExecutor(1) as pool:
+        assert redis.ask("SET", "{tag}hot", "v") == b"OK"
+        with kv.lock("job", ttl_s=DAY_S):
+            reading = pool.submit(read)
+            try:
+                yield
+            finally:
+                done.set()
+            reading.result()
+
+
+def reports(cluster: MixedNodes, client: str) -> tuple[dict[str, Any], list[list[str]]] | None:
+    """Return the JSON and the headings, or None if a sample has missed the activity."""
+    found, headings = {}, []
+    for program, commands in REPORTS.items():
+        script = "".join(f"{command} -o {form}\n" for form in ("json", "plain") for command in commands)
+        lines = cluster.type(client, program, script.format(node=cluster.join[0]).encode()).splitlines()
+        found |= {command: json.loads(line) for command, line in zip(commands, lines, strict=False)}
+        headings += [line.split() for line in lines[len(commands) :] if re.fullmatch(r"[A-Z/% ]+  [A-Z/% ]+", line)]
+    is_sampled = found[HOT]["keys"] and any("CONFLICTS/S" in heading for heading in headings)
+    return (found, headings) if is_sampled else None
+
+
+def transcript(folder: Path, *, daemons: str, client: str) -> Transcript:
+    with initialized(folder, daemons, "--slow-threshold", "0.001ms") as cluster:
+        with cluster.redis() as redis:
+            for command in COLLECTIONS:
+                assert not isinstance(redis.ask(*command.split()), Exception)
+        output = ""
+        for program in ("kv", "ctl"):
+            script = in_all_forms(f"{program}-0.3.0.txt") + in_all_forms(f"{program}-0.4.0.txt")
+            output += cluster.type(client, f"raftkv-{program}", script)
+        for command, code in ONE_SHOTS.items():
+            ran = cluster.attempt(client, command.format(node=cluster.join[0]), CSV)
+            assert ran.code == code, (command, ran)
+            output += ran.out.decode() + "\n"
+        output += cluster.type(client, "raftkv-kv scan i:")
+        program = [sys.executable, str(CLIENTS / "program_0_4_0.py"), cluster.addresses]
+        package = subprocess.check_output(program, env=clean_environment(**release(client)), text=True)
+        assert Path(package).parent == (ROOT if client == NEW else old_source(client))
+        with activity(cluster):
+            return Transcript(TXID.sub("TXID", output).splitlines(), *wait_until(lambda: reports(cluster, client)))
+
+
+def differences(expected: Any, found: Any, path: str = "") -> Iterator[str]:
+    """Yield the paths of missing members and changed types. Null fits any type, and lists are compared by one item."""
+    if isinstance(expected, dict) and isinstance(found, dict):
+        for name, value in expected.items():
+            yield from differences(value, found[name], f"{path}/{name}") if name in found else [f"{path}/{name}"]
+    elif isinstance(expected, list) and isinstance(found, list):
+        if expected and found:
+            yield from differences(expected[0], found[0], path)
+    elif len(types := {type(expected), type(found)} - {type(None)}) > 1 and types != {int, float}:
+        yield path
+
+
+def test_scripts_and_programs_work_with_either_client_and_either_daemons(tmp_path: Path) -> None:
+    expected = transcript(tmp_path / "expected", daemons=OLD, client=OLD)
+    assert len(expected.lines) > 200 and {"NAME", "NODE", "AGO", "ADDRESS"} <= {each[0] for each in expected.headings}
+    for daemons, client in [(NEW, NEW), (NEW, OLD), (OLD, NEW)]:
+        found = transcript(tmp_path / f"{daemons}-{client}", daemons=daemons, client=client)
+        which = f"daemons: {daemons}, client: {client}"
+        assert [pair for pair in zip(expected.lines, found.lines, strict=True) if not is_same(*pair)] == [], which
+        assert list(differences(expected.reports, found.reports)) == [], which
+        assert found.headings == expected.headings, which
