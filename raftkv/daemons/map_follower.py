@@ -149,12 +149,12 @@ class ControllerPolls(ABC):
     def stop(self) -> None:
         """Close the connections. `follow` must have been cancelled before."""
         self._calls.close()
+        self.level_waits_for = None  # only a leader updates it
 
     async def follow(self) -> None:
         """Keep asking the controllers, and act on their answers, until cancelled."""
         self._told = None
         self.map_time_ms = self.next_level = 0
-        self.level_waits_for = None
         loop = self._loop
         heard_s = loop.time()
         self._is_cut_off = False
