@@ -86,7 +86,8 @@ class Shortcut:
         inside = self._runner.inside
         try:
             inside.add(thread)
-            config_num = self._prepare(first, started, any_replica=self._kv._any_replica)
+            is_ready = self._cluster.router.is_map_time_fresh(started)  # only the event loop can refresh the cache
+            config_num = self._prepare(first, started, any_replica=self._kv._any_replica) if is_ready else None
             body = None if config_num is None else self._send(first, config_num, started, flags)
             try:
                 decoded = None if body is None else (decode(body),)

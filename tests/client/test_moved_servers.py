@@ -10,11 +10,11 @@ import pytest
 
 from raftkv.client.kv import RaftKV
 from raftkv.client.rpc.retry import BACKOFF_S_MAX
-from raftkv.client.rpc.routing import REFRESH_S_MIN
+from raftkv.client.rpc.routing import MAP_TIME_OLD_S, REFRESH_S_MIN
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import WrongPeer
 from raftkv.protocol.messages import Hello, Verb
-from tests.client.fakes import FakeCluster, FakeServer, with_cluster
+from tests.client.fakes import FakeCluster, FakeServer, drop, with_cluster
 from tests.virtual import ROUND_TRIP_S, now
 
 KEY = next(key for key in (b"key%d" % number for number in range(100)) if shard_of(key, 4) == 0)
@@ -119,5 +119,24 @@ def test_controllers_are_found_although_other_servers_have_their_addresses(reuse
                 await server.start()
             await router.renew_map_time(kv._cluster.call("look"))
             assert any(server.asked(Verb.CONFIG) for server in cluster.controllers)
+
+    with_cluster(run, MovingCluster)
+
+
+def test_reader_follows_the_controllers_although_the_given_ones_hang():
+    async def run(cluster):
+        async with client(cluster) as kv:
+            await kv.get(KEY)
+            for replica in range(3):
+                former = cluster.controllers[replica]
+                await cluster.move_controller(replica)
+                cluster.leaders[0] = cluster.controllers[replica - 1]
+                former.rules.append(drop)
+                await former.start()
+                for _ in range(5):
+                    await asyncio.sleep(MAP_TIME_OLD_S + 3)
+                    await kv.get(KEY)
+            await asyncio.sleep(1)
+            assert kv._cluster.router._current_controllers == tuple(cluster.addresses)
 
     with_cluster(run, MovingCluster)

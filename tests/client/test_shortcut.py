@@ -612,3 +612,11 @@ def test_the_timeout_covers_the_whole_exchange(body: bytes) -> None:
     with pytest.raises(TimeoutError):
         sock.exchange(body, timeout_s=5)
     assert sock.now_s == 5
+
+
+def test_get_refreshes_an_old_cache(served: Served, kv: SyncRaftKV) -> None:
+    kv.get(b"k")
+    asked = len(served.cluster.asked(Verb.CONFIG))
+    kv._kv._cluster.router._freshen_due = 0.0
+    kv.get(b"k")
+    wait_until(lambda: len(served.cluster.asked(Verb.CONFIG)) > asked)

@@ -11,6 +11,9 @@ from typing import Any
 
 import pytest
 
+from raftkv.client import pins
+from raftkv.client.rpc import routing
+from raftkv.client.watch.events import Changes
 from raftkv.daemons.founding import may_found
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.protocol.errors import BadRequest
@@ -130,6 +133,43 @@ def test_a_group_and_a_client_go_on_when_all_controllers_have_moved() -> None:
         assert latest is not None
         num = clerk.do(clerk.controllers.move(0, 3 - latest.owner(0)))
         rig.wait_until(lambda: all(shards_of(server).config_num == num for server in rig.servers), "the group follows")
+
+
+@pytest.mark.long
+def test_clients_that_never_write_follow_the_controllers(monkeypatch) -> None:
+    monkeypatch.setattr(routing, "MAP_TIME_OLD_S", 1.0)
+    monkeypatch.setattr(pins, "PIN_RENEWAL_S", 1.0)
+    with Rig(3, 2, controllers=3) as rig:
+        writer, reader, watcher, snapshotter = (rig.clerk() for _ in range(4))
+        seen = set()
+
+        async def repeat(request) -> None:
+            while True:
+                await request()
+                await asyncio.sleep(0.5)
+
+        async def watch() -> None:
+            async with watcher.kv.watch(b"k") as events:
+                async for event in events:
+                    if isinstance(event, Changes):
+                        seen.update(change.value for change in event)
+
+        async def read() -> None:
+            seen.add((found := await reader.kv.get(b"k")) and b"read " + found.value)
+
+        writer.spawn(repeat(lambda: writer.kv.put(b"other", b"")))
+        reader.spawn(repeat(read))
+        watcher.spawn(watch())
+        snapshotter.do(snapshotter.kv.snapshot().__aenter__())
+        for process in rig.cluster.groups[0].processes:
+            move_controller(rig, process)
+            rig.sleep(12)
+        for process in rig.servers:
+            address = move(rig, process)
+            rig.wait_until(lambda at=address: at in controllers_of(rig).present.groups[1], "the new address")
+        writer.do(writer.kv.put(b"k", b"new"))
+        rig.wait_until(lambda: {b"new", b"read new"} <= seen, "the write at the reader and the watcher")
+        assert snapshotter.do(snapshotter.kv.get(b"k")).value == b"new"
 
 
 def test_a_leader_answers_a_change_of_members_that_somebody_has_passed_on_to_it() -> None:

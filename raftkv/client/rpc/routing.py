@@ -1,7 +1,8 @@
 """Request routing: caches the shard map, the cluster time (the controllers' clock) and each group's last known leader.
 
 The cache may be stale. Servers reject misrouted requests, and the caller then refreshes the shard map or tries another
-replica. The first request that needs the shard map fetches it, and the others wait for that fetch.
+replica. The first request that needs the shard map fetches it, and the others wait for that fetch. A client that is in
+use also refreshes the cache in the background, and so learns of new controllers before the last known one is gone.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ EARLIER_MAP_WAIT_S = 1.0
 """How long a search in earlier maps may wait for each of them. By then the unresponsive group may have recovered."""
 
 MAP_TIME_OLD_S = 30.0
-"""At this age the cached cluster time is refreshed in the background, while writes continue with the old value. That
+"""At this age any request starts a refresh in the background, while writes continue with the old cluster time. That
 only makes a session seem older than it is, and a session lives for an hour of cluster time."""
 
 MAP_TIME_STALE_S = 600.0
@@ -139,6 +140,7 @@ class Router:
 
     async def route(self, call: Call, shard: int) -> Route:
         """Return the best known route to the shard. If the map has no group, wait until one joins."""
+        self._freshen_if_due(call)
         while True:
             shard_map = self._map if self._map is not None else await self.shard_map(call)
             refusal = call.last_error
@@ -163,6 +165,7 @@ class Router:
 
     async def group_route(self, call: Call, gid: int) -> Route:
         """Return the route to a group, which may have left the map. Raise Unavailable if its addresses are unknown."""
+        self._freshen_if_due(call)
         shard_map = self._map if self._map is not None else await self.shard_map(call)
         group = self._groups.get(gid) or self._departed.get(gid)
         if group is None or (call.last_error is not None and _is_unreachable(call, group)):
@@ -268,15 +271,13 @@ class Router:
         The write doesn't wait for that unless the cached value is older than `stale_s` (by default `MAP_TIME_STALE_S`).
         Even then it waits for `MAP_TIME_WAIT_S` at most, and not at all if no controller answered recently.
         """
-        loop = self._caller.loop
-        now = loop.time()
+        now = self._caller.loop.time()
         is_stale = now - self._fetched_at >= (MAP_TIME_STALE_S if stale_s is None else stale_s)
         if self._map is None or now < (self._unanswered_until if is_stale else self._freshen_due):
             return
-        if self._freshening is None:
-            self._freshening = loop.create_task(self._freshen(), name="refresh cluster time")
+        freshening = self._start_freshening()
         if is_stale:
-            await asyncio.wait([self._freshening], timeout=min(MAP_TIME_WAIT_S, call.deadline - now))
+            await asyncio.wait([freshening], timeout=min(MAP_TIME_WAIT_S, call.deadline - now))
 
     async def renew_map_time(self, call: Call) -> None:
         """Fetch the cluster time now, because a server rejected it as too old. Raise when `call`'s deadline passes."""
@@ -287,11 +288,8 @@ class Router:
 
         The given ones may be published ports, and then the others can't be reached from here.
         """
-        replicas = self._controllers.replicas
-        if _is_unreachable(call, replicas):
-            addresses = tuple(dict.fromkeys((*self._given, *self._current_controllers, *self.more_controllers())))
-            if addresses != replicas.addresses:
-                self._controllers = Route(LATEST, replicas.at(addresses))
+        if _is_unreachable(call, self._controllers.replicas):
+            self._add_current_controllers()
         return self._controllers
 
     async def fetch(self, call: Call, num: int) -> Fetched:
@@ -313,6 +311,22 @@ class Router:
             await asyncio.gather(self._freshening, return_exceptions=True)
 
     # ---- internals
+
+    def _add_current_controllers(self) -> None:
+        replicas = self._controllers.replicas
+        addresses = tuple(dict.fromkeys((*self._given, *self._current_controllers, *self.more_controllers())))
+        if addresses != replicas.addresses:
+            self._controllers = Route(LATEST, replicas.at(addresses))
+
+    def _freshen_if_due(self, call: Call) -> None:
+        started_s = call.deadline - call.timeout_s  # cheaper than reading the clock
+        if started_s >= self._freshen_due and self._map is not None:
+            self._start_freshening()
+
+    def _start_freshening(self) -> asyncio.Task[None]:
+        if self._freshening is None:
+            self._freshening = self._caller.loop.create_task(self._freshen(), name="refresh cluster time")
+        return self._freshening
 
     async def _ask(self, call: Call, body: list[Any]) -> Fetched:
         """Send a CONFIG request, and save the controllers' addresses from the reply."""
@@ -497,6 +511,7 @@ class Router:
             await self._fetch(call, NO_WAIT, 0)
         except RaftKVError:
             self._freshen_due = self._unanswered_until = loop.time() + MAP_TIME_OLD_S  # keep the old value
+            self._add_current_controllers()  # this request may be too short to find all given ones unreachable
         finally:
             self._freshening = None
 
