@@ -61,7 +61,14 @@ class Pins:
         if self._stop not in self._cluster.on_close:
             raise BadRequest("the snapshot is closed, or belongs to the parent of this process")
         gid, body = self._cut.owners[shard], [-1, flags | PINNED, op, shard, *args, self._cut.token]
-        route_of = partial(self._cluster.router.group_route, gid=gid)
+
+        async def leader_route(call: Call) -> Route:
+            has_failed = call.last_error is not None and call.denial is None
+            route = await self._route(call, gid)
+            shard_map = self._cluster.router.cached_map
+            if has_failed and shard_map is not None and gid not in shard_map.groups:
+                raise SnapshotLost(f"group {gid} has left")  # it may never have a leader again
+            return route
 
         def decode_as_of_cut(reply: Any) -> Any:
             previous = read_time_s.set(self._taken_s)
@@ -72,8 +79,14 @@ class Pins:
 
         if gid not in self._holders:
             with suppress(SnapshotLost):
-                return await self._cluster.caller.ask(call, route_of, Verb.READ, body, decode_as_of_cut)
-        return decode_as_of_cut(await self._ask_each(call, await route_of(call), body))
+                return await self._cluster.caller.ask(call, leader_route, Verb.READ, body, decode_as_of_cut)
+        return decode_as_of_cut(await self._ask_each(call, await self._route(call, gid), body))
+
+    async def _route(self, call: Call, gid: int) -> Route:
+        try:
+            return await self._cluster.router.group_route(call, gid)
+        except Unavailable:
+            raise SnapshotLost(f"group {gid}, which held it, is not in any recent configuration") from None
 
     async def _ask_each(self, call: Call, route: Route, body: list[Any]) -> Any:
         """Find the pin at a replica that no longer leads. One that doesn't answer is retried, unless it has exited."""

@@ -37,6 +37,10 @@ async def contents(reader, **options):
     return {key: found.value async for key, found in reader.scan(b"k", **options)}
 
 
+async def refresh_map(cluster):
+    await cluster.router.renew_map_time(cluster.call("refresh"))
+
+
 def readers_at(rig):
     return sum(len(process.daemon._role.pins) for group in rig.cluster.serving_groups for process in group.processes)
 
@@ -102,6 +106,32 @@ def test_snapshot_is_lost_with_its_replica(rig):
     with pytest.raises(SnapshotLost, match="group 2"):
         clerk.do(contents(snap))
     assert clerk.do(contents(take(clerk))) == PAIRS
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("how", "survivors", "later_maps"), [("kill", 0, 0), ("lose_power", 0, 0), ("kill", 1, 1), ("kill", 0, 20)]
+)
+def test_snapshot_is_lost_with_a_group_that_has_left(rig, how, survivors, later_maps):
+    clerk = rig.clerk(timeout_s=8)
+    snap = take(clerk)
+    group = rig.cluster.serving_groups[1]
+    leader = rig.leader(group)
+    clerk.do(clerk.controllers.leave([group.gid]))
+    rig.sleep(3)
+    assert clerk.do(contents(snap)) == PAIRS
+    for process in sorted(group.processes, key=lambda each: each is leader)[survivors:]:
+        rig.end(process, how)
+    for _ in range(later_maps):
+        clerk.do(clerk.controllers.move(0, 1))
+        clerk.do(refresh_map(clerk.kv._cluster))
+    for _ in range(2):
+        began_s = rig.now
+        with pytest.raises(SnapshotLost, match="group 2"):
+            clerk.do(contents(snap))
+        assert how == "lose_power" or rig.now - began_s < 2
+    for process in group.processes:
+        rig.revive(process)
 
 
 @pytest.mark.long
