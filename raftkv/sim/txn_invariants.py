@@ -58,7 +58,7 @@ def locks_left(groups: Iterable[KvMachine], coordinator: Coordinator | None) -> 
     for machine in groups:
         held = machine.participants.held_locks(1)
         if held:
-            txid, shard, kind, keys, since_ms = held[0]
+            txid, shard, kind, keys, since_ms, _ = held[0]
             return f"shard {shard}: {kind} lock of transaction {txid.hex()} on {keys}, since {since_ms} ms of map time"
     if coordinator is not None and coordinator[0].open:
         txid, record = next(iter(sorted(coordinator[0].open.items())))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -30,6 +31,8 @@ class OpenTransaction:
     """What the leader knows of a transaction that hasn't ended. `digest` is empty if its content isn't known."""
 
     def __init__(self, txid: bytes, digest: bytes, shards: Sequence[int], parts: list[Any], size_bytes: int) -> None:
+        self.opened_s = asyncio.get_running_loop().time()
+        """When this leader learned of it. The timestamp in the txid may be minutes older than the transaction."""
         self.txid = txid
         self.digest = digest
         self.shards = list(shards)

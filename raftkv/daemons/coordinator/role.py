@@ -132,6 +132,7 @@ class CoordinatorRole:
         """How many transactions this process has driven to a decision, by the decision: committed or aborted."""
         self._options = options
         self._rng = rng
+        self._loop = asyncio.get_running_loop()
         self._failpoints = failpoints
         self._store = store
         self._tasks = tasks
@@ -152,7 +153,6 @@ class CoordinatorRole:
         self._stop_leading()
 
     def status(self, shows_secrets: bool) -> CoordinatorStatus:
-        now_ms = max(self._follower.time_now_ms(), self.machine.map_time_ms)
         logged = self.machine.open
         unlogged = {} if self._transactions is None else self._transactions.unlogged
         rows: Iterator[TransactionStatus] = (
@@ -160,7 +160,7 @@ class CoordinatorRole:
                 "txid": txid if shows_secrets else b"",
                 "state": txn.state.name.lower(),
                 "shards": list(txn.shards),
-                "age_ms": max(0, now_ms - txid_ms(txid)),
+                "age_ms": self._age_ms(txid),
             }
             for txns in (logged, unlogged)
             for txid, txn in txns.items()
@@ -174,6 +174,13 @@ class CoordinatorRole:
             "open": self.open_count,
             "in_progress": 0 if self._transactions is None else self._transactions.in_progress,
         }
+
+    def _age_ms(self, txid: bytes) -> int:
+        """Return the time since the commit reached this leader. Other replicas only have an upper bound."""
+        txn = None if self._transactions is None else self._transactions.find(txid)
+        if txn is not None:
+            return int(1000 * (self._loop.time() - txn.opened_s))
+        return max(0, max(self._follower.time_now_ms(), self.machine.map_time_ms) - txid_ms(txid))
 
     @property
     def open_count(self) -> int:

@@ -79,6 +79,9 @@ class TwoPhaseCommit:
         """The open transactions that their votes decide. The state machine has no record of them."""
         return self._voted.by_txid
 
+    def find(self, txid: bytes) -> OpenTransaction | None:
+        return self._voted.by_txid.get(txid) or self._logged.by_txid.get(txid)
+
     # ---- requests from clients and groups
 
     def commit(self, client: ClientConnection, request_id: int, txid: bytes, parts: list[Any]) -> None:
@@ -91,7 +94,7 @@ class TwoPhaseCommit:
         _check_shards(shards, shard_map)
         packed = encode_body(parts)
         digest = blake2b(packed, digest_size=ID_BYTES).digest()
-        txn = self._voted.by_txid.get(txid) or self._logged.by_txid.get(txid)
+        txn = self.find(txid)
         if txn is None:
             txn = OpenTransaction(txid, digest, shards, parts, len(packed))
             self._check_can_wait(shards, len(packed))
@@ -106,7 +109,7 @@ class TwoPhaseCommit:
         shard_map = self.check_ready()
         _check_txid(txid)
         _check_shards(shards, shard_map)
-        txn = self._voted.by_txid.get(txid) or self._logged.by_txid.get(txid)
+        txn = self.find(txid)
         if txn is None:
             self._check_can_wait(shards, 0)
             txn = self._logged.admit(OpenTransaction(txid, b"", shards, [], 0))

@@ -161,6 +161,8 @@ class ShardKvRole:
         """Without `shows_secrets`, the txids and keys of locks are left empty."""
         machine = self.machine
         now_ms = max(self._follower.time_now_ms(), machine.map_time_ms)
+        replica = self._serving.replica
+        group_ms = 0 if replica is None else replica.raft.stamp_now(replica.now_ms())
         in_doubt = machine.participants.in_doubt()
         coordinated = {(each.txid, each.coordinator) for each in in_doubt}
         return {
@@ -179,10 +181,10 @@ class ShardKvRole:
                     "shard": shard,
                     "kind": kind,
                     "keys": keys if shows_secrets else [],
-                    "age_ms": max(0, now_ms - since_ms),
+                    "age_ms": max(0, now_ms - since_ms if voted_ms is None else group_ms - voted_ms),
                     "voters": machine.participants.voters(shard, txid),
                 }
-                for txid, shard, kind, keys, since_ms in machine.participants.held_locks(LOCKS_SHOWN_MAX)
+                for txid, shard, kind, keys, since_ms, voted_ms in machine.participants.held_locks(LOCKS_SHOWN_MAX)
             ],
             "explicit_locks": machine.participants.explicit_locks,
             "waiting_for_locks": self.waiting_for_locks,

@@ -109,9 +109,10 @@ class ShardLocks:
     - `deadlines` has the cluster time until which each transaction holds its explicit locks. It is None at cluster
       version 0, where each lock has its own deadline.
     - `fences` has the term of each fence, by the coordinators' gid.
+    - `voted_ms` has the group time of each vote that this process has applied. It is not stored, and only for `status`.
     """
 
-    __slots__ = ("deadlines", "explicit", "fences", "held", "prepared", "readers", "scanned", "writers")
+    __slots__ = ("deadlines", "explicit", "fences", "held", "prepared", "readers", "scanned", "voted_ms", "writers")
 
     def __init__(self, level: int) -> None:
         self.deadlines: dict[bytes, int] | None = None if level == 0 else {}
@@ -122,6 +123,7 @@ class ShardLocks:
         self.explicit: dict[bytes, Explicit] = {}
         self.held: dict[bytes, set[bytes]] = {}
         self.fences: dict[int, int] = {}
+        self.voted_ms: dict[bytes, int] = {}
 
     # ---- conflicts
 
@@ -199,6 +201,7 @@ class ShardLocks:
     def unprepare(self, txid: bytes) -> Prepared | None:
         prepared = self.prepared.pop(txid, None)
         if prepared is not None:
+            self.voted_ms.pop(txid, None)
             if prepared.ranges:
                 del self.scanned[txid]
             for key, _ in prepared.writes:

@@ -136,13 +136,18 @@ class InDoubt(NamedTuple):
 
 
 class HeldLock(NamedTuple):
-    """A transaction's locks of one `kind`, "prepared" or "explicit", in `shard`, since cluster time `since_ms`."""
+    """A transaction's locks of one `kind`, "prepared" or "explicit", in `shard`.
+
+    They were taken at or after cluster time `since_ms`, which may be a minute early. `voted_ms` is the exact group time
+    of a vote, if that is known.
+    """
 
     txid: bytes
     shard: int
     kind: str
     keys: list[bytes]
     since_ms: int
+    voted_ms: int | None = None
 
 
 class Participants:
@@ -249,7 +254,8 @@ class Participants:
             for txid, prepared in shard.locks.prepared.items():
                 keys = sorted({*prepared.reads, *(key for key, _ in prepared.writes)})
                 keys += [scanned.prefix for scanned in prepared.ranges]
-                found.append(HeldLock(txid, number, "prepared", keys[:at_most], max(prepared.since_ms, txid_ms(txid))))
+                since_ms, voted_ms = max(prepared.since_ms, txid_ms(txid)), shard.locks.voted_ms.get(txid)
+                found.append(HeldLock(txid, number, "prepared", keys[:at_most], since_ms, voted_ms))
             for txid, held in shard.locks.held.items():
                 keys = sorted(held)
                 since_ms = txid_ms(shard.locks.explicit[keys[0]].age)
@@ -659,6 +665,8 @@ class Participants:
 
     def _save_prepared(self, view: Overlay, shard: Shard, txid: bytes, prepared: Prepared) -> None:
         note_work(3 * len(prepared.shards))
+        if txid not in shard.locks.prepared:
+            shard.locks.voted_ms[txid] = self._shards.time_ms
         shard.locks.prepare(txid, prepared)
         view.put(prepared_key(shard, txid), pack_prepared(prepared))
 

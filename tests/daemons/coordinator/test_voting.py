@@ -65,6 +65,26 @@ def locks_at(rig: TxnRig, group: Group) -> int:
     return len(shards_of(rig.leader(group)).participants.in_doubt())
 
 
+@pytest.mark.long
+def test_ages_in_status_ignore_the_age_of_the_timestamps() -> None:
+    """The timestamp in a txid may be minutes old, and the cluster time in a group's log up to a minute."""
+    with TxnRig() as rig:
+        client = warm_client(rig)
+        rig.sleep(20)
+        _, _, parts = new_txn(rig, client)
+        voter, paused = rig.cluster.serving_groups
+        for process in paused.processes:
+            rig.end(process, "pause")
+        task = client.clerk.spawn(client.commit(client.txid(age_ms=15_000), parts))
+        rig.sleep(2.0)
+        (txn,) = rig.leader(rig.coordinators).daemon.status()["transactions"]
+        (held,) = rig.leader(voter).daemon.status()["locks"]
+        assert [txn["age_ms"], held["age_ms"]] == pytest.approx([2_000, 2_000], abs=100)
+        for process in paused.processes:
+            rig.revive(process)
+        rig.finish(task, 10.0)
+
+
 # ---- rounds of consensus
 
 
@@ -434,6 +454,11 @@ def test_coordinators_stay_below_version_2_until_all_groups_have_reached_it() ->
         assert rig.level_of(behind) == rig.level_of(rig.coordinators) == LOGGED_LEVEL
         leader = rig.leader(rig.coordinators).daemon
         assert leader is not None and "not all shards are served by groups at" in leader.status()["level_waits_for"]
+        deposed = rig.leader(rig.coordinators)
+        rig.isolate(deposed)
+        rig.wait_until(lambda: not deposed.replica.is_leader, "a leader that steps down")
+        assert leader.status()["level_waits_for"] is None
+        rig.heal()
         upgrade(straggler)
         rig.wait_until(lambda: rig.level_of(rig.coordinators) == VOTES_LEVEL, "coordinators at level 2", 10.0)
         assert rig.level_of(behind) == VOTES_LEVEL

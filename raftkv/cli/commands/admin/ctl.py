@@ -463,7 +463,9 @@ COMMANDS = (
         txns,
         details=(
             "Lists the coordinators' unfinished transactions, and each group's prepared transactions and explicit\n"
-            "locks with their keys. Exit code 5 if a group or the coordinators have no reachable leader."
+            "locks with their keys. Exit code 5 if a group or the coordinators have no reachable leader.\n"
+            "SECONDS counts from when the commit reached the coordinators' leader, from a group's vote, or from the\n"
+            "first lock request. After a restart or a migration, that of a vote may be up to a minute too high."
         ),
         examples=("Txns", "Txns -o json"),
         forms=TRANSACTIONS,
