@@ -29,6 +29,7 @@ from raftkv.cli.daemons import option as setting
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.output.printers import note
 from raftkv.cli.session import NO_CONTROLLERS, TIMEOUT_S_DEFAULT
+from raftkv.cli.written_path import WrittenPath
 from raftkv.client.settings import local_controllers
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import VALUE_BYTES_MAX
@@ -138,7 +139,7 @@ def _option(*names: str, **details: Any) -> Callable[[F], F]:
 @click.option(
     "--chart",
     "chart_path",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=WrittenPath(dir_okay=False, path_type=Path),
     metavar="FILE.png",
     help="Save a chart of throughput and latency over time. Requires pip install 'raftkv[chart]', which also "
     "enables an automatic chart on terminals.",

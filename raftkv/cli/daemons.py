@@ -10,6 +10,7 @@ import click
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.printers import settle_stdout
 from raftkv.cli.tls_files import TLS_OPTIONS, daemon_tls
+from raftkv.cli.written_path import WrittenPath
 from raftkv.client.settings import parse_controllers, parse_seconds
 from raftkv.daemons.options import (
     CACHE_BYTES_DEFAULT,
@@ -100,7 +101,13 @@ def _replica_options(function: F) -> F:
         option("--id", "replica", type=int, required=True, help="This replica's ID in --peers."),
         option("--listen", metavar="HOST:PORT", required=True, help="Address to listen on."),
         option("--peers", type=PeersType(), required=True, help="All replicas of the group, including this one."),
-        option("--data-dir", metavar="DIR", required=True, help="This replica's data directory."),
+        option(
+            "--data-dir",
+            metavar="DIR",
+            type=WrittenPath(readable=False),
+            required=True,
+            help="This replica's data directory.",
+        ),
         option("--advertise", metavar="HOST:PORT", help="Address to advertise, if different from the one in --peers."),
         option("--zone", metavar="NAME", help="This machine's rack or zone, for node placement and status warnings."),
         option("--metrics-listen", metavar="HOST:PORT", help="HTTP address for /metrics, /livez and /readyz."),
@@ -166,7 +173,12 @@ def _replica_options(function: F) -> F:
         option("--log-format", type=click.Choice(["text", "json"]), default="text", help="Log format."),
         option("--supervision", hidden=True),
         option("--cluster-key", metavar="FILE", help="Key that daemons prove to each other; see `raftkv secure`."),
-        option("--audit-log", metavar="FILE", help="Append audit records to this file instead of the log."),
+        option(
+            "--audit-log",
+            metavar="FILE",
+            type=WrittenPath(readable=False),
+            help="Append audit records to this file instead of the log.",
+        ),
         option(
             "--tls-mode",
             type=click.Choice(["accept", "dial", "require"]),

@@ -10,6 +10,7 @@ import click
 
 from raftkv.cli.daemons import AddressesType, controller, coordinator, daemon_options, option, say_ready, shardkv
 from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.written_path import WrittenPath
 from raftkv.daemons.node.launcher import Launcher
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.node.process import run_node
@@ -26,7 +27,13 @@ _FILES = ("tls_cert", "tls_key", "tls_ca", "cluster_key")
 @click.command()
 @option("--listen", metavar="HOST:PORT", required=True, help="This node's address. It also uses the next 99 ports.")
 @option("--join", type=AddressesType(), required=True, help="The first three nodes; the same on every machine.")
-@option("--data-dir", metavar="DIR", required=True, help="Directory for all replicas on this node.")
+@option(
+    "--data-dir",
+    metavar="DIR",
+    type=WrittenPath(readable=False),
+    required=True,
+    help="Directory for all replicas on this node.",
+)
 @option("--advertise", metavar="HOST:PORT", help="This node's address, if other machines can't use that of --listen.")
 @option("--metrics-listen", metavar="HOST:PORT", help="HTTP address for /metrics, /targets, /livez and /readyz.")
 @option("--redis-listen", metavar="HOST:PORT", help="Address to listen on for Redis clients.")

@@ -33,6 +33,7 @@ Connections:
 
     transport/        asyncio connections between clients and daemons, and between replicas
     addresses         HOST:PORT parsing
+    local_paths       refuses HOST:/PATH where a local path is written
     tls               TLS contexts; tls_policy configures them, and pem_files reads the TLS files, which may be pipes
     bare_tls          the TLS client of one-shot commands, which doesn't import `ssl`
     certificates      certificate expiry dates

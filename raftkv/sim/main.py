@@ -17,6 +17,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from typing import Any
 
+from raftkv.protocol.local_paths import check_local
 from raftkv.sim.arguments import OneLineParser
 from raftkv.sim.loop import SimLoop
 from raftkv.sim.nemesis import check_faults
@@ -90,7 +91,9 @@ def arguments() -> argparse.ArgumentParser:
         default="text",
         help="output format; json prints one object per seed",
     )
-    parser.add_argument("--history", metavar="FILE", help="write the history to FILE (single seed only)")
+    parser.add_argument(
+        "--history", type=_written_path, metavar="FILE", help="write the history to FILE (single seed only)"
+    )
     parser.add_argument("--log", action="store_true", help="print the daemons' logs with virtual timestamps")
     return parser
 
@@ -106,6 +109,13 @@ def _above_zero(kind: Callable[[str], float]) -> Callable[[str], float]:
         return number
 
     return parse
+
+
+def _written_path(text: str) -> str:
+    try:
+        return check_local(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def _range(text: str) -> range:

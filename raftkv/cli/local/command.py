@@ -22,6 +22,7 @@ from raftkv.cli.local.ready import STATUS_TIMEOUT_S
 from raftkv.cli.local.state import COORDINATORS, COORDINATORS_MAX
 from raftkv.cli.output.forms import table
 from raftkv.cli.output.printers import note
+from raftkv.cli.written_path import WrittenPath
 from raftkv.client.settings import local_data_dir
 
 UP_TIMEOUT_S = "60"
@@ -30,7 +31,7 @@ UP_TIMEOUT_S = "60"
 _data_dir = option(
     "--data-dir",
     metavar="DIR",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=WrittenPath(file_okay=False, path_type=Path),
     help="Data directory, which also identifies the cluster.  [default: $XDG_DATA_HOME/raftkv/local]",
 )
 

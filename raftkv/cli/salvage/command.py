@@ -6,6 +6,7 @@ import click
 
 from raftkv.cli.commands.admin.backup_table import parse_shards
 from raftkv.cli.daemons import option
+from raftkv.protocol.local_paths import check_local
 
 
 def _shards(context: click.Context, parameter: click.Parameter, text: str | None) -> frozenset[int] | None:
@@ -62,6 +63,10 @@ def salvage(
         raise click.UsageError("empty directory name; is a shell variable unset?")
     if "://" in (target or ""):
         raise click.UsageError("URLs are not supported; specify a directory, or use - and a pipe")
+    try:
+        check_local(target or "")
+    except ValueError as error:
+        raise click.UsageError(f"--to: {error}") from None
     from raftkv.cli.salvage.running import Request, run
 
     run(Request(directories, None if dry_run else target, allow_missing, shards, output == "json", allow_older))

@@ -12,6 +12,7 @@ import click
 from raftkv.cli import interrupts
 from raftkv.cli.secure import directory as layout
 from raftkv.cli.secure.names import Host, parse_hosts, parse_users
+from raftkv.cli.written_path import WrittenPath
 
 DAYS_DEFAULT = 730
 DAYS_MAX = 36_500
@@ -63,7 +64,7 @@ def _parsed(parse: Callable[[str], list[Any]]) -> Callable[[click.Context, click
 
 
 @click.command()
-@click.argument("directory", metavar="DIR", type=_DIRECTORY)
+@click.argument("directory", metavar="DIR", type=WrittenPath(file_okay=False, path_type=Path))
 @click.option(
     "--hosts",
     metavar="HOST,…",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from typing import TYPE_CHECKING
@@ -22,6 +23,7 @@ from raftkv.cli.exit_codes import UsageError, describe
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Nothing, Result, count, size_text
 from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.local_paths import check_local
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -39,6 +41,10 @@ async def back_up(session: Session, call: Call) -> Result:
 
 async def _to_directory(session: Session, call: Call, client: BackupClient, throttle: Throttle) -> Result:
     directory = Directory(path_argument(call))
+    try:
+        check_local(os.fsdecode(call.words[0]))
+    except ValueError as error:
+        raise UsageError(f"{call.command.name}: {error}") from None
     with errors_with_advice(session, call, str(directory.path)) as advise, directory.writing():
         async with take(client, time.time, directory.stores()) as instant:
             directory.check_cluster(instant.manifest.cluster_id)

@@ -9,6 +9,7 @@ from raftkv.cli.commands.data.locks_table import KILL_MODE, check_kill_mode
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import EVENTS
 from raftkv.cli.output.results import Feed, Result
+from raftkv.protocol.local_paths import check_local
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -32,7 +33,7 @@ async def watch(session: Session, call: Call) -> Result:
 def _parse_file(text: str) -> str:
     if text in ("", "-") or "\0" in text:
         raise ValueError(f"{text!r} is not a file name; specify the file that keeps the token")
-    return text
+    return check_local(text)
 
 
 WATCH = Command(
