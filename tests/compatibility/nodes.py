@@ -36,10 +36,10 @@ class MixedNodes(NodeCluster):
         # What `procedure.Load` needs of a cluster:
         self.processes, self.controller_addresses, self.addresses = self.nodes, self.join, ",".join(self.join)
 
-    def start(self, nodes: Sequence[Node], version: str, **environment: str) -> None:
+    def start(self, nodes: Sequence[Node], version: str, environment: dict[str, str] | None = None) -> None:
         for node in nodes:
             self._versions[node] = version
-            node.environment = release(version) | environment
+            node.environment = release(version) | (environment or {})
             node.start()
         for node in nodes:
             node.wait_ready()
@@ -79,13 +79,20 @@ class MixedNodes(NodeCluster):
 
 
 @contextmanager
-def initialized(folder: Path, version: str, *options: str, count: int = 1, groups: int = 2) -> Iterator[MixedNodes]:
+def initialized(
+    folder: Path,
+    version: str,
+    *options: str,
+    count: int = 1,
+    groups: int = 2,
+    environment: dict[str, str] | None = None,
+) -> Iterator[MixedNodes]:
     """Yield a cluster that `version` has created. Repair is off, so replicas and leaders move only on request.
 
     Only the first three nodes are started.
     """
     with supervised(MixedNodes(folder, count, options)) as cluster:
-        cluster.start(cluster.nodes[:3], version)
+        cluster.start(cluster.nodes[:3], version, environment)
         script = f"init --replicas {min(count, 3)} --groups {groups} --shards 4\nrepair off --after 7m\n"
         cluster.type(version, "raftkv-ctl", script.encode())
         cluster.wait_healthy()

@@ -15,7 +15,7 @@ from tests.compatibility import application_0_4_0
 from tests.compatibility.nodes import MixedNodes, initialized, table_of
 from tests.compatibility.old_release import LEVELS
 from tests.compatibility.procedure import DATA, DAY_S, NEW, Load
-from tests.compatibility.test_releases import releases_since
+from tests.compatibility.test_releases import check_clients_of_all_releases, releases_since
 from tests.nodes.cluster import Node
 from tests.system.test_backups_of_collections import READS, SIZES, write_collections
 from tests.system.undelivered import UNDELIVERED_DECISIONS
@@ -69,10 +69,14 @@ def stored(cluster: MixedNodes) -> dict[str, Any]:
     return table | contents(cluster) | {"directories": cluster.directories(), "versions": key_versions}
 
 
-def cluster_versions(cluster: MixedNodes) -> set[int]:
+def statuses(cluster: MixedNodes) -> list[raftkv.Status]:
     addresses = [replica.address for node in cluster.overview().nodes for replica in node.replicas]
     with raftkv.SyncControllers(cluster.join, timeout_s=HANG_S, **cluster.login) as admin:
-        return {admin.status_of(address)["level"] for address in addresses}
+        return [admin.status_of(address) for address in addresses]
+
+
+def cluster_versions(cluster: MixedNodes) -> set[int]:
+    return {report["level"] for report in statuses(cluster)}
 
 
 def upgrade(cluster: MixedNodes, version: str) -> None:
@@ -81,16 +85,16 @@ def upgrade(cluster: MixedNodes, version: str) -> None:
     assert cluster_versions(cluster) == {PRESENT.highest}
 
 
-def commit_with_a_range(cluster: MixedNodes, name: str) -> list[str]:
-    """Write a key of every shard after a scan. Each attempt has new keys, because a failed one may keep its locks."""
+def commit_with_a_range(cluster: MixedNodes) -> tuple[str, list[str]]:
+    """Count a new prefix, write a key with it in every shard, and return both."""
 
-    def write(txn: raftkv.SyncTransaction) -> list[str]:
-        prefix = f"{name}/{txn.txid.hex()}/"
+    def write(txn: raftkv.SyncTransaction) -> tuple[str, list[str]]:
+        prefix = f"{txn.txid.hex()}/"  # a failed attempt may keep its locks
         keys = {shard_of(f"{prefix}{number}".encode(), 4): f"{prefix}{number}" for number in range(100)}
         assert txn.count(prefix) == 0
         for key in keys.values():
             txn.put(key, "voted")
-        return sorted(keys.values())
+        return prefix, list(keys.values())
 
     with client(cluster) as kv:
         return kv.run_transaction(write)
@@ -99,30 +103,29 @@ def commit_with_a_range(cluster: MixedNodes, name: str) -> list[str]:
 def test_directory_and_backup_of_a_node_open_whole(version: str, tmp_path: Path) -> None:
     """Groups of one replica can't hide a loss. Each end leaves the votes of an acknowledged transaction undecided."""
     backup = tmp_path / "backup"
-    with initialized(tmp_path / "first", version, *SNAPSHOTS) as cluster:
+    with initialized(tmp_path / "first", version, *SNAPSHOTS, environment=UNDELIVERED_DECISIONS) as cluster:
         [node] = cluster.nodes
         fill(cluster, version)
         cluster.type(version, f"raftkv-ctl backup {backup}")
         backed_up, expected = contents(cluster), stored(cluster)
-        for writer, how, reader in [(version, "stop", NEW), (version, "crash", NEW), (NEW, "crash", version)]:
-            end(node, "stop")
-            cluster.start([node], writer, **UNDELIVERED_DECISIONS)
-            cluster.wait_healthy()
-            voted = commit_with_a_range(cluster, writer)
+        for how in ("stop", "crash"):
+            if how == "crash":
+                end(node, "stop")
+                cluster.start([node], version, UNDELIVERED_DECISIONS)
+                assert stored(cluster) == expected, "after a rollback"
+            prefix, voted = commit_with_a_range(cluster)
+            assert sum(bool(report.get("prepared")) for report in statuses(cluster)) == 2
             end(node, how)
-            cluster.start([node], reader)
-            assert stored(cluster) == expected, (writer, how)
-            with client(cluster) as kv:
-                prefix = voted[0].rpartition("/")[0]
-                assert [(key.decode(), found.text) for key, found in kv.scan(prefix)] == [(k, "voted") for k in voted]
-                kv.put(f"{prefix}/unlocked", "v")
-        if LEVELS[version] < PRESENT.highest:
-            end(node, "stop")
             cluster.start([node], NEW)
-            cluster.wait_healthy()
-            upgrade(cluster, version)
+            assert stored(cluster) == expected, f"after a {how}"
+            with client(cluster) as kv:
+                assert {key.decode(): found.text for key, found in kv.scan(prefix)} == dict.fromkeys(voted, "voted")
+                kv.put(f"{prefix}unlocked", "v")
+        upgrade(cluster, version)
+        if LEVELS[version] < PRESENT.highest:
             check_refuses_upgraded_data(cluster, node, version)
-            assert stored(cluster) == expected
+        assert stored(cluster) == expected, "after the upgrade"
+        check_clients_of_all_releases(cluster.join)
     with initialized(tmp_path / "second", NEW, groups=1) as restored:
         restored.type(NEW, f"raftkv-ctl restore {backup} --users")
         assert contents(restored) == backed_up

@@ -15,6 +15,7 @@ import pytest
 
 import raftkv
 from raftkv.protocol.levels import PRESENT
+from tests.compatibility.logs import read_logs, replay
 from tests.compatibility.new_calls import check_new_calls
 from tests.compatibility.old_release import COMMITS, LEVELS, ROOT, old_command, old_environment, old_source, release_of
 from tests.system.cluster import Cluster, running
@@ -87,6 +88,15 @@ def test_public_names_can_be_imported_from_the_modules_that_defined_them(version
         assert pkgutil.resolve_name(path) is getattr(raftkv, path.partition(":")[2]), path
 
 
+@releases_since("0.4.0")
+def test_its_log_entries_have_the_same_results_and_change_the_same_rows(version: str) -> None:
+    logs = read_logs(version)
+    assert len(logs) > 100
+    for log in logs:
+        for number, (found, expected) in enumerate(zip(replay(log), log.effects, strict=True), 1):
+            assert found == expected, f"entry {number} of {log.origin}: {log.entries[number - 1]}"
+
+
 @each_release
 def test_streams_of_commands_leave_the_same_rows_at_its_level(version: str) -> None:
     old, new = printed_by_both(version, STATES.format(level=LEVELS[version]))
@@ -114,6 +124,13 @@ def typed(cluster: Cluster, *words: str, release: str | None = None, stdin: byte
         return None if ran.returncode else ran
 
     return wait_until(attempt).stdout
+
+
+def check_clients_of_all_releases(controllers: Sequence[str]) -> None:
+    for release in COMMITS:
+        client = [sys.executable, "-c", CLIENT, *controllers]
+        said = subprocess.check_output(client, env=old_environment(release), text=True)
+        assert said.splitlines() == ["committed committed", "Conflict", "aborted aborted", "True"], release
 
 
 def switch(cluster: Cluster, before: str | None, after: str | None, ends: Sequence[str]) -> None:
@@ -153,10 +170,7 @@ def test_its_data_backups_and_exports_open_and_its_clients_work(version: str, tm
         typed(first, "ctl", "upgrade")
         reports = [process.status() for process in first.processes]
         assert {(report["level"], report.get("level_waits_for")) for report in reports} == {(PRESENT.highest, None)}
-        for release in COMMITS:
-            client = [sys.executable, "-c", CLIENT, *first.controller_addresses]
-            said = subprocess.check_output(client, env=old_environment(release), text=True)
-            assert said.splitlines() == ["committed committed", "Conflict", "aborted aborted", "True"], release
+        check_clients_of_all_releases(first.controller_addresses)
         assert typed(first, "kv", "scan", release=version) == pairs
     oldest = min(Path(backups).glob("backup-*.json"))
     with running(Cluster(tmp_path / "second", replicas=1, controllers=1)) as second:

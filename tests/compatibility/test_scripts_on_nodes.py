@@ -10,7 +10,7 @@ import re
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,9 +19,10 @@ from typing import Any, NamedTuple
 import pytest
 
 import raftkv
+from raftkv.protocol.levels import PRESENT
 from tests.cli.clusters import clean_environment
 from tests.compatibility.nodes import MixedNodes, initialized
-from tests.compatibility.old_release import ROOT, old_source
+from tests.compatibility.old_release import LEVELS, ROOT, old_source
 from tests.compatibility.procedure import DAY_S, NEW, release
 from tests.compatibility.test_cluster_version_2 import CLIENTS, COLLECTIONS, in_all_forms
 from tests.compatibility.test_old_clients import is_same
@@ -42,6 +43,8 @@ ONE_SHOTS = {
 """Commands and their exit codes."""
 CSV = b"id,name\n1,a\n2,b\n"
 HOT = "hot --duration 0.2"
+BACKUPS = ("backup {folder}/backup", "restore {folder}/backup --check")
+"""A client can back up only the cluster versions that it supports."""
 REPORTS = {
     "raftkv-kv": ["locks"],
     "raftkv-ctl": [
@@ -56,6 +59,8 @@ REPORTS = {
         "balance --by size",
         "decommission {node} --cancel",
         "upgrade --dry-run",
+        "lead 1/0",
+        *BACKUPS,
         "query -1",
         "version",
     ],
@@ -89,12 +94,14 @@ def activity(cluster: MixedNodes) -> Iterator[None]:
             reading.result()
 
 
-def reports(cluster: MixedNodes, client: str) -> tuple[dict[str, Any], list[list[str]]] | None:
+def reports(cluster: MixedNodes, client: str, omitted: Sequence[str]) -> tuple[dict[str, Any], list[list[str]]] | None:
     """Return the JSON and the headings, or None if a sample has missed the activity."""
     found, headings = {}, []
-    for program, commands in REPORTS.items():
+    for program, listed in REPORTS.items():
+        commands = [command for command in listed if command not in omitted]
         script = "".join(f"{command} -o {form}\n" for form in ("json", "plain") for command in commands)
-        lines = cluster.type(client, program, script.format(node=cluster.join[0]).encode()).splitlines()
+        script = script.format(node=cluster.join[0], folder=cluster.folder)
+        lines = cluster.type(client, program, script.encode()).splitlines()
         found |= {command: json.loads(line) for command, line in zip(commands, lines, strict=False)}
         headings += [line.split() for line in lines[len(commands) :] if re.fullmatch(r"[A-Z/% ]+  [A-Z/% ]+", line)]
     is_sampled = found[HOT]["keys"] and any("CONFLICTS/S" in heading for heading in headings)
@@ -119,7 +126,9 @@ def transcript(folder: Path, *, daemons: str, client: str) -> Transcript:
         package = subprocess.check_output(program, env=clean_environment(**release(client)), text=True)
         assert Path(package).parent == (ROOT if client == NEW else old_source(client))
         with activity(cluster):
-            return Transcript(TXID.sub("TXID", output).splitlines(), *wait_until(lambda: reports(cluster, client)))
+            omitted = BACKUPS if (daemons, client) == (NEW, OLD) and LEVELS[OLD] < PRESENT.highest else ()
+            shown = wait_until(lambda: reports(cluster, client, omitted))
+    return Transcript(TXID.sub("TXID", output).splitlines(), *shown)
 
 
 def differences(expected: Any, found: Any, path: str = "") -> Iterator[str]:
@@ -141,5 +150,6 @@ def test_scripts_and_programs_work_with_either_client_and_either_daemons(tmp_pat
         found = transcript(tmp_path / f"{daemons}-{client}", daemons=daemons, client=client)
         which = f"daemons: {daemons}, client: {client}"
         assert [pair for pair in zip(expected.lines, found.lines, strict=True) if not is_same(*pair)] == [], which
-        assert list(differences(expected.reports, found.reports)) == [], which
+        for command, report in found.reports.items():
+            assert list(differences(expected.reports[command], report)) == [], (which, command)
         assert found.headings == expected.headings, which
