@@ -16,7 +16,7 @@ import msgpack
 from raftkv.machines import commands as op
 from raftkv.machines import rows
 from raftkv.machines.collections.editor import generation_of
-from raftkv.machines.group.clearing import ranges_to_clear
+from raftkv.machines.group.clearing import few_rows, ranges_to_clear
 from raftkv.machines.group.keyspace import locate
 from raftkv.machines.group.locks import outcome_key, pack_prepared, prepared_key
 from raftkv.machines.group.shards import Shard
@@ -227,11 +227,15 @@ class UncertainMachine(KvMachine):
         self._lost.update(named if removes else ())
         for key in named:
             self._holes.add(*only(key))
-        for shard in shards if "spared" in fields else ():
-            for cleared in ranges_to_clear(locate(shard), fields["prefix"], fields["spared"], []):
-                self._holes.add(*cleared)
-            if removes:
-                self.keyspace.clear(view, shard, fields["prefix"], fields["spared"], [])
+        for shard in shards if "prefix" in fields else ():
+            ranges = _deletable(shard, fields)
+            few = few_rows(view, ranges) if removes else []
+            for key in few or ():
+                view.delete(key)
+            for deleted in ranges:
+                self._holes.add(*deleted)
+                if few is None:
+                    view.delete_range(*deleted)
 
     async def settle(self) -> Overlay:
         """Return the changes that remove the lost keys, and all that a restore would apply to them."""
@@ -269,6 +273,13 @@ class UncertainMachine(KvMachine):
         for key, row in self._engine.scan(*_under(shard.prefix + rows.KIND_RECEIPT)):
             if self._is_unknown(view, key) or self._is_unknown(view, locate(shard, msgpack.unpackb(row)[0])):
                 view.delete(key)
+
+
+def _deletable(shard: Shard, fields: dict[str, Any]) -> list[Range]:
+    """Return the rows that a CLEAR or a DELETE_SLICE may delete. Where a slice ends depends on the rows before."""
+    if "spared" in fields:
+        return ranges_to_clear(locate(shard), fields["prefix"], fields["spared"], [])
+    return [_rows_of(shard, KeyRange(fields["prefix"], fields["low"], fields["high"]))]
 
 
 def _rows_of(shard: Shard, keys: KeyRange) -> Range:

@@ -5,6 +5,7 @@ import pytest
 from raftkv.machines import commands as op
 from raftkv.machines.group.keyspace import locate
 from raftkv.machines.group.locks import prepared_key
+from raftkv.machines.rows import TIME_KEY
 from raftkv.salvage.holes import Holes, only
 from raftkv.salvage.uncertainty import UncertainMachine
 from tests.machines.group.test_moves import SHARD
@@ -48,3 +49,20 @@ def test_writes_behind_an_uncertain_range_lock_are_reported(is_vote_applied):
     group.put(INSIDE)
     group.put(OUTSIDE)
     assert is_lost(INSIDE) and not is_lost(OUTSIDE)
+
+
+@pytest.mark.parametrize("lost", ["key", "metadata"])
+@pytest.mark.parametrize("rows_max", [1, 512])
+def test_uncertain_slice_neither_keeps_nor_silently_deletes_a_key(lost, rows_max):
+    real, group = Scanning(), Scanning()
+    is_lost = damage(group, lambda shard: locate(shard, KEYS[1]) if lost == "key" else TIME_KEY)
+    for each in (real, group):
+        each.run_one(each.slice(KEYS[1], rows_max))
+    expected, found = set(real.read().keys), set(group.read().keys)
+    assert found <= expected and all(map(is_lost, expected - found)) and KEYS[0] in found
+
+
+def test_every_write_names_its_keys_in_fields_that_the_replay_knows():
+    for spec in op.GROUP_COMMANDS.values():
+        if "client_id" in spec.fields:
+            assert "key" in spec.fields or spec.number in (op.CLEAR, op.DELETE_SLICE), spec.name
