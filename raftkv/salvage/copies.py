@@ -304,7 +304,10 @@ class Copy:
         self.damage += [f"table {name} can't be read ({reason})" for name, reason in damaged.items()]
         self.holes = await tables.repair(source, live, set(damaged), directory, self._workspace.allows_older)
         applied = tables.applied_index(directory)
-        if applied < log.start_index and self._table_names() - self._failures.keys():
+        unlisted = self._table_names() - self._failures.keys()
+        if APPLIED_KEY in self.holes:  # that explains an old index; pins keep obsolete tables, which have low numbers
+            unlisted &= {max(self._table_names() | self._failures.keys(), key=tables.by_number)}
+        if applied < log.start_index and unlisted:
             return await self._do_without_manifest("its MANIFEST lacks the newest tables", log)
         if self.holes and is_log_whole and applied <= log.start_index + len(log.entries):
             # The tables before one at level 0 are an earlier state of the engine, from which the log may continue.

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from itertools import chain, groupby
 from pathlib import Path
 
-from raftkv.machines.rows import DATA_PREFIX
+from raftkv.machines.rows import DATA_END, DATA_PREFIX
 from raftkv.salvage.holes import EVERYTHING, Holes, only
 from raftkv.storage.disk import FILL_BYTES
 from raftkv.storage.engine import Range, StorageEngine, write_through_stalls
@@ -36,6 +36,11 @@ async def read_through(engine: StorageEngine, start: bytes, end: bytes) -> None:
             await asyncio.sleep(0)
 
 
+def by_number(name: str) -> tuple[int, str]:
+    """The sort key for RocksDB's files of one kind, whose numbers may outgrow their six digits."""
+    return len(name), name
+
+
 def choose_manifest(directory: Path, names: Sequence[str]) -> str:
     """Return the MANIFEST that CURRENT names, or else the newest one that lists tables.
 
@@ -44,7 +49,7 @@ def choose_manifest(directory: Path, names: Sequence[str]) -> str:
     with suppress(Corruption):
         if (name := current_manifest(str(directory)).name) in names:
             return name
-    newest_first = sorted(names, key=lambda name: (len(name), name), reverse=True)
+    newest_first = sorted(names, key=by_number, reverse=True)
     for name in newest_first:
         with suppress(Corruption):
             if read_manifest(directory / name).live:
@@ -53,7 +58,10 @@ def choose_manifest(directory: Path, names: Sequence[str]) -> str:
 
 
 def oldest_first(tables: Sequence[LiveTable]) -> list[LiveTable]:
-    return sorted(tables, key=lambda each: (-each.level, 0 if each.level else each.last_sequence, each.first_key))
+    """Below level 0 the keys descend, because a table may begin with older versions of the previous one's last key."""
+    lower = sorted(tables, key=lambda each: (each.level, each.first.key, -each.first.sequence), reverse=True)
+    recent = sorted(tables, key=lambda each: each.last_sequence)
+    return [each for each in lower if each.level] + [each for each in recent if not each.level]
 
 
 def link(source: Path, tables: Sequence[LiveTable], directory: Path) -> None:
@@ -86,8 +94,8 @@ async def repair(source: Path, tables: list[LiveTable], damaged: set[str], direc
     """Make an engine of `tables`, which are `oldest_first`. With `keeps_older`, the older rows in holes stay."""
     linked, rewritten, covered, holes = [], [], Holes(), Holes()
     for table in tables:
-        if table.name in damaged or covered.within(*_span(table)):
-            covered.add(*_span(table))
+        if table.name in damaged or covered.within(*table.span):
+            covered.add(*table.span)
             rewritten.append(table)
         else:
             linked.append(table)
@@ -95,12 +103,11 @@ async def repair(source: Path, tables: list[LiveTable], damaged: set[str], direc
     with closing(RocksEngine(str(directory), cache_bytes=FILL_BYTES, compacts=False)) as engine:
         writer = _Writer(engine, holes, keeps_older)
         for table in rewritten:
-            older = [_span(each) for each in tables[: tables.index(table)]]
             reader = TableReader(source / table.name, table.size_bytes)
             if _is_other_table(reader, table):
-                await writer.lose(*_span(table))
+                await writer.lose(*table.span)
             else:
-                await writer.rewrite(reader, _span(table), older)
+                await writer.rewrite(reader, table)
         await engine.flush()
     return holes
 
@@ -108,9 +115,23 @@ async def repair(source: Path, tables: list[LiveTable], damaged: set[str], direc
 def _is_other_table(reader: TableReader, table: LiveTable) -> bool:
     """Whether the file has valid rows that don't fit the MANIFEST, for example after fsck has cross-linked files."""
     rows: list[Row] = next(filter(None, reader.blocks()), [])
-    return any(not table.first_key <= row.key <= table.last_key for row in rows) or any(
+    return any(not table.first.key <= row.key <= table.last.key for row in rows) or any(
         not table.first_sequence <= row.sequence <= table.last_sequence for row in rows or reader.range_deletes() or ()
     )
+
+
+class _RangeDeletes:
+    """Tells which rows are deleted by a newer range delete. The rows must come in ascending order of their keys."""
+
+    def __init__(self, deletes: Sequence[Row]) -> None:
+        self._ahead = sorted(deletes, reverse=True)
+        self._begun: list[Row] = []
+
+    def covers(self, row: Row) -> bool:
+        while self._ahead and self._ahead[-1].key <= row.key:
+            self._begun.append(self._ahead.pop())
+        self._begun = [each for each in self._begun if each.range[1] > row.key]
+        return any(each.sequence > row.sequence for each in self._begun)
 
 
 class _Writer:
@@ -119,12 +140,16 @@ class _Writer:
         self._holes = holes
         self._keeps_older = keeps_older
 
-    async def rewrite(self, reader: TableReader, span: Range, older: list[Range]) -> None:
-        start, end = span
-        deletes = reader.range_deletes()
-        for low, high in older if deletes is None else ():
-            # No range delete covers metadata.
-            await self.lose(max(low, start, DATA_PREFIX), min(high, end))
+    async def rewrite(self, reader: TableReader, table: LiveTable) -> None:
+        start, end = table.span
+        # A compaction into the last level resets the sequence numbers of rows, but never that of a range delete.
+        deletes = reader.range_deletes() if table.last_sequence else []
+        if deletes is None:  # they may cover the table's own rows too, but never cover metadata
+            unknown = Row(max(start, DATA_PREFIX), table.last_sequence, min(end, DATA_END))
+            await self.lose(*unknown.range)
+            covering = _RangeDeletes([] if self._keeps_older else [unknown])
+        else:
+            covering = _RangeDeletes(deletes)
         for row in deletes or ():  # a compaction may have divided the range among several tables
             deleted = max(row.key, start), min(row.range[1], end)
             self._holes.remove(*deleted)
@@ -134,7 +159,7 @@ class _Writer:
             if rows:
                 if is_lost:
                     await self.lose(start, rows[0].key)
-                await _write(self._engine, rows)
+                await _write(self._engine, [row for row in rows if not covering.covers(row)])
                 start = only(rows[-1].key)[1]
             is_lost = not rows
         if is_lost:
@@ -161,17 +186,13 @@ async def merge(paths: Sequence[Path], directory: Path) -> Holes:
             keys += [block[0].key, block[-1].key] if block else []
             await asyncio.sleep(0)
         found += [(keys[0], keys[-1], reader)] if keys else []
-    deletes.sort(reverse=True)
-    covering: list[Row] = []
+    covering = _RangeDeletes(deletes)
     link(directory, [], directory)
     with closing(RocksEngine(str(directory), cache_bytes=FILL_BYTES)) as engine:
         merged = heapq.merge(*_runs(found), key=lambda row: row.key)
         for count, (key, rows) in enumerate(groupby(merged, lambda row: row.key)):
             newest = max(rows, key=lambda row: row.sequence)
-            while deletes and deletes[-1].key <= key:
-                covering.append(deletes.pop())
-            covering = [each for each in covering if each.range[1] > key]
-            if newest.value is not None and all(each.sequence <= newest.sequence for each in covering):
+            if newest.value is not None and not covering.covers(newest):
                 await write_through_stalls(engine, {key: newest.value}, timeout_s=STALL_S_MAX)
             if count % ROWS_AT_ONCE == 0:
                 await asyncio.sleep(0)
@@ -188,10 +209,6 @@ def _runs(tables: list[tuple[bytes, bytes, TableReader]]) -> Iterator[Iterator[R
             (run if table[0] > run[-1][1] else rest).append(table)
         yield chain.from_iterable(rows or () for _, _, reader in run for rows in reader.blocks())
         left = rest
-
-
-def _span(table: LiveTable) -> Range:
-    return table.first_key, only(table.last_key)[1]
 
 
 async def _write(engine: StorageEngine, rows: list[Row], deleted: Sequence[Range] = ()) -> None:

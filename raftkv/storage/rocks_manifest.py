@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from raftkv.storage.engine import TABLE_SUFFIX
+from raftkv.storage.engine import TABLE_SUFFIX, Range
 from raftkv.storage.errors import UNREADABLE, Corruption
 
 _BLOCK_BYTES = 32 << 10
@@ -31,6 +31,20 @@ _IGNORABLE = 1 << 13
 _END_OF_FILE_FIELDS = 1
 KEY_TRAILER_BYTES = 8
 """RocksDB appends a sequence number and a type to each key."""
+_EXCLUSIVE = (1 << 56) - 1
+"""The sequence number of a table's last key if that is only the end of a range delete."""
+
+
+class InternalKey(NamedTuple):
+    """A key as RocksDB stores it. The versions of one key are sorted by descending `sequence`."""
+
+    key: bytes
+    sequence: int
+    kind: int
+
+    @classmethod
+    def decode(cls, data: bytes) -> InternalKey:
+        return cls(data[:-KEY_TRAILER_BYTES], *divmod(int.from_bytes(data[-KEY_TRAILER_BYTES:], "little"), 256))
 
 
 class LiveTable(NamedTuple):
@@ -39,12 +53,17 @@ class LiveTable(NamedTuple):
     name: str
     size_bytes: int
     level: int
-    first_key: bytes
-    last_key: bytes
+    first: InternalKey
+    last: InternalKey
     first_sequence: int
     last_sequence: int
     edit: bytes
     """The encoded edit that adds the table."""
+
+    @property
+    def span(self) -> Range:
+        """The keys of which the table may have a version or a deletion."""
+        return self.first.key, self.last.key + (b"" if self.last.sequence == _EXCLUSIVE else b"\0")
 
 
 class Listing(NamedTuple):
@@ -163,7 +182,7 @@ def _apply_edit(fields: Fields, tables: dict[int, LiveTable], ever: set[str]) ->
         start, tag = fields.position, fields.number()
         if tag == _NEW_FILE:
             level, number, size_bytes = fields.number(), fields.number(), fields.number()
-            first, last = fields.string()[:-KEY_TRAILER_BYTES], fields.string()[:-KEY_TRAILER_BYTES]
+            first, last = InternalKey.decode(fields.string()), InternalKey.decode(fields.string())
             sequences = fields.number(), fields.number()
             while fields.number() != _END_OF_FILE_FIELDS:
                 fields.string()

@@ -2,7 +2,9 @@
 
 A table has data blocks, a filter, an index, range deletes, properties, a metaindex that locates those, and a footer.
 Each block ends with its compression type and a checksum, which depends on its offset and on the table's random *salt*.
-A table has one row per key, and none that its own range deletes cover, because the engine takes no snapshots.
+
+A table that was written while the engine was pinned may have several versions of a key, the newest first, and rows that
+its own range deletes cover. The versions may continue in the next block, and in the next table of the level.
 
 This module must never write, or return a row whose checksum it hasn't verified.
 """
@@ -13,13 +15,14 @@ import struct
 from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
 from raftkv.storage.engine import Range
 from raftkv.storage.errors import UNREADABLE
 from raftkv.storage.rocks_codecs import unsnappy, xxh3
-from raftkv.storage.rocks_manifest import KEY_TRAILER_BYTES, Fields
+from raftkv.storage.rocks_manifest import KEY_TRAILER_BYTES, Fields, InternalKey
 
 _FOOTER = struct.Struct("<9xII36x")
 """The salt, and the size of the metaindex."""
@@ -58,18 +61,23 @@ class Handle(NamedTuple):
 
 
 class BlockIndex:
-    """A table's index block, which has an entry for each data block. Every entry is a restart point."""
+    """A table's index block, which has an entry for each data block. Every entry is a restart point.
 
-    def __init__(self, block: bytes) -> None:
+    Its keys have trailers if the versions of any key span two blocks.
+    """
+
+    def __init__(self, block: bytes, has_trailers: bool) -> None:
         self._block = block
-        self._count = int.from_bytes(block[-len(_RESTART) :], "little")
+        self._has_trailers = has_trailers
+        self._count = 0 if block.startswith(_RESTART) else int.from_bytes(block[-len(_RESTART) :], "little")
 
     def __len__(self) -> int:
         return self._count
 
     def last_key(self, number: int) -> bytes:
-        """Return a key that is at least the block's last one, and less than the next block's first one."""
-        return self._entry(number).string()
+        """Return a key that is at least the block's last one. The next block's first is greater, or that same key."""
+        key = self._entry(number).string()
+        return key[:-KEY_TRAILER_BYTES] if self._has_trailers else key
 
     def handle(self, number: int) -> Handle:
         entry = self._entry(number)
@@ -120,12 +128,23 @@ class TableReader:
         return None
 
     def blocks(self) -> Iterator[list[Row] | None]:
-        """Yield the rows of each data block in order, and None wherever blocks may be lost."""
-        for handle in self._handles():
+        """Yield the newest version of each key, block by block, and None wherever blocks may be lost.
+
+        A key whose newest version may be lost is left out. The table's range deletes are not applied.
+        """
+        previous = None
+        for handle, last_key in self._handles():
             rows = None
             with suppress(*_INVALID):
                 rows = self.rows(handle) if handle else None
-            yield rows
+            if rows is None:
+                previous = last_key
+                yield None
+                continue
+            newest = [next(versions) for key, versions in groupby(rows, lambda row: row.key) if key != previous]
+            previous = rows[-1].key
+            if newest:
+                yield newest
 
     @property
     def data_bytes(self) -> int:
@@ -133,24 +152,27 @@ class TableReader:
         return Fields(self._properties[b"rocksdb.data.size"]).number()
 
     def index(self) -> BlockIndex:
-        return BlockIndex(self._block(_handle(Fields(self._meta[b"rocksdb.index"]))))
+        """Without the properties, trailers are assumed. If there are none, `last_key` is merely too small."""
+        block = self._block(_handle(Fields(self._meta[b"rocksdb.index"])))
+        return BlockIndex(block, not self._property(b"index.key.is.user.key"))
 
     def rows(self, handle: Handle) -> list[Row]:
         return _rows(self._block(handle))
 
-    def _handles(self) -> Iterator[Handle | None]:
+    def _handles(self) -> Iterator[tuple[Handle | None, bytes | None]]:
+        """Yield each data block with its key in the index. Without the index, the first damaged block is the last."""
         with suppress(*_INVALID):
             index = self.index()
-            yield from map(index.handle, range(len(index)))
+            yield from ((index.handle(number), index.last_key(number)) for number in range(len(index)))
             return
         offset, end = 0, self._property(b"data.size")
         try:
             while offset != end:
                 handle = self._delimit(offset)
-                yield handle
+                yield handle, None
                 offset = handle.end
         except ValueError:
-            yield None
+            yield None, None
 
     def _property(self, name: bytes) -> int | None:
         value = self._properties.get(b"rocksdb." + name)
@@ -244,11 +266,11 @@ def _entries_in(fields: Fields) -> Iterator[tuple[bytes, bytes]]:
 
 def _rows(block: bytes) -> list[Row]:
     rows, fields = [], Fields(block)
-    for key, value in _entries_in(fields):
-        sequence, kind = divmod(int.from_bytes(key[-KEY_TRAILER_BYTES:], "little"), 256)
+    for encoded, value in _entries_in(fields):
+        key, sequence, kind = InternalKey.decode(encoded)
         if kind not in (_DELETION, _VALUE, _RANGE_DELETION):
             raise ValueError("unknown type of row")
-        rows.append(Row(key[:-KEY_TRAILER_BYTES], sequence, None if kind == _DELETION else value))
+        rows.append(Row(key, sequence, None if kind == _DELETION else value))
     if not rows or fields.position + len(_RESTART) * (int.from_bytes(block[-4:], "little") + 1) != len(block):
         raise ValueError("not a block of rows")
     return rows

@@ -22,6 +22,7 @@ import pytest
 from raftkv.backup.directory import Directory
 from raftkv.cli.salvage.running import Request, run
 from raftkv.client.kv import RaftKV
+from raftkv.machines.slots import shard_of
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.identity import Identity
 from raftkv.storage.rocks import RocksEngine
@@ -117,6 +118,12 @@ def salvage(
         )
     output.seek(0)
     return json.load(output)
+
+
+def is_reported(report: Any, key: bytes, shards: int) -> bool:
+    shard, text = shard_of(key, shards), key.decode()
+    ranges = [each for damage in report["damaged"] if damage["shard"] == shard for each in damage["ranges"]]
+    return shard in report["missing"] or any(each["from"] <= text < (each["before"] or "~") for each in ranges)
 
 
 def pairs_in(backup: Path) -> dict[bytes, bytes]:

@@ -64,16 +64,17 @@ def split_tables(engine: Path, table_bytes: int) -> None:
 
 
 class Replica:
-    """Member 0 of the group of `log`, in `path`."""
+    """Member 0 of the group of `log`, in `path`. If it `has_ranges`, it pins its engine after every 25 entries."""
 
-    def __init__(self, path: Path, log: Log) -> None:
+    def __init__(self, path: Path, log: Log, has_ranges: bool = False) -> None:
+        self.has_ranges, self.level = has_ranges, PRESENT.level(3 if has_ranges else 2)
         self.path, self.log, self.engine = path, log, path / "engine" / "1"
         self.machine: Any = machine_of(self.identity(0))
         self.model: Model = {}
 
     def identity(self, number: int) -> Identity:
         log = self.log
-        return Identity(log.role, log.gid, number, (0, 1, 2), CLUSTER_ID, log.store_id(number), PRESENT.level(2))
+        return Identity(log.role, log.gid, number, (0, 1, 2), CLUSTER_ID, log.store_id(number), self.level)
 
     def run(self, commands: Iterable[list[Any]], *, compacts: bool = True, kept: int = 0) -> None:
         """Log and apply `commands`, and flush them into one table."""
@@ -99,6 +100,8 @@ class Replica:
                 applier.add(self.log.entries[applier.index :])
                 while applier.index < len(self.log.entries):
                     applier.apply_some()
+                if self.has_ranges and applier.index % 25 == 0:
+                    store.engine.pin()
             await store.flush()
             if compacts:  # the segment keeps the latest entries, but never all
                 first = max(first + 1, applier.index - kept)
@@ -164,19 +167,21 @@ class Workload:
                 )
             case 9 if rng.random() < 0.2:
                 return self.clear(key[:3], number)
+            case 10 if self._replica.has_ranges and rng.random() < 0.3:
+                return command(op.DELETE_SLICE, key[:2], key, None, 3, shard=number)
         return [op.SET, number, key, value, 0, 0]
 
 
-def joined(folder: Path) -> Replica:
+def joined(folder: Path, has_ranges: bool = False) -> Replica:
     """Make the directories `controller` and `replica`, whose group serves all shards."""
     controller = Replica(folder / "controller", controllers())
     controller.run([Client(1).command(*join(1), shard=-1)])
-    return Replica(folder / "replica", Log(1).then(config(1, 1, 1)))
+    return Replica(folder / "replica", Log(1, level=3 if has_ranges else 2).then(config(1, 1, 1)), has_ranges)
 
 
-def make(folder: Path, seed: int) -> Model:
+def make(folder: Path, seed: int, has_ranges: bool = False) -> Model:
     """Add `stopped`, which has flushed its log too, and members that lack that log (`lagging`) or more (`old`)."""
-    rng, replica = random.Random(seed), joined(folder)
+    rng, replica = random.Random(seed), joined(folder, has_ranges)
     workload = Workload(replica, rng)
     replica.run(workload.put(key, 400) for key in KEYS)
     replica.run(workload.commands(300, KEYS))

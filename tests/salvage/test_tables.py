@@ -17,14 +17,13 @@ import pytest
 from raftkv.backup.directory import Directory
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.salvage.running import Request, run
-from raftkv.machines.slots import shard_of
 from raftkv.salvage.tables import oldest_first, repair
 from raftkv.storage.rocks import RocksEngine
 from raftkv.storage.rocks_manifest import read_tables
 from raftkv.storage.wal_mark import Mark
 from tests.salvage import replicas
 from tests.salvage.directories import SHARDS
-from tests.salvage.on_disk import salvage, unchanged
+from tests.salvage.on_disk import is_reported, salvage, unchanged
 from tests.salvage.test_copies import flip
 from tests.waiting import HANG_S
 
@@ -40,8 +39,9 @@ class Case:
         self.data, self.backup, self.model = Path(shutil.copytree(original, folder / "data")), folder / "backup", model
 
     def tables(self, name: str = "replica") -> list[Path]:
+        """Return the bottom level's tables by key, and then those of level 0 by age."""
         engine = self.data / name / "engine/1"
-        return [engine / table.name for table in oldest_first(read_tables(str(engine)))]
+        return [engine / table.name for table in read_tables(str(engine))]
 
     def salvage(self, *names: str, allow_older: bool = False) -> tuple[Any, replicas.Model]:
         shutil.rmtree(self.backup, ignore_errors=True)
@@ -59,18 +59,12 @@ class Case:
         }
         for key in (found.keys() | self.model.keys()) - in_doubt:
             if found.get(key) != self.model.get(key):
-                assert is_reported(report, key) and (allow_older or key not in found), (
+                assert is_reported(report, key, SHARDS) and (allow_older or key not in found), (
                     key,
                     key in found,
                     report["problems"],
                 )
         return found
-
-
-def is_reported(report: Any, key: bytes) -> bool:
-    shard, text = shard_of(key, SHARDS), key.decode()
-    ranges = [each for damage in report["damaged"] if damage["shard"] == shard for each in damage["ranges"]]
-    return shard in report["missing"] or any(each["from"] <= text < (each["before"] or "~") for each in ranges)
 
 
 @pytest.fixture(autouse=True)
@@ -104,9 +98,10 @@ def harm(path: Path, rng: random.Random) -> None:
 
 
 @pytest.mark.release
+@pytest.mark.parametrize("has_ranges", [False, True])
 @pytest.mark.parametrize("seed", [30, 47, *range(1, SEEDS + 1)])
-def test_random_damage(tmp_path: Path, seed: int) -> None:
-    model, rng = replicas.make(tmp_path / "original", seed), random.Random(seed)
+def test_random_damage(tmp_path: Path, seed: int, has_ranges: bool) -> None:
+    model, rng = replicas.make(tmp_path / "original", seed, has_ranges), random.Random(seed)
     for trial in range(10):
         case, name = (
             Case(tmp_path / "original", model, tmp_path / str(trial)),
@@ -118,7 +113,8 @@ def test_random_damage(tmp_path: Path, seed: int) -> None:
         case.check(name, "controller", allow_older=trial % 5 == 0)
 
 
-def test_bad_footers_cost_nothing(case: Case) -> None:
+def test_bad_footers_cost_nothing(tmp_path: Path) -> None:
+    case = Case(tmp_path / "original", replicas.make(tmp_path / "original", 0, has_ranges=True), tmp_path)
     for path in case.tables():
         path.write_bytes(path.read_bytes()[:-53] + bytes(53))
     (case.data / "replica/DAMAGED").write_text("a table is damaged\n")
@@ -150,6 +146,17 @@ def test_log_replaces_the_newest_table(case: Case) -> None:
 def test_values_below_a_lost_table_need_allow_older(case: Case) -> None:
     case.tables()[-1].unlink()
     assert case.check() == {} and len(case.check(allow_older=True)) > 200
+
+
+def test_obsolete_table_is_not_taken_for_a_truncated_manifest(case: Case) -> None:
+    """A pin keeps the files of the tables that a compaction has replaced."""
+    engine = case.data / "stopped/engine/1"
+    obsolete = {path: path.read_bytes() for path in case.tables("stopped")}
+    replicas.split_tables(engine, 16 << 10)
+    for path, data in obsolete.items():
+        path.write_bytes(data)
+    flip(case.tables("stopped")[0], 10)
+    assert len(case.check("stopped", "controller")) > len(case.model) * 0.7
 
 
 def test_lost_shard_map_is_taken_from_the_controllers(case: Case) -> None:

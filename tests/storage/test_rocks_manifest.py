@@ -35,7 +35,7 @@ def make_engine(directory: Path, key_bytes: int = 1) -> list[tuple[str, int, int
 def test_tables_are_those_that_rocksdb_lists(tmp_path: Path, key_bytes: int) -> None:
     expected = make_engine(tmp_path, key_bytes)
     tables = read_tables(str(tmp_path))
-    assert [table[:5] for table in tables] == expected
+    assert [(*table[:3], table.first.key, table.last.key) for table in tables] == expected
     assert [(table.first_sequence, table.last_sequence) for table in tables[1:]] == [(5, 6), (7, 8)]
 
 
@@ -84,12 +84,13 @@ def add_table(engine: RocksEngine, key: bytes) -> None:
 @pytest.mark.long
 def test_files_other_than_tables_stop_growing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rocks, "LOG_FILE_BYTES_MAX", 20_000)
+    monkeypatch.setattr(rocks, "MANIFEST_BYTES_MAX", rocks.MANIFEST_BYTES_MAX // 10)
     with closing(RocksEngine(str(tmp_path))) as engine:
-        for number in range(100):
-            engine.set_loading(number % 20 == 0)  # each change writes an OPTIONS file
+        for number in range(30):
+            engine.set_loading(number % 8 == 0)  # each change writes an OPTIONS file
             add_table(engine, b"k" * 8_000)
     sizes = {path.name: path.stat().st_size for path in tmp_path.iterdir() if path.suffix != ".sst"}
-    assert len(sizes) <= 10 and sum(sizes.values()) < 1_200_000, sizes
+    assert len(sizes) <= 10 and sum(sizes.values()) < 300_000, sizes
 
 
 def test_manifest_limit_leaves_room_beyond_the_live_tables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,23 +1,29 @@
 """The damage sweep: one file of one real replica is damaged, followed by reads, replacements and a backup.
 
-No read may return a wrong value, no acknowledged write may be lost, and no second replica may be affected. CI runs
-SAMPLE, and `make test-release` every combination. RAFTKV_SEED selects other offsets.
+No read may return a wrong value, no acknowledged write may be lost, and no second replica may be affected. After a
+crash, a damaged engine is also salvaged: each value must be current, and each absent key reported. CI runs SAMPLE, and
+`make test-release` every combination. RAFTKV_SEED selects other offsets.
 """
 
 import asyncio
 import os
 import random
+import re
+import shutil
 import signal
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import product
 
 import pytest
 
 from raftkv.backup.requests import BackupClient
+from raftkv.cli.exit_codes import LocalFailure
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import Unavailable
 from raftkv.storage.disk import OsDisk
+from raftkv.storage.rocks_manifest import read_tables
 from raftkv.storage.wal_mark import read_mark
+from tests.salvage.on_disk import is_reported, pairs_in, salvage
 from tests.storage.test_wal_recovery import batch_positions
 from tests.system.cluster import Cluster, running
 from tests.system.damage import DAMAGES, damage, problems, replace, start
@@ -36,6 +42,8 @@ FILES = {
     "last_batch": "wal/*.wal",
     "next_segment": "wal/*.wal.tmp",
     "table": "engine/*/*.sst",
+    "pinned_table": "engine/*/*.sst",
+    "pinned_footer": "engine/*/*.sst",
     "manifest": "engine/*/MANIFEST-*",
     "engine_current": "engine/*/CURRENT",
     "engine_identity": "engine/*/IDENTITY",
@@ -46,17 +54,34 @@ FILES = {
     "engine_lock": "engine/*/LOCK",
     "checkpoint": "checkpoints/[0-9]/*",
 }
+PINNED = ("pinned_table", "pinned_footer")
+"""Tables that were written while a snapshot was open. Only a leader holds snapshots."""
+FOOTER_BYTES = 53
+SHARDS = 2
 SAMPLE = ("manifest", "truncate", "follower", "crashed")
 TRIALS = [
     pytest.param(*trial, marks=() if trial == SAMPLE else pytest.mark.release)
     for trial in product(FILES, DAMAGES, ("leader", "follower"), ("running", "crashed"))
+    if trial[0] not in PINNED or trial[2] == "leader"
 ]
+
+
+@contextmanager
+def paused(process):
+    process.signal(signal.SIGSTOP)
+    try:
+        os.waitpid(process.pid, os.WUNTRACED)
+        yield
+    finally:
+        process.signal(signal.SIGCONT)
 
 
 class Trial:
     def __init__(self, cluster, kv, kind, how, role, rng):
         self.cluster, self.kv, self.kind, self.how, self.rng = cluster, kv, kind, how, rng
         self.expected = {}
+        self.versions = []
+        """Two values of one key, between which the snapshot was opened."""
         self.victim = cluster.leader(1) if role == "leader" else cluster.follower(1)
         self.name = f"1/{cluster.groups[1].index(self.victim)}"
         leader = cluster.leader(1)
@@ -69,12 +94,37 @@ class Trial:
         self.expected |= pairs
 
     def files(self):
-        return sorted(self.victim.data_dir.glob(FILES[self.kind]))
+        paths = sorted(self.victim.data_dir.glob(FILES[self.kind]))
+        return list(filter(self.has_both_versions, paths)) if self.kind in PINNED else paths
 
-    def load(self):
+    def has_both_versions(self, path):
+        with suppress(FileNotFoundError):  # a compaction has deleted it
+            data = path.read_bytes()
+            is_live = path.name in {table.name for table in read_tables(str(path.parent))}
+            return is_live and all(value[-32:] in data for value in self.versions)
+        return False
+
+    def change_under_snapshot(self, cleanup):
+        """Overwrite and delete keys that a snapshot still needs."""
+        self.write(80)
+        old = dict(self.expected)
+        cleanup.enter_context(self.kv.snapshot())
+        for key in self.rng.sample(sorted(old), 20):
+            self.kv.delete(key)
+            del self.expected[key]
+        self.kv.delete_prefix(b"k2")
+        self.expected = {key: self.rng.randbytes(8000) for key in self.expected if not key.startswith(b"k2")}
+        self.kv.put_many(self.expected)
+        key = min(self.expected)
+        self.versions = [old[key], self.expected[key]]
+        wait_until(lambda: self.files() or not self.kv.put(b"filler", self.rng.randbytes(200_000)))
+
+    def load(self, cleanup):
         """Write until the victim has tables that overwrite each other, a compacted log, and a file of the kind."""
         while len(list(self.victim.data_dir.glob(FILES["table"]))) < 2 or self.victim.status()["first_index"] == 1:
             self.write(40)
+        if self.kind in PINNED:
+            self.change_under_snapshot(cleanup)
         if self.kind == "damaged":
             (self.victim.data_dir / "DAMAGED").write_text("identity: unexpected contents\n")
         if self.kind == "checkpoint":
@@ -101,6 +151,8 @@ class Trial:
         if self.kind in ("table", "checkpoint"):
             path = self.rng.choice(files)
         extent = (0, path.stat().st_size or 1)
+        if self.kind == "pinned_footer":
+            extent = (extent[1] - FOOTER_BYTES, extent[1])
         if path.suffix == ".wal":
             batches = batch_positions(path.read_bytes())
             extent = batches[-1] if self.kind == "last_batch" else self.rng.choice(batches)
@@ -110,12 +162,8 @@ class Trial:
 
     def pause_and_damage(self):
         """Without the pause, a compaction could delete the file between its selection and the damage."""
-        self.victim.signal(signal.SIGSTOP)
-        try:
-            os.waitpid(self.victim.pid, os.WUNTRACED)
+        with paused(self.victim):
             self.damage()
-        finally:
-            self.victim.signal(signal.SIGCONT)
 
     def crash_and_damage(self):
         """The victim restarts with only a replica that lacks the last write."""
@@ -128,12 +176,35 @@ class Trial:
         self.victim.kill()
         self.intact.kill()
         self.damage()
+        if FILES[self.kind].startswith("engine/"):
+            self.salvage()
         self.restart_victim()
         start(self.lagging)
         if self.victim.running:
             with suppress(Unavailable), self.cluster.client(timeout_s=4) as impatient:
                 self.read(impatient)
         start(self.intact)
+
+    def salvage(self):
+        """Compare every value that can be salvaged from the victim, which has all acknowledged writes."""
+        folder, backup = self.cluster.folder / "survivors", self.cluster.folder / "salvaged"
+        [controller] = self.cluster.controllers
+        shutil.copytree(self.victim.data_dir, folder / "victim")
+        with paused(controller):
+            shutil.copytree(controller.data_dir, folder / "controller")
+        is_harmless = self.kind.startswith("engine_") or (
+            self.kind == "pinned_footer" and self.how in ("flip", "truncate")
+        )
+        try:
+            report = salvage(folder, to=backup, allow_missing=True)
+        except LocalFailure as error:
+            assert not is_harmless and re.search("--allow-older uses all|none of the shards has a copy", str(error))
+            return
+        found = {key: value for key, value in pairs_in(backup).items() if key.startswith(b"k")}
+        print(f"salvaged {len(found)} of {len(self.expected)} keys: {report['problems']}")
+        assert [key for key in found if found[key] != self.expected.get(key)] == []
+        assert [key for key in self.expected.keys() - found if not is_reported(report, key, SHARDS)] == []
+        assert len(found) == len(self.expected) or not is_harmless
 
     def restart_victim(self):
         self.victim.kill()
@@ -155,12 +226,13 @@ class Trial:
 @pytest.mark.parametrize(("kind", "how", "role", "moment"), TRIALS)
 def test_damage_stays_on_its_replica(tmp_path, record_property, kind, how, role, moment):
     rng = random.Random(f"{os.environ.get('RAFTKV_SEED')} {kind} {how} {role} {moment}")
-    cluster = Cluster(tmp_path, controllers=1, shards=2, options=["--snapshot-bytes", "1000000"])
-    with running(cluster), cluster.client() as kv:
+    cluster = Cluster(tmp_path, controllers=1, shards=SHARDS, options=["--snapshot-bytes", "1000000"])
+    with running(cluster), cluster.client() as kv, ExitStack() as cleanup:
         trial = Trial(cluster, kv, kind, how, role, rng)
         victim = trial.victim
-        trial.load()
+        trial.load(cleanup)
         trial.pause_and_damage() if moment == "running" else trial.crash_and_damage()
+        cleanup.close()
         if victim.running and moment == "crashed" and role == "leader":
             cluster.ctl("--timeout", "3", "lead", trial.name)  # a replica that knows of its damage declines
 
