@@ -514,7 +514,7 @@ class Transaction:
     ) -> None:
         self._check_process()
         try:
-            if kind is None and self._phase is TxnPhase.COMMITTING:
+            if self._phase is TxnPhase.COMMITTING and (kind is None or issubclass(kind, Exception)):
                 await self._wait_for_commit()
             if kind is None and self._phase is TxnPhase.OPEN:
                 await self.commit()
@@ -537,7 +537,7 @@ class Transaction:
     # ---- inside
 
     async def _wait_for_commit(self) -> None:
-        """Wait for another task's commit, so that the `with` block doesn't end normally unless that succeeds."""
+        """Wait for another task's commit, so that the outcome is final when the `with` block ends."""
         self._commit_ended = self._commit_ended or asyncio.Event()
         await self._commit_ended.wait()
         if self._phase is TxnPhase.UNKNOWN:

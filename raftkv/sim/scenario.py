@@ -101,7 +101,7 @@ class TxnPlan:
     range_users: int = 0
     """How many more scan ranges, in transactions and snapshots (`workloads/range_workload.py`)."""
     task_users: int = 0
-    """How many more run several tasks in each of them (`workloads/task_workload.py`). They need `range_users`."""
+    """How many more run several tasks in each transaction or snapshot (`workloads/task_workload.py`)."""
     lists: int = 8
     elements: int = 10_000
     accounts: int = 6

@@ -132,6 +132,17 @@ def test_block_ends_with_the_outcome_of_another_tasks_commit(conflicts):
     on_fakes(test)
 
 
+def test_block_that_raises_waits_for_another_tasks_commit():
+    async def test(cluster, kv):
+        with pytest.raises(BadRequest, match="being committed"):
+            async with kv.transaction() as txn:
+                await txn.put(A, b"1")
+                await asyncio.gather(txn.commit(), txn.put(B, b"2"))
+        assert txn.phase is TxnPhase.COMMITTED
+
+    on_fakes(test)
+
+
 def test_task_cannot_commit_after_the_block_has_raised():
     async def test(cluster, kv):
         late = []

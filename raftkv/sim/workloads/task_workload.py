@@ -155,10 +155,10 @@ class TaskUser(RangeUser):
         """`phases` are those from when the block ended with `error`. Since then all tasks have ended."""
         *earlier, last = phases
         now = [each.txn.phase for each in attempts]
-        is_wrong = any(phase is not TxnPhase.ABORTED for phase in earlier) or TxnPhase.OPEN in phases
-        is_wrong |= now != phases and (last is not TxnPhase.COMMITTING or error is None)
+        is_wrong = any(phase is not TxnPhase.ABORTED for phase in earlier) or now != phases
+        is_wrong |= last in (TxnPhase.OPEN, TxnPhase.COMMITTING)
         is_wrong |= error is None and last is not TxnPhase.COMMITTED and not attempts[-1].is_given_up
-        is_wrong |= isinstance(error, (Conflict, Aborted)) and now[-1] is not TxnPhase.ABORTED
+        is_wrong |= isinstance(error, (Conflict, Aborted)) and last is not TxnPhase.ABORTED
         if is_wrong:
             self._txns.violate(f"OutcomeIsAsReported: {error!r} in the phases {phases}, later {now}")
         if any(each.txn.heartbeat is not None for each in attempts):
