@@ -14,6 +14,7 @@ it loses RocksDB's memtables. The engine also caches recently read rows.
 
 The engine must never write with sync (which holds the GIL during an fsync), use another column family (`flush` covers
 only the default one), or block in `write` (`no_slowdown`: a write stall was measured to freeze every thread).
+docs/decisions/0038-engine-assumptions.md lists what other modules assume about its files.
 """
 
 from __future__ import annotations

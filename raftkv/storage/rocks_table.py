@@ -69,7 +69,7 @@ class BlockIndex:
     def __init__(self, block: bytes, has_trailers: bool) -> None:
         self._block = block
         self._has_trailers = has_trailers
-        self._count = 0 if block.startswith(_RESTART) else int.from_bytes(block[-len(_RESTART) :], "little")
+        self._count = int.from_bytes(block[-len(_RESTART) :], "little")
 
     def __len__(self) -> int:
         return self._count

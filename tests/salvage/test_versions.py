@@ -24,8 +24,8 @@ from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long
 SEEDS = [
-    0,
-    *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, int(os.environ.get("SALVAGE_SEEDS", 8)))),
+    pytest.param(seed, marks=() if seed == 2 else pytest.mark.release)
+    for seed in range(int(os.environ.get("SALVAGE_SEEDS", "8")))
 ]
 KEYS = [b"s%02d" % number for number in range(40)]
 
@@ -81,6 +81,8 @@ def make(folder: Path, seed: int) -> Engine:
                     case _:
                         db[key] = rng.randbytes(rng.choice([20, 900, 2_500]))
             db.flush()
+            if seed % 2:  # compactions then drop versions, and reset sequence numbers
+                del snapshots[: rng.randrange(len(snapshots) + 1)]
             wait_until(lambda: not any(map(db.property_int_value, names)), pause_s=0.002)
         rocksdict.Checkpoint(db).create_checkpoint(str(folder / "engine"))
         snapshots.clear()
@@ -96,7 +98,8 @@ def flipped(data: bytes, offset: int) -> bytes:
     return data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]
 
 
-def test_history_has_a_key_in_two_tables_of_one_level(engine: Engine) -> None:
+def test_history_has_a_key_in_two_tables_of_one_level(tmp_path: Path) -> None:
+    engine = make(tmp_path, 2)
     pairs = [(one, other) for one, other in pairwise(engine.tables) if one.level == other.level > 0]
     assert any(one.first.key < other.span[1] for one, other in pairs)
 

@@ -11,10 +11,12 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from raftkv.backup.manifest import GroupFiles
 from raftkv.machines import rows
 from raftkv.protocol.limits import TXN_BYTES_MAX
 from raftkv.salvage.holes import EVERYTHING
 from raftkv.storage import rocks, rocks_table
+from raftkv.storage.checkpoint import Part
 from raftkv.storage.errors import Corruption
 from raftkv.storage.inspection import sections_of
 from raftkv.storage.rocks import RocksEngine
@@ -134,3 +136,16 @@ def test_space_that_a_pin_has_kept_from_a_reclaim_is_freed_after_it(engine: Rock
         engine.write({APPLIED_KEY: b""})
         run(engine.flush())
     wait_until(lambda: size_bytes() < 10_000)
+
+
+def test_backup_keeps_different_files_of_one_name_apart() -> None:
+    """A replica that installs a snapshot continues with the sender's file numbers."""
+    group = GroupFiles("shardkv", 1, 0, "store", ())
+    assert len({group.path_of(Part("000009.sst", size, crc)) for size in (1, 2) for crc in (1, 2)}) == 4
+
+
+def test_every_listed_assumption_has_its_test() -> None:
+    tests = Path(__file__).parents[1]
+    source = "".join(path.read_text() for folder in ("storage", "salvage") for path in (tests / folder).glob("*.py"))
+    names = re.findall(r"`(test_\w+)`", (tests.parent / "docs/decisions/0038-engine-assumptions.md").read_text())
+    assert names and [name for name in names if f"def {name}(" not in source] == []
