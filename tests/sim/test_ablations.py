@@ -89,6 +89,8 @@ LIKELY_SEEDS = {
     "range validated by the read set": 4,
     "read-only check ignores the history": 7,
     "range validated from another scan's origin": 8,
+    "prefix deletion ignores other tasks": 2,
+    "failed call aborts an ended transaction": 2,
     "single-key script writes unconditionally": 2,
     "user table not reloaded after a snapshot": 2,
     "subscriber stays connected after a possible message loss": 3,
