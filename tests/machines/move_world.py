@@ -25,7 +25,15 @@ from raftkv.machines.sessions import SESSION_LIFETIME_MS
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import ListLost
-from tests.machines.support import Client, Replica, addresses_of, config_command, map_time_command, one_group
+from tests.machines.support import (
+    Client,
+    Replica,
+    addresses_of,
+    config_command,
+    map_time_command,
+    one_group,
+    past_owners,
+)
 
 SHARDS = 4
 GIDS = (1, 2, 3, 4)
@@ -251,7 +259,7 @@ class World:
 
     def begin(self, group: Group, number: int) -> None:
         config_num = group.machine.shards.owner(number).since
-        candidates = list(group.machine.shards.past_owners(group.engine, number))
+        candidates = past_owners(group, number)
         source = self.rng.choice(candidates)
         attempt = self.rng.choice((1, 1, 2, 3))
 

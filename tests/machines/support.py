@@ -238,3 +238,10 @@ def check_config(config: ShardMap, gids: Iterable[int]) -> None:
     counts = [len(config.shards_of(gid)) for gid in expected]
     assert sum(counts) == config.shards, "a shard is on a group that doesn't exist"
     assert max(counts) - min(counts) <= 1, config
+
+
+def past_owners(replica: Any, shard: int) -> list[int]:
+    """Return all past owners of a shard, according to the replica of a group."""
+    while replica.machine.shards.past.read_earlier(replica.engine):
+        pass
+    return replica.machine.shards.past_owners(shard)

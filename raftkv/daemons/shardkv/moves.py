@@ -271,20 +271,18 @@ class Moves:
         The past owners are asked, the latest first. If one doesn't answer, earlier ones are asked, too: it may never
         have got the shard, and then an earlier owner still holds it, and says so.
         """
-        machine = self._machine
-        config_num = machine.shards.owner(shard).since
-        owners = machine.shards.past_owners(self._engine(), shard)
+        config_num = self._machine.shards.owner(shard).since
+        asked: set[int] = set()
         silence: Unavailable | None = None
-        while (gid := next(owners, None)) is not None:
+        while (gid := await self._next_owner(shard, asked)) is not None:
+            asked.add(gid)
             body = ShardBody(ShardOp.LIST, shard, self._gid, config_num, move.attempt)
             try:
                 list_id = decode_list_reply(await self._ask(gid, body))
             except NotHolder:
-                self._engine()
                 continue
             except Unavailable as error:
                 silence = silence or error
-                self._engine()
                 continue
             except ListLost as error:
                 move.attempt = error.attempt + 1
@@ -296,6 +294,16 @@ class Moves:
         if silence is not None:
             raise silence
         raise Unavailable(f"no previous owner has shard {shard} yet; an earlier migration is still in progress")
+
+    async def _next_owner(self, shard: int, asked: set[int]) -> int | None:
+        """Return the shard's latest past owner that wasn't `asked`. Other work runs while configurations are read."""
+        shards = self._machine.shards
+        while True:
+            engine = self._engine()
+            gid = next((gid for gid in shards.past_owners(shard) if gid not in asked), None)
+            if gid is not None or not shards.past.read_earlier(engine):
+                return gid
+            await asyncio.sleep(0)
 
     async def _copy(self, copier: Copier, todo: Pass, move: Move) -> None:
         """Copy the rest of a pass: the whole shard, or what has changed in it since the previous pass."""

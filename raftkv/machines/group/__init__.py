@@ -17,6 +17,7 @@ Keys:
 Shards:
 
     shards         the group's shards and the ownership history
+    past_owners    indexes the owners in earlier configurations, in memory
     configs        applies the controllers' configurations
     placement      locates shards that this group doesn't serve
     imports        the destination side of a shard migration

@@ -5,8 +5,8 @@ Every change is made both in the entry's view and in memory. This module only ho
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any
 
 import msgpack
 
@@ -14,6 +14,7 @@ from raftkv.machines.addresses import Addresses
 from raftkv.machines.group.history import History
 from raftkv.machines.group.key_samples import KeySamples
 from raftkv.machines.group.locks import ShardLocks
+from raftkv.machines.group.past_owners import PastOwners
 from raftkv.machines.results import Result
 from raftkv.machines.rows import (
     BEGAN_KEY,
@@ -55,8 +56,6 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
 
 META_KEY_BYTES = len(meta_key(0))
-PAST_CONFIGS_KEPT: Final = 16
-"""How many earlier configurations are cached decoded. When many shards migrate, the last few are read repeatedly."""
 
 
 class Shard:
@@ -156,9 +155,6 @@ class Shards:
         self.due: dict[int, tuple[int, bytes]] = {}
         self.ours: set[int] = set()
         self.paged: set[int] = set()
-        self._past: dict[int, ShardMap] = {}
-        self._former_addresses: dict[int, tuple[str, ...]] = {}
-        """A cache for `addresses_of`: the addresses of groups that have left the shard map."""
         self.addresses = Addresses()
         self.history = History()
         self.samples = KeySamples()
@@ -180,8 +176,7 @@ class Shards:
         self.serving.clear()
         self.due.clear()
         self.ours.clear()
-        self._past.clear()
-        self._former_addresses.clear()
+        self.past = PastOwners()
         self.began: dict[int, int] = {}
         self.is_declared_lost = False
         self._dirty: dict[int, Shard] = {}
@@ -195,6 +190,7 @@ class Shards:
         history = engine.get(HISTORY_KEY)
         assert encoded is not None and history is not None, "configuration rows are missing"
         self.config = ShardMap.decode(encoded)
+        self.past.add(self.config)
         self._locate_groups()
         began = engine.get(BEGAN_KEY)
         if began is not None:
@@ -254,21 +250,12 @@ class Shards:
         """Whether this group owns the shard in the latest configuration, and was assigned it by `config_num`."""
         return number in self.ours and self.owners[number].since == config_num
 
-    def past_owners(self, engine: StorageEngine, number: int) -> Iterator[int]:
-        """Yield the shard's other owners so far, newest first, once each.
+    def past_owners(self, number: int) -> list[int]:
+        """Return the shard's other owners, newest first, as far back as `past` has read.
 
-        Owners from before a loss of the shard are omitted. The groups are read from the stored configurations, so
-        `engine` must hold the latest applied state.
+        Owners from before a loss of the shard are omitted.
         """
-        seen = {self.gid, NO_GROUP}
-        began = self.began.get(number, 0)
-        for config in self._past_configs(engine):
-            if config.num < began:
-                return
-            owner = config.owner(number)
-            if owner not in seen:
-                seen.add(owner)
-                yield owner
+        return [gid for gid in self.past.of_shard(number, self.began.get(number, 0)) if gid != self.gid]
 
     def addresses_of(self, engine: StorageEngine, gid: int) -> tuple[str, ...]:
         """Return the latest known addresses of a group; empty if no configuration has it."""
@@ -276,25 +263,9 @@ class Shards:
             return self.groups[gid]
         if gid in self.addresses.groups:
             return self.addresses.groups[gid]
-        addresses = self._former_addresses.get(gid)
-        if addresses is None:
-            addresses = next((past.groups[gid] for past in self._past_configs(engine) if gid in past.groups), ())
-            self._former_addresses[gid] = addresses
-        return addresses
-
-    def _past_configs(self, engine: StorageEngine) -> Iterator[ShardMap]:
-        """Yield the configurations from the latest one back to number 1; number 0 has no groups."""
-        if self.config is not None:
-            yield self.config
-        for num in range(self.config_num - 1, 0, -1):
-            config = self._past.get(num)
-            if config is None:
-                encoded = engine.get(config_key(num))
-                assert encoded is not None, f"configuration {num} is missing"
-                config = ShardMap.decode(encoded)
-                if num >= self.config_num - PAST_CONFIGS_KEPT:
-                    self._past[num] = config
-            yield config
+        while gid not in self.past.addresses and self.past.read_earlier(engine):
+            pass
+        return self.past.addresses.get(gid, ())
 
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
         """Return the key ranges between the data of the current shards, whose disk space can be freed.
@@ -329,8 +300,7 @@ class Shards:
         self._set_owners([known.then(owner, config.num) for known, owner in zip(before, config.owners, strict=True)])
         self.config = config
         self._locate_groups()
-        self._past.pop(config.num - 1 - PAST_CONFIGS_KEPT, None)
-        self._former_addresses.clear()
+        self.past.add(config)
         self.changes += 1
         view.put(config_key(config.num), encoded)
         view.put(CONFIG_NUM_KEY, pack_u64(config.num))

@@ -15,7 +15,7 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.protocol import errors
 from raftkv.protocol.losses import Loss, Losses
 from tests.machines.group.test_moves import KEYS, SHARD, Group, owned_by
-from tests.machines.support import Client, Controllers, check_config, config_command, read_key
+from tests.machines.support import Client, Controllers, check_config, config_command, past_owners, read_key
 
 LOST_MS = 5_000
 
@@ -43,7 +43,7 @@ class Upgraded(Group):
         return self.machine.gid
 
     def past_owners(self) -> list[int]:
-        return list(self.machine.shards.past_owners(self.engine, SHARD))
+        return past_owners(self, SHARD)
 
 
 class UpgradedControllers(Controllers):

@@ -18,7 +18,7 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
 from raftkv.storage.engine import Reach
-from tests.machines.support import ADDRESSES, Client, Replica, config_command, map_time_command
+from tests.machines.support import ADDRESSES, Client, Replica, config_command, map_time_command, past_owners
 
 SHARD = 3
 KEYS = [key for key in (b"key-%d" % number for number in range(400)) if shard_of(key, 10) == SHARD]
@@ -470,21 +470,27 @@ def test_a_drop_cancels_only_its_own_attempt() -> None:
 # ---- finding the holder
 
 
-def test_past_owners_are_listed_newest_first_and_keep_their_addresses() -> None:
+@pytest.mark.parametrize("restarts", [False, True])
+def test_past_owners_are_listed_newest_first_and_keep_their_addresses(restarts: bool) -> None:
     group = Group(2, 1, 3, 1, 2, 4, 2)
-    assert list(group.machine.shards.past_owners(group.engine, SHARD)) == [4, 1, 3]
+    if restarts:
+        group.machine.load(group.engine)
+    assert past_owners(group, SHARD) == [4, 1, 3]
     assert group.machine.shards.owner(SHARD).since == 6
     assert group.machine.placement.awaited_shards() == [SHARD]
     assert group.machine.shards.addresses_of(group.engine, 4) == tuple(ADDRESSES)
     gone = ShardMap(7, (2,) * 10, {2: ("new:1",)})
     assert group.run_one(config_command(gone)) == [0, 7]
+    if restarts:
+        group.machine.load(group.engine)
     assert group.machine.shards.addresses_of(group.engine, 4) == tuple(ADDRESSES), "its last known addresses"
     assert group.machine.shards.addresses_of(group.engine, 2) == ("new:1",)
     assert group.machine.shards.addresses_of(group.engine, 9) == ()
 
 
 def test_configurations_are_not_decoded_again_for_each_shard(monkeypatch: pytest.MonkeyPatch) -> None:
-    group = Group(2, 1, 3, 1, 2, 4, 2)
+    group = Group(2, *[1] * 40, 3, 1, 2, 4, 2)
+    group.machine.load(group.engine)
     decoded: list[bytes] = []
     decode = ShardMap.decode
 
@@ -494,9 +500,9 @@ def test_configurations_are_not_decoded_again_for_each_shard(monkeypatch: pytest
 
     monkeypatch.setattr(ShardMap, "decode", noted)
     for _ in range(10):
-        assert list(group.machine.shards.past_owners(group.engine, SHARD)) == [4, 1, 3]
+        assert past_owners(group, SHARD) == [4, 1, 3]
         assert group.machine.shards.addresses_of(group.engine, 9) == ()
-    assert len(decoded) < 7
+    assert len(decoded) == 44
 
 
 def test_malformed_migration_commands_are_detected() -> None:
