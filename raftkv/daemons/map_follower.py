@@ -64,6 +64,11 @@ MAP_TIME_STEP_MS = 60_000
 """How far map time, the controllers' clock, must have advanced before a group that holds no lock logs it."""
 SWEEPS_PER_POLL = 64
 """How many further sweeps of old outcomes are logged after one poll, one entry at a time, while more are due."""
+SESSION_SWEEPS_PER_POLL = 8
+"""The same for sessions. These sweeps drop more sessions per second than a group can create."""
+CONFIGS_AT_ONCE = 64
+CONFIG_BYTES_AT_ONCE = 8 * 1024
+"""These limit the configurations in one entry, which blocks the event loop for about a microsecond per byte."""
 QUIET_S = 10.0
 """After this time without an answer the log says, once, that no controller answers."""
 HEARD_OF_MAX = 16
@@ -289,7 +294,7 @@ class MapFollower(ControllerPolls):
         self._machine = machine
 
     async def _poll(self, channel: Channel) -> None:
-        """Log the configurations that are new, one by one, and the map time if that is due."""
+        """Log the configurations that are new, in order, and the map time if that is due."""
         machine = self._machine
         wait_ms = DRAIN_POLL_MS if machine.drain.num or machine.refill.closed_for else LONG_POLL_MS
         config, reply = await self._query(channel, -1, machine.config_num, wait_ms)
@@ -307,16 +312,7 @@ class MapFollower(ControllerPolls):
                 "complete" if is_complete else "cancelled",
             )
         while machine.config_num < config.num:
-            num = machine.config_num + 1
-            next_config, next_reply = config, reply
-            if num != config.num:
-                next_config, next_reply = await self._query(channel, num, -1, 0)
-            loss = next_reply.losses.for_group(machine.gid, num)
-            encoded = next_config.encode()
-            await self._log([CONFIG, encoded] if loss is None else [CONFIG_LOST, encoded, *loss])
-            if machine.config_num < num:
-                raise Malformed(f"configuration {num} can't be applied")
-            log.info("%s: applied configuration %d", self._name, num)
+            await self._log_next_configs(channel, config, reply)
         if machine.config is not None and machine.config_num == config.num:
             joined = machine.config.groups
             moved = {gid: addresses for gid, addresses in config.groups.items() if addresses != joined[gid]}
@@ -328,9 +324,29 @@ class MapFollower(ControllerPolls):
         step_ms = 1 if machine.participants.explicit_locks else MAP_TIME_STEP_MS
         if machine.sweep_pending or reply.map_time_ms - machine.map_time_ms >= step_ms:
             await self._log([MAP_TIME, reply.map_time_ms])
+        for _ in range(SESSION_SWEEPS_PER_POLL):
+            if machine.sweep_is_behind:
+                await self._log([MAP_TIME, reply.map_time_ms])
         for _ in range(SWEEPS_PER_POLL):
             if machine.level >= VOTES_LEVEL and machine.participants.sweep_pending:
                 await self._log([TXN_SWEEP, 0, []])
+
+    async def _log_next_configs(self, channel: Channel, latest: ShardMap, reply: ConfigReply) -> None:
+        """Fetch a batch of configurations concurrently, and log them in one entry. A new group needs all of them."""
+        machine = self._machine
+
+        async def command(num: int) -> list[Any]:
+            config, its_reply = (latest, reply) if num == latest.num else await self._query(channel, num, -1, 0)
+            loss = its_reply.losses.for_group(machine.gid, num)
+            return [CONFIG, config.encode()] if loss is None else [CONFIG_LOST, config.encode(), *loss]
+
+        count = max(1, min(CONFIGS_AT_ONCE, CONFIG_BYTES_AT_ONCE // len(latest.encode())))
+        last = min(machine.config_num + count, latest.num)
+        commands = await asyncio.gather(*map(command, range(machine.config_num + 1, last + 1)))
+        await asyncio.gather(*map(self._log, commands))
+        if machine.config_num < last:
+            raise Malformed(f"configuration {machine.config_num + 1} can't be applied")
+        log.info("%s: applied configuration %d", self._name, last)
 
     async def _prepare_level(self, reply: ConfigReply) -> None:
         """Make the raise of this group's level wait, by Unavailable, while a shard is on its way to another group.

@@ -150,6 +150,11 @@ class KvMachine(SessionedMachine):
     def sweep_pending(self) -> bool:
         return self._sessions.sweep_pending or self.participants.sweep_pending
 
+    @property
+    def sweep_is_behind(self) -> bool:
+        """Whether expired sessions are piling up. This is a hint for the leader, and not replicated."""
+        return self._sessions.sweep_is_behind
+
     # ---- the runtime's interface
 
     def load(self, engine: StorageEngine | None) -> None:

@@ -147,6 +147,8 @@ class SessionTable:
         """Forget what is cached, and go on with the rows of `engine`. Call it between entries only."""
         assert not self._changed
         self.sweep_pending = engine is not None and engine.get(SWEEP_CURSOR_KEY) is not None
+        self.sweep_is_behind = False
+        """Whether the last sweep stopped at its limit, and dropped at least half of the sessions that it examined."""
         self._young: dict[bytes, Session] = {}
         self._old: dict[bytes, Session] = {}
         self._room = self._cache_weight
@@ -242,3 +244,4 @@ class SessionTable:
         elif cursor:
             view.delete(SWEEP_CURSOR_KEY)
         self.sweep_pending = stopped_at is not None
+        self.sweep_is_behind = self.sweep_pending and 2 * len(expired) >= rows_max
