@@ -23,6 +23,7 @@ from raftkv.client.losses import (
     status_unless_dead,
 )
 from raftkv.client.members import MemberChange
+from raftkv.client.past_owners import all_configs
 from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import CONTROLLERS_SHARD, TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.rpc.replicas import Replicas
@@ -200,8 +201,7 @@ class Controllers:
         """
         call = self._cluster.call("query")
         groups = dict((await self._cluster.router.fetch(call, LATEST)).locations)
-        for num in range(latest.num - 1, 0, -1):
-            config = await self.query(num)
+        async for config in all_configs(self, latest):
             if config.given_up_ms:
                 break
             for gid, addresses in config.groups.items():

@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from raftkv.client.past_owners import all_configs
 from raftkv.client.status import UNFORMED, Poller, StatusSource, current_leader, read_status
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
@@ -169,8 +170,7 @@ async def _look_back(client: Asked, latest: ShardMap) -> _Past:
     """Read all configurations. Owners from before all shards were given up don't count."""
     past = _Past(dict(await client.moved_away()), [set() for _ in latest.owners])
     counts = True
-    for num in range(latest.num, 0, -1):
-        config = latest if num == latest.num else await client.query(num)
+    async for config in all_configs(client, latest):
         for gid, addresses in config.groups.items():
             past.groups.setdefault(gid, addresses)
         counts = counts and not config.given_up_ms

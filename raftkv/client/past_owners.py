@@ -5,14 +5,16 @@ A previous owner keeps a shard's data until the new owner has fetched it, even a
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import ShardMap
 
 LOOK_BACK_MAX = 20
 """At most this many earlier configurations are read to find the earlier owners of shards."""
+QUERIES_AT_ONCE = 32
 
 
 class Queried(Protocol):
@@ -65,3 +67,12 @@ async def look_back(client: Queried, latest: ShardMap, shards: Iterable[int]) ->
     asked = {gid for owners in past.owners.values() for gid in owners}
     past.addresses = {gid: known[gid] for gid in sorted(asked)}
     return past
+
+
+async def all_configs(client: Queried, latest: ShardMap) -> AsyncIterator[ShardMap]:
+    """Yield the configurations from `latest` back to number 1. An old cluster has too many to fetch one by one."""
+    yield latest
+    for first in range(latest.num - 1, 0, -QUERIES_AT_ONCE):
+        numbers = range(first, max(0, first - QUERIES_AT_ONCE), -1)
+        for config in await gather_ordered(map(client.query, numbers), QUERIES_AT_ONCE):
+            yield config

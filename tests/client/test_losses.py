@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -117,6 +118,24 @@ def test_groups_are_asked_until_two_rounds_agree() -> None:
     found = run_virtual(foresee(client, [2]))
     assert found == Forecast("shardkv", (2,), 3, (1,))
     assert client.asked == [1, 3] * 3
+
+
+def test_old_configurations_are_fetched_concurrently() -> None:
+    class Distant(Answers):
+        async def query(self, num: int | None = None) -> ShardMap:
+            fetched.append(num)
+            await asyncio.sleep(1.0)
+            return await super().query(num)
+
+    async def round_trips() -> float:
+        began_s = asyncio.get_running_loop().time()
+        assert (await losses._look_back(client, client.maps[-1])).owners[2] == {2, 3, 4}
+        return asyncio.get_running_loop().time() - began_s
+
+    client, fetched = Distant([]), []
+    client.maps += [ShardMap(num, (1, 2, 3), client.maps[3].groups) for num in range(4, 101)]
+    assert round(run_virtual(round_trips())) == 4
+    assert fetched == list(range(99, 0, -1))
 
 
 def test_groups_that_have_left_count_if_they_answer() -> None:
