@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -59,6 +59,16 @@ class Relayed(NamedTuple):
     look_at_s: float
 
 
+@dataclass(slots=True)
+class _Dialling:
+    """Shared by the `requests` that wait for a connection to one address. `error` is that of the last failed dial."""
+
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    requests: int = 0
+    failures: int = 0
+    error: RaftKVError | None = None
+
+
 def named_client(options: DaemonOptions, store: Store, key: ClusterKey | None = None) -> Callable[[], Hello]:
     """Return a function that makes this daemon's hello for requests to other daemons.
 
@@ -93,10 +103,7 @@ class GroupCalls:
         self._role = role
         self._ssl = ssl
         self._channels: dict[str, Channel] = {}
-        self._dialling: dict[str, asyncio.Lock] = {}
-        self._failed_dials: Counter[str] = Counter()
-        self._dial_errors: dict[str, RaftKVError] = {}
-        """The error of the last dial of each address, for the requests that waited for that dial."""
+        self._dialling: dict[str, _Dialling] = {}
         self._leaders: dict[int, str] = {}
         self._silent: dict[int, str] = {}
         """The former leader of each group that last left a `send` unanswered. It is asked last."""
@@ -222,7 +229,7 @@ class GroupCalls:
         for task in self._looking:
             task.cancel()
         self._relays.clear()
-        for channel in self._channels.values():
+        for channel in list(self._channels.values()):
             channel.close()
         self._channels.clear()
         self._dialling.clear()
@@ -240,23 +247,36 @@ class GroupCalls:
 
         Raise WrongPeer if the daemon there isn't a replica of group `gid`.
         """
-        failed_before = self._failed_dials[address]  # not the error: each would keep the previous one in its traceback
-        async with self._dialling.setdefault(address, asyncio.Lock()):
-            channel = self._channels.get(address)
-            if channel is None or channel.closed:
-                if self._failed_dials[address] > failed_before:
-                    raise self._dial_errors[address].with_traceback(None)
-                try:
-                    channel = await self._dial(address)
-                except RaftKVError as failure:
-                    self._failed_dials[address] += 1
-                    self._dial_errors[address] = failure
-                    raise
-                self._channels[address] = channel
+        dialling = self._dialling.setdefault(address, _Dialling())
+        failed_before = dialling.failures  # not the error: each would keep the previous one in its traceback
+        dialling.requests += 1
+        try:
+            async with dialling.lock:
+                channel = self._channels.get(address)
+                if channel is None or channel.closed:
+                    if dialling.error is not None and dialling.failures > failed_before:
+                        raise dialling.error.with_traceback(None)
+                    try:
+                        channel = self._channels[address] = await self._dial(address)
+                    except RaftKVError as failure:
+                        dialling.failures += 1
+                        dialling.error = failure
+                        raise
+                    channel.on_closed = self._forget
+        finally:
+            dialling.requests -= 1
+            if not dialling.requests:
+                dialling.error = None  # its traceback refers to `dialling`
+                if self._dialling.get(address) is dialling:
+                    del self._dialling[address]
         hello = channel.server_hello
         if hello.role != self._role or hello.gid != gid:
             raise WrongPeer(f"{address} is {hello}, not a replica of {self._name(gid)}")
         return channel
+
+    def _forget(self, channel: Channel) -> None:
+        if self._channels.get(channel.address) is channel:
+            del self._channels[channel.address]
 
     async def _dial(self, address: str) -> Channel:
         generation = self._generation

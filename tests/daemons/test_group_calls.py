@@ -86,6 +86,21 @@ async def serve(on_hello) -> tuple[Server, str]:
     return server, f"127.0.0.1:{server.port}"
 
 
+def test_nothing_is_kept_for_replicas_that_are_gone() -> None:
+    async def main() -> None:
+        calls = GroupCalls(Hello.of_client)
+        for _ in range(5):
+            server, address = await serve(lambda level: 0)
+            await calls.ask(1, [address], Verb.STATUS, [])
+            server.abort()
+            for _ in range(2):  # the connection is lost, and then the dial fails
+                with pytest.raises(Unavailable):
+                    await calls.ask(1, [address], Verb.STATUS, [])
+        assert {name: table for name, table in vars(calls).items() if isinstance(table, dict) and table} == {}
+
+    run_virtual(main())
+
+
 def test_a_replica_that_refuses_connections_as_busy_is_skipped() -> None:
     def refuse(level: int) -> float:
         raise Busy("connection limit reached")
