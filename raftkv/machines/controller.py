@@ -76,6 +76,7 @@ from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.users import UserTable
 from raftkv.protocol import errors
+from raftkv.protocol.levels import DELETED_GROUPS_LEVEL
 from raftkv.protocol.limits import GID_MAX, ID_BYTES, NUMBER_MAX, SHARDS_MAX
 from raftkv.protocol.losses import Loss, Losses, loss_problem
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, GroupId, GroupState
@@ -390,6 +391,8 @@ class ShardMapMachine(SessionedMachine):
         if changes_map and (self.restore.is_on or not 0 < len(groups) <= GROUPS_MAX):
             return [BUSY, "the shard map can't be changed now"]
         self.nodes.write(view, decoded, self._map_time_ms)
+        for group in decoded.dropped_groups if self.level >= DELETED_GROUPS_LEVEL else ():
+            self._directory.unpublish(view, group.role, group.gid)
         if changes_map:
             self._keep(view, _rebalanced(latest, groups))
         return [OK, self.nodes.table.revision]

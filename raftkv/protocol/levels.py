@@ -94,6 +94,9 @@ NODES_LEVEL: Final = 3
 LOG_END_LEVEL: Final = 4
 """A leader that supports this version tells a doubtful follower where its log ends."""
 
+DELETED_GROUPS_LEVEL: Final = 4
+"""From this cluster version on, the controllers stop publishing the addresses of groups that nodes have deleted."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

@@ -144,6 +144,12 @@ class Directory:
             current = _corrected(addresses, known.members)
             self._save(view, "shardkv", gid, known._replace(moved_to=() if current == addresses else current))
 
+    def unpublish(self, view: Overlay, role: str, gid: int) -> None:
+        """Stop publishing the addresses of a deleted group. Its listing stays, so that it can't bootstrap again."""
+        known = self._listings.get((role, gid))
+        if known is not None:
+            self._save(view, role, gid, known._replace(moved_to=()))
+
     def allow_bootstrap(self, view: Overlay) -> list[int]:
         """Let all shard groups be bootstrapped again, because their data was discarded. Return their gids."""
         gids = []

@@ -5,9 +5,10 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from raftkv.machines.commands import JOIN, LOSE, PLACE, REGISTER
-from raftkv.machines.results import BAD_REQUEST, BUSY
+from raftkv.machines.commands import FOUND, JOIN, LOCATE, LOSE, PLACE, REGISTER
+from raftkv.machines.results import BAD_REQUEST, BUSY, GROUP_EXISTS
 from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.levels import DELETED_GROUPS_LEVEL
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, Group, GroupId, GroupState
 from tests.machines.nodes.model import Model
 
@@ -91,3 +92,26 @@ def test_lost_coordinators_are_succeeded_and_cannot_register_again():
     controllers = model.settle().controllers
     assert controllers.run_one(controllers.client.command(REGISTER, 1, ["n0:7033"], shard=-1))[0] == BAD_REQUEST
     assert list(controllers.machine.coordinators) == [2]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("level", "published"), [(DELETED_GROUPS_LEVEL - 1, [2, 3]), (DELETED_GROUPS_LEVEL, [])])
+def test_the_addresses_of_deleted_groups_are_no_longer_published(level, published):
+    model = Model(3, 3).settle()
+    controllers = model.controllers
+    controllers.machine.set_level(level)
+
+    def send(*fields):
+        return controllers.run_one(controllers.client.command(*fields, shard=-1))
+
+    for gid in (2, 3):
+        _, *others = controllers.latest.groups[gid]
+        send(LOCATE, SHARDKV, gid, 9, [[*seat] for seat in enumerate(["elsewhere:7003", *others])])
+    model.scale(1)
+    while not controllers.machine.moved_away:  # while a group leaves, others still fetch its shards
+        model.run(1)
+    model.settle()
+    assert sorted(controllers.machine.moved_away) == published
+    controllers.machine.load(controllers.engine)
+    assert sorted(controllers.machine.moved_away) == published
+    assert send(FOUND, SHARDKV, 2, [[0, b"s" * 16]])[0] == GROUP_EXISTS
