@@ -13,6 +13,9 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 SCRIPTS = {
+    "age": (["--scale", "0.001", "--only", "flushes,clients"], r"^(?:checkpoint|join|restart), CPU ms +([\d,.]+)", 6),
+    "age leaders": (["--scale", "0.001", "--only", "configurations,elections"], r"^status, bytes +([\d,.]+)", 2),
+    "age nodes": (["--scale", "0.001", "--only", "repairs"], r"^node memory, MB +([\d.]+) +([\d.]+)", 1),
     "backups": (["sums", "--backups", "2"], r"^\d groups, \d+ shards: sum (1000000), (\d+) accounts changed", 2),
     "durable": (
         ["--seconds", "0.5", "--connections", "2"],
@@ -83,7 +86,10 @@ SCRIPTS = {
 
 @pytest.mark.parametrize(
     "name",
-    sorted({name.split()[0] for name in SCRIPTS} | {"members", "releases", "redis_programs", "job_queues.__main__"}),
+    sorted(
+        {name.split()[0] for name in SCRIPTS} - {"age"}
+        | {"members", "releases", "redis_programs", "job_queues.__main__", "age.__main__"}
+    ),
 )
 def test_a_script_can_be_imported(name):
     assert callable(importlib.import_module(f"bench.{name}").main)
