@@ -86,7 +86,7 @@ class Pins:
         try:
             return await self._cluster.router.group_route(call, gid)
         except Unavailable:
-            raise SnapshotLost(f"group {gid}, which held it, is not in any recent configuration") from None
+            raise SnapshotLost(f"group {gid}, which held it, has left, and its addresses can't be found") from None
 
     async def _ask_each(self, call: Call, route: Route, body: list[Any]) -> Any:
         """Find the pin at a replica that no longer leads. One that doesn't answer is retried, unless it has exited."""

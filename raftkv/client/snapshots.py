@@ -1,7 +1,9 @@
 """`Snapshot`: consistent reads of the whole store.
 
-async with kv.snapshot() as snap:
-    total = sum([int(found.value) async for _, found in snap.scan("account/")])
+For example:
+
+    async with kv.snapshot() as snap:
+        total = sum([int(found.value) async for _, found in snap.scan("account/")])
 """
 
 from __future__ import annotations

@@ -79,6 +79,7 @@ class SyncRaftKV:
             password=password,
             cluster_key=cluster_key,
         )
+        self._kv._cluster.router.is_blocking = True
         self._runner = Runner(self._kv)
         self._shortcut = Shortcut(self._kv, self._runner)
 

@@ -173,10 +173,11 @@ class ControllerRole:
                 level = self._store.release.level(self._replica.known_by_all() or NODES_LEVEL)
                 await raise_level(self._replica, level, new_cluster=True)
             await asyncio.sleep(FOUNDING_PAUSE_S)
-        if not self._store.level.number:
+        if self._store.level.number < self._store.release.highest:
             log.warning(
-                "the new cluster starts at cluster version 0, because a controller runs release 0.1.0 or has not "
-                "reported its release; run `raftkv-ctl upgrade` to raise the cluster version"
+                "the new cluster starts at cluster version %d, because a controller runs an earlier release or has "
+                "not reported its release; run `raftkv-ctl upgrade` to raise the cluster version",
+                self._store.level.number,
             )
         command = [
             INIT_CLOSED if self._options.auth == "on" else INIT,

@@ -19,6 +19,7 @@ import pytest
 from raftkv.client import direct, shortcut
 from raftkv.client.direct import FirstAttempt, Link
 from raftkv.client.kv import RaftKV
+from raftkv.client.rpc import routing
 from raftkv.client.rpc.calls import resume
 from raftkv.client.rpc.retry import Call
 from raftkv.client.runner import Runner
@@ -614,9 +615,12 @@ def test_the_timeout_covers_the_whole_exchange(body: bytes) -> None:
     assert sock.now_s == 5
 
 
-def test_get_refreshes_an_old_cache(served: Served, kv: SyncRaftKV) -> None:
+def test_get_completes_the_refresh_of_an_old_cache(served: Served, kv: SyncRaftKV, monkeypatch) -> None:
+    monkeypatch.setattr(routing, "BLOCKING_REFRESH_S", NEVER_S)
+    monkeypatch.setattr(routing, "MAP_TIME_WAIT_S", NEVER_S)
     kv.get(b"k")
-    asked = len(served.cluster.asked(Verb.CONFIG))
-    kv._kv._cluster.router._freshen_due = 0.0
+    cluster, router = served.cluster, kv._kv._cluster.router
+    cluster.shard_map = cluster.make_map(cluster.shard_map.num + 1)
+    router._freshen_due = 0.0
     kv.get(b"k")
-    wait_until(lambda: len(served.cluster.asked(Verb.CONFIG)) > asked)
+    assert router.cached_map.num == cluster.shard_map.num and router._freshening is None

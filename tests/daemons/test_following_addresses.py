@@ -16,6 +16,7 @@ from raftkv.client.rpc import routing
 from raftkv.client.watch.events import Changes
 from raftkv.daemons.founding import may_found
 from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.txn_commands import txid_ms
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.member_messages import MemberOp
@@ -170,6 +171,23 @@ def test_clients_that_never_write_follow_the_controllers(monkeypatch) -> None:
         writer.do(writer.kv.put(b"k", b"new"))
         rig.wait_until(lambda: {b"new", b"read new"} <= seen, "the write at the reader and the watcher")
         assert snapshotter.do(snapshotter.kv.get(b"k")).value == b"new"
+
+
+def test_refresh_that_was_suspended_does_not_supply_the_cluster_time(monkeypatch) -> None:
+    """A blocking client's event loop stops between calls, like this paused process."""
+    monkeypatch.setattr(routing, "MAP_TIME_OLD_S", 1.0)
+    monkeypatch.setattr(routing, "MAP_TIME_STALE_S", 4.0)
+    with Rig(1, 1) as rig:
+        clerk = rig.clerk()
+        clerk.do(clerk.kv.get(b"k"))
+        rig.sleep(1.5)
+        rig.cluster.world.network.link(rig.cluster.groups[0].hosts[0], clerk.host).extra_s = 0.1
+        clerk.do(clerk.kv.get(b"k"))
+        clerk.process.pause()
+        task = clerk.spawn(clerk.kv.transaction().begin())
+        rig.sleep(10)
+        clerk.process.resume()
+        assert txid_ms(rig.finish(task, 5.0).txid) > 10_000
 
 
 def test_a_leader_answers_a_change_of_members_that_somebody_has_passed_on_to_it() -> None:

@@ -76,11 +76,12 @@ class Cluster:
         self._begin(rng if rng is not None else random.SystemRandom(), Pool(ssl, credentials))
         forks.watch(self)
 
-    def _begin(self, rng: random.Random, pool: Pool) -> None:
+    def _begin(self, rng: random.Random, pool: Pool, is_blocking: bool = False) -> None:
         self.rng = rng
         self.pool = pool
         self.caller = Caller(pool, rng)
         self.router = Router(self.addresses, self.caller, rng)
+        self.router.is_blocking = is_blocking
         self.sessions = Sessions(rng)
         self.on_close: dict[Callable[[], object], None] = {}
         """Functions that stop tasks which use the connections. `close` calls them before it closes the connections."""
@@ -97,7 +98,7 @@ class Cluster:
         if self.process != os.getpid():
             with forks.resetting():
                 if self.process != os.getpid():
-                    self._begin(random.SystemRandom(), self.pool.inherited())
+                    self._begin(random.SystemRandom(), self.pool.inherited(), self.router.is_blocking)
 
     def call(
         self,

@@ -65,6 +65,9 @@ MAP_TIME_STALE_S = 600.0
 MAP_TIME_WAIT_S = 2.0
 """How long a write waits for that refresh."""
 
+BLOCKING_REFRESH_S = 0.25
+"""How long one request of a blocking client waits for a background refresh, which can't run between its calls."""
+
 
 class Fetched(NamedTuple):
     """A controller's answer to a request for the shard map (CONFIG)."""
@@ -93,6 +96,8 @@ class Router:
         """The controllers' current addresses, from the latest reply."""
         self.more_controllers: Callable[[], Sequence[str]] = lambda: ()
         """Returns further controller addresses. A daemon sets it, because its client may be idle while they change."""
+        self.is_blocking = False
+        """Whether the event loop stops between the client's calls."""
         self._groups: dict[int, Replicas] = {}
         self._departed: dict[int, Replicas] = {}
         """Groups that have left the map, and may still hold shards that it gives to others."""
@@ -107,6 +112,7 @@ class Router:
         self._refreshed_at = 0.0
         self._freshen_due = 0.0
         self._unanswered_until = 0.0
+        self._next_wait_at = 0.0
         self._lock = asyncio.Lock()
         self._freshening: asyncio.Task[None] | None = None
 
@@ -140,7 +146,8 @@ class Router:
 
     async def route(self, call: Call, shard: int) -> Route:
         """Return the best known route to the shard. If the map has no group, wait until one joins."""
-        self._freshen_if_due(call)
+        if self._is_refresh_due(call):
+            await self._refresh_in_background(call)
         while True:
             shard_map = self._map if self._map is not None else await self.shard_map(call)
             refusal = call.last_error
@@ -165,7 +172,8 @@ class Router:
 
     async def group_route(self, call: Call, gid: int) -> Route:
         """Return the route to a group, which may have left the map. Raise Unavailable if its addresses are unknown."""
-        self._freshen_if_due(call)
+        if self._is_refresh_due(call):
+            await self._refresh_in_background(call)
         shard_map = self._map if self._map is not None else await self.shard_map(call)
         group = self._groups.get(gid) or self._departed.get(gid)
         if group is None or (call.last_error is not None and _is_unreachable(call, group)):
@@ -318,10 +326,15 @@ class Router:
         if addresses != replicas.addresses:
             self._controllers = Route(LATEST, replicas.at(addresses))
 
-    def _freshen_if_due(self, call: Call) -> None:
+    def _is_refresh_due(self, call: Call) -> bool:
         started_s = call.deadline - call.timeout_s  # cheaper than reading the clock
-        if started_s >= self._freshen_due and self._map is not None:
-            self._start_freshening()
+        return started_s >= self._freshen_due and self._map is not None
+
+    async def _refresh_in_background(self, call: Call) -> None:
+        freshening, now = self._start_freshening(), self._caller.loop.time()
+        if self.is_blocking and now >= self._next_wait_at:
+            self._next_wait_at = now + MAP_TIME_WAIT_S
+            await asyncio.wait([freshening], timeout=min(BLOCKING_REFRESH_S, (call.deadline - now) / 4))
 
     def _start_freshening(self) -> asyncio.Task[None]:
         if self._freshening is None:
@@ -506,12 +519,19 @@ class Router:
     async def _freshen(self) -> None:
         set_task_deadline(None)  # all requests share this refresh
         loop = asyncio.get_running_loop()
-        call = Call("cluster time", None, is_write=False, now=loop.time(), timeout_s=MAP_TIME_WAIT_S, rng=self._rng)
         try:
-            await self._fetch(call, NO_WAIT, 0)
-        except RaftKVError:
-            self._freshen_due = self._unanswered_until = loop.time() + MAP_TIME_OLD_S  # keep the old value
-            self._add_current_controllers()  # this request may be too short to find all given ones unreachable
+            while True:
+                began_s = loop.time()
+                call = Call("cluster time", None, is_write=False, now=began_s, timeout_s=MAP_TIME_WAIT_S, rng=self._rng)
+                try:
+                    await self._fetch(call, NO_WAIT, 0)
+                except RaftKVError:
+                    self._freshen_due = loop.time() + MAP_TIME_OLD_S  # keep the old value
+                    self._add_current_controllers()  # this request may be too short to find all given ones unreachable
+                    if not _was_suspended(call, loop.time()):
+                        self._unanswered_until = self._freshen_due
+                if not _was_suspended(call, loop.time()):
+                    return
         finally:
             self._freshening = None
 
@@ -522,6 +542,11 @@ def split_by_group(items: Iterable[T], gid_of: Callable[[T], int], most: int) ->
     for item in items:
         by_group.setdefault(gid_of(item), []).append(item)
     return [(gid, own[at : at + most]) for gid, own in sorted(by_group.items()) for at in range(0, len(own), most)]
+
+
+def _was_suspended(call: Call, now: float) -> bool:
+    """Whether the event loop has stopped during a request. Its reply may then be hours old, and a timeout is void."""
+    return now > call.deadline + call.timeout_s
 
 
 def _is_unreachable(call: Call, group: Replicas) -> bool:
