@@ -58,8 +58,9 @@ MODULES = (
 )  # fmt: skip
 """Includes every module that subclasses a compiled class, because an interpreted class can't."""
 NEVER_ON_THE_WAY = "raftkv/raft/invariants.py"
-MYPY = "mypy>=2.5,<2.6"
-"""Each minor release changes what type-checks and what code is generated. The `dev` extra has the same bounds."""
+REQUIRED_TO_COMPILE = ["mypy>=2.5,<2.6", "msgspec>=0.23,<0.24"]
+"""With the same bounds as in pyproject.toml. Each minor release of mypy changes what type-checks and what code is
+generated. mypyc needs msgspec's types, because compiled code reads the fields of commands."""
 BUILD = "build/setup"
 """Emptied before each build: setuptools packs whatever it finds in its build directory into the wheel."""
 WANTED = os.environ.get("RAFTKV_COMPILE", "")
@@ -111,7 +112,7 @@ def compiler_problem(*options: str) -> str | None:
     return problem and f"no working C compiler or Python headers; on Debian, install gcc and python3-dev: {problem}"
 
 
-def can_install_mypy() -> bool:
+def can_install_requirements() -> bool:
     """Ask pip in advance, because a build requirement that it can't install fails the whole installation."""
     options, directory = [], None
     with suppress(OSError):  # pip doesn't pass its command line on to a build; only Linux shows it
@@ -125,7 +126,7 @@ def can_install_mypy() -> bool:
         return True  # another installer, such as uv, which can't be asked
     with tempfile.TemporaryDirectory() as wheels:
         options += ["--only-binary=:all:", "--retries=1", "--dest", wheels]
-        return run(*pip, "download", *options, MYPY, cwd=directory) is None
+        return run(*pip, "download", *options, *REQUIRED_TO_COMPILE, cwd=directory) is None
 
 
 def concatenate(sources: list[str]) -> str:
@@ -201,7 +202,7 @@ def build(*, compiled: bool) -> None:
         paths = [str(path) for package in PACKAGES for path in sorted(Path("raftkv", package).glob("[!_]*.py"))]
         paths += [f"raftkv/{module}.py" for module in MODULES]
         paths.remove(NEVER_ON_THE_WAY)
-        # The dependencies aren't installed during the build; `make check` checks against their types.
+        # The other dependencies aren't installed during the build; `make check` checks against their types.
         flags = ["--config-file=", "--ignore-missing-imports", f"--cache-dir={BUILD}/mypy"]
         extensions = mypycify(flags + paths, opt_level=LEVEL, debug_level="0", multi_file=True, target_dir=BUILD)
     setup(ext_modules=extensions, cmdclass={"build_ext": BuildInParallel}, options={"build": {"build_base": BUILD}})
@@ -212,8 +213,8 @@ if WANTED == "1" and "editable_wheel" in sys.argv:
 if not {"bdist_wheel", "build", "build_ext", "install"} & set(sys.argv):
     # Installers run `egg_info` to learn the build requirements.
     needs_mypy = "egg_info" in sys.argv and WANTED != "0"
-    needs_mypy = needs_mypy and (WANTED == "1" or (not compiler_problem() and can_install_mypy()))
-    setup(setup_requires=[MYPY] if needs_mypy else [])
+    needs_mypy = needs_mypy and (WANTED == "1" or (not compiler_problem() and can_install_requirements()))
+    setup(setup_requires=REQUIRED_TO_COMPILE if needs_mypy else [])
 elif WANTED in ("0", "1"):
     build(compiled=WANTED == "1")
 else:

@@ -20,7 +20,6 @@ import msgpack
 from bench.common import KEY_BYTES, cpu_s, key_of, map_of
 from bench.timeline import Latency, Timeline, gc_paused, in_processes, recording
 from raftkv.bench.generator import Schedule, poisson
-from raftkv.machines.kv import PUT
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.addresses import parse_address
@@ -30,6 +29,7 @@ from raftkv.protocol.messages import Hello, ReadOp, Verb, decode_reply, encode_h
 from raftkv.protocol.transport.channel import settle
 from raftkv.protocol.transport.connection import Connection
 from tests.system.cluster import Cluster, Process
+from tests.wire import PUT
 
 BUDGET_US = {("put", 64): "≤ 125 (goal 80)", ("put", 256): "≤ 85 (goal 50)", ("get", 64): "≤ 45 (goal 25)"}
 VALUE = b"v" * 100

@@ -24,13 +24,13 @@ from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.status import leader_address, poll_status
 from raftkv.client.tasks import gather_ordered
-from raftkv.machines.kv import PUT
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Verb, decode_reply, encode_request
 from tests.ports import free_port
 from tests.system.cluster import Process
+from tests.wire import PUT
 
 Aged = tuple[Subject, Callable[[int], None]]
 

@@ -20,6 +20,7 @@ from raftkv.machines.records import Found, Pair, Root
 from raftkv.machines.rows import unpack_meta
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import BadRequest, TooLarge, show_value
+from raftkv.protocol.parts import Write
 from raftkv.storage.engine import Overlay, StorageEngine
 
 CHUNK_ELEMENTS = 512
@@ -28,7 +29,7 @@ CHUNK_ELEMENTS = 512
 class ShardAtRest:
     """Shard `number` of `machine`, which may be frozen. `commits` has the writes of its committed transactions."""
 
-    def __init__(self, machine: KvMachine, engine: StorageEngine, number: int, commits: list[list[list[Any]]]) -> None:
+    def __init__(self, machine: KvMachine, engine: StorageEngine, number: int, commits: list[list[Write]]) -> None:
         self._machine = machine
         self._engine = engine
         self._shard = shard = machine.shards.here[number]
@@ -41,7 +42,7 @@ class ShardAtRest:
         if commits or machine.receipts.pending(engine, shard, self._clock_ms):
             self._settle(commits)
 
-    def _settle(self, commits: list[list[list[Any]]]) -> None:
+    def _settle(self, commits: list[list[Write]]) -> None:
         scratch = KvMachine(self._machine.gid)  # its time is 0, so that the shard's clock is as given
         scratch.set_level(self._machine.level)
         scratch.shards.owners = self._machine.shards.owners

@@ -12,7 +12,7 @@ from raftkv.backup.contents import Contents
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.txn_status import LIFETIME_MS, TxnStatus
-from raftkv.machines.txn_commands import txid_ms
+from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Unavailable
 
 ASKED_AT_ONCE = 16

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.rpc.calls import Route
@@ -14,21 +14,13 @@ from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import LATEST
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.users import Rollout, UserChange, standing, submit
-from raftkv.machines.commands import (
-    ADD_USER,
-    BACKED_UP,
-    RESTORE_BEGIN,
-    RESTORE_CLOSE,
-    RESTORE_END,
-    RESTORE_FILL,
-    RESTORE_MARK,
-    RESTORE_PIECES,
-)
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.controller import AddUser, RecordBackup, RestoreBegin, RestoreEnd, RestoreMark
+from raftkv.machines.commands.maintenance import Piece, RestoreClose, RestoreFill, RestorePieces
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
-from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import ConfigReply, Verb, decode_config_reply
 from raftkv.protocol.restores import Restore
 from raftkv.protocol.users import User
@@ -37,16 +29,6 @@ ANSWER_S = 0.8
 """How long a leader may take to halt its group, or to let it go on. The others wait meanwhile."""
 NUMBER_STEP_MAX = 1 << 24
 USERS_AT_ONCE = 64
-
-
-class Piece(NamedTuple):
-    """A collection's `Root`, and some of its pages with their numbers."""
-
-    key: bytes
-    value: bytes
-    left_ms: int
-    kind: int
-    pages: list[tuple[int, bytes]]
 
 
 class BackupClient(Controllers):
@@ -94,27 +76,27 @@ class BackupClient(Controllers):
 
     async def backed_up(self, map_time_ms: int) -> None:
         """Tell the controllers that the backup of this map time is complete."""
-        await self._change("backup completion record", BACKED_UP, map_time_ms=map_time_ms)
+        await self._change("backup completion record", RecordBackup(*NO_SESSION, map_time_ms))
 
     async def begin_restore(self, backup_id: bytes, floor_ms: int) -> int:
-        return await self._change("start of the restore", RESTORE_BEGIN, backup_id=backup_id, floor_ms=floor_ms)
+        return await self._change("start of the restore", RestoreBegin(*NO_SESSION, backup_id, floor_ms))
 
     async def mark_restore(self, number: int, mark: bytes) -> None:
-        await self._change("restore progress update", RESTORE_MARK, restore=number, mark=mark)
+        await self._change("restore progress update", RestoreMark(*NO_SESSION, number, mark))
 
     async def end_restore(self, number: int, *, is_complete: bool) -> bool:
         """Complete or cancel a restore, unless it is over. Return whether it is complete."""
-        name = "end of the restore"
+        name, end = "end of the restore", RestoreEnd(*NO_SESSION, number, is_complete)
         with suppress(OutcomeUnknown):  # map time jumps with it, so an attempt that is sent again has expired
-            return number == await self._change(name, RESTORE_END, restore=number, is_complete=is_complete)
-        return number == await self._change(name, RESTORE_END, restore=number, is_complete=is_complete)
+            return number == await self._change(name, end)
+        return number == await self._change(name, end)
 
     async def add_users(self, users: Mapping[str, User]) -> tuple[int, tuple[str, ...]]:
         """Create those of the users that don't exist. Return their number, and the replicas that lack them so far."""
 
         async def add(name: str, user: User) -> UserChange:
-            fields = [name, list(user.credentials), [list(grant) for grant in sorted(user.grants.items())]]
-            return (await submit(self._cluster, "restore", ADD_USER, fields))[0]
+            command = AddUser(*NO_SESSION, name, list(user.credentials), sorted(user.grants.items()))
+            return (await submit(self._cluster, "restore", command))[0]
 
         rollout = await Rollout.begin(self)
         changes = await gather_ordered((add(name, user) for name, user in users.items()), USERS_AT_ONCE)
@@ -123,16 +105,16 @@ class BackupClient(Controllers):
 
     async def close_group(self, shard_map: ShardMap, gid: int, restore: Restore) -> bool:
         """Close the shards of a group, unless they hold data. Return whether they are closed."""
-        command = encode_body([RESTORE_CLOSE, restore.number, shard_map.num, restore.floor_ms])
+        command = RestoreClose(restore.number, shard_map.num, restore.floor_ms).encode()
         return bool(await self._log_at(shard_map, gid, command, bool))
 
     def fill_group(self, shard_map: ShardMap, gid: int, number: int, pairs: list[Pair]) -> Coroutine[Any, Any, int]:
         """Store pairs in a group. They are encoded at once, so that the caller can free them before it waits."""
-        return self._log_at(shard_map, gid, encode_body([RESTORE_FILL, number, pairs]), int)
+        return self._log_at(shard_map, gid, RestoreFill(number, pairs).encode(), int)
 
     def fill_pieces(self, shard_map: ShardMap, gid: int, number: int, pieces: list[Piece]) -> Coroutine[Any, Any, int]:
         """Like `fill_group`, for collections."""
-        return self._log_at(shard_map, gid, encode_body([RESTORE_PIECES, number, pieces]), int)
+        return self._log_at(shard_map, gid, RestorePieces(number, pieces).encode(), int)
 
     async def _log_at(self, shard_map: ShardMap, gid: int, command: bytes, result_type: type[int]) -> int:
         """Have a group carry out a command that may be repeated, so that no outcome is ever unknown."""

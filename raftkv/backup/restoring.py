@@ -19,12 +19,13 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.instant import check_level
 from raftkv.backup.manifest import Manifest
 from raftkv.backup.rebuilding import Rebuilder
-from raftkv.backup.requests import BackupClient, Piece
+from raftkv.backup.requests import BackupClient
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
 from raftkv.client.members import POLLS_MAX, look
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.collections.operations import TYPE_NAMES
+from raftkv.machines.commands.maintenance import Piece
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap

@@ -17,8 +17,8 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks
 from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import Operation, encode_operations
-from raftkv.machines.commands import OPERATE
-from raftkv.machines.header import KEY, SEQ, SHARD
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.keys import Operate
 from raftkv.machines.records import Found
 from raftkv.protocol.errors import Conflict, TooLarge
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
@@ -183,7 +183,7 @@ class Collections:
 
     async def operate(self, key: bytes, operations: list[Operation]) -> list[Any]:
         """Apply the operations atomically and exactly once, and return their replies."""
-        replies = await self._kv._write("write", OPERATE, key, [encoded_within_limit(operations)], bytes)
+        replies = await self._kv._write("write", Operate(*NO_SESSION, key, encoded_within_limit(operations)), bytes)
         return decode_replies(replies, len(operations))
 
     def expire(self, txn: Transaction, key: bytes, found: Collection, ttl_s: float | None) -> None:
@@ -191,7 +191,7 @@ class Collections:
         txn._write(key, [encode_operations([[op.EXPIRE, as_ttl_ms(ttl_s)]]), digest_of([1])])
         found.ttl_s, found.expires_ms = ttl_s, None  # for later reads of `txn`, which keeps this object
 
-    def begin(self, shard: int, key: bytes, encoded: bytes, map_time_ms: int) -> list[Any] | None:
+    def begin(self, shard: int, key: bytes, encoded: bytes, map_time_ms: int) -> Operate | None:
         """Return an OPERATE for a caller that submits it to a log itself; None if the session is full.
 
         `end` must follow, after a `retry` if the outcome is unknown.
@@ -201,16 +201,16 @@ class Collections:
         seq = session.try_begin()
         if seq is None:
             return None
-        return [OPERATE, shard, sessions.client_id, seq, session.first_unacked, map_time_ms, key, encoded]
+        return Operate(shard, sessions.client_id, seq, session.first_unacked, map_time_ms, key, encoded)
 
-    async def retry(self, command: list[Any]) -> bytes:
+    async def retry(self, command: Operate) -> bytes:
         """Resend a command of `begin` that may have been applied, and return its packed replies."""
-        call = self._cluster.call("write", command[KEY], is_write=True)
+        call = self._cluster.call("write", command.key, is_write=True)
         call.unknown = True
-        return await self._cluster._send(call, command[SHARD], command, bytes)
+        return await self._cluster._send(call, command, bytes)
 
-    def end(self, command: list[Any]) -> None:
-        self._cluster.sessions.of_shard(command[SHARD]).end(command[SEQ])
+    def end(self, command: Operate) -> None:
+        self._cluster.sessions.of_shard(command.shard).end(command.seq)
 
 
 def encoded_within_limit(operations: list[Operation]) -> bytes:

@@ -25,28 +25,31 @@ from raftkv.client.losses import (
 from raftkv.client.members import MemberChange
 from raftkv.client.past_owners import all_configs
 from raftkv.client.rpc.calls import Route
-from raftkv.client.rpc.cluster import CONTROLLERS_SHARD, TIMEOUT_S_DEFAULT, Cluster, bad_reply
+from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import LATEST
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.users import Rollout, UserChange, Users, commit, commit_secret, list_users, submit
 from raftkv.client.values import as_key
-from raftkv.machines.commands import (
-    ALLOW,
-    AUTH,
-    CONTROLLER_COMMANDS,
-    DENY,
-    DRAIN,
-    GIVE_UP,
-    JOIN,
-    LEAVE,
-    LEAVE_DRAINED,
-    LIFT,
-    LOSE,
-    MOVE,
-    REMOVE_USER,
-    SECRET,
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.controller import (
+    CONTROLLERS_SHARD,
+    Allow,
+    BeginLastLeave,
+    CancelLastLeave,
+    ControlCommand,
+    DeclareLost,
+    Deny,
+    FinishLastLeave,
+    ForceLeave,
+    Join,
+    Leave,
+    Move,
+    RemoveUser,
+    SetAuthMode,
+    SetSecret,
+    UserCommand,
 )
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
@@ -86,6 +89,10 @@ __all__ = [
     "Status",
 ]
 """Programs import all of these from here, wherever they are defined."""
+
+JOIN, LEAVE, MOVE, GIVE_UP, DRAIN, LIFT, LEAVE_DRAINED = (
+    kind.number() for kind in (Join, Leave, Move, ForceLeave, BeginLastLeave, CancelLastLeave, FinishLastLeave)
+)
 
 STATUS_AT_ONCE = 64
 """How many daemons are asked at the same time."""
@@ -127,8 +134,8 @@ class Controllers:
             for address in addresses:
                 parse_address(address)
         names = ", ".join(str(gid) for gid in sorted(groups))
-        joining = [[gid, list(groups[gid])] for gid in sorted(groups)]
-        return await self._change(f"join of group {names}", JOIN, groups=joining)
+        joining = [(gid, list(groups[gid])) for gid in sorted(groups)]
+        return await self._change(f"join of group {names}", Join(*NO_SESSION, joining))
 
     async def leave(self, gids: Sequence[int], *, force: bool = False) -> int:
         """Remove groups. Return the new configuration number. Raise NoSuchGroup or LastGroup.
@@ -146,7 +153,7 @@ class Controllers:
         name = f"leave of group {', '.join(str(gid) for gid in gids)}"
         for _ in range(LEAVES_MAX):
             try:
-                return await self._change(name, GIVE_UP if force else LEAVE, gids=list(gids))
+                return await self._change(name, (ForceLeave if force else Leave)(*NO_SESSION, list(gids)))
             except LastGroup:
                 pass
             with contextlib.suppress(DrainOver):
@@ -160,14 +167,14 @@ class Controllers:
         dies.
         """
         latest = await self.query()
-        drain = await self._change(name, DRAIN, gids=gids, config_num=latest.num)
+        drain = await self._change(name, BeginLastLeave(*NO_SESSION, gids, latest.num))
         try:
             for gid in gids:
                 await self._drain(gid, latest, drain)
-            return await self._change(name, LEAVE_DRAINED, gids=gids, drain=drain)
+            return await self._change(name, FinishLastLeave(*NO_SESSION, gids, drain))
         except BaseException:
             with contextlib.suppress(RaftKVError):
-                await self._change(f"cancellation of the {name}", LIFT, drain=drain)
+                await self._change(f"cancellation of the {name}", CancelLastLeave(*NO_SESSION, drain))
             raise
 
     async def _drain(self, gid: int, latest: ShardMap, drain: int) -> None:
@@ -237,16 +244,9 @@ class Controllers:
         Their shards are reassigned to other groups, and the shards that the forecast lists as lost restart empty. Raise
         BadRequest if the shard map has changed since the forecast.
         """
-        return await self._change(
-            f"loss of {forecast.role} {', '.join(map(str, forecast.gids))}",
-            LOSE,
-            "leave",
-            role=forecast.role,
-            gids=list(forecast.gids),
-            config_num=forecast.config_num,
-            shards=list(forecast.shards),
-            kept=[list(each) for each in forecast.kept],
-        )
+        gids, shards, kept = list(forecast.gids), list(forecast.shards), list(forecast.kept)
+        loss = DeclareLost(*NO_SESSION, forecast.role, gids, forecast.config_num, shards, kept)
+        return await self._change(f"loss of {forecast.role} {', '.join(map(str, gids))}", loss, "leave")
 
     async def held_shards(self, gid: int, addresses: Sequence[str]) -> HeldShards:
         """Return the shards that a group currently holds, according to its leader. `addresses` are its replicas.
@@ -271,7 +271,7 @@ class Controllers:
     async def move(self, shard: int, gid: int) -> int:
         """Move one shard to a group. Return the new configuration number. Raise BadShard or NoSuchGroup."""
         name = f"move of shard {shard} to group {gid}"
-        return await self._change(name, MOVE, "move", moved_shard=shard, gid=gid)
+        return await self._change(name, Move(*NO_SESSION, shard, gid), "move")
 
     async def query(self, num: int | None = None) -> ShardMap:
         """Return configuration `num` of the shard map, or the latest one. Raise NoSuchConfig."""
@@ -406,26 +406,28 @@ class Controllers:
 
     async def use_certificate(self, name: str, *, keep_old: bool = False) -> UserChange:
         """Like `new_secret`, but the new credential is any client certificate whose common name is `name`."""
-        return await self._change_users("secret", SECRET, [name, CERTIFICATE, keep_old])
+        return await self._change_users("secret", SetSecret(*NO_SESSION, name, CERTIFICATE, keep_old))
 
     async def drop_old_secret(self, name: str) -> UserChange:
         """Revoke the older of a user's two credentials. Raise Unconfirmed as `deny` does."""
-        return await self._change_users("secret", SECRET, [name, None, False], revokes=True)
+        return await self._change_users("secret", SetSecret(*NO_SESSION, name, None, False), revokes=True)
 
     async def allow(self, name: str, permissions: str | Iterable[str], prefix: bytes | str = b"") -> UserChange:
         """Grant permissions, such as "read,write", on the keys or channels under `prefix`, or cluster-wide."""
-        return await self._change_users("allow", ALLOW, [name, _bits(permissions), as_key(prefix)])
+        return await self._change_users("allow", Allow(*NO_SESSION, name, _bits(permissions), as_key(prefix)))
 
     async def deny(self, name: str, permissions: str | Iterable[str], prefix: bytes | str = b"") -> UserChange:
         """Revoke permissions under `prefix`. Once this returns, no new request can use them.
 
         Raise BadRequest if another grant would still give them, and Unconfirmed if a replica doesn't confirm in time.
         """
-        return await self._change_users("deny", DENY, [name, _bits(permissions), as_key(prefix)], revokes=True)
+        return await self._change_users(
+            "deny", Deny(*NO_SESSION, name, _bits(permissions), as_key(prefix)), revokes=True
+        )
 
     async def remove_user(self, name: str) -> UserChange:
         """Remove a user, and close its connections. Raise Unconfirmed as `deny` does."""
-        return await self._change_users("deny", REMOVE_USER, [name], revokes=True)
+        return await self._change_users("deny", RemoveUser(*NO_SESSION, name), revokes=True)
 
     async def set_auth(self, mode: Literal["off", "trial", "on"]) -> UserChange:
         """Set the authentication mode. In "trial", requests that lack a permission are audited, but executed.
@@ -437,7 +439,7 @@ class Controllers:
         rollout = await Rollout.begin(self)
         if mode == "on" and (await self.users()).mode != "on":
             await rollout.check_keys()
-        change, _ = await submit(self._cluster, "auth", AUTH, [int(Mode[mode.upper()])])
+        change, _ = await submit(self._cluster, "auth", SetAuthMode(*NO_SESSION, int(Mode[mode.upper()])))
         return await rollout.wait(change, revokes=mode == "on")
 
     async def confirm_users(self) -> UserChange:
@@ -446,9 +448,9 @@ class Controllers:
         return await rollout.wait(UserChange((await self.users()).table, False), revokes=True)
 
     async def _change_users(
-        self, command: str, op: int, args: list[Any], *, revokes: bool = False, secret: str = ""
+        self, command: str, request: UserCommand, *, revokes: bool = False, secret: str = ""
     ) -> UserChange:
-        return await (await commit(self, command, op, args, revokes=revokes, secret=secret)).wait()
+        return await (await commit(self, command, request, revokes=revokes, secret=secret)).wait()
 
     def unsettled_writes(self, of: asyncio.Task[Any] | None = None) -> list[str]:
         """See `RaftKV.unsettled_writes`."""
@@ -468,17 +470,11 @@ class Controllers:
 
     # ---- inside
 
-    async def _change(self, name: str, op: int, command: str | None = None, **fields: Any) -> int:
-        """Have the controllers carry out command `op`, and return the number in its result.
-
-        That is the number of the new configuration. DRAIN and LIFT, which close the last group's shards and open them
-        again, return the number of the drain. `fields` are the command's own fields; `Cluster.write` puts the header in
-        front.
-        """
-        args = [fields[field] for field in CONTROLLER_COMMANDS[op].fields[-len(fields) :]]
+    async def _change(self, name: str, change: ControlCommand, command: str | None = None) -> int:
+        """Execute a command at the controllers. Return the number in its result, usually the new configuration's."""
         call = self._cluster.call(name, is_write=True, command=command)
         await self._cluster.router.shard_map(call)  # brings the map time, with which the command is stamped
-        return await self._cluster.write(call, CONTROLLERS_SHARD, op, args, int)
+        return await self._cluster.write(call, CONTROLLERS_SHARD, change, int)
 
     async def _ask_one(self, call: Call, address: str, verb: int, body: list[Any]) -> Any:
         parse_address(address)

@@ -16,7 +16,8 @@ from raftkv.client.ranges import PAGE_BYTES_MAX, REQUESTS_AT_ONCE, Pair
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.scan import FIRST_PAGES_AT_ONCE, Page, Scanner, Tally
 from raftkv.client.tasks import gather_ordered
-from raftkv.machines.commands import DELETE_SLICE
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.protocol.errors import Aborted, BadRequest, Conflict
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.limits import SLICE_KEYS_MAX
@@ -88,7 +89,7 @@ class PrefixDeletion:
         async def write() -> int:
             nonlocal locked, resume
             call = cluster.call(self._call.name, self._prefix or None, is_write=True)
-            result = await cluster.write(call, shard, DELETE_SLICE, [self._prefix, low, high, keys_max], list)
+            result = await cluster.write(call, shard, DeleteSlice(*NO_SESSION, self._prefix, low, high, keys_max), list)
             deleted, locked, resume = first_fields(result, 3)
             is_valid = type(deleted) is int and (resume is None or (type(resume) is bytes and resume > low))
             if not is_valid or type(locked) is not list or not all(self._is_in_range(key) for key in locked):

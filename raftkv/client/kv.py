@@ -46,10 +46,11 @@ from raftkv.client.values import (
     decode_values,
     expiring,
 )
-from raftkv.machines.commands import APPEND, APPEND_IF, CAS, CLEAR, DELETE, PUT, PUT_EXPIRING
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.keys import Append, AppendIf, Cas, Clear, Delete, KeyWrite, Put, PutExpiring
 from raftkv.machines.key_ranges import KeyRange
+from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.errors import BadRequest, VersionMismatch, WrongType
 from raftkv.protocol.frames import first_fields
@@ -73,6 +74,10 @@ T = TypeVar("T")
 
 __all__ = ["APPEND", "APPEND_IF", "CAS", "DELETE", "PUT", "PUT_EXPIRING", "ExpiringValue", "RaftKV", "Value"]
 """Programs import all of these from here, wherever they are defined."""
+
+PUT, APPEND, DELETE, CAS, PUT_EXPIRING, APPEND_IF = (
+    kind.number() for kind in (Put, Append, Delete, Cas, PutExpiring, AppendIf)
+)
 
 
 KEYS_OF_REQUEST = 512
@@ -178,13 +183,13 @@ class RaftKV:
 
         Below cluster version (level) 2 this runs a transaction, which is slower and may raise CommitUnknown.
         """
-        name, op, key, args, result_type = writes.incr(key, by)
-        call = self._cluster.call(name, key, is_write=True)
-        shard = await self._shard_of(call, key)
+        name, command, result_type = writes.incr(key, by)
+        call = self._cluster.call(name, command.key, is_write=True)
+        shard = await self._shard_of(call, command.key)
         if call.first is not None or self._cluster.router.level >= INCR_LEVEL:
             # BadRequest: the group hasn't reached the controllers' level yet, and no attempt can have applied.
             with contextlib.suppress(BadRequest):
-                return await self._cluster.write(call, shard, op, [key, *args], result_type)
+                return await self._cluster.write(call, shard, command, result_type)
         return await self.run_transaction(lambda txn: txn.incr(key, by))
 
     async def expire(self, key: bytes | str, ttl_s: float | None, *, if_version: int | None = None) -> int:
@@ -409,7 +414,7 @@ class RaftKV:
         cluster version (level) 1.
         """
         call = self._cluster.call("clear", bytes(prefix) or None, is_write=True)
-        held = await self._cluster.write(call, shard, CLEAR, [prefix, spared], list)
+        held = await self._cluster.write(call, shard, Clear(*NO_SESSION, prefix, spared), list)
         await gather_ordered((self.delete(key) for key in held), KEYS_AT_ONCE)
 
     async def scan_shard(
@@ -527,10 +532,11 @@ class RaftKV:
         router = self._cluster.router
         return shard_of(key, len((router.cached_map or await router.shard_map(call)).owners))
 
-    async def _write(self, name: str, op: int, key: bytes, args: list[Any], result_type: type[T]) -> T:
+    async def _write(self, name: str, command: KeyWrite, result_type: type[T]) -> T:
+        key = command.key
         call = self._cluster.call(name, key, is_write=True)
         shard = await self._shard_of(call, key)
-        return await self._cluster.write(call, shard, op, [key, *args], result_type)
+        return await self._cluster.write(call, shard, command, result_type)
 
     def _read(
         self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0

@@ -21,7 +21,7 @@ from raftkv.client.rpc.calls import resume
 from raftkv.client.runner import REENTERED
 from raftkv.client.values import Value, decode_value
 from raftkv.client.waiting import caller_id
-from raftkv.machines.commands import INCR
+from raftkv.machines.commands.keys import Incr
 from raftkv.machines.results import RETURNED
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, ServerError, Unavailable, show
@@ -103,19 +103,20 @@ class Shortcut:
 
     def write(self, write: Write[T], general: Callable[[], Coroutine[Any, Any, T]] | None = None) -> T:
         """Apply a write exactly once. `general` is the same request of the asyncio client, if that does more."""
-        name, op, key, args, result_type = write
+        name, command, result_type = write
+        key = command.key
         first, started, thread = FirstAttempt(name, key), monotonic(), self._check_caller()
         inside, router, sessions = self._runner.inside, self._cluster.router, self._cluster.sessions
         session = result = None
         try:
             inside.add(thread)
-            is_ready = router.is_map_time_fresh(started) and (op != INCR or router.level >= INCR_LEVEL)
+            is_ready = router.is_map_time_fresh(started) and (type(command) is not Incr or router.level >= INCR_LEVEL)
             config_num = self._prepare(first, started, any_replica=False) if is_ready else None
             if config_num is not None and _is_open(self._busy[first]):
                 session = sessions.of_shard(first.shard)
                 if (seq := session.try_begin(first)) is not None:
-                    header = op, first.shard, sessions.client_id, seq, session.first_unacked, router.map_time_ms
-                    first.command = [*header, key, *args]
+                    command.stamp(first.shard, sessions.client_id, seq, session.first_unacked, router.map_time_ms)
+                    first.command = command.to_array()
                     result = self._send(first, config_num, started)
             try:
                 if result is not None and type(result[RETURNED]) is result_type:

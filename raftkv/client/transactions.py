@@ -50,9 +50,11 @@ from raftkv.client.values import (
 )
 from raftkv.machines.counters import incremented
 from raftkv.machines.key_ranges import KeyRange
+from raftkv.machines.records import has_operations, item_from_wire, value_of
+from raftkv.machines.revisions import is_as_read
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import PART_READS, PART_WRITES, has_operations, is_as_read, make_txid, value_of
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import (
     Aborted,
     BadRequest,
@@ -73,6 +75,7 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.limits import ID_BYTES, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.messages import TELL_CONTENDED, TYPED, UNCONFIRMED, ReadOp
+from raftkv.protocol.parts import Part, WireItem, part_of
 
 if TYPE_CHECKING:
     from raftkv.client.pins import Pins
@@ -134,7 +137,7 @@ class Transaction:
         """Whether the only scan was the first read, and took one request. Like `_read_together`, it needs no check."""
         self._pins: Pins | None = None
         """The snapshot that all reads go to, if `run_transaction` has fallen back to one."""
-        self._writes: dict[bytes, bytes | list[Any] | None] = {}
+        self._writes: dict[bytes, WireItem] = {}
         self._bytes = 0
         self._keys = 0
         """How many keys are read, locked or written: at most TXN_KEYS_MAX."""
@@ -239,14 +242,15 @@ class Transaction:
         return self._values[key]
 
     def _written(self, key: bytes) -> Value | None:
-        written = self._writes[key]
-        if not isinstance(written, list):
-            return None if written is None else Value(written, 0)
-        value, ttl_ms, expires_ms = written
-        if ttl_ms:
-            return ExpiringValue(value, 0, ttl_ms / 1000)
-        read = self._values.get(key)
-        return ExpiringValue(value, 0, None if read is None else read.ttl_s, expires_ms)
+        item = item_from_wire(self._writes[key])
+        if item is None:
+            return None
+        if item.ttl_ms:
+            return ExpiringValue(item.value, 0, item.ttl_ms / 1000)
+        if item.expires_ms:
+            read = self._values.get(key)
+            return ExpiringValue(item.value, 0, None if read is None else read.ttl_s, item.expires_ms)
+        return Value(item.value, 0)
 
     async def read_ahead(self, keys: Iterable[bytes | str]) -> None:
         """Prefetch keys for later `get` calls, using one request for many keys of a group.
@@ -482,7 +486,7 @@ class Transaction:
                 ending = Commit(self._cluster, self._txid, parts, self.timeout_s)
                 await self._run(ending)
                 if self._advisory is not None:
-                    self._advisory.note_commit({shard for shard, *_ in parts})
+                    self._advisory.note_commit({part.shard for part in parts})
             elif self._needs_validation():
                 await self._check_reads()
         except CommitUnknown:
@@ -583,7 +587,7 @@ class Transaction:
         if self._bytes + size_bytes > TXN_BYTES_MAX:
             raise TooLarge("the transaction", TXN_BYTES_MAX, advice=advice)
 
-    def _write(self, key: bytes, item: bytes | list[Any] | None) -> None:
+    def _write(self, key: bytes, item: WireItem) -> None:
         self._check_open()
         size_bytes = len(value_of(item) or b"")
         if key in self._writes:
@@ -747,19 +751,19 @@ class Transaction:
             text = f"commit of transaction {self._txid.hex()}, which writes nothing: {error.problem}"
             raise Timeout(text, details=error.details._replace(command="", sought="")) from None
 
-    def _parts(self) -> list[list[Any]]:
-        """Return what the transaction reads and writes in each shard, as `machines/commands.py` describes `parts`.
+    def _parts(self) -> list[Part]:
+        """Return what the transaction reads and writes in each shard.
 
         A shard where it only holds a lock, or may hold one, gets an empty part, which releases the lock.
         """
         assert self._locks is not None
-        parts: dict[int, list[Any]] = {shard: [shard, [], []] for shard in self._locks.shards}
-        for position, pairs in ((PART_READS, self._versions), (PART_WRITES, self._writes)):
-            for key, item in sorted(pairs.items()):
-                shard = shard_of(key, self._shards)
-                parts.setdefault(shard, [shard, [], []])[position].append([key, item])
+        parts = {shard: Part(shard, [], []) for shard in self._locks.shards}
+        for key in sorted(self._versions):
+            part_of(parts, shard_of(key, self._shards)).reads.append((key, self._versions[key]))
+        for key in sorted(self._writes):
+            part_of(parts, shard_of(key, self._shards)).writes.append((key, self._writes[key]))
         for shard, ranges in self._ranges.by_shard(self._shards).items() if self._ranges else ():
-            parts.setdefault(shard, [shard, [], []]).append(ranges)
+            part_of(parts, shard).ranges = ranges
         return [parts[shard] for shard in sorted(parts)]
 
     async def _check_reads(self) -> None:

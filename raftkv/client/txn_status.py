@@ -11,7 +11,7 @@ from typing import Any
 from raftkv.client.rpc.cluster import Cluster, ReadAt, bad_reply
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.txn.coordinators import coordinators_of, resolve_at, status_at
-from raftkv.machines.txn_commands import is_txid, txid_ms
+from raftkv.machines.txids import is_txid, txid_ms
 from raftkv.protocol.errors import BadRequest, OutcomeUnknown, RaftKVError, Timeout, Unavailable
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.messages import ReadOp

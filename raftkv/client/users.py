@@ -12,13 +12,14 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, cast
 
 from raftkv.client.past_owners import LOOK_BACK_MAX, Queried, look_back
-from raftkv.client.rpc.cluster import CONTROLLERS_SHARD, Cluster, bad_reply
+from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.pool import Pool
 from raftkv.client.rpc.retry import brief
 from raftkv.client.rpc.routing import LATEST
 from raftkv.client.status import UNFORMED
 from raftkv.client.tasks import gather_ordered
-from raftkv.machines.commands import SECRET
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.controller import CONTROLLERS_SHARD, ControlCommand, SetSecret, UserCommand
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.credentials import Password, hash_secret, new_secret
 from raftkv.protocol.errors import BadRequest, NoAnswer, NotAuthenticated, RaftKVError, Unavailable, Unconfirmed
@@ -112,11 +113,11 @@ async def list_users(cluster: Cluster) -> Users:
     return await cluster.caller.ask(call, route, Verb.USERS, [UsersOp.LIST], _decode_users)
 
 
-async def submit(cluster: Cluster, command: str, op: int, args: Sequence[Any]) -> tuple[UserChange, bool]:
+async def submit(cluster: Cluster, command: str, change: ControlCommand) -> tuple[UserChange, bool]:
     """Have the controllers execute a command. Also return whether it revoked a credential or a permission."""
     call = cluster.call(command, is_write=True)
     await cluster.router.shard_map(call)  # brings the cluster time, with which the command is stamped
-    outcome = Outcome.unpack(await cluster.write(call, CONTROLLERS_SHARD, op, args, int))
+    outcome = Outcome.unpack(await cluster.write(call, CONTROLLERS_SHARD, change, int))
     return UserChange(outcome.num, outcome.has_changed), outcome.has_revoked
 
 
@@ -132,17 +133,17 @@ class Committed(NamedTuple):
 
 
 async def commit(
-    client: Client, command: str, op: int, args: list[Any], *, revokes: bool = False, secret: str = ""
+    client: Client, command: str, request: UserCommand, *, revokes: bool = False, secret: str = ""
 ) -> Committed:
-    """Commit a change of the user `args[0]`. With `revokes`, the wait is that of a revocation even for a repetition.
+    """Commit a change of a user. With `revokes`, the wait is that of a revocation even for a repetition.
 
     `secret` is the user's new secret. If that is the client's own user, the client logs in with it from then on.
     """
-    name, pool = args[0], client._cluster.pool
+    name, pool = request.name, client._cluster.pool
     if (problem := name_problem(name)) is not None:
         raise BadRequest(problem)
     rollout = await Rollout.begin(client, name)
-    change, has_revoked = await submit(client._cluster, command, op, args)
+    change, has_revoked = await submit(client._cluster, command, request)
     if isinstance(pool.credentials, Password) and pool.credentials.user == name:
         if secret:
             pool.credentials = Password(name, secret)
@@ -154,7 +155,9 @@ async def commit(
 async def commit_secret(client: Client, name: str, *, keep_old: bool) -> Committed:
     """Generate a secret for a user, and commit it."""
     secret = new_secret()
-    return await commit(client, "secret", SECRET, [name, hash_secret(secret.encode()), keep_old], secret=secret)
+    return await commit(
+        client, "secret", SetSecret(*NO_SESSION, name, hash_secret(secret.encode()), keep_old), secret=secret
+    )
 
 
 class Rollout:

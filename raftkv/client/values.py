@@ -11,6 +11,7 @@ from raftkv.client.rpc.cluster import bad_reply
 from raftkv.machines.counters import is_step
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
+from raftkv.protocol.parts import WireItem
 
 read_time_s: ContextVar[float] = ContextVar("read time", default=0.0)
 """If set, the Unix time from which the TTLs of new values count. In a snapshot they don't count from the read."""
@@ -154,15 +155,20 @@ def check_step(by: int) -> None:
         raise BadRequest("an increment must be a signed 64-bit integer")
 
 
-def expiring(value: bytes, ttl_s: float | None, expires_ms: int | None) -> bytes | list[Any]:
+def expiring(value: bytes, ttl_s: float | None, expires_ms: int | None) -> WireItem:
     """Return a value as a command has it: alone, or [value, ttl_ms, expires_ms] if it expires. Raise BadRequest."""
     if ttl_s is None and expires_ms is None:
         return value
+    return [value, *as_expiry(ttl_s, expires_ms)]
+
+
+def as_expiry(ttl_s: float | None, expires_ms: int | None) -> tuple[int, int]:
+    """Return the `ttl_ms` and `expires_ms` of a command. Raise BadRequest."""
     if ttl_s is not None and expires_ms is not None:
         raise BadRequest("specify either ttl_s or expires_ms, not both")
     if expires_ms is not None and (type(expires_ms) is not int or not 0 < expires_ms <= NUMBER_MAX):
         raise BadRequest(f"expires_ms must be taken from a value that was read, not {expires_ms!r}")
-    return [value, as_ttl_ms(ttl_s), expires_ms or 0]
+    return as_ttl_ms(ttl_s), expires_ms or 0
 
 
 def as_ttl_ms(ttl_s: float | None) -> int:
@@ -174,7 +180,7 @@ def as_ttl_ms(ttl_s: float | None) -> int:
     return max(1, round(min(ttl_s * 1000, NUMBER_MAX)))
 
 
-def keeping_expiry(value: bytes, replaced: Value | None) -> bytes | list[Any]:
+def keeping_expiry(value: bytes, replaced: Value | None) -> WireItem:
     """Like `expiring`, with the expiry of the value that is replaced."""
     if replaced is None:
         return value

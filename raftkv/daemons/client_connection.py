@@ -12,7 +12,8 @@ from typing import Any, Final
 from raftkv.daemons.access.logins import Login
 from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.inspection.traces import Trace
-from raftkv.machines.machine import Command, decode_command
+from raftkv.machines.codec import Codec
+from raftkv.machines.commands.base import Command
 from raftkv.machines.results import CODE, OK
 from raftkv.protocol.errors import Locked, RaftKVError, from_wire
 from raftkv.protocol.frames import encode_frame
@@ -37,6 +38,7 @@ class ClientConnection:
 
     __slots__ = (
         "_backlog",
+        "_codec",
         "_command",
         "_encoded",
         "_slow_log",
@@ -71,8 +73,9 @@ class ClientConnection:
         self._backlog: deque[tuple[Callable[[Any], None], Any]] = deque()
         self._watched: dict[int, Watcher] = {}
         self._watches = 0
-        self._encoded: Any = None
-        self._command: Any = None
+        self._encoded: bytes | None = None
+        self._codec: Codec | None = None
+        self._command: Command | None = None
         connection.on_drained = self._work_off
 
     @property
@@ -110,18 +113,17 @@ class ClientConnection:
     def measure(self, verb: int, took_s: float, code: int) -> None:
         """Count an answered request. Only a daemon that serves metrics does so."""
 
-    def decode(self, encoded: Any) -> Command:
+    def decode(self, encoded: bytes, codec: Codec) -> Command:
         """Decode a request's command for the permission check, and keep it for the handler. Raise BadRequest."""
-        if encoded is not self._encoded:
-            self._command, self._encoded = decode_command(encoded), encoded
-        command: Command = self._command
+        command = self._command = self.command(encoded, codec)
+        self._encoded, self._codec = encoded, codec
         return command
 
-    def command(self, encoded: Any) -> Command:
+    def command(self, encoded: bytes, codec: Codec) -> Command:
         """Return a request's command, which the permission check may have decoded. Raise BadRequest."""
-        command: Command = self._command if encoded is self._encoded else decode_command(encoded)
+        command = self._command if encoded is self._encoded and codec is self._codec else None
         self._command = self._encoded = None
-        return command
+        return codec.decode_untrusted(encoded) if command is None else command
 
     def forget_command(self) -> None:
         """Free the command of a request that was refused or forwarded."""

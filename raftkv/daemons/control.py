@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from typing import Any
-
-import msgpack
 
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.addresses import Addresses
-from raftkv.machines.controller import COMMAND_SHARD
+from raftkv.machines.commands.controller import CONTROLLERS_SHARD, ControlCommand
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import Verb
 from raftkv.storage.store import Store
@@ -30,13 +27,11 @@ def known_controllers(options: DaemonOptions, store: Store) -> tuple[str, ...]:
 
 
 async def control(
-    calls: GroupCalls, controllers: Sequence[str], command: Sequence[Any], map_time_ms: int, rng: random.Random
+    calls: GroupCalls, controllers: Sequence[str], command: ControlCommand, map_time_ms: int, rng: random.Random
 ) -> None:
-    """Have the controllers carry out a command, which is given without its header: its number, and its own fields.
+    """Send a command to the controllers, in a new session. It must be idempotent, because a retry has another one.
 
-    It must do no harm if it is carried out twice. Raise what it is refused with, or what `GroupCalls.ask` raises.
+    Raise the controllers' refusal, or what `GroupCalls.ask` raises.
     """
-    number, *fields = command
-    client_id, seq, first_unacked = rng.randbytes(ID_BYTES), 1, 1
-    encoded = msgpack.packb([number, COMMAND_SHARD, client_id, seq, first_unacked, map_time_ms, *fields])
-    await calls.ask(CONTROLLERS_GID, controllers, Verb.CONTROL, [encoded])
+    command.stamp(CONTROLLERS_SHARD, rng.randbytes(ID_BYTES), 1, 1, map_time_ms)
+    await calls.ask(CONTROLLERS_GID, controllers, Verb.CONTROL, [command.encode()])

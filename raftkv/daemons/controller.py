@@ -11,7 +11,7 @@ import logging
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-import msgpack
+from msgspec.structs import astuple
 
 from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.map_deltas import MapEncoder
@@ -21,8 +21,8 @@ from raftkv.daemons.reconciler import Reconciler
 from raftkv.daemons.replica.proposals import caught_up, raise_level
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.commands import AUTH, INIT_CLOSED
-from raftkv.machines.controller import INIT, ShardMapMachine
+from raftkv.machines.commands.controller import ControlCommand, InitClosedCluster, InitCluster, SetAuthMode
+from raftkv.machines.controller import ShardMapMachine
 from raftkv.protocol import messages
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import NODES_LEVEL, USERS_LEVEL
@@ -179,12 +179,8 @@ class ControllerRole:
                 "not reported its release; run `raftkv-ctl upgrade` to raise the cluster version",
                 self._store.level.number,
             )
-        command = [
-            INIT_CLOSED if self._options.auth == "on" else INIT,
-            self._store.entropy(ID_BYTES),
-            self._options.shards,
-        ]
-        self._replica.submit(msgpack.packb(command), command, _ignore, None)
+        init = InitClosedCluster if self._options.auth == "on" else InitCluster
+        self._replica.submit(init(self._store.entropy(ID_BYTES), self._options.shards).encode(), _ignore, None)
 
     async def _try_highest_level(self, at_least: int) -> None:
         """Try once to reach the highest cluster version that all controllers support, unless it is below `at_least`."""
@@ -215,11 +211,10 @@ class ControllerRole:
     def _control(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         replica = self._ready()
         raw = decode_control_body(body)
-        command = client.command(raw)
-        self.machine.validate(command)
-        if command[0] == AUTH and command[-1] == Mode.ON and self._options.cluster_key is None:
+        command = self.machine.validate(client.command(raw, self.machine.codec), ControlCommand)
+        if isinstance(command, SetAuthMode) and command.mode == Mode.ON and self._options.cluster_key is None:
             raise BadRequest(f"{self._options.name} has no cluster key; restart all daemons with --cluster-key first")
-        replica.submit(raw, command, client.deliver, request_id)
+        replica.submit(raw, client.deliver, request_id, command)
 
     def users(self, client: ClientConnection, request_id: int, operation: int, since: int) -> None:
         """Answer a LIST or a FETCH of the user table."""
@@ -231,7 +226,7 @@ class ControllerRole:
         if error is not None:
             client.refuse(request_id, error)
         elif operation == UsersOp.FETCH:
-            client.reply(request_id, table.changes_since(since))
+            client.reply(request_id, astuple(table.changes_since(since)))
         else:
             client.reply(request_id, table.listing())
 

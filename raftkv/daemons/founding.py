@@ -17,7 +17,8 @@ from raftkv.daemons.map_follower import RETRY_S, open_controller
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.commands import CONTROLLER_COMMANDS, FOUND
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.controller import BootstrapGroup
 from raftkv.protocol.errors import GroupExists, NotAuthenticated, RaftKVError, TlsRefused
 from raftkv.protocol.messages import Hello, Verb, decode_config_reply
 from raftkv.raft.actions import HardState
@@ -184,10 +185,9 @@ async def may_found(
     try:
         body = await calls.ask(CONTROLLERS_GID, controllers, Verb.CONFIG, [-1, -1, 0])
         reply = decode_config_reply(body)
-        if reply.level.number < CONTROLLER_COMMANDS[FOUND].level:
+        if reply.level.number < BootstrapGroup.since:
             return True
-        founders = [[place, store_id] for place, store_id in sorted(stores)]
-        command = [FOUND, options.role, options.gid, founders]
+        command = BootstrapGroup(*NO_SESSION, options.role, options.gid, sorted(stores))
         await control(calls, controllers, command, reply.map_time_ms, rng)
     except GroupExists:
         return False

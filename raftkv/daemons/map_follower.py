@@ -17,7 +17,7 @@ import logging
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftkv.daemons.control import control, known_controllers
 from raftkv.daemons.group_calls import GroupCalls, named_client
@@ -26,12 +26,17 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import propose, raise_level
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.addresses import Addresses
-from raftkv.machines.commands import LOCATE, LOCATED, RESTORE_OPEN, SERVE_AGAIN, TXN_SWEEP, USERS
-from raftkv.machines.kv import CONFIG, CONFIG_LOST, MAP_TIME, KvMachine
+from raftkv.machines.commands.base import NO_SESSION, Command
+from raftkv.machines.commands.controller import ControlCommand, SetGroupAddresses
+from raftkv.machines.commands.maintenance import ApplyConfig, ApplyConfigWithLoss, RestoreOpen, ServeAgain
+from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses, UpdateUsers
+from raftkv.machines.commands.transactions import TxnSweep
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.users import UserTable
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable, WrongPeer
+from raftkv.protocol.fields import from_array
 from raftkv.protocol.levels import MAP_DELTAS_LEVEL, USERS_LEVEL, VOTES_LEVEL
 from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX
 from raftkv.protocol.losses import NOTHING_LOST
@@ -238,9 +243,7 @@ class ControllerPolls(ABC):
         """Log the changes of the controllers' user table, once the group's cluster version has the command."""
         if reply.users_num > self._users.num and self._store.level.number >= USERS_LEVEL:
             fields = await channel.request(Verb.USERS, [UsersOp.FETCH, self._users.num], timeout_s=ANSWER_TIMEOUT_S)
-            if type(fields) is not list:
-                raise Malformed("invalid response to a USERS request")
-            await self._log([USERS, *fields])
+            await self._log(from_array(UpdateUsers, fields))
 
     async def _tell_addresses(self, reply: ConfigReply, standing: Hashable = None) -> None:
         """Tell the controllers where the members of this group live.
@@ -257,14 +260,14 @@ class ControllerPolls(ABC):
         if self._told == told:
             return
         options = self._options
-        command = [LOCATE, options.role, options.gid, raft.membership_index, seats]
+        command = SetGroupAddresses(*NO_SESSION, options.role, options.gid, raft.membership_index, seats)
         try:
             await self._control(command, reply)
         except BadRequest as error:
             log.warning("%s: can't update the members' addresses at the controllers: %s", self._name, error)
         self._told = told
 
-    async def _control(self, command: list[Any], reply: ConfigReply) -> None:
+    async def _control(self, command: ControlCommand, reply: ConfigReply) -> None:
         controllers = self._controllers()
         await control(self._calls, controllers, command, reply.map_time_ms, self._rng)
 
@@ -274,14 +277,14 @@ class ControllerPolls(ABC):
         if self._store.level.number < LOCATING_LEVEL or not reply.controllers:
             return
         if known.controllers != reply.controllers or known.groups != groups:
-            locations = [[gid, list(groups[gid])] for gid in sorted(groups)]
-            await self._log([LOCATED, list(reply.controllers), locations])
+            locations = [(gid, list(groups[gid])) for gid in sorted(groups)]
+            await self._log(StoreAddresses(list(reply.controllers), locations))
 
     @abstractmethod
     async def _prepare_level(self, reply: ConfigReply) -> None:
         """Do what must be done before the group's level is raised. Raise Unavailable while that isn't possible."""
 
-    async def _log(self, command: list[Any]) -> None:
+    async def _log(self, command: Command) -> None:
         assert self.replica is not None
         await propose(self.replica, command)
 
@@ -305,7 +308,7 @@ class MapFollower(ControllerPolls):
             return
         if machine.refill.closed_for and reply.restore.is_over(machine.refill.closed_for):
             is_complete = machine.refill.closed_for == reply.restore.completed
-            await self._log([RESTORE_OPEN, machine.refill.closed_for, is_complete])
+            await self._log(RestoreOpen(machine.refill.closed_for, is_complete))
             log.info(
                 "%s: the restore is %s; the group is serving requests",
                 self._name,
@@ -319,26 +322,26 @@ class MapFollower(ControllerPolls):
             await self._remember(reply, {**moved, **reply.locations})
         await self._tell_addresses(reply, (machine.shards.floor_ms, self._options.gid in config.groups))
         if 0 < machine.drain.num <= reply.drains_over:
-            await self._log([SERVE_AGAIN, machine.drain.num])
+            await self._log(ServeAgain(machine.drain.num))
             log.info("%s: the group is not leaving and is serving requests again", self._name)
         step_ms = 1 if machine.participants.explicit_locks else MAP_TIME_STEP_MS
         if machine.sweep_pending or reply.map_time_ms - machine.map_time_ms >= step_ms:
-            await self._log([MAP_TIME, reply.map_time_ms])
+            await self._log(AdvanceClusterTime(reply.map_time_ms))
         for _ in range(SESSION_SWEEPS_PER_POLL):
             if machine.sweep_is_behind:
-                await self._log([MAP_TIME, reply.map_time_ms])
+                await self._log(AdvanceClusterTime(reply.map_time_ms))
         for _ in range(SWEEPS_PER_POLL):
             if machine.level >= VOTES_LEVEL and machine.participants.sweep_pending:
-                await self._log([TXN_SWEEP, 0, []])
+                await self._log(TxnSweep(0, []))
 
     async def _log_next_configs(self, channel: Channel, latest: ShardMap, reply: ConfigReply) -> None:
         """Fetch a batch of configurations concurrently, and log them in one entry. A new group needs all of them."""
         machine = self._machine
 
-        async def command(num: int) -> list[Any]:
+        async def command(num: int) -> Command:
             config, its_reply = (latest, reply) if num == latest.num else await self._query(channel, num, -1, 0)
             loss = its_reply.losses.for_group(machine.gid, num)
-            return [CONFIG, config.encode()] if loss is None else [CONFIG_LOST, config.encode(), *loss]
+            return ApplyConfig(config.encode()) if loss is None else ApplyConfigWithLoss(config.encode(), *loss)
 
         count = max(1, min(CONFIGS_AT_ONCE, CONFIG_BYTES_AT_ONCE // len(latest.encode())))
         last = min(machine.config_num + count, latest.num)
@@ -356,7 +359,9 @@ class MapFollower(ControllerPolls):
         frozen for such a group. A group that was given up as lost doesn't count: it can't take the shard anyway, and
         only at a higher level can this group take the configuration that says so.
         """
-        await self._log([MAP_TIME, reply.map_time_ms])  # once this is applied, so is all that was proposed before
+        await self._log(
+            AdvanceClusterTime(reply.map_time_ms)
+        )  # once this is applied, so is all that was proposed before
         for shard, state, gid, _ in self._machine.placement.held_shards():
             if state == ShardState.EXPORTING and reply.losses.groups.get(gid, 0) <= self._machine.config_num:
                 raise Unavailable(f"shard {shard} is on its way to group {gid}")

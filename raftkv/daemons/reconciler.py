@@ -21,7 +21,7 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import caught_up, propose
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.commands import PLACE
+from raftkv.machines.commands.controller import UpdateNodeTable
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.nodes import operations
 from raftkv.machines.nodes.facts import SILENT_S, ClusterFacts, Facts
@@ -198,7 +198,7 @@ class Reconciler:
 
     async def _commit(self, revision: int, config_num: int, change: Change) -> None:
         assert self.replica is not None
-        await propose(self.replica, [PLACE, revision, config_num, msgpack.packb(change)])
+        await propose(self.replica, UpdateNodeTable(revision, config_num, msgpack.packb(change)))
         self.decisions += 1
         log.info("decision %d: %s", revision + 1, change.reason)
 

@@ -6,10 +6,12 @@ them, even after a restart with options that list only former controllers.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 import msgpack
 
+from raftkv.machines.commands.replicated import StoreAddresses
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import ADDRESSES_KEY
 
@@ -28,28 +30,14 @@ class Addresses:
 
     def load(self, engine: StorageEngine | None) -> None:
         row = None if engine is None else engine.get(ADDRESSES_KEY)
-        self.controllers, self.groups = _decoded(*([], []) if row is None else msgpack.unpackb(row))
+        controllers, groups = ([], []) if row is None else msgpack.unpackb(row)
+        self._set(controllers, dict(groups).items())
 
-    def located(self, view: Overlay, controllers: list[str], groups: list[Any]) -> Result:
-        """Carry out LOCATED: replace all that was remembered."""
-        self.controllers, self.groups = _decoded(controllers, groups)
-        view.put(ADDRESSES_KEY, msgpack.packb([controllers, groups]))
+    def store(self, view: Overlay, command: StoreAddresses) -> Result:
+        self._set(command.controllers, command.groups)
+        view.put(ADDRESSES_KEY, msgpack.packb([command.controllers, command.groups]))
         return [OK]
 
-
-def _decoded(controllers: list[str], groups: list[Any]) -> tuple[tuple[str, ...], Groups]:
-    return tuple(controllers), {gid: tuple(addresses) for gid, addresses in groups}
-
-
-def located_problem(controllers: Any, groups: Any) -> str | None:
-    """Return what is wrong with the fields of LOCATED, or None."""
-    if not _are_addresses(controllers):
-        return "the controllers' addresses are not an array of strings"
-    if type(groups) is not list or not all(type(group) is list and len(group) == 2 for group in groups):
-        return "the groups are not an array of [gid, addresses]"
-    good = all(type(gid) is int and _are_addresses(addresses) for gid, addresses in groups)
-    return None if good else "a group is not of the form [gid, addresses]"
-
-
-def _are_addresses(value: Any) -> bool:
-    return type(value) is list and all(type(address) is str for address in value)
+    def _set(self, controllers: list[str], groups: Iterable[tuple[int, list[str]]]) -> None:
+        self.controllers = tuple(controllers)
+        self.groups = {gid: tuple(addresses) for gid, addresses in groups}

@@ -7,44 +7,44 @@ Applying a command from the log must never raise, unless the command is from a n
 
 from __future__ import annotations
 
-import re
 from collections import OrderedDict
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgpack
 
-from raftkv.machines.commands import (
-    BACKED_UP,
-    CONTROLLER_COMMANDS,
-    INIT_CLOSED,
-    PLACE,
-    RESTORE_BEGIN,
-    RESTORE_END,
-    RESTORE_MARK,
+from raftkv.machines.codec import CONTROLLER_COMMANDS
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.controller import (
+    BeginLastLeave,
+    BootstrapGroup,
+    CancelLastLeave,
+    ControlCommand,
+    DeclareLost,
+    FinishLastLeave,
+    ForceLeave,
+    InitClosedCluster,
+    InitCluster,
+    Join,
+    Leave,
+    LeaveCommand,
+    Move,
+    RecordBackup,
+    RegisterCoordinators,
+    RestoreBegin,
+    RestoreEnd,
+    RestoreMark,
+    SetGroupAddresses,
+    UpdateNodeTable,
 )
-from raftkv.machines.commands import DRAIN as DRAIN
-from raftkv.machines.commands import FOUND as FOUND
-from raftkv.machines.commands import GIVE_UP as GIVE_UP
-from raftkv.machines.commands import INIT as INIT
-from raftkv.machines.commands import JOIN as JOIN
-from raftkv.machines.commands import LEAVE as LEAVE
-from raftkv.machines.commands import LEAVE_DRAINED as LEAVE_DRAINED
-from raftkv.machines.commands import LIFT as LIFT
-from raftkv.machines.commands import LOCATE as LOCATE
-from raftkv.machines.commands import LOSE as LOSE
-from raftkv.machines.commands import MOVE as MOVE
-from raftkv.machines.commands import REGISTER as REGISTER
 from raftkv.machines.control.balance import rebalance
 from raftkv.machines.control.directory import LISTINGS_MAX, Directory
 from raftkv.machines.control.drain_book import DrainBook
 from raftkv.machines.control.losses import LossBook
 from raftkv.machines.control.restore_book import RestoreBook
-from raftkv.machines.control.user_changes import USER_OPS, UserChanges, refuse_user_fields
-from raftkv.machines.header import CLIENT_ID, NUMBER, SHARD, header_problem
-from raftkv.machines.machine import Command, SessionedMachine
+from raftkv.machines.control.user_changes import UserChanges
+from raftkv.machines.leveled import on
+from raftkv.machines.machine import SessionedMachine
 from raftkv.machines.nodes.book import NodeBook
-from raftkv.machines.restore_commands import BACKUP_OPS, refuse_backup_fields
 from raftkv.machines.results import (
     BAD_SHARD,
     BUSY,
@@ -73,12 +73,11 @@ from raftkv.machines.rows import (
     unpack_u64,
 )
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
-from raftkv.machines.shard_map import NO_GROUP, ShardMap
+from raftkv.machines.shard_map import GROUPS_MAX, NO_GROUP, ShardMap
 from raftkv.machines.users import UserTable
 from raftkv.protocol import errors
 from raftkv.protocol.levels import DELETED_GROUPS_LEVEL
-from raftkv.protocol.limits import GID_MAX, ID_BYTES, NUMBER_MAX, SHARDS_MAX
-from raftkv.protocol.losses import Loss, Losses, loss_problem
+from raftkv.protocol.losses import Loss, Losses
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, GroupId, GroupState
 from raftkv.protocol.restores import CLOSED, Restore
 from raftkv.protocol.typed import unpack
@@ -89,21 +88,11 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
 
 
-COMMAND_SHARD: Final = -1
-"""What the header's `shard` field holds in commands to the controllers, which belong to no shard."""
-GROUPS_MAX: Final = 1024
-"""The most groups in one map. This limit, `ADDRESSES_MAX` and `ADDRESS_CHARACTERS_MAX` keep an encoded map far smaller
-than the largest message."""
-ADDRESSES_MAX: Final = 16
-"""The most replicas of one group."""
 COORDINATORS_MAX: Final = 16
 """The most groups of coordinators. There is a limit because every reply to a CONFIG request names them all."""
-ADDRESS_CHARACTERS_MAX: Final = 255
 CONFIGS_CACHED_MAX: Final = 64
 """How many decoded configurations are kept in memory: those that were asked for last."""
 
-_ITEMS: Final = {op: spec.items for op, spec in CONTROLLER_COMMANDS.items()}
-_ADDRESS: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,5})", re.ASCII)
 _SESSION_PREFIX: Final = shard_prefix(CONTROLLER_SHARD, Incarnation(0, 0)) + KIND_SESSION
 
 
@@ -115,36 +104,43 @@ class ShardMapMachine(SessionedMachine):
     ) -> None:
         super().__init__(CONTROLLER_COMMANDS, session_lifetime_ms, cache_weight)
         self._engine: StorageEngine | None = None
-        self._system = {INIT: self._found, INIT_CLOSED: self._found_closed, PLACE: self._place}
+        self._system = dict(
+            [
+                on(InitCluster, self._init),
+                on(InitClosedCluster, self._init_closed),
+                on(UpdateNodeTable, self._update_node_table),
+            ]
+        )
         self.nodes = NodeBook()
         self.users = UserTable()
         self._user_changes = UserChanges(self.users)
         self._restores = RestoreBook()
-        self._others: dict[int, Callable[..., Result]] = {
-            DRAIN: self._drain,
-            LIFT: self._lift,
-            REGISTER: self._register,
-            FOUND: self._found_group,
-            LOCATE: self._locate,
-            LOSE: self._lose,
-            RESTORE_BEGIN: self._begin_restore,
-            RESTORE_MARK: self._restores.mark,
-            RESTORE_END: self._end_restore,
-            BACKED_UP: self._backed_up,
-            **self._user_changes.handlers,
-        }
-        """The handlers of the commands that change more or less than the shard map, by the command's number. They get
-        the view, for what they change, and the fields behind the header."""
-        self._changes: dict[int, Callable[..., Result | ShardMap]] = {
-            JOIN: self._join_unless_ended,
-            LEAVE: _leave,
-            GIVE_UP: self._give_up,
-            LEAVE_DRAINED: self._leave_drained,
-            MOVE: _move,
-        }
-        """The functions that make the next configuration, by the command's number. Each gets the latest configuration
-        and the fields behind the header. If there is nothing to change, or the change is refused, it returns the
-        command's result instead."""
+        self._others = dict(
+            [
+                on(BeginLastLeave, self._begin_last_leave),
+                on(CancelLastLeave, self._cancel_last_leave),
+                on(RegisterCoordinators, self._register),
+                on(BootstrapGroup, self._bootstrap_group),
+                on(SetGroupAddresses, self._set_group_addresses),
+                on(DeclareLost, self._declare_lost),
+                on(RestoreBegin, self._begin_restore),
+                on(RestoreMark, self._restores.mark),
+                on(RestoreEnd, self._end_restore),
+                on(RecordBackup, self._record_backup),
+                *self._user_changes.handlers,
+            ]
+        )
+        """The handlers of the session commands that do more, or less, than create the next configuration."""
+        self._changes = dict(
+            [
+                on(Join, self._join_unless_ended),
+                on(Leave, _leave),
+                on(ForceLeave, self._force_leave),
+                on(FinishLastLeave, self._finish_last_leave),
+                on(Move, _move),
+            ]
+        )
+        """Each takes the latest configuration, and returns the next one; or the result, if there is to be none."""
         self._drains = DrainBook()
         self._directory = Directory()
         self._losses = LossBook()
@@ -268,51 +264,6 @@ class ShardMapMachine(SessionedMachine):
         self._recent.move_to_end(num)
         return known
 
-    # ---- shape: the same before the log and at apply
-
-    def _refuse_shape(self, command: Command) -> Result | None:
-        if type(command) is not list or not command or type(command[NUMBER]) is not int:
-            return bad_request("the command is not an array that begins with its number")
-        number = command[NUMBER]
-        items = _ITEMS.get(number)
-        if items is None:
-            return bad_request("unknown command")
-        if number in (INIT, INIT_CLOSED):
-            return _refuse_init(command)
-        if number == PLACE:
-            return _refuse_place(command)
-        problem = header_problem(command, items)
-        if problem is not None:
-            return bad_request(problem)
-        if command[SHARD] != COMMAND_SHARD:
-            return bad_request("a controller command must not specify a shard in its header")
-        _, _, _, _, _, _, *fields = command
-        if number in BACKUP_OPS:
-            return refuse_backup_fields(number, fields)
-        if number in USER_OPS:
-            return refuse_user_fields(number, fields)
-        if number == JOIN:
-            return _refuse_join(*fields)
-        if number in (LEAVE, GIVE_UP, DRAIN, LEAVE_DRAINED):
-            gids, *num = fields
-            refusal = _refuse_gids(gids)
-            if refusal is not None or all(type(field) is int for field in num):
-                return refusal
-            return bad_request("malformed command: expected a number after the group IDs")
-        if number == REGISTER:
-            return _refuse_join([fields])
-        if number == FOUND:
-            return _refuse_founding(*fields)
-        if number == LOCATE:
-            return _refuse_seats(*fields)
-        if number == LOSE:
-            return _refuse_lose(*fields)
-        if all(type(field) is int for field in fields):
-            return None
-        return bad_request(
-            "the drain number is not an integer" if number == LIFT else "the shard or the gid is not a number"
-        )
-
     # ---- applying
 
     def _begin_entry(self, view: Overlay, entry: Entry) -> None:
@@ -330,54 +281,49 @@ class ShardMapMachine(SessionedMachine):
     def _flush(self, view: Overlay) -> None:
         self._sessions.flush(view)
 
-    def _found(self, view: Overlay, cluster_id: bytes, shards: int) -> Result:
-        """Found the cluster: keep its id, and make configuration 0. Nothing changes if it was founded before."""
+    def _init(self, view: Overlay, command: InitCluster) -> Result:
         if not self._cluster_id:
-            self._cluster_id = cluster_id
-            view.put(CLUSTER_KEY, msgpack.packb([self._cluster_id, shards]))
-            self._keep(view, ShardMap.initial(shards))
+            self._cluster_id = command.cluster_id
+            view.put(CLUSTER_KEY, msgpack.packb([self._cluster_id, command.shards]))
+            self._keep(view, ShardMap.initial(command.shards))
         return [OK, self.config_num]
 
-    def _found_closed(self, view: Overlay, cluster_id: bytes, shards: int) -> Result:
-        """Like `_found`, but with authentication on. Until there are users, only the cluster key gives access."""
+    def _init_closed(self, view: Overlay, command: InitClosedCluster) -> Result:
         if not self._cluster_id:
             self._user_changes.set_mode(view, Mode.ON)
-        return self._found(view, cluster_id, shards)
+        return self._init(view, command)
 
     def _answer(self, view: Overlay, command: Command) -> Result:
-        session_key = _SESSION_PREFIX + command[CLIENT_ID]
+        assert isinstance(command, ControlCommand)
+        session_key = _SESSION_PREFIX + command.client_id
         horizon_ms = max(self._horizon_ms, 0)
         return self._sessions.answer_once(view, session_key, horizon_ms, command, self._execute, None)
 
-    def _execute(self, view: Overlay, where: None, command: Command) -> Result:
-        number, _, _, _, _, _, *fields = command
-        if self.restore.is_on and (number in self._changes or number in (DRAIN, LOSE)):
+    def _execute(self, view: Overlay, where: None, command: ControlCommand) -> Result:
+        change = self._changes.get(type(command))
+        if self.restore.is_on and (change is not None or isinstance(command, (BeginLastLeave, DeclareLost))):
             return bad_request(f"{CLOSED}; wait for the restore, or run `raftkv-ctl Restore --cancel`")
-        execute = self._others.get(number)
-        return self._change(view, number, *fields) if execute is None else execute(view, *fields)
-
-    def _change(self, view: Overlay, number: int, *fields: Any) -> Result:
-        """Carry out a command that changes the shard map: make the next configuration, or refuse the command."""
-        latest = self._latest
-        if latest is None:
+        if change is None:
+            return self._others[type(command)](view, command)
+        if self._latest is None:
             return [UNAVAILABLE, _UNFORMED]
-        outcome = self._changes[number](latest, *fields)
+        outcome = change(self._latest, command)
         if not isinstance(outcome, ShardMap):
             return outcome
         self._keep(view, outcome)
         return [OK, outcome.num]
 
-    def _join_unless_ended(self, latest: ShardMap, groups: list[Any]) -> Result | ShardMap:
-        for gid, addresses in groups if self.nodes.table.revision else ():
+    def _join_unless_ended(self, latest: ShardMap, join: Join) -> Result | ShardMap:
+        for gid, addresses in join.groups if self.nodes.table.revision else []:
             problem = self.nodes.join_problem(gid, addresses)
             if problem is not None:
                 return bad_request(problem)
-        return _join(latest, groups)
+        return _join(latest, join)
 
-    def _place(self, view: Overlay, revision: int, config_num: int, change: bytes) -> Result:
+    def _update_node_table(self, view: Overlay, command: UpdateNodeTable) -> Result:
         """Apply one decision of the reconciler, with its Join or Leave, unless it was made for an earlier state."""
-        latest, decoded = self._latest, unpack(Change, change)
-        if latest is None or not self.is_current(revision, config_num):
+        latest, decoded = self._latest, unpack(Change, command.change)
+        if latest is None or not self.is_current(command.revision, command.config_num):
             return [BUSY, "the node table or the shard map has changed"]
         groups = dict(latest.groups)
         for group, state in decoded.groups:
@@ -400,49 +346,44 @@ class ShardMapMachine(SessionedMachine):
     def is_current(self, revision: int, config_num: int) -> bool:
         return (revision, config_num) == (self.nodes.table.revision, self.config_num)
 
-    def _drain(self, view: Overlay, gids: list[int], config_num: int) -> Result:
-        """Begin a drain, which lets `gids` leave although no other group remains, and return [0, its number].
-
-        It is refused unless these are all groups, and configuration `config_num` is still the latest.
-        """
+    def _begin_last_leave(self, view: Overlay, command: BeginLastLeave) -> Result:
+        """Return [0, the number of the last leave]. It is refused unless all groups of the latest map are to leave."""
         latest = self._latest
         if latest is None:
             return [UNAVAILABLE, _UNFORMED]
-        outcome = _leave(latest, gids)
-        if isinstance(outcome, ShardMap) or latest.num != config_num:
+        outcome = _leave(latest, command)
+        if isinstance(outcome, ShardMap) or latest.num != command.config_num:
             return [DRAIN_OVER]
         if outcome[CODE] != LAST_GROUP:
             return outcome
-        return [OK, self._drains.begin(view, tuple(sorted(gids)), self._map_time_ms)]
+        return [OK, self._drains.begin(view, tuple(sorted(command.gids)), self._map_time_ms)]
 
-    def _lift(self, view: Overlay, drain: int) -> Result:
-        self._drains.end(view, drain)
-        return [OK, drain]
+    def _cancel_last_leave(self, view: Overlay, command: CancelLastLeave) -> Result:
+        self._drains.end(view, command.leave_num)
+        return [OK, command.leave_num]
 
-    def _begin_restore(self, view: Overlay, backup_id: bytes, floor_ms: int) -> Result:
+    def _begin_restore(self, view: Overlay, command: RestoreBegin) -> Result:
         if self._latest is None or not self._latest.groups:
             return bad_request("the cluster has no groups to restore into; add them with Join first")
-        return self._restores.begin(view, backup_id, floor_ms, self._map_time_ms)
+        return self._restores.begin(view, command.backup_id, command.floor_ms, self._map_time_ms)
 
-    def _end_restore(self, view: Overlay, restore: int, is_complete: bool) -> Result:
+    def _end_restore(self, view: Overlay, command: RestoreEnd) -> Result:
         stamp_ms = self._map_time_ms - self._restores.ahead_ms
-        result = self._restores.end(view, restore, is_complete, self._map_time_ms)
+        result = self._restores.end(view, command.restore, command.is_complete, self._map_time_ms)
         self._advance_map_time(view, self.map_time_at(stamp_ms))
         return result
 
-    def _backed_up(self, view: Overlay, map_time_ms: int) -> Result:
-        return self._restores.backed_up(view, min(map_time_ms, self._map_time_ms))
+    def _record_backup(self, view: Overlay, command: RecordBackup) -> Result:
+        return self._restores.backed_up(view, min(command.map_time_ms, self._map_time_ms))
 
-    def _register(self, view: Overlay, gid: int, addresses: list[str]) -> Result:
-        """Keep the addresses of a group of coordinators, so that the controllers can tell everybody where it is.
-
-        From level 1 on LOCATE does this. After that a REGISTER can only come from an earlier leader.
-        """
+    def _register(self, view: Overlay, command: RegisterCoordinators) -> Result:
+        """Once the group has sent `SetGroupAddresses`, this command can only come from an earlier leader."""
+        gid = command.gid
         refusal = self._refuse_one_more("coordinator", gid)
         if refusal is not None:
             return refusal
         if not self._directory.is_located("coordinator", gid):
-            self._keep_coordinators(view, gid, tuple(addresses))
+            self._keep_coordinators(view, gid, tuple(command.addresses))
         return [OK, gid]
 
     def _keep_coordinators(self, view: Overlay, gid: int, addresses: tuple[str, ...]) -> None:
@@ -460,34 +401,31 @@ class ShardMapMachine(SessionedMachine):
             return bad_request(f"the cluster can't have more than {LISTINGS_MAX} groups, including former ones")
         return None
 
-    def _found_group(self, view: Overlay, role: str, gid: int, stores: list[Any]) -> Result:
-        """Let these stores found a group, unless others have founded it before."""
+    def _bootstrap_group(self, view: Overlay, command: BootstrapGroup) -> Result:
+        role, gid = command.role, command.gid
         refusal = self._refuse_one_more(role, gid)
         if refusal is not None:
             return refusal
-        founders = tuple((place, store) for place, store in stores)
-        return [OK, gid] if self._directory.bootstrap(view, role, gid, founders) else [GROUP_EXISTS, gid]
+        return [OK, gid] if self._directory.bootstrap(view, role, gid, tuple(command.stores)) else [GROUP_EXISTS, gid]
 
-    def _locate(self, view: Overlay, role: str, gid: int, index: int, seats: list[Any]) -> Result:
-        """Keep where the members of a group live, unless a later membership of the group is known."""
+    def _set_group_addresses(self, view: Overlay, command: SetGroupAddresses) -> Result:
+        """Record the members' addresses, unless a later membership of the group is known."""
+        role, gid, members = command.role, command.gid, tuple(command.members)
         refusal = self._refuse_one_more(role, gid)
         if refusal is not None:
             return refusal
         joined_at = None if self._latest is None or role != "shardkv" else self._latest.groups.get(gid)
-        located = tuple((place, address) for place, address in seats)
-        if self._directory.locate(view, role, gid, index, located, joined_at) and role == "coordinator":
-            self._keep_coordinators(view, gid, tuple(address for _, address in seats))
+        if self._directory.locate(view, role, gid, command.index, members, joined_at) and role == "coordinator":
+            self._keep_coordinators(view, gid, tuple(address for _, address in members))
         return [OK, gid]
 
-    def _lose(
-        self, view: Overlay, role: str, gids: list[int], config_num: int, shards: list[int], kept: list[list[int]]
-    ) -> Result:
-        """Give up groups that are lost with all their disks. Return [0, number of the latest configuration].
+    def _declare_lost(self, view: Overlay, command: DeclareLost) -> Result:
+        """Return [0, number of the latest configuration].
 
-        `config_num` is the configuration for which the client has found out what is lost with groups that serve shards;
-        `Loss` says what `shards` and `kept` are. The next configuration gives it up, and the shards of these groups go
-        to others. Groups of coordinators are no part of a configuration.
+        For shard groups, the next configuration records the loss and reassigns their shards. Coordinator groups are not
+        part of a configuration.
         """
+        role, gids, shards, kept = command.role, command.gids, command.shards, command.kept
         latest = self._latest
         if latest is None:
             return [UNAVAILABLE, _UNFORMED]
@@ -501,10 +439,10 @@ class ShardMapMachine(SessionedMachine):
             self._losses.record_coordinators(view, gids, map_time_ms)
             self._coordinators = {gid: at for gid, at in self._coordinators.items() if gid not in gids}
             view.put(COORDINATORS_KEY, msgpack.packb(list(self._coordinators.items())))
-            self._let_found_again(view, role, gids)
+            self._allow_bootstrap(view, role, gids)
             self.nodes.declare_lost(view, [GroupId(role, gid) for gid in gids], self._map_time_ms)
             return [OK, latest.num]
-        if latest.num != config_num:
+        if latest.num != command.config_num:
             return bad_request("the shard map changed after the lost shards were determined; try again")
         groups = {gid: addresses for gid, addresses in latest.groups.items() if gid not in gids}
         if latest.groups and not groups:
@@ -518,10 +456,10 @@ class ShardMapMachine(SessionedMachine):
         self._losses.record(view, config.num, Loss(map_time_ms, gids, shards, kept))
         self.nodes.declare_lost(view, [GroupId(role, gid) for gid in gids], self._map_time_ms)
         self._keep(view, config)
-        self._let_found_again(view, role, gids)
+        self._allow_bootstrap(view, role, gids)
         return [OK, config.num]
 
-    def _let_found_again(self, view: Overlay, role: str, gids: list[int]) -> None:
+    def _allow_bootstrap(self, view: Overlay, role: str, gids: list[int]) -> None:
         for gid in gids:
             self._directory.forget(view, role, gid)
 
@@ -533,12 +471,12 @@ class ShardMapMachine(SessionedMachine):
             return gid in self._coordinators or gid in self._losses.coordinators
         return any(gid in self.config(num).groups for num in range(self.config_num, 0, -1))
 
-    def _leave_drained(self, latest: ShardMap, gids: list[int], drain: int) -> Result | ShardMap:
-        return self._give_up(latest, gids) if self._drains.is_active(drain) else [DRAIN_OVER]
+    def _finish_last_leave(self, latest: ShardMap, command: FinishLastLeave) -> Result | ShardMap:
+        return self._force_leave(latest, command) if self._drains.is_active(command.leave_num) else [DRAIN_OVER]
 
-    def _give_up(self, latest: ShardMap, gids: list[int]) -> Result | ShardMap:
-        """Let groups leave, even if none remains. In that case the shards have no owner, and their data is given up."""
-        outcome = _leave(latest, gids)
+    def _force_leave(self, latest: ShardMap, command: LeaveCommand) -> Result | ShardMap:
+        """Remove groups, even if none remains. In that case the shards have no owner, and their data is discarded."""
+        outcome = _leave(latest, command)
         if isinstance(outcome, ShardMap) or outcome[CODE] != LAST_GROUP:
             return outcome
         return ShardMap(latest.num + 1, (NO_GROUP,) * latest.shards, {}, max(1, self._map_time_ms))
@@ -567,10 +505,9 @@ class ShardMapMachine(SessionedMachine):
 _UNFORMED: Final = "the cluster is not bootstrapped yet; wait until a majority of the controllers is running"
 
 
-def _join(latest: ShardMap, groups: list[Any]) -> Result | ShardMap:
-    """Return the next configuration, to which the new `groups`, [gid, addresses] each, belong; or the refusal."""
+def _join(latest: ShardMap, join: Join) -> Result | ShardMap:
     known = dict(latest.groups)
-    for gid, addresses in groups:
+    for gid, addresses in join.groups:
         if gid in known:
             return [GROUP_EXISTS, gid]
         known[gid] = tuple(addresses)
@@ -579,8 +516,8 @@ def _join(latest: ShardMap, groups: list[Any]) -> Result | ShardMap:
     return _rebalanced(latest, known)
 
 
-def _leave(latest: ShardMap, gids: list[int]) -> Result | ShardMap:
-    groups = dict(latest.groups)
+def _leave(latest: ShardMap, leave: LeaveCommand) -> Result | ShardMap:
+    gids, groups = leave.gids, dict(latest.groups)
     for gid in gids:
         if groups.pop(gid, None) is None:
             return [NO_SUCH_GROUP, gid]
@@ -589,7 +526,8 @@ def _leave(latest: ShardMap, gids: list[int]) -> Result | ShardMap:
     return _rebalanced(latest, groups)
 
 
-def _move(latest: ShardMap, moved_shard: int, gid: int) -> Result | ShardMap:
+def _move(latest: ShardMap, move: Move) -> Result | ShardMap:
+    moved_shard, gid = move.moved_shard, move.gid
     if not 0 <= moved_shard < latest.shards:
         return [BAD_SHARD, moved_shard, latest.shards]
     if gid not in latest.groups:
@@ -603,106 +541,3 @@ def _move(latest: ShardMap, moved_shard: int, gid: int) -> Result | ShardMap:
 def _rebalanced(latest: ShardMap, groups: dict[int, tuple[str, ...]]) -> ShardMap:
     ascending = {gid: groups[gid] for gid in sorted(groups)}
     return ShardMap(latest.num + 1, rebalance(latest.owners, ascending), ascending)
-
-
-def _refuse_init(command: Command) -> Result | None:
-    if len(command) != _ITEMS[INIT]:
-        return bad_request("wrong number of items in the command")
-    _, cluster_id, shards = command
-    if type(cluster_id) is not bytes or len(cluster_id) != ID_BYTES:
-        return bad_request("the cluster ID is not 16 bytes")
-    if type(shards) is not int or not 0 < shards <= SHARDS_MAX:
-        return bad_request(f"the number of shards is not in 1 … {SHARDS_MAX}")
-    return None
-
-
-def _refuse_place(command: Command) -> Result | None:
-    if [type(field) for field in command] != [int, int, int, bytes]:
-        return bad_request("malformed command: expected two numbers and a change")
-    try:
-        unpack(Change, command[-1])
-    except errors.Malformed as error:
-        return bad_request(f"malformed change: {error}")
-    return None
-
-
-def _refuse_join(groups: Any) -> Result | None:
-    if type(groups) is not list or not all(type(group) is list and len(group) == 2 for group in groups):
-        return bad_request("the groups are not an array of [gid, addresses]")
-    refusal = _refuse_gids([gid for gid, _ in groups])
-    if refusal is not None:
-        return refusal
-    for gid, addresses in groups:
-        if not 0 < gid <= GID_MAX:
-            return bad_request(f"a gid must be in 1 … {GID_MAX}")
-        if type(addresses) is not list or not addresses:
-            return bad_request(f"group {gid} has no addresses")
-        if len(addresses) > ADDRESSES_MAX:
-            return bad_request(f"group {gid} has more than {ADDRESSES_MAX} addresses")
-        if not all(type(address) is str and is_address(address) for address in addresses):
-            return bad_request(f"an address of group {gid} is not HOST:PORT")
-        if len(set(addresses)) != len(addresses):
-            return bad_request(f"group {gid} has a duplicate address")
-    return None
-
-
-def _refuse_founding(role: Any, gid: Any, stores: Any) -> Result | None:
-    refusal = _refuse_group(role, gid, stores)
-    if refusal is not None:
-        return refusal
-    if not all(type(store) is bytes and len(store) == ID_BYTES for _, store in stores):
-        return bad_request(f"a store ID is not {ID_BYTES} bytes")
-    return None
-
-
-def _refuse_seats(role: Any, gid: Any, index: Any, seats: Any) -> Result | None:
-    refusal = _refuse_group(role, gid, seats)
-    if refusal is not None:
-        return refusal
-    if type(index) is not int or not 0 < index <= NUMBER_MAX:
-        return bad_request("the log index is not a number above 0")
-    return _refuse_join([[gid, [address for _, address in seats]]])
-
-
-def _refuse_group(role: Any, gid: Any, members: Any) -> Result | None:
-    """Refuse a group that can't be, or whose `members` aren't [place, …] each, in ascending order."""
-    if role not in ("shardkv", "coordinator"):
-        return bad_request("the role is neither shardkv nor coordinator")
-    if type(gid) is not int or not 0 < gid <= GID_MAX:
-        return bad_request(f"a gid must be in 1 … {GID_MAX}")
-    if type(members) is not list or not 0 < len(members) <= ADDRESSES_MAX:
-        return bad_request(f"group {gid} doesn't have 1 … {ADDRESSES_MAX} members")
-    are_pairs = all(type(member) is list and len(member) == 2 for member in members)
-    if not are_pairs or not all(type(place) is int for place, _ in members):
-        return bad_request(f"a member of group {gid} has no replica ID")
-    places = [place for place, _ in members]
-    if places != sorted(set(places)) or not 0 <= places[0] <= places[-1] <= NUMBER_MAX:
-        return bad_request(f"the replica IDs of group {gid} are out of range or not in ascending order")
-    return None
-
-
-def _refuse_lose(role: Any, gids: Any, config_num: Any, shards: Any, kept: Any) -> Result | None:
-    if role not in ("shardkv", "coordinator"):
-        return bad_request("the role is neither shardkv nor coordinator")
-    if type(config_num) is not int:
-        return bad_request("the configuration number is not an integer")
-    problem = loss_problem(0, gids, shards, kept)
-    return _refuse_gids(gids) if problem is None else bad_request(problem)
-
-
-def _refuse_gids(gids: Any) -> Result | None:
-    if type(gids) is not list or not gids:
-        return bad_request("no group is specified")
-    if len(gids) > GROUPS_MAX:
-        return bad_request(f"more than {GROUPS_MAX} groups are specified")
-    if not all(type(gid) is int for gid in gids):
-        return bad_request("a gid is not a number")
-    if len(set(gids)) != len(gids):
-        return bad_request("a gid is specified twice")
-    return None
-
-
-def is_address(text: str) -> bool:
-    """Whether the text is HOST:PORT in ASCII. Python versions may disagree on other characters; replicas must not."""
-    match = _ADDRESS.fullmatch(text) if len(text) <= ADDRESS_CHARACTERS_MAX else None
-    return match is not None and 0 < int(match[1]) < 65_536

@@ -15,26 +15,19 @@ This module must never do I/O, or depend on how votes are collected.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from enum import IntEnum, unique
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgpack
 
-from raftkv.machines.addresses import Addresses, located_problem
-from raftkv.machines.commands import BEGIN as BEGIN
-from raftkv.machines.commands import COORDINATOR_COMMANDS, LOCATED, USERS
-from raftkv.machines.commands import DECIDE as DECIDE
-from raftkv.machines.commands import END as END
-from raftkv.machines.commands import FENCE as FENCE
-from raftkv.machines.commands import MAP_TIME as MAP_TIME
-from raftkv.machines.commands import SETTLE as SETTLE
-from raftkv.machines.commands import TAKE_OVER as TAKE_OVER
-from raftkv.machines.commands import UNFENCE as UNFENCE
+from raftkv.machines.addresses import Addresses
+from raftkv.machines.codec import COORDINATOR_COMMANDS
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.coordinator import Begin, Decide, End, Fence, Settle, TakeOver, Unfence
+from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses, UpdateUsers
 from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
-from raftkv.machines.header import NUMBER
-from raftkv.machines.leveled import Leveled
-from raftkv.machines.machine import Command, decode_commands
+from raftkv.machines.leveled import Leveled, on
 from raftkv.machines.results import EXPIRED, OK, Result, bad_request
 from raftkv.machines.rows import (
     FORMAT_OFFSET,
@@ -48,9 +41,8 @@ from raftkv.machines.rows import (
     unpack_u64,
 )
 from raftkv.machines.sweeps import sweep
-from raftkv.machines.txn_commands import are_shards, is_txid, txid_ms
-from raftkv.machines.users import UserTable, users_problem
-from raftkv.protocol.limits import ARRAY_LEN_MAX, ID_BYTES, NUMBER_MAX
+from raftkv.machines.txids import txid_ms
+from raftkv.machines.users import UserTable
 from raftkv.raft.entry import Entry, EntryKind
 
 if TYPE_CHECKING:
@@ -93,18 +85,20 @@ class CoordinatorMachine(Leveled):
         super().__init__(COORDINATOR_COMMANDS)
         self.addresses = Addresses()
         self.users = UserTable()
-        self._handlers: dict[int, Callable[..., Result]] = {
-            MAP_TIME: self._map_time,
-            LOCATED: self.addresses.located,
-            USERS: self.users.take,
-            BEGIN: self._begin,
-            DECIDE: self._decide,
-            FENCE: self._fence,
-            SETTLE: self._settle,
-            END: self._end,
-            TAKE_OVER: self._take_over,
-            UNFENCE: self._unfence,
-        }
+        self._handlers = dict(
+            [
+                on(AdvanceClusterTime, self._advance_cluster_time),
+                on(StoreAddresses, self.addresses.store),
+                on(UpdateUsers, self.users.update),
+                on(Begin, self._begin),
+                on(Decide, self._decide),
+                on(Fence, self._fence),
+                on(Settle, self._settle),
+                on(End, self._end),
+                on(TakeOver, self._take_over),
+                on(Unfence, self._unfence),
+            ]
+        )
         self._reset(None)
 
     def load(self, engine: StorageEngine) -> None:
@@ -126,9 +120,6 @@ class CoordinatorMachine(Leveled):
             self.open[txid] = record
 
     # ---- what a shell asks
-
-    def decode(self, data: bytes | memoryview) -> list[Command]:
-        return decode_commands(data)
 
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
         return []
@@ -155,42 +146,37 @@ class CoordinatorMachine(Leveled):
     def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
         if entry.kind != EntryKind.COMMANDS:
             return []
-        return [self._run(view, command) for command in (decode_commands(entry.data) if commands is None else commands)]
+        if commands is None:
+            commands = self.codec.decode_entry(entry.data)
+        return [self._run(view, command) for command in commands]
 
     def _run(self, view: Overlay, command: Command) -> Result:
-        problem = _shape_problem(command)
-        if problem is not None:
-            self.stop_if_unknown(command)
-            return bad_request(problem)
-        number, *fields = command
-        if number in self.above:
-            return self.too_early(number)
-        return self._handlers[number](view, *fields)
+        return self._refuse_logged(command, 0) or self._handlers[type(command)](view, command)
 
-    def _begin(self, view: Overlay, txid: bytes, digest: bytes, shards: list[int]) -> Result:
+    def _begin(self, view: Overlay, begin: Begin) -> Result:
         """Record that a transaction has begun, unless it has a record already, and return its state.
 
         Refuse a txid under which a transaction with another content has begun before.
         """
-        known = self.record(view, txid)
+        known = self.record(view, begin.txid)
         if known is None:
-            if self.is_expired(txid):
+            if self.is_expired(begin.txid):
                 return [EXPIRED, "the transaction is too old"]
-            known = self._keep(view, txid, Record(TxnState.BEGUN, digest, tuple(shards), 0))
-        elif known.digest not in (digest, b""):
+            known = self._keep(view, begin.txid, Record(TxnState.BEGUN, begin.digest, tuple(begin.shards), 0))
+        elif known.digest not in (begin.digest, b""):
             return bad_request("this transaction ID was already used to commit different reads or writes")
         return [OK, known.state]
 
-    def _decide(self, view: Overlay, txid: bytes, commit: bool) -> Result:
+    def _decide(self, view: Overlay, decision: Decide) -> Result:
         """Record the decision on a transaction that has begun, unless there is one already, and return its state."""
-        return self._end_state(view, txid, commit, TxnState.BEGUN)
+        return self._end_state(view, decision.txid, decision.commit, TxnState.BEGUN)
 
-    def _settle(self, view: Overlay, txid: bytes, commit: bool) -> Result:
+    def _settle(self, view: Overlay, decision: Settle) -> Result:
         """Record the decision on a fenced transaction, unless there is one already, and return its state.
 
         Its shards have told what they know of it, and that is the decision.
         """
-        return self._end_state(view, txid, commit, TxnState.FENCED)
+        return self._end_state(view, decision.txid, decision.commit, TxnState.FENCED)
 
     def _end_state(self, view: Overlay, txid: bytes, commit: bool, undecided: TxnState) -> Result:
         """Record the decision if the transaction is still in state `undecided`. Return the state that it is in then."""
@@ -201,11 +187,12 @@ class CoordinatorMachine(Leveled):
             known = self._keep(view, txid, known._replace(state=TxnState.COMMITTED if commit else TxnState.ABORTED))
         return [OK, known.state]
 
-    def _fence(self, view: Overlay, txid: bytes, shards: list[int]) -> Result:
+    def _fence(self, view: Overlay, fence: Fence) -> Result:
         """Make sure that a transaction without a record never begins, and return its state.
 
         It is fenced until its shards have said what they know of it. Without `shards` it is aborted at once.
         """
+        txid, shards = fence.txid, fence.shards
         known = self.record(view, txid)
         if known is None:
             if self.is_expired(txid) and shards:
@@ -215,8 +202,9 @@ class CoordinatorMachine(Leveled):
             known = self._keep(view, txid, Record(state, b"", tuple(shards), ended_ms))
         return [OK, known.state]
 
-    def _unfence(self, view: Overlay, txid: bytes) -> Result:
+    def _unfence(self, view: Overlay, command: Unfence) -> Result:
         """Drop the record of a fenced transaction. Each of its shards has a tombstone, or refuses it as too old."""
+        txid = command.txid
         known = self.open.get(txid)
         if known is not None and known.state == TxnState.FENCED:
             del self.open[txid]
@@ -224,25 +212,25 @@ class CoordinatorMachine(Leveled):
             view.delete(RECORD_PREFIX + txid)
         return [OK]
 
-    def _end(self, view: Overlay, txids: list[bytes]) -> Result:
+    def _end(self, view: Overlay, end: End) -> Result:
         """Note that these transactions have ended: all their shards have heard the decision."""
-        for txid in txids:
+        for txid in end.txids:
             known = self.open.get(txid)
             if known is not None and known.state in (TxnState.COMMITTED, TxnState.ABORTED):
                 self._keep(view, txid, known._replace(ended_ms=max(1, self.map_time_ms)))
         return [OK]
 
-    def _take_over(self, view: Overlay) -> Result:
+    def _take_over(self, view: Overlay, _: TakeOver) -> Result:
         """Abort the transactions that have begun and aren't decided: the votes for them went to an earlier leader."""
         for txid, known in sorted(self.open.items()):
             if known.state == TxnState.BEGUN:
                 self._keep(view, txid, known._replace(state=TxnState.ABORTED))
         return [OK]
 
-    def _map_time(self, view: Overlay, map_time_ms: int) -> Result:
-        if map_time_ms > self.map_time_ms:
-            self.map_time_ms = map_time_ms
-            view.put(MAP_TIME_KEY, pack_u64(map_time_ms))
+    def _advance_cluster_time(self, view: Overlay, command: AdvanceClusterTime) -> Result:
+        if command.map_time_ms > self.map_time_ms:
+            self.map_time_ms = command.map_time_ms
+            view.put(MAP_TIME_KEY, pack_u64(self.map_time_ms))
         horizon_ms = self.map_time_ms - OUTCOME_LIFETIME_MS
         self.sweep_pending = sweep(view, [RECORD_PREFIX], horizon_ms, self.level, self._is_garbage)
         return [OK, self.map_time_ms]
@@ -272,37 +260,3 @@ def _unpack(row: bytes) -> Record:
         raise UnknownRowFormat(f"transaction record of format {row[FORMAT_OFFSET]}")
     state, digest, shards, ended_ms = msgpack.unpackb(row[1:])
     return Record(TxnState(state), digest, tuple(shards), ended_ms)
-
-
-def _shape_problem(command: Any) -> str | None:
-    if type(command) is not list or not command or type(command[NUMBER]) is not int or command[NUMBER] not in _ITEMS:
-        return "unknown command"
-    number, *fields = command
-    if len(command) != _ITEMS[number]:
-        return "wrong number of items in the command"
-    if number == TAKE_OVER:
-        return None
-    if number == LOCATED:
-        return located_problem(*fields)
-    if number == USERS:
-        return users_problem(*fields)
-    first, *others = fields
-    if number == MAP_TIME:
-        return None if type(first) is int and 0 <= first <= NUMBER_MAX else "the cluster time is not a number"
-    if number == END:
-        good = type(first) is list and len(first) <= ARRAY_LEN_MAX and all(map(is_txid, first))
-        return None if good else "not an array of transaction IDs"
-    if not is_txid(first):
-        return "the transaction ID is not 16 bytes that begin with a timestamp"
-    if number == UNFENCE:
-        return None
-    if number in (DECIDE, SETTLE):
-        (commit,) = others
-        return None if type(commit) is bool else "malformed transaction decision: the outcome must be true or false"
-    *digest, shards = others
-    if not all(type(field) is bytes and len(field) == ID_BYTES for field in digest):
-        return "the digest is not 16 bytes"
-    return None if are_shards(shards) or (number == FENCE and shards == []) else "the shards are not an array of shards"
-
-
-_ITEMS: Final = {op: spec.items for op, spec in COORDINATOR_COMMANDS.items()}

@@ -3,7 +3,7 @@
 All replicas of a group must agree on these values, whichever release they run. Each row gives the module and name of a
 constant, and a test compares the values. To change a value, add a new constant and a row with the new cluster version.
 The code then selects the constant by the group's cluster version, so groups below that version keep the old value.
-Commands have their own table in `commands.py`.
+Commands have their own table in `commands/`.
 """
 
 from __future__ import annotations
@@ -145,10 +145,10 @@ LIMITS: Final = (
     Since("machines.group.receipts.RECEIPT_MS", 10000, 2),
     Since("machines.group.receipts.REPLY_MS", 60000, 2),
     Since("machines.rows._FLAGS_MAX", 11, 2),
-    Since("machines.controller.GROUPS_MAX", 1024),
-    Since("machines.controller.ADDRESSES_MAX", 16),
+    Since("machines.shard_map.GROUPS_MAX", 1024),
+    Since("machines.shard_map.ADDRESSES_MAX", 16),
     Since("machines.controller.COORDINATORS_MAX", 16),
-    Since("machines.controller.ADDRESS_CHARACTERS_MAX", 255),
+    Since("machines.rules.ADDRESS_CHARACTERS_MAX", 255),
     Since("machines.counters.COUNTER_MIN", -9223372036854775808, 2),
     Since("machines.counters.COUNTER_MAX", 9223372036854775807, 2),
     Since("machines.counters.REPORTED_BYTES_MAX", 65, 2),
@@ -168,8 +168,8 @@ LIMITS: Final = (
     Since("machines.revisions.REVISIONS_PER_MS", 1024, 1),
     Since("machines.group.participants.OUTCOME_LIFETIME_MS", 3600000),
     Since("machines.group.participants.CONFLICT_KEYS_MAX", 100),
-    Since("machines.restore_commands.FLOOR_MS_MAX", 281474976710656, 1),
-    Since("machines.restore_commands.MARK_BYTES_MAX", 16384, 1),
+    Since("machines.commands.maintenance.FLOOR_MS_MAX", 281474976710656, 1),
+    Since("machines.commands.controller.MARK_BYTES_MAX", 16384, 1),
     Since("machines.sessions.SESSION_REPLIES_MAX", 256),
     Since("machines.sessions.SESSION_REPLY_BYTES_MAX", 16384),
     Since("machines.sessions.SESSION_LIFETIME_MS", 3600000),

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
-from typing import Any, final
+from typing import TYPE_CHECKING, Any, final
+
+if TYPE_CHECKING:
+    from raftkv.protocol.parts import Part
 
 
 @final
@@ -75,3 +78,8 @@ class RangeSet:
 
     def holds(self, key: bytes) -> bool:
         return bisect_right(self._bounds, key) % 2 == 1
+
+
+def ranges_of(part: Part) -> tuple[KeyRange, ...]:
+    """Return the ranges that a transaction has scanned in a shard."""
+    return tuple([KeyRange(each.prefix, each.low, each.high) for each in part.ranges])

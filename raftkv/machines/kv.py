@@ -8,27 +8,42 @@ the log.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
-from raftkv.machines import commands as op
-from raftkv.machines.commands import APPEND as APPEND
-from raftkv.machines.commands import APPEND_IF as APPEND_IF
-from raftkv.machines.commands import CAS as CAS
-from raftkv.machines.commands import CONFIG as CONFIG
-from raftkv.machines.commands import CONFIG_LOST as CONFIG_LOST
-from raftkv.machines.commands import DELETE as DELETE
-from raftkv.machines.commands import EXPIRE_IF as EXPIRE_IF
-from raftkv.machines.commands import MAP_TIME as MAP_TIME
-from raftkv.machines.commands import PUT as PUT
-from raftkv.machines.commands import PUT_EXPIRING as PUT_EXPIRING
-from raftkv.machines.commands import SET as SET
+from raftkv.machines.codec import GROUP_COMMANDS
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import KeyWrite, Operate, Set, ShardWrite
+from raftkv.machines.commands.maintenance import (
+    ApplyConfig,
+    ApplyConfigWithLoss,
+    Purge,
+    Reap,
+    RestoreClose,
+    RestoreFill,
+    RestoreOpen,
+    RestorePieces,
+    ServeAgain,
+    StopServing,
+)
+from raftkv.machines.commands.migration import (
+    ExportList,
+    ExportRelease,
+    FreezeShard,
+    ImportChunk,
+    ImportDrop,
+    ImportInstall,
+    ImportReleased,
+    ImportStart,
+    RequestHandoff,
+)
+from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses, UpdateUsers
 from raftkv.machines.group.collection_rows import CollectionRows
 from raftkv.machines.group.collection_writes import CollectionWrites
 from raftkv.machines.group.configs import Configs
 from raftkv.machines.group.drains import Drain
 from raftkv.machines.group.exports import Exports
 from raftkv.machines.group.header_reads import rows_of_commands
-from raftkv.machines.group.imports import Counters, Imports, Rows
+from raftkv.machines.group.imports import Imports
 from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.group.kv_reads import Reads
 from raftkv.machines.group.kv_writes import Writes
@@ -39,12 +54,11 @@ from raftkv.machines.group.receipts import Receipts
 from raftkv.machines.group.restores import Refill
 from raftkv.machines.group.shards import Shards
 from raftkv.machines.group.watch_reads import WatchReads
-from raftkv.machines.header import CLIENT_ID, KEY, NUMBER, SHARD
-from raftkv.machines.machine import Command, SessionedMachine
+from raftkv.machines.leveled import on
+from raftkv.machines.machine import SessionedMachine
 from raftkv.machines.results import CAS_MISMATCH, CODE, LOCKED, OK, RETURNED, VERSION_MISMATCH, Result
 from raftkv.machines.rows import MAP_TIME_KEY, pack_u64, prefix_end, unpack_u64
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
-from raftkv.machines.shapes import refuse_shape
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.users import UserTable
 from raftkv.protocol.limits import GID_MAX
@@ -76,7 +90,7 @@ class KvMachine(SessionedMachine):
         cache_weight: int = SESSION_CACHE_WEIGHT,
     ) -> None:
         assert 0 < gid <= GID_MAX, gid
-        super().__init__(op.GROUP_COMMANDS, session_lifetime_ms, cache_weight)
+        super().__init__(GROUP_COMMANDS, session_lifetime_ms, cache_weight)
         self.gid = gid
         self.users = UserTable()
         self.shards = shards = Shards(gid)
@@ -96,32 +110,35 @@ class KvMachine(SessionedMachine):
         self.watch_reads = WatchReads(shards, self.keyspace)
         configs = Configs(shards, self.imports, self.exports, self.drain, self.refill, self.participants)
         self._serving = shards.serving
+        self._execute_write = self.writes.execute  # bound once, not for each write
         self._index = 0
-        self._system = {
-            op.CONFIG: configs.apply,
-            op.CONFIG_LOST: configs.apply_with_loss,
-            op.MAP_TIME: self._take_map_time,
-            op.STOP_SERVING: self._stop_serving,
-            op.SERVE_AGAIN: self.drain.lift,
-            op.RESTORE_CLOSE: self._close_for_restore,
-            op.RESTORE_FILL: self.refill.fill,
-            op.RESTORE_PIECES: self.refill.fill_pieces,
-            op.RESTORE_OPEN: self.refill.open,
-            op.PURGE: self.keyspace.purge,
-            op.REAP: self.collections.reap,
-            op.LOCATED: shards.located,
-            op.USERS: self.users.take,
-            op.IMPORT_START: self.imports.start,
-            op.IMPORT_CHUNK: self.imports.chunk,
-            op.IMPORT_ASK: self.imports.request_handoff,
-            op.IMPORT_INSTALL: self._install,
-            op.IMPORT_DROP: self.imports.drop,
-            op.IMPORT_RELEASED: self.imports.released,
-            op.EXPORT_LIST: self._export_list,
-            op.EXPORT_ASK: self.exports.freeze,
-            op.EXPORT_RELEASE: self.exports.release,
-            **self.participants.handlers,
-        }
+        self._system = dict(
+            [
+                on(AdvanceClusterTime, self._advance_cluster_time),
+                on(ApplyConfig, configs.apply),
+                on(ApplyConfigWithLoss, configs.apply_with_loss),
+                on(StoreAddresses, shards.store_addresses),
+                on(UpdateUsers, self.users.update),
+                on(Purge, self.keyspace.purge),
+                on(Reap, self.collections.reap),
+                on(StopServing, self._stop_serving),
+                on(ServeAgain, self.drain.serve_again),
+                on(RestoreClose, self._close_for_restore),
+                on(RestoreFill, self.refill.fill),
+                on(RestorePieces, self.refill.fill_pieces),
+                on(RestoreOpen, self.refill.open),
+                on(ImportStart, self.imports.start),
+                on(ImportChunk, self.imports.chunk),
+                on(RequestHandoff, self.imports.request_handoff),
+                on(ImportInstall, self._install),
+                on(ImportDrop, self.imports.drop),
+                on(ImportReleased, self.imports.released),
+                on(ExportList, self._export_list),
+                on(FreezeShard, self.exports.freeze),
+                on(ExportRelease, self.exports.release),
+                *self.participants.handlers,
+            ]
+        )
         self.load(None)
 
     @property
@@ -210,25 +227,23 @@ class KvMachine(SessionedMachine):
         if entry.kind == EntryKind.HALT:
             self.participants.seal_votes(view, self._serving.values())
 
-    def _refuse_shape(self, command: Command) -> Result | None:
-        return refuse_shape(command, len(self.shards.owners), self.level)
-
     def _answer(self, view: Overlay, command: Command) -> Result:
-        shard = self._serving.get(command[SHARD])
+        write = cast("ShardWrite | Set", command)
+        shard = self._serving.get(write.shard)
         if shard is None:
-            return self.placement.refusal(command[SHARD])
+            return self.placement.refusal(write.shard)
         shard.writes += 1
-        if command[NUMBER] == SET:
-            _, _, key, value, ttl_ms, expires_ms = command
-            result = self.writes.execute_set(view, shard, key, value, ttl_ms, expires_ms)
+        if type(write) is Set:
+            result = self.writes.execute_set(view, shard, write)
         else:
-            key, session_key = command[KEY], shard.session_prefix + command[CLIENT_ID]
+            once = cast(ShardWrite, write)
+            session_key = shard.session_prefix + once.client_id
             horizon_ms = max(self._horizon_ms, shard.min_timestamp_ms)
-            result = self._sessions.answer_once(view, session_key, horizon_ms, command, self.writes.execute, shard)
-            if command[NUMBER] == op.OPERATE:
-                result = self.collection_writes.with_replies(view, shard, command, result)
-        if self.shards.samples.active and command[NUMBER] not in (op.CLEAR, op.DELETE_SLICE):
-            self.shards.samples.applied([key], [key] if result[CODE] in _CONFLICTS else [])
+            result = self._sessions.answer_once(view, session_key, horizon_ms, once, self._execute_write, shard)
+            if type(write) is Operate:
+                result = self.collection_writes.with_replies(view, shard, write, result)
+        if self.shards.samples.active and isinstance(write, (KeyWrite, Set)):
+            self.shards.samples.applied([write.key], [write.key] if result[CODE] in _CONFLICTS else [])
         return result
 
     def _flush(self, view: Overlay) -> None:
@@ -237,9 +252,9 @@ class KvMachine(SessionedMachine):
 
     # ---- commands that involve several components
 
-    def _take_map_time(self, view: Overlay, map_time_ms: int) -> Result:
+    def _advance_cluster_time(self, view: Overlay, command: AdvanceClusterTime) -> Result:
         """Advance cluster time, and drop the sessions, change lists, explicit locks and outcomes that are too old."""
-        self._advance_map_time(view, map_time_ms)
+        self._advance_map_time(view, command.map_time_ms)
         prefixes = [self._serving[number].session_prefix for number in sorted(self._serving)]
         self._sessions.sweep(view, [(prefix, prefix_end(prefix)) for prefix in prefixes], self._horizon_ms)
         self.exports.on_cluster_time(view, self._map_time_ms)
@@ -255,38 +270,19 @@ class KvMachine(SessionedMachine):
         super()._set_map_time(map_time_ms)
         self.shards.map_time_ms = map_time_ms
 
-    def _stop_serving(self, view: Overlay, drain: int, config_num: int) -> Result:
-        return self.drain.begin(view, drain, config_num, len(self.exports.change_lists))
+    def _stop_serving(self, view: Overlay, command: StopServing) -> Result:
+        return self.drain.stop_serving(view, command, len(self.exports.change_lists))
 
-    def _close_for_restore(self, view: Overlay, restore: int, config_num: int, floor_ms: int) -> Result:
-        return self.refill.close(view, restore, config_num, floor_ms, len(self.exports.change_lists))
+    def _close_for_restore(self, view: Overlay, command: RestoreClose) -> Result:
+        return self.refill.close(view, command, len(self.exports.change_lists))
 
-    def _install(
-        self,
-        view: Overlay,
-        number: int,
-        config_num: int,
-        attempt: int,
-        list_id: int,
-        chunk: int,
-        rows: Rows,
-        revision: int,
-        last_delete_revision: int,
-        stamp_floor_ms: int,
-        map_time_ms: int,
-        clock_ms: int = 0,
-    ) -> Result:
-        """Store the last rows of a shard that was imported, and serve it from here on.
-
-        Cluster time advances to `map_time_ms`, the source's: a request that had expired there must not be executed
-        here. Entries of release 0.1.0 may lack `clock_ms`.
-        """
-        counters = Counters(revision, last_delete_revision, stamp_floor_ms, clock_ms)
-        result = self.imports.install(view, number, config_num, attempt, list_id, chunk, rows, counters)
+    def _install(self, view: Overlay, command: ImportInstall) -> Result:
+        """Cluster time advances to the source's: a request that had expired there must not be executed here."""
+        result = self.imports.install(view, command)
         if result[RETURNED]:
-            self._advance_map_time(view, map_time_ms)
-            self.participants.arrived(view, self.shards.here[number])
+            self._advance_map_time(view, command.map_time_ms)
+            self.participants.arrived(view, self.shards.here[command.shard])
         return result
 
-    def _export_list(self, view: Overlay, number: int, to_gid: int, config_num: int, attempt: int) -> Result:
-        return self.exports.start_change_list(view, number, to_gid, config_num, attempt, self._index, self._map_time_ms)
+    def _export_list(self, view: Overlay, command: ExportList) -> Result:
+        return self.exports.start_change_list(view, command, self._index, self._map_time_ms)

@@ -1,4 +1,4 @@
-"""Version gating: which commands a state machine executes at its group's cluster version (`level` in the code).
+"""The base of all state machines: decides which commands a group executes at its cluster version (`level` in the code).
 
 The cluster version defines what all replicas of a group support, whichever release each runs (docs/upgrading.md). It is
 replicated state: the runtime reads it from the log's `LEVEL` entries and passes it to the machine. A command that
@@ -11,53 +11,61 @@ requires a higher version is rejected before it enters the log. If the log conta
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, TypeVar
 
-from raftkv.machines.commands import CommandTable, above
-from raftkv.machines.header import NUMBER
+from raftkv.machines.codec import Codec
+from raftkv.machines.commands.base import Command, Invalid
 from raftkv.machines.results import Result, bad_request
+from raftkv.machines.rules import refuse
 from raftkv.protocol.error_texts import REQUIRES_CLUSTER_VERSION
+
+A = TypeVar("A")
+C = TypeVar("C", bound=Command)
+R = TypeVar("R")
 
 
 class UnknownCommand(Exception):
-    """The log has a command that this program doesn't know. Only a later release can go on from here."""
+    """The log has a command that this release doesn't know. Only a later release can continue."""
 
     def __init__(self, number: int) -> None:
         super().__init__(f"command {number} is from a newer release")
         self.number = number
 
 
+def on(kind: type[C], handler: Callable[[A, C], R]) -> tuple[type[Command], Callable[[A, Any], R]]:
+    """Return an item of a handler table. Unlike in a dict literal, mypy checks that the handler takes this command."""
+    return kind, handler
+
+
 class Leveled:
-    """Base of all state machines: knows which commands the group may use at its level.
+    """`codec` has all commands that the machine knows, and `above` those that its cluster version doesn't have yet."""
 
-    `table` has all commands that the machine knows.
-    """
-
-    def __init__(self, table: CommandTable) -> None:
-        self.table = table
+    def __init__(self, codec: Codec) -> None:
+        self.codec = codec
         self.level = 0
-        self.above: frozenset[int] = above(table, 0)
-        """The numbers of the commands that are refused, because the group's level doesn't have them yet."""
+        self.above = self._commands_above(0)
 
     def set_level(self, level: int) -> None:
-        """Note the group's level, as of the last entry that was applied. It says which commands the group may use."""
+        """Set the group's cluster version, as of the last applied entry."""
         self.level = level
-        self.above = above(self.table, level)
+        self.above = self._commands_above(level)
 
-    def too_early(self, number: int) -> Result:
-        """Return the refusal of a command that the group's level doesn't have yet (its number is in `above`)."""
-        needed = self.table[number]
+    def too_early(self, kind: type[Command]) -> Result:
+        """Return the refusal of a command in `above`."""
         return bad_request(
-            f"{needed.name} {REQUIRES_CLUSTER_VERSION} {needed.level}, but this group is at version {self.level}; "
-            "run `raftkv-ctl upgrade` once all daemons run a release that supports it"
+            f"{kind.display_name().upper()} {REQUIRES_CLUSTER_VERSION} {kind.since}, but this group is at version "
+            f"{self.level}; run `raftkv-ctl upgrade` once all daemons run a release that supports it"
         )
 
-    def stop_if_unknown(self, command: Any) -> None:
-        """Raise UnknownCommand if this command of the log has a number that the machine doesn't know.
+    def _refuse_logged(self, command: Command, shards: int) -> Result | None:
+        """Return the result of a command in the log that must not be executed; else None. Raise UnknownCommand."""
+        refusal = refuse(command, shards, self.level)
+        if refusal is None:
+            return self.too_early(type(command)) if self.above and type(command) in self.above else None
+        if self.level and isinstance(command, Invalid) and command.unknown_number is not None:
+            raise UnknownCommand(command.unknown_number)
+        return refusal
 
-        Do nothing at level 0, where such a command is only refused.
-        """
-        if not self.level or type(command) is not list or not command or type(command[NUMBER]) is not int:
-            return
-        if command[NUMBER] not in self.table:
-            raise UnknownCommand(command[NUMBER])
+    def _commands_above(self, level: int) -> frozenset[type[Command]]:
+        return frozenset([kind for kind in self.codec.kinds.values() if kind.since > level])

@@ -4,55 +4,45 @@ A machine is a function of the log. It never raises on client input, however mal
 result, which is the same on every replica. Only a command from a newer release stops the machine. A machine never reads
 a clock, and keeps nothing in memory that `load` can't rebuild from the engine.
 
-Commands are msgpack arrays: a number, followed by the fields that `commands.py` lists.
+`commands/` declares the commands, and `codec.py` decodes them.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
-import msgpack
-
-from raftkv.machines.commands import CommandTable, Sender
-from raftkv.machines.header import NUMBER
+from raftkv.machines.codec import Codec
+from raftkv.machines.commands.base import Command
 from raftkv.machines.leveled import Leveled
 from raftkv.machines.results import Result, raise_if_refused
+from raftkv.machines.rules import refuse
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS, SessionTable
 from raftkv.protocol import errors
-from raftkv.protocol.item_count import check_item_count
 from raftkv.raft.entry import Entry, EntryKind
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
 
-Command = list[Any]
-
-
-_CORRUPT = (ValueError, TypeError, msgpack.UnpackException)
+C = TypeVar("C", bound=Command)
 
 
 class Machine(Protocol):
     """What the replica runtime needs of a replicated state machine."""
 
-    above: frozenset[int]
-    """The numbers of the commands that must not get into the log yet, because the group's level doesn't have them."""
+    codec: Codec
+    above: frozenset[type[Command]]
+    """The commands that must not enter the log yet, because the group's cluster version doesn't have them."""
 
     def set_level(self, level: int) -> None:
-        """Note the group's level, which says which commands the group may use.
+        """Set the group's cluster version. The runtime calls this after `load`, and at each entry that raises it."""
 
-        The runtime calls this after `load`, and at each entry that raises the level.
-        """
-
-    def too_early(self, number: int) -> Result:
-        """Return the refusal of a command that the group's level doesn't have yet (its number is in `above`)."""
+    def too_early(self, kind: type[Command]) -> Result:
+        """Return the refusal of a command in `above`."""
 
     def load(self, engine: StorageEngine) -> None:
         """Replace what is in memory by the state that the engine holds: at boot, and after a snapshot was installed."""
-
-    def decode(self, data: bytes | memoryview) -> list[Command]:
-        """Return the commands in the data of a COMMANDS entry. Data that is no array has none, and no effect."""
 
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
         """Return the engine keys for which `apply` will probably call `head`, so that they can be prefetched."""
@@ -73,53 +63,19 @@ class Machine(Protocol):
         """Whether the machine is being bulk loaded and serves no clients, so that only write throughput matters."""
 
 
-def decode_command(encoded: bytes) -> Command:
-    """Decode one command from the bytes that a client sent. Raise BadRequest.
-
-    This has to be called before the bytes are joined with others into an entry: malformed bytes would keep the whole
-    entry from being decoded.
-    """
-    check_item_count(encoded)
-    try:
-        command = msgpack.unpackb(encoded)
-    except _CORRUPT:
-        raise errors.BadRequest("the command is not valid msgpack") from None
-    if type(command) is not list:
-        raise errors.BadRequest("the command is not an array")
-    return command
-
-
-def decode_commands(data: bytes | memoryview) -> list[Command]:
-    """Return the commands in the data of an entry; an empty list if the data isn't a msgpack array."""
-    try:
-        commands = msgpack.unpackb(data)
-    except _CORRUPT:
-        return []
-    return commands if type(commands) is list else []
-
-
 class SessionedMachine(Leveled, ABC):
-    """Base of the machines whose clients have sessions: those of the groups that serve shards, and of the controllers.
+    """The base of the machines whose clients have sessions: those of the shard groups and of the controllers.
 
-    A command passes through `_refuse_shape` first. Then one without a session's header goes to its handler in
-    `_system`, and any other to `_answer`, which executes a request once, however often it comes.
+    A valid command goes to its handler in `_system` if it has one, and otherwise to `_answer`.
     """
 
     def __init__(
-        self,
-        table: CommandTable,
-        session_lifetime_ms: int = SESSION_LIFETIME_MS,
-        cache_weight: int = SESSION_CACHE_WEIGHT,
+        self, codec: Codec, session_lifetime_ms: int = SESSION_LIFETIME_MS, cache_weight: int = SESSION_CACHE_WEIGHT
     ) -> None:
-        """Make a machine that carries out the commands in `table`.
-
-        Clients' sessions live for `session_lifetime_ms`, which must be the same on every replica. `cache_weight` limits
-        how many of them are kept in memory, and need not be the same.
-        """
-        super().__init__(table)
-        self._system: dict[int, Callable[..., Result]] = {}
-        """The handlers of the commands that belong to no client's session, by number. They get the view and a command's
-        fields."""
+        """`session_lifetime_ms` must be the same on every replica. `cache_weight` limits the sessions in memory."""
+        super().__init__(codec)
+        self._system: dict[type[Command], Callable[[Overlay, Any], Result]] = {}
+        """The handlers of the commands that belong to no client's session."""
         self._session_lifetime_ms = session_lifetime_ms
         self._sessions = SessionTable(cache_weight)
         self._map_time_ms = 0
@@ -144,8 +100,10 @@ class SessionedMachine(Leveled, ABC):
         """Map time, by which old sessions are dropped: a lower bound of the controllers' replicated time, in ms."""
         return self._map_time_ms
 
-    def decode(self, data: bytes | memoryview) -> list[Command]:
-        return decode_commands(data)
+    @property
+    def shard_count(self) -> int:
+        """The number of shards against which keys are checked; 0 for none."""
+        return 0
 
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
         return []
@@ -161,42 +119,34 @@ class SessionedMachine(Leveled, ABC):
         results: list[Result] = []
         if entry.kind == EntryKind.COMMANDS:
             if commands is None:
-                commands = decode_commands(entry.data)
+                commands = self.codec.decode_entry(entry.data)
             results = [self._run(view, command) for command in commands]
         self._flush(view)
         return results
 
-    def validate(self, command: Command) -> None:
-        """Check a client's command before it gets into the log. Raise BadRequest or TooLarge.
+    def validate(self, command: Command, expected: type[C]) -> C:
+        """Check a client's command before it is logged, and return it. Raise BadRequest, TooLarge or Busy.
 
-        Only the command itself matters here, and state that never changes. So any replica may call this at any time.
+        `expected` is the base class of the commands that the request may carry. Any replica may call this at any time.
         """
-        refusal = self._refuse_shape(command)
-        raise_if_refused(refusal)
-        if command[NUMBER] in self._system or self.table[command[NUMBER]].sender is Sender.LEADER:
-            raise errors.BadRequest("clients may not send this command")
+        raise_if_refused(refuse(command, self.shard_count, self.level))
+        if expected not in type(command).__mro__:  # three times as fast as isinstance, because of msgspec's metaclass
+            raise errors.BadRequest("this command may not be sent in this request")
+        return cast(C, command)
 
     def _set_map_time(self, map_time_ms: int) -> None:
         self._map_time_ms = map_time_ms
         self._horizon_ms = map_time_ms - self._session_lifetime_ms
 
     def _run(self, view: Overlay, command: Command) -> Result:
-        refusal = self._refuse_shape(command)
+        refusal = self._refuse_logged(command, self.shard_count)
         if refusal is not None:
-            self.stop_if_unknown(command)
             return refusal
-        number = command[NUMBER]
-        if self.above and number in self.above:
-            return self.too_early(number)
-        if number in self._system:
-            self._flush(view)  # the handler may scan rows that are kept back until the entry's end
-            return self._execute_system(view, command)
-        return self._answer(view, command)
-
-    def _execute_system(self, view: Overlay, command: Command) -> Result:
-        """Carry out a command that belongs to no client's session, such as a new configuration."""
-        number, *fields = command
-        return self._system[number](view, *fields)
+        handler = self._system.get(type(command))
+        if handler is None:
+            return self._answer(view, command)
+        self._flush(view)  # the handler may scan rows that are kept back until the entry's end
+        return handler(view, command)
 
     @abstractmethod
     def load(self, engine: StorageEngine) -> None:
@@ -205,13 +155,6 @@ class SessionedMachine(Leveled, ABC):
     @abstractmethod
     def _begin_entry(self, view: Overlay, entry: Entry) -> None:
         """Note the time at which an entry was made, before its commands are run. Entries of all kinds come here."""
-
-    @abstractmethod
-    def _refuse_shape(self, command: Command) -> Result | None:
-        """Return the refusal of a malformed command, whatever state the machine is in; None if it is well-formed.
-
-        `command` may be anything that msgpack decodes to.
-        """
 
     @abstractmethod
     def _answer(self, view: Overlay, command: Command) -> Result:

@@ -1,7 +1,7 @@
 """Record types for read results and written values.
 
 Replies, commands and rows encode these as arrays whose meaning depends on their length or type. Only the conversions
-here and shape validation may distinguish those forms.
+here and `rules.py` may distinguish those forms.
 
 `Found` and `Item` are on the request path, so they are slotted classes, immutable by convention.
 """
@@ -9,7 +9,10 @@ here and shape validation may distinguish those forms.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple, final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast, final
+
+if TYPE_CHECKING:
+    from raftkv.protocol.parts import WireItem
 
 # Positions in the array of a `Found`
 _VALUE: Final = 0
@@ -114,8 +117,7 @@ class Item:
         return Item, self._fields()
 
 
-def item_to_wire(item: Item | None) -> bytes | list[Any] | None:
-    """Return a write as commands and rows hold it: see `parts` in `commands.py`."""
+def item_to_wire(item: Item | None) -> WireItem:
     if item is None:
         return None
     if item.digest:
@@ -123,17 +125,27 @@ def item_to_wire(item: Item | None) -> bytes | list[Any] | None:
     return [item.value, item.ttl_ms, item.expires_ms] if item.ttl_ms or item.expires_ms else item.value
 
 
-def item_from_wire(wire: bytes | list[Any] | None) -> Item | None:
-    """Parse a well-formed write; the inverse of `item_to_wire`."""
+def item_from_wire(wire: WireItem) -> Item | None:
+    """Parse a valid write; the inverse of `item_to_wire`."""
     if wire is None:
         return None
     if isinstance(wire, bytes):
         return Item(wire)
     if len(wire) == 2:
         operations, digest = wire
-        return Item(operations, 0, 0, digest)
+        return Item(cast(bytes, operations), 0, 0, cast(bytes, digest))
     value, ttl_ms, expires_ms = wire
-    return Item(value, ttl_ms, expires_ms)
+    return Item(cast(bytes, value), cast(int, ttl_ms), cast(int, expires_ms))
+
+
+def has_operations(wire: WireItem) -> bool:
+    """Whether a write changes a collection."""
+    return isinstance(wire, list) and len(wire) == 2
+
+
+def value_of(wire: WireItem) -> bytes | None:
+    """Return the value or the operations of a valid write; None if it deletes the key."""
+    return cast(bytes, wire[_VALUE]) if isinstance(wire, list) else wire
 
 
 class Pair(NamedTuple):

@@ -19,16 +19,19 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgpack
 
-from raftkv.machines.header import FIRST_SENT, FIRST_UNACKED, SEQ
+from raftkv.machines.commands.base import SessionCommand
 from raftkv.machines.results import BUSY, CODE, EXPIRED, FINAL_CODES, OK, RETURNED, Result
 from raftkv.machines.rows import FORMAT_OFFSET, SWEEP_CURSOR_KEY, UnknownRowFormat
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
+
+C = TypeVar("C", bound=SessionCommand)
+W = TypeVar("W")
 
 # These bounds decide what an entry leaves behind, so they are part of the state machine: a release with other values
 # needs a new level for them (docs/upgrading.md).
@@ -44,15 +47,15 @@ the number of clients."""
 SWEEP_ROWS_MAX: Final = 4096
 """How many sessions one sweep, which drops old ones, examines at most. This limits the time that one entry takes."""
 
-_ROW = struct.Struct(">BQQ")
-_ROW_FORMAT = 0
-_REPLY = struct.Struct(">QH")
-_REPLY_BYTES = _REPLY.size
+_ROW: Final = struct.Struct(">BQQ")
+_ROW_FORMAT: Final = 0
+_REPLY: Final = struct.Struct(">QH")
+_REPLY_BYTES: Final = _REPLY.size
 # Most writes are answered with [0, version]. Its bytes are packed at once: seq and length as in _REPLY, then msgpack's
 # array of two, fixint 0 and uint64.
-_OK_VERSION = struct.Struct(">QH3sQ")
-_OK_VERSION_HEAD = b"\x92\x00\xcf"
-_OK_VERSION_BYTES = 11
+_pack_ok_version: Final = struct.Struct(">QH3sQ").pack
+_OK_VERSION_HEAD: Final = b"\x92\x00\xcf"
+_OK_VERSION_BYTES: Final = 11
 
 
 class Session:
@@ -121,7 +124,7 @@ class Session:
         if stamp_ms > self.highest_stamp_ms:
             self.highest_stamp_ms = stamp_ms
         if result[CODE] == OK and len(result) == 2:
-            reply = _OK_VERSION.pack(seq, _OK_VERSION_BYTES, _OK_VERSION_HEAD, result[RETURNED])
+            reply = _pack_ok_version(seq, _OK_VERSION_BYTES, _OK_VERSION_HEAD, result[RETURNED])
         else:
             packed = msgpack.packb(result)
             reply = _REPLY.pack(seq, len(packed)) + packed
@@ -162,9 +165,9 @@ class SessionTable:
         view: Overlay,
         key: bytes,
         horizon_ms: int,
-        command: list[Any],
-        execute: Callable[[Overlay, Any, list[Any]], Result],
-        where: Any,
+        command: C,
+        execute: Callable[[Overlay, W, C], Result],
+        where: W,
     ) -> Result:
         """Answer a client's request, and execute it at most once.
 
@@ -172,7 +175,7 @@ class SessionTable:
         `execute(view, where, command)` returns. A final reply is remembered. After any other one the client may send
         the request again.
         """
-        seq, first_unacked, first_sent_ms = command[SEQ], command[FIRST_UNACKED], command[FIRST_SENT]
+        seq, first_unacked, first_sent_ms = command.seq, command.first_unacked, command.first_sent_ms
         session = self.find(view, key)
         known = session.recall(seq, first_unacked, first_sent_ms, horizon_ms)
         if known is not None:

@@ -15,6 +15,9 @@ from raftkv.machines.slots import SLOTS
 
 NO_GROUP = 0
 """Stands in place of a gid where a shard has no owner. In a map without groups that is every shard."""
+GROUPS_MAX = 1024
+ADDRESSES_MAX = 16
+"""The most groups in a map, and the most addresses of a group. They keep an encoded map far below the message limit."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any
 
 import msgpack
 
+from raftkv.machines.commands.replicated import UpdateUsers, UserRow
 from raftkv.machines.results import OK, Result, bad_request
 from raftkv.machines.rows import AUTH_KEY, USER_PREFIX, prefix_end
-from raftkv.protocol.limits import NUMBER_MAX
-from raftkv.protocol.users import CERTIFICATE, Mode, User, name_problem
+from raftkv.protocol.users import CERTIFICATE, Mode, User
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
@@ -44,7 +44,8 @@ class UserTable:
         self.users, self.size_bytes = {}, 0
         if engine is not None and row is not None:
             for key, value in engine.scan(USER_PREFIX, prefix_end(USER_PREFIX)):
-                name, user = key[len(USER_PREFIX) :].decode(), _from_wire(*msgpack.unpackb(value))
+                credentials, grants, num = msgpack.unpackb(value)
+                name, user = key[len(USER_PREFIX) :].decode(), User(tuple(credentials), grants, num)
                 self.users[name] = user
                 self.size_bytes += size_of(name, user)
 
@@ -56,7 +57,7 @@ class UserTable:
             view.delete(USER_PREFIX + name.encode())
         else:
             self.users[name] = user
-            view.put(USER_PREFIX + name.encode(), msgpack.packb(_to_wire(user)))
+            view.put(USER_PREFIX + name.encode(), msgpack.packb(user))
 
     def save(self, view: Overlay) -> None:
         """Store the numbers and the mode."""
@@ -70,24 +71,24 @@ class UserTable:
             rows.append([name, len(credentials) - credentials.count(CERTIFICATE), CERTIFICATE in credentials, grants])
         return [self.num, int(self.mode), rows]
 
-    def changes_since(self, since: int) -> list[Any]:
-        """Return the fields of the USERS command that brings a copy at number `since` up to date."""
-        names = sorted(self.users)
-        rows = [[name, *_to_wire(self.users[name])] for name in names if self.users[name].num > since]
-        return [since, self.num, int(self.mode), self.revoked_num, rows, names if self.removed_num > since else None]
+    def changes_since(self, base_num: int) -> UpdateUsers:
+        """Return the command that brings a copy at number `base_num` up to date."""
+        users = sorted(self.users.items())
+        rows = [
+            UserRow(name, list(user.credentials), user.grants, user.num) for name, user in users if user.num > base_num
+        ]
+        names = [name for name, _ in users] if self.removed_num > base_num else None
+        return UpdateUsers(base_num, self.num, int(self.mode), self.revoked_num, rows, names)
 
-    def take(
-        self, view: Overlay, since: int, num: int, mode: int, revoked_num: int, rows: list[Any], names: list[str] | None
-    ) -> Result:
-        """Execute USERS. `rows` have changed after number `since`. If users were removed, `names` lists all others."""
-        if since > self.num:
+    def update(self, view: Overlay, command: UpdateUsers) -> Result:
+        if command.base_num > self.num:
             return bad_request("the changes of the user table begin after this group's copy")
-        if num > self.num:
-            for name in [] if names is None else sorted(self.users.keys() - set(names)):
+        if command.num > self.num:
+            for name in [] if command.names is None else sorted(self.users.keys() - set(command.names)):
                 self.put(view, name, None)
-            for name, *fields in rows:
-                self.put(view, name, _from_wire(*fields))
-            self.num, self.mode, self.revoked_num = num, Mode(mode), revoked_num
+            for row in command.rows:
+                self.put(view, row.name, User(tuple(row.credentials), row.grants, row.num))
+            self.num, self.mode, self.revoked_num = command.num, Mode(command.mode), command.revoked_num
             self.save(view)
         return [OK, self.num]
 
@@ -97,35 +98,3 @@ def size_of(name: str, user: User | None) -> int:
     if user is None:
         return 0
     return len(name.encode()) + sum(map(len, user.credentials)) + sum(map(len, user.grants))
-
-
-def users_problem(since: Any, num: Any, mode: Any, revoked_num: Any, rows: Any, names: Any) -> str | None:
-    """Return what is wrong with the fields of USERS, or None."""
-    if not all(_is_number(number) for number in (since, num, mode, revoked_num)) or mode > Mode.ON:
-        return "malformed user table: invalid number or mode"
-    if names is not None and (type(names) is not list or not all(type(name) is str for name in names)):
-        return "malformed user table: invalid list of names"
-    good = type(rows) is list and all(type(row) is list and len(row) == 4 and _is_row(*row) for row in rows)
-    return None if good else "malformed user table: invalid row"
-
-
-def _is_row(name: Any, credentials: Any, grants: Any, num: Any) -> bool:
-    if type(credentials) is not list or type(grants) is not dict or name_problem(name) is not None:
-        return False
-    return (
-        {*map(type, credentials), *map(type, grants)} <= {bytes}
-        and {*map(type, grants.values())} <= {int}
-        and _is_number(num)
-    )
-
-
-def _is_number(value: Any) -> bool:
-    return type(value) is int and 0 <= value <= NUMBER_MAX
-
-
-def _to_wire(user: User) -> list[Any]:
-    return [list(user.credentials), user.grants, user.num]
-
-
-def _from_wire(credentials: list[bytes], grants: dict[bytes, int], num: int) -> User:
-    return User(tuple(credentials), grants, num)

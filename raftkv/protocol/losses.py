@@ -27,7 +27,7 @@ class Loss(NamedTuple):
     map_time_ms: int
     gids: list[int]
     shards: list[int]
-    kept: list[list[int]]
+    kept: list[tuple[int, int]]
 
 
 NO_LOSS = Loss(0, [], [], [])
@@ -64,12 +64,16 @@ def decode_losses(value: Any) -> Losses:
     if type(value) is not list or len(value) < 3 or not (_are_pairs(value[1]) and _are_pairs(value[2])):
         raise Malformed("invalid losses field in a CONFIG reply")
     loss, groups, coordinators, *_ = value
-    if loss is not None and (type(loss) is not list or loss_problem(*loss[:4]) is not None):
+    if loss is not None and (type(loss) is not list or _loss_problem(*loss[:4]) is not None):
         raise Malformed("invalid loss in a CONFIG reply")
-    return Losses(None if loss is None else Loss(*loss[:4]), dict(groups), dict(coordinators))
+    return Losses(None if loss is None else loss_from_wire(*loss[:4]), dict(groups), dict(coordinators))
 
 
-def loss_problem(map_time_ms: Any = None, gids: Any = None, shards: Any = None, kept: Any = None) -> str | None:
+def loss_from_wire(map_time_ms: int, gids: list[int], shards: list[int], kept: list[list[int]]) -> Loss:
+    return Loss(map_time_ms, gids, shards, [(shard, gid) for shard, gid in kept])
+
+
+def _loss_problem(map_time_ms: Any = None, gids: Any = None, shards: Any = None, kept: Any = None) -> str | None:
     """Return what is wrong with the items of a loss, or None."""
     if type(map_time_ms) is not int or not 0 <= map_time_ms <= NUMBER_MAX:
         return "the cluster time is not a number"

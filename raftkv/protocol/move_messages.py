@@ -50,7 +50,7 @@ kind and a user's key."""
 BATCH_BYTES_MAX = 2 * 1024 * 1024
 """The most that one PAGES request may ask for. Its last page may exceed that."""
 
-Row = list[Any]
+Row = tuple[bytes, bytes | None]
 
 
 class ShardOp(IntEnum):
@@ -87,7 +87,7 @@ class ShardPage(NamedTuple):
     read_index: int
     rows: list[Row]
     cursor: bytes | None
-    final: list[int] | None = None
+    final: tuple[int, int, int, int] | None = None
     clock_ms: int = 0
     offers_batches: bool = False
 
@@ -174,7 +174,7 @@ def decode_page_reply(body: Any) -> ShardPage:
         good = type(final) is list and len(final) == _FINAL_ITEMS
         _require(good and all(_is_number(count, 0, NUMBER_MAX) for count in final), "counters", final)
     _require(_is_number(clock_ms, 0, NUMBER_MAX), "clock", clock_ms)
-    return ShardPage(index, rows, cursor, final, clock_ms, offers_batches is True)
+    return ShardPage(index, list(map(tuple, rows)), cursor, final and tuple(final), clock_ms, offers_batches is True)
 
 
 def decode_batch_reply(body: Any) -> PageBatch:

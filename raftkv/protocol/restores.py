@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple
 from raftkv.protocol.errors import Malformed, show_value
 
 CLOSED: Final = "the cluster is closed while a backup is restored"
+RESTORE_IS_OVER = "the restore has been completed or cancelled by another client"
 
 
 class Restore(NamedTuple):

@@ -14,14 +14,15 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from raftkv.backup.errors import BackupError
-from raftkv.machines.commands import CONFIG_LOST
+from raftkv.machines.codec import GROUP_COMMANDS
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.maintenance import ApplyConfigWithLoss
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import decode_commands
 from raftkv.machines.rows import CONFIG_NUM_KEY, MAP_TIME_KEY, RECORD_PREFIX, config_key, prefix_end, unpack_u64
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.losses import NOTHING_LOST, Losses
@@ -194,9 +195,9 @@ class Selection:
                 raise Unusable("; ".join(copy.damage) or "it has no data")
             committed = _number(store.engine, MAP_TIME_KEY), _number(store.engine, CONFIG_NUM_KEY)
             for command in _commands(store.entries) if identity.role == "shardkv" else ():
-                if command[0] == CONFIG_LOST:
-                    config_num = ShardMap.decode(command[1]).num
-                    self._lost |= {gid: config_num for gid in command[3] if config_num > self._lost.get(gid, 0)}
+                if isinstance(command, ApplyConfigWithLoss):
+                    config_num = ShardMap.decode(command.encoded_map).num
+                    self._lost |= {gid: config_num for gid in command.gids if config_num > self._lost.get(gid, 0)}
         if copy.damage:
             self.problems[source.path] = f"damaged: {'; '.join(copy.damage)}"
         return Candidate(source, identity, copy, position, *committed)
@@ -360,10 +361,11 @@ def machine_of(identity: Identity) -> AnyMachine:
     return CoordinatorMachine() if identity.role == "coordinator" else ShardMapMachine()
 
 
-def _commands(entries: Sequence[Entry]) -> Iterator[list[Any]]:
+def _commands(entries: Sequence[Entry]) -> Iterator[Command]:
+    """Yield the commands of a shard group's entries."""
     for entry in entries:
         if entry.kind == EntryKind.COMMANDS:
-            yield from (command for command in decode_commands(entry.data) if type(command) is list and command)
+            yield from GROUP_COMMANDS.decode_entry(entry.data)
 
 
 def _number(engine: StorageEngine, key: bytes) -> int:

@@ -16,17 +16,20 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from itertools import groupby, islice
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgpack
 
 from raftkv.backup.contents import Contents
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.transactions import TxnPrepare, TxnVote, WithParts, shards_of
 from raftkv.machines.coordinator import CoordinatorMachine, Record, TxnState
 from raftkv.machines.group.locks import Prepared, outcome_key, unpack_outcome
 from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.group.shards import Shard
 from raftkv.machines.rows import RECORD_PREFIX, prefix_end
-from raftkv.machines.txn_commands import TXN_COMMIT, TXN_PREPARE, TXN_VOTE, make_txid, refuse_txn_shape, txid_ms
+from raftkv.machines.rules import refuse
+from raftkv.machines.txids import make_txid, txid_ms
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.salvage.holes import Holes
@@ -67,17 +70,18 @@ class _Trace(NamedTuple):
     prepared: Prepared | None = None
 
 
-def logged_votes(commands: Iterable[list[Any]]) -> list[bytes]:
+def logged_votes(commands: Iterable[Command]) -> list[bytes]:
     """Return the txid, shards and written keys of each vote and multi-shard commit in a log: sorted and packed."""
     packed = []
     for command in commands:
-        number, parts = command[0], command[-1]
-        if number not in (TXN_COMMIT, TXN_PREPARE, TXN_VOTE) or refuse_txn_shape(command, 0, PRESENT.highest):
+        if not isinstance(command, WithParts) or refuse(command, 0, PRESENT.highest):
             continue
-        named = command[4] if number == TXN_VOTE else [part[0] for part in parts] if number == TXN_COMMIT else []
+        named = (
+            command.voters if type(command) is TxnVote else [] if type(command) is TxnPrepare else shards_of(command)
+        )
         if len(named) != 1:
-            keys = [key for _, _, writes, *_ in parts for key, _ in writes]
-            packed.append(command[1] + msgpack.packb([named, keys]))
+            keys = [key for part in command.parts for key, _ in part.writes]
+            packed.append(command.txid + msgpack.packb([named, keys]))
     return sorted(packed)
 
 

@@ -9,25 +9,38 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgpack
 
-from raftkv.machines import commands as op
 from raftkv.machines import rows
 from raftkv.machines.collections.editor import generation_of
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import Clear, DeleteSlice, KeyWrite, Set, ShardWrite
+from raftkv.machines.commands.maintenance import Purge, Reap, RestoreClose, StopServing
+from raftkv.machines.commands.migration import MigrationCommand
+from raftkv.machines.commands.transactions import (
+    TxnAbort,
+    TxnDecide,
+    TxnLock,
+    TxnPrepare,
+    TxnStep,
+    TxnVote,
+    WithParts,
+    shards_of,
+)
 from raftkv.machines.group.clearing import few_rows, ranges_to_clear
 from raftkv.machines.group.keyspace import locate
 from raftkv.machines.group.locks import outcome_key, pack_prepared, prepared_key
 from raftkv.machines.group.shards import Shard
-from raftkv.machines.key_ranges import KeyRange
+from raftkv.machines.key_ranges import KeyRange, ranges_of
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import Command
 from raftkv.machines.records import Root
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import prefix_end
-from raftkv.machines.txn_commands import PART_SHARD, ranges_of
+from raftkv.machines.rules import refuse
 from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.parts import Part
 from raftkv.raft.entry import Entry
 from raftkv.salvage.holes import Holes, only
 from raftkv.salvage.metadata import METADATA
@@ -38,7 +51,7 @@ _KIND_AT = len(rows.shard_prefix(0, rows.Incarnation(0, 0)))
 _HARMLESS = (rows.KIND_MARKS, rows.KIND_REPLY, rows.KIND_OWNER)
 """No key's value depends on rows of these kinds."""
 _IN_FLIGHT = (rows.KIND_LOCK, rows.KIND_OUTCOME, rows.KIND_PREPARED, rows.KIND_RECEIPT)
-_CLOSING = (op.STOP_SERVING, op.RESTORE_CLOSE)
+_CLOSING = (StopServing, RestoreClose)
 """These close all shards if they are empty, and so decide whether every later write is accepted."""
 
 
@@ -133,28 +146,32 @@ class UncertainMachine(KvMachine):
         stored = set(votes)
         scanned = {(number, txid): here[number].locks.prepared[txid].ranges for number, txid in stored}
         for command in applied:
-            if command[0] in (op.TXN_PREPARE, op.TXN_VOTE) and self._refuse_shape(command) is None:
-                for part in command[-1]:
-                    number, reads, writes, *_ = part
-                    scanned[number, command[1]] = ranges_of(part)
-                    votes[number, command[1]] = [key for key, _ in (*reads, *writes)]
-            elif command[0] == op.TXN_DECIDE and self._refuse_shape(command) is None and command[2]:
-                for decided in {(number, command[1]) for number in command[-1]} - stored:
+            if isinstance(command, (TxnPrepare, TxnVote)) and self._is_valid(command):
+                for part in command.parts:
+                    scanned[part.shard, command.txid] = ranges_of(part)
+                    votes[part.shard, command.txid] = _keys_in(part)
+            elif isinstance(command, TxnDecide) and self._is_valid(command) and command.commit:
+                for decided in {(number, command.txid) for number in command.shards} - stored:
                     votes.pop(decided, None)
         for (number, txid), keys in votes.items():
             if (shard := here.get(number)) and self._is_unknown(view, prepared_key(shard, txid)):
-                self._lose(view, {}, [shard], {prepared_key(shard, txid), *(locate(shard, key) for key in keys)}, True)
+                self._lose(
+                    view, None, [shard], {prepared_key(shard, txid), *(locate(shard, key) for key in keys)}, True
+                )
                 self._contested[number, txid] = scanned[number, txid]
 
     def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
         self._is_work_uncertain = False
         return super().apply(view, entry, commands)
 
+    def _is_valid(self, command: Command) -> bool:
+        return refuse(command, self.shard_count, self.level) is None
+
     def _run(self, view: Overlay, command: Command) -> Result:
-        if self._refuse_shape(command) is not None:
+        if not self._is_valid(command):
             return super()._run(view, command)
-        fields = dict(zip(self.table[command[0]].fields, command[1:], strict=False))
-        shards, named = self._named(fields)
+        shards, named = self._named(command)
+        parts = command.parts if isinstance(command, WithParts) else []
         watched = _Watched(self._engine, view, self._holes, self._keeps_older)
         was_executed, work_bytes = self._executes, self.collections.entry_work_bytes
         if was_executed:
@@ -163,56 +180,51 @@ class UncertainMachine(KvMachine):
             except RaftKVError:  # a commit has needed a lost page, and is applied in part
                 self._executes = False
         has_worked = self.collections.entry_work_bytes > work_bytes
-        if command[0] == op.PURGE and has_worked:  # it has requeued elements
+        if isinstance(command, Purge) and has_worked:  # it has requeued elements
             named |= {key for shard in shards for key in watched.read if key.startswith(locate(shard))}
-        sessions = {shard.session_prefix + fields["client_id"] for shard in shards if "client_id" in fields}
+        sessions = {shard.session_prefix + command.client_id for shard in shards if isinstance(command, ShardWrite)}
         self._sessions_lost |= {key for key in sessions & watched.read if self._is_unknown(view, key)}
-        compares = fields.get("if_version") or any(reads or ranges for _, reads, _, *ranges in fields.get("parts", ()))
+        compares = getattr(command, "if_version", None) or any(part.reads or part.ranges for part in parts)
         if (
             watched.is_uncertain
             or not self._executes
-            or self._depends_on_uncertain_range(fields, shards, named)
+            or self._depends_on_uncertain_range(parts, shards, named)
             or not self._lost.isdisjoint(named | watched.read)
             or not self._sessions_lost.isdisjoint(sessions)
             or (compares and any(shard.number in self._shifted for shard in shards))
             or (has_worked and self._is_work_uncertain)  # an entry refuses operations beyond a limit
         ):
-            self._lose(view, fields, shards, named, was_executed or not self._keeps_older)
+            self._lose(view, command, shards, named, was_executed or not self._keeps_older)
             self._is_work_uncertain |= has_worked
-            self._executes &= command[0] not in _CLOSING
-            for part in fields["parts"] if command[0] in (op.TXN_PREPARE, op.TXN_VOTE) else ():
-                self._contested[part[PART_SHARD], fields["txid"]] = ranges_of(part)
-        if command[0] == op.TXN_ABORT or (command[0] == op.TXN_DECIDE and fields["commit"]):
+            self._executes &= not isinstance(command, _CLOSING)
+            if isinstance(command, (TxnPrepare, TxnVote)):
+                self._contested |= {(part.shard, command.txid): ranges_of(part) for part in parts}
+        if isinstance(command, TxnAbort) or (isinstance(command, TxnDecide) and command.commit):
             for shard in shards:
-                self._contested.pop((shard.number, fields["txid"]), None)
+                self._contested.pop((shard.number, command.txid), None)
         return [OK]
 
-    def _depends_on_uncertain_range(self, fields: dict[str, Any], shards: list[Shard], named: set[bytes]) -> bool:
+    def _depends_on_uncertain_range(self, parts: list[Part], shards: list[Shard], named: set[bytes]) -> bool:
         """Whether the command names a key in a contested range, or has scanned a range with a hole."""
         here = {shard.number: shard for shard in shards}
         for (number, _), ranges in self._contested.items():
             for start, end in [_rows_of(here[number], keys) for keys in ranges if number in here]:
                 if any(start <= row_key < end for row_key in named):
                     return True
-        parts = [part for part in fields.get("parts", ()) if part[PART_SHARD] in here]
-        return any(
-            self._holes.within(*_rows_of(here[part[PART_SHARD]], keys)) for part in parts for keys in ranges_of(part)
-        )
+        parts = [part for part in parts if part.shard in here]
+        return any(self._holes.within(*_rows_of(here[part.shard], keys)) for part in parts for keys in ranges_of(part))
 
     def _is_unknown(self, view: Overlay, key: bytes) -> bool:
         return key in self._holes and (self._keeps_older or view.get(key) is None)
 
-    def _named(self, fields: dict[str, Any]) -> tuple[list[Shard], set[bytes]]:
+    def _named(self, command: Command) -> tuple[list[Shard], set[bytes]]:
         """Return the shards of a command, and the rows of the keys and the transaction that it names."""
-        keys: dict[int, list[bytes]] = {number: [] for number in fields.get("shards", ()) if "txid" in fields}
-        for number, reads, writes, *_ in fields.get("parts", ()):
-            keys[number] = [key for key, _ in (*reads, *writes)]
-        if "shard" in fields:
-            keys[fields["shard"]] = [fields["key"]] if "key" in fields else list(fields.get("keys", ()))
+        keys = _keys_by_shard(command)
         shards = [self.shards.here[number] for number in keys if number in self.shards.here]
         named: set[bytes] = set()
         for shard in shards:
-            if txid := fields.get("txid"):
+            if isinstance(command, TxnStep):
+                txid = command.txid
                 named |= {prepared_key(shard, txid), outcome_key(shard, txid)}
                 keys[shard.number] += [key for key, lock in shard.locks.explicit.items() if lock.txid == txid]
                 if prepared := shard.locks.prepared.get(txid):
@@ -221,14 +233,16 @@ class UncertainMachine(KvMachine):
         return shards, named
 
     def _lose(
-        self, view: Overlay, fields: dict[str, Any], shards: list[Shard], named: set[bytes], removes: bool
+        self, view: Overlay, command: Command | None, shards: list[Shard], named: set[bytes], removes: bool
     ) -> None:
         self._shifted.update(shard.number for shard in shards)
         self._lost.update(named if removes else ())
         for key in named:
             self._holes.add(*only(key))
-        for shard in shards if "prefix" in fields else ():
-            ranges = _deletable(shard, fields)
+        if not isinstance(command, (Clear, DeleteSlice)):
+            return
+        for shard in shards:
+            ranges = _deletable(shard, command)
             few = few_rows(view, ranges) if removes else []
             for key in few or ():
                 view.delete(key)
@@ -275,11 +289,29 @@ class UncertainMachine(KvMachine):
                 view.delete(key)
 
 
-def _deletable(shard: Shard, fields: dict[str, Any]) -> list[Range]:
-    """Return the rows that a CLEAR or a DELETE_SLICE may delete. Where a slice ends depends on the rows before."""
-    if "spared" in fields:
-        return ranges_to_clear(locate(shard), fields["prefix"], fields["spared"], [])
-    return [_rows_of(shard, KeyRange(fields["prefix"], fields["low"], fields["high"]))]
+def _keys_by_shard(command: Command) -> dict[int, list[bytes]]:
+    """Return the shards that a command names, each with the keys that it names there."""
+    if isinstance(command, WithParts):
+        voters = command.voters if isinstance(command, TxnVote) else []
+        return {number: [] for number in voters} | {part.shard: _keys_in(part) for part in command.parts}
+    if isinstance(command, TxnLock):
+        return {command.shard: list(command.keys)}
+    if isinstance(command, (KeyWrite, Set)):
+        return {command.shard: [command.key]}
+    if isinstance(command, (ShardWrite, MigrationCommand, Purge, Reap)):
+        return {command.shard: []}
+    return {number: [] for number in shards_of(command)} if isinstance(command, TxnStep) else {}
+
+
+def _keys_in(part: Part) -> list[bytes]:
+    return [key for key, _ in (*part.reads, *part.writes)]
+
+
+def _deletable(shard: Shard, command: Clear | DeleteSlice) -> list[Range]:
+    """Return the rows that the command may delete. Where a slice ends depends on the rows before."""
+    if isinstance(command, Clear):
+        return ranges_to_clear(locate(shard), command.prefix, command.spared, [])
+    return [_rows_of(shard, KeyRange(command.prefix, command.low, command.high))]
 
 
 def _rows_of(shard: Shard, keys: KeyRange) -> Range:

@@ -1,21 +1,19 @@
 """A mock next release: the current release plus one cluster version, which adds a command and a row type.
 
 It lets simulated daemons of two releases run side by side, as in a rolling upgrade.
-
-    PUT_COUNTED    acts like PUT, and also counts its writes to the key in a row of the new type
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftkv.machines.commands import GROUP_COMMANDS, PUT, CommandSpec, table_of
-from raftkv.machines.header import KEY
+from raftkv.machines.codec import GROUP_COMMANDS, Codec
+from raftkv.machines.commands.keys import Put
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import Command
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import DATA_PREFIX, Incarnation, UnknownRowFormat, pack_u64, shard_prefix, unpack_u64
 from raftkv.protocol.levels import PRESENT, Release
+from raftkv.sim.commands import PutCounted
 
 if TYPE_CHECKING:
     from raftkv.machines.group.shards import Shard
@@ -23,16 +21,9 @@ if TYPE_CHECKING:
 
 NEXT: Final = Release("9.0.0", (*PRESENT.first, "9.0.0"))
 
-PUT_COUNTED: Final = 31
 _KIND_COUNT: Final = b"n"
 _KIND_AT: Final = len(shard_prefix(0, Incarnation(0, 0)))
-_PUT_FIELDS: Final = GROUP_COMMANDS[PUT].fields
-_COMMANDS: Final = table_of(
-    (
-        *GROUP_COMMANDS.values(),
-        CommandSpec(PUT_COUNTED, "PUT_COUNTED", _PUT_FIELDS, GROUP_COMMANDS[PUT].sender, NEXT.highest),
-    )
-)
+_COMMANDS: Final = Codec([*GROUP_COMMANDS.kinds.values(), PutCounted])
 
 
 class NextKvMachine(KvMachine):
@@ -40,20 +31,14 @@ class NextKvMachine(KvMachine):
 
     def __init__(self, gid: int) -> None:
         super().__init__(gid)
-        self.table = _COMMANDS
+        self.codec = _COMMANDS
         self.set_level(0)
-        self.writes.handlers[PUT_COUNTED] = self._put_counted
+        self.writes.handlers[PutCounted] = self._put_counted
 
-    def _refuse_shape(self, command: Command) -> Result | None:
-        if type(command) is list and command and command[0] == PUT_COUNTED:
-            _, *fields = command
-            return super()._refuse_shape([PUT, *fields])
-        return super()._refuse_shape(command)
-
-    def _put_counted(self, view: Overlay, shard: Shard, command: Command) -> Result:
-        result = self.writes.handlers[PUT](view, shard, command)
+    def _put_counted(self, view: Overlay, shard: Shard, command: PutCounted) -> Result:
+        result = self.writes.handlers[Put](view, shard, command)
         if result[0] == OK:
-            row_key = shard.prefix + _KIND_COUNT + command[KEY]
+            row_key = shard.prefix + _KIND_COUNT + command.key
             row = view.get(row_key)
             view.put(row_key, pack_u64(1 if row is None else unpack_u64(row) + 1))
         return result

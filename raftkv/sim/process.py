@@ -11,7 +11,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any
 
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import Failpoints
@@ -19,15 +19,16 @@ from raftkv.daemons.last_words import last_words
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.collections.operations import Operation
+from raftkv.machines.commands.base import Command
 from raftkv.machines.group.receipts import Receipts
 from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import Command
 from raftkv.machines.results import Result
 from raftkv.machines.rows import DATA_END, DATA_PREFIX, prefix_end
 from raftkv.protocol import long_work
 from raftkv.protocol.levels import PRESENT
 from raftkv.raft.entry import Entry
+from raftkv.sim.commands import Requeued
 from raftkv.sim.disk import DiskProfile, Media, SimDisk
 from raftkv.sim.loop import Clock, ProcessEnded, SimLoop
 from raftkv.sim.network import Interface, Network
@@ -41,8 +42,6 @@ from raftkv.storage.memory import MemoryBacking, MemoryEngine, MemoryInspector
 from raftkv.storage.store import APPLIED_KEY
 
 Observer = Callable[[Any, Overlay, Command], None]
-REQUEUED: Final = -1
-"""Observers get a requeue as the command [REQUEUED, key, operation]."""
 
 
 @dataclass
@@ -260,7 +259,7 @@ class ObservedKvMachine(KvMachine):
         self.index = 0
         self.steps = 0
         """How often the observers were called for entry `index`."""
-        self.command: Command = []
+        self.command = Command()
         self._observers = observers
         super().__init__(gid)
         self.receipts = ObservedReceipts(self)
@@ -297,7 +296,7 @@ class ObservedReceipts(Receipts):
     def requeue(self, view: Overlay, shard: Shard, key: bytes, undo: Operation, is_overdue: bool) -> None:
         self._machine.observe(view, self._machine.command)
         super().requeue(view, shard, key, undo, is_overdue)
-        self._machine.observe(view, [REQUEUED, key, undo])
+        self._machine.observe(view, Requeued(key, undo))
 
 
 class DaemonProcess(Process):

@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 
 import pytest
 
-from raftkv.machines.kv import PUT
 from raftkv.protocol.errors import VersionMismatch
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_MIN
 from raftkv.protocol.messages import ReadOp, Verb
@@ -31,6 +30,7 @@ from tests.acceptance.kv_rig import Clerk, Rig
 from tests.acceptance.kv_rows import Appender, Record, Row, Scale, run_row, scales
 from tests.acceptance.rigs import BASE_SEED, ELECTION_TIMEOUT_S, BaseClerk, BaseRig, Raw
 from tests.seeds import seeds
+from tests.wire import PUT
 
 MIB = 1024 * 1024
 SESSION_BYTES_MAX = 300

@@ -9,10 +9,10 @@ import pytest
 
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.moves import Moves
-from raftkv.machines import moves as op
 from raftkv.machines.group import exports
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.move_messages import ShardOp
+from tests import wire as op
 from tests.acceptance.test_shardkv import ShardedRig
 
 MB = 1_000_000

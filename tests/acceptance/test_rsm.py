@@ -12,11 +12,11 @@ from typing import Any, TypeVar
 
 import pytest
 
-from raftkv.machines.kv import APPEND
 from raftkv.protocol.errors import NotLeader, OutcomeUnknown, RaftKVError
 from tests.acceptance.kv_rig import Rig
 from tests.acceptance.rigs import BaseClerk, BaseRig, Raw, Task
 from tests.seeds import seeds
+from tests.wire import APPEND
 
 COUNTER = b"counter"
 SUBMIT_TIMEOUT_S = 10.0

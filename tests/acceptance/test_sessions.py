@@ -14,8 +14,6 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.machines.controller import INIT, JOIN, LEAVE, MOVE
-from raftkv.machines.kv import APPEND, CONFIG, DELETE, PUT
 from raftkv.machines.rows import KIND_SESSION, Incarnation, shard_prefix
 from raftkv.machines.sessions import SESSION_LIFETIME_MS
 from raftkv.machines.shard_map import ShardMap
@@ -41,6 +39,7 @@ from tests.acceptance.kv_rig import Clerk, Rig
 from tests.acceptance.rigs import Raw, Task
 from tests.machines.support import addresses_of
 from tests.seeds import seeds
+from tests.wire import APPEND, CONFIG, DELETE, INIT, JOIN, LEAVE, MOVE, PUT
 
 KEY = b"k"
 HOUR_S = SESSION_LIFETIME_MS / 1000

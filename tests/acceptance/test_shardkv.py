@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftkv.machines.group.imports import Imports
-from raftkv.machines.kv import APPEND, KvMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError, Timeout
@@ -22,6 +22,7 @@ from raftkv.sim.process import DaemonProcess
 from tests.acceptance.kv_rig import Clerk, Rig
 from tests.acceptance.rigs import Raw, Task
 from tests.seeds import seeds
+from tests.wire import APPEND
 
 SETTLE_S = 20.0
 

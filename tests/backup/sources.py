@@ -11,10 +11,10 @@ from raftkv.backup.contents import Contents
 from raftkv.backup.manifest import GroupFiles, Manifest
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.operations import Operation, encode_operations
-from raftkv.machines.commands import OPERATE
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from tests.machines.support import Client, Replica, kv_replica, one_group
+from tests.wire import OPERATE
 
 NO_ID, LAST_ID = bytes(16), b"\xff" * 16
 READ_ALL: dict[int, list[Operation]] = {

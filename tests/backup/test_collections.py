@@ -22,7 +22,7 @@ from raftkv.machines.results import BAD_REQUEST, OK
 from raftkv.machines.rows import DATA_PREFIX, KIND_OWNER, KIND_PAGE
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.restores import NO_RESTORE
 from tests.backup.sources import READ_ALL, Source, filling

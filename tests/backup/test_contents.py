@@ -9,11 +9,11 @@ import pytest
 from raftkv.backup.instant import take
 from raftkv.backup.requests import BackupClient
 from raftkv.daemons.shardkv import in_doubt
-from raftkv.machines.commands import REGISTER, TXN_DECIDE, TXN_VOTE
 from raftkv.sim.disk import Media, SimDisk
 from raftkv.sim.workloads.backup_workload import download
 from tests.daemons.coordinator.rig import TxnClient, TxnRig
 from tests.daemons.coordinator.test_losses import OTHERS_GID, give_up, prepare
+from tests.wire import REGISTER, TXN_DECIDE, TXN_VOTE
 
 
 async def backed_up(client: TxnClient) -> dict[bytes, bytes]:

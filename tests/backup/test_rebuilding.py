@@ -16,11 +16,11 @@ from raftkv.backup.throttle import Throttle
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
 from raftkv.machines.collections import operations as op
-from raftkv.machines.commands import PUT
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.acceptance.kv_rig import Rig
 from tests.backup.sources import READ_ALL, Source, filling
+from tests.wire import PUT
 
 KEY = b"copy"
 Scenario = Callable[[RaftKV], Awaitable[None]]

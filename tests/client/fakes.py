@@ -17,7 +17,6 @@ from typing import Any
 import msgpack
 
 from raftkv.client import direct
-from raftkv.machines.commands import APPEND, APPEND_IF, CAS, DELETE, PUT
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol import errors
 from raftkv.protocol.messages import (
@@ -41,6 +40,7 @@ from raftkv.protocol.messages import (
 from raftkv.protocol.transport.connection import Connection, Server
 from raftkv.protocol.txn_messages import CoordinateOp
 from tests.virtual import run_virtual
+from tests.wire import APPEND, APPEND_IF, CAS, DELETE, PUT
 
 CLUSTER_ID = b"C" * 16
 

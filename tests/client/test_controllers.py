@@ -12,7 +12,6 @@ from raftkv.client.members import MemberChange
 from raftkv.client.rpc.cluster import CONTROLLERS_SHARD
 from raftkv.client.rpc.sessions import WINDOW
 from raftkv.machines import controller
-from raftkv.machines.commands import GIVE_UP, JOIN, LEAVE, MOVE
 from raftkv.machines.sessions import SESSION_REPLIES_MAX
 from raftkv.protocol import errors
 from raftkv.protocol.errors import BadRequest, ConnectFailed, OutcomeUnknown, Timeout
@@ -31,6 +30,7 @@ from tests.client.fakes import (
     with_cluster,
 )
 from tests.virtual import about, now
+from tests.wire import GIVE_UP, JOIN, LEAVE, MOVE
 
 
 def test_the_client_agrees_with_the_machines() -> None:

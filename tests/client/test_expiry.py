@@ -9,10 +9,10 @@ import pickle
 import pytest
 
 from raftkv.client.kv import ExpiringValue, Value
-from raftkv.machines.group.expiry import PURGE
 from raftkv.protocol.errors import BadRequest, Conflict, VersionMismatch
 from tests.client.test_transactions import A, B, C, client
 from tests.client.txn_fakes import TxnCluster, key_at, with_txn_cluster
+from tests.wire import PURGE
 
 
 def pass_by(cluster: TxnCluster, time_ms: int) -> None:

@@ -25,7 +25,6 @@ from raftkv.client.rpc.retry import Call
 from raftkv.client.runner import Runner
 from raftkv.client.sync import SyncRaftKV
 from raftkv.machines import results
-from raftkv.machines.commands import APPEND
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors, messages, unpatched
@@ -53,6 +52,7 @@ from tests.client.test_threads import start
 from tests.protocol.certificates import Authority, needs_openssl
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S, wait_until
+from tests.wire import APPEND
 
 SHARD = shard_of(b"k", FakeCluster.shards)
 

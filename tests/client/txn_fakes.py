@@ -22,13 +22,13 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import Incarnation, shard_prefix, unpack_meta
 from raftkv.machines.shard_states import ShardEvent, ShardState
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import TXN_DECIDE, TXN_PREPARE
 from raftkv.protocol import errors
 from raftkv.protocol.messages import ReadOp
 from raftkv.protocol.txn_messages import CoordinateOp, State, decode_coordinate_body
 from raftkv.storage.engine import Overlay
 from tests.client.fakes import Asked, FakeCluster, FakeServer, with_cluster
 from tests.machines.support import Replica, config_command, map_time_command, read_key
+from tests.wire import TXN_DECIDE, TXN_PREPARE
 
 COORDINATORS = 9
 SHARDS = 4

@@ -9,12 +9,12 @@ import hashlib
 import random
 from typing import Any
 
-from raftkv.machines.commands import ADD_USER, ALLOW, AUTH, DENY, REMOVE_USER, SECRET, USERS
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.users import ADMIN, CERTIFICATE, MONITOR, READ, WRITE
 from tests.machines.support import Controllers, Replica
+from tests.wire import ADD_USER, ALLOW, AUTH, DENY, REMOVE_USER, SECRET, USERS
 
 
 def random_change(rng: random.Random) -> list[Any]:

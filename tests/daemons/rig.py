@@ -10,7 +10,7 @@ import msgpack
 
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.kv import CONFIG, PUT, KvMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.frames import FrameParser
 from raftkv.protocol.messages import decode_raft
@@ -24,6 +24,7 @@ from raftkv.storage.identity import Identity
 from raftkv.storage.memory import MemoryEngine
 from raftkv.storage.store import Store
 from tests.storage.fake_disk import FakeDisk
+from tests.wire import CONFIG, PUT
 
 CLIENT = b"c" * 16
 MINUTE_MS = 60_000

@@ -11,11 +11,11 @@ from raftkv.daemons import map_follower
 from raftkv.daemons.replica.proposals import submit
 from raftkv.machines import sessions
 from raftkv.machines.group.past_owners import PastOwners
-from raftkv.machines.kv import PUT
 from raftkv.machines.rows import prefix_end
 from raftkv.sim.cluster import Group, shards_of
 from tests.acceptance.kv_rig import Rig
 from tests.machines.support import Client
+from tests.wire import PUT
 
 pytestmark = pytest.mark.long
 

@@ -16,7 +16,7 @@ from raftkv.client.rpc import routing
 from raftkv.client.watch.events import Changes
 from raftkv.daemons.founding import may_found
 from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.txn_commands import txid_ms
+from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.member_messages import MemberOp

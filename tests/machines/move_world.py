@@ -15,16 +15,16 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from raftkv.machines import moves as op
 from raftkv.machines.control.balance import rebalance
 from raftkv.machines.group.exports import CHANGE_LIST_IDLE_MS
-from raftkv.machines.kv import APPEND, CAS, DELETE, PUT, KvMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import EXPIRED, LIST_LOST, NOT_HOLDER, OK, SUPERSEDED, WRONG_GROUP
 from raftkv.machines.rows import Incarnation, shard_prefix, unpack_meta
 from raftkv.machines.sessions import SESSION_LIFETIME_MS
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import ListLost
+from tests import wire as op
 from tests.machines.support import (
     Client,
     Replica,
@@ -34,6 +34,7 @@ from tests.machines.support import (
     one_group,
     past_owners,
 )
+from tests.wire import APPEND, CAS, DELETE, PUT
 
 SHARDS = 4
 GIDS = (1, 2, 3, 4)

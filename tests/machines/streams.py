@@ -17,24 +17,34 @@ from typing import Any
 import msgpack
 
 from raftkv.machines import coordinator as coord
-from raftkv.machines import moves as op
 from raftkv.machines import txn_commands
-from raftkv.machines.controller import INIT, JOIN, LEAVE, MOVE, REGISTER, ShardMapMachine
+from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import APPEND, CAS, DELETE, PUT, PUT_EXPIRING, KvMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import (
+from raftkv.machines.txids import make_txid
+from raftkv.raft.entry import Entry, EntryKind
+from tests import wire as op
+from tests.machines.support import CLUSTER_ID, Replica, addresses_of, config_command, map_time_command
+from tests.wire import (
+    APPEND,
+    CAS,
+    DELETE,
+    INIT,
+    JOIN,
+    LEAVE,
+    MOVE,
+    PUT,
+    PUT_EXPIRING,
+    REGISTER,
     TXN_BEAT,
     TXN_COMMIT,
     TXN_DECIDE,
     TXN_LOCK,
     TXN_PREPARE,
     TXN_RESOLVE,
-    make_txid,
 )
-from raftkv.raft.entry import Entry, EntryKind
-from tests.machines.support import CLUSTER_ID, Replica, addresses_of, config_command, map_time_command
 
 KINDS = [EntryKind.COMMANDS, EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.TICK]
 """Those of release 0.1.0, so that the streams are the same there."""

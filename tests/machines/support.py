@@ -7,14 +7,15 @@ from typing import Any, Generic, TypeVar
 
 import msgpack
 
-from raftkv.machines.controller import DRAIN, GIVE_UP, INIT, JOIN, LEAVE, LEAVE_DRAINED, LIFT, MOVE, ShardMapMachine
+from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.kv import CONFIG, MAP_TIME, KvMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import SessionedMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.storage.engine import Overlay, Range
+from tests.wire import CONFIG, DRAIN, GIVE_UP, INIT, JOIN, LEAVE, LEAVE_DRAINED, LIFT, MAP_TIME, MOVE
 
 CLUSTER_ID = b"cluster-id-16-by"
 ADDRESSES = ["h:1", "h:2", "h:3"]

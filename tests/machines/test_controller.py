@@ -10,13 +10,14 @@ from typing import Any
 import pytest
 
 from raftkv.machines.control.balance import moves
-from raftkv.machines.controller import COORDINATORS_MAX, INIT, JOIN, LEAVE, MOVE, REGISTER, ShardMapMachine
+from raftkv.machines.controller import COORDINATORS_MAX, ShardMapMachine
 from raftkv.machines.machine import Machine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol import errors
 from raftkv.raft.entry import EntryKind
 from tests.machines.streams import LIFETIME_MS, controller_entries
 from tests.machines.support import CLUSTER_ID, Client, Controllers, Replica, addresses_of, check_config
+from tests.wire import INIT, JOIN, LEAVE, MOVE, REGISTER
 
 HOUR_MS = 3_600_000
 

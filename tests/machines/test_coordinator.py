@@ -8,10 +8,11 @@ import pytest
 
 from raftkv.machines import coordinator as coord
 from raftkv.machines import sweeps
-from raftkv.machines.coordinator import BEGIN, DECIDE, END, FENCE, MAP_TIME, SETTLE, TAKE_OVER, TxnState
+from raftkv.machines.coordinator import TxnState
 from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from tests.machines.support import Replica
+from tests.wire import BEGIN, DECIDE, END, FENCE, MAP_TIME, SETTLE, TAKE_OVER
 
 NOW_MS = 10_000_000
 TXID = make_txid(NOW_MS, b"entropy8")

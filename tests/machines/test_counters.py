@@ -7,26 +7,16 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.redis.commands.strings import parse_int
-from raftkv.machines.commands import (
-    DELETE,
-    INCR,
-    PURGE,
-    PUT,
-    PUT_EXPIRING,
-    TXN_COMMIT,
-    TXN_DECIDE,
-    TXN_LOCK,
-    TXN_PREPARE,
-)
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN, REPORTED_BYTES_MAX
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import BAD_COUNTER, BAD_REQUEST, CONFLICT, LOCKED, TOO_LARGE, WRONG_GROUP
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.levels import INCR_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.machines.group.test_moves import KEYS, SHARD, Group
 from tests.machines.support import Client, DictEngine, read_key
+from tests.wire import DELETE, INCR, PURGE, PUT, PUT_EXPIRING, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE
 
 KEY, OTHER = KEYS[:2]
 TXID = make_txid(5, b"entropy8")

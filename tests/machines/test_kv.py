@@ -8,15 +8,7 @@ import msgpack
 import pytest
 
 from raftkv.machines.group.kv_writes import CAS_CURRENT_BYTES_MAX
-from raftkv.machines.kv import (
-    APPEND,
-    CAS,
-    CONFIG,
-    DELETE,
-    MAP_TIME,
-    PUT,
-    KvMachine,
-)
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import Machine, decode_command
 from raftkv.machines.rows import meta_key, pack_meta, unpack_meta
 from raftkv.machines.shard_map import ShardMap
@@ -27,6 +19,7 @@ from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.storage.engine import Overlay
 from tests.machines.support import ADDRESSES, Client, Replica, config_command, kv_replica, one_group, read_key
+from tests.wire import APPEND, CAS, CONFIG, DELETE, MAP_TIME, PUT
 
 SHARDS = 10
 

@@ -13,13 +13,14 @@ from typing import Any
 import pytest
 
 from raftkv.machines import commands
-from raftkv.machines.commands import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS, SET, CommandSpec
+from raftkv.machines.commands import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS, CommandSpec
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.formats import FORMATS, LIMITS, NOT_REPLICATED, Since
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.levels import PRESENT
 from tests.machines.streams import state_digest
+from tests.wire import SET
 
 MACHINES = Path(commands.__file__).parent
 TABLES = {"GROUP": GROUP_COMMANDS, "CONTROLLER": CONTROLLER_COMMANDS, "COORDINATOR": COORDINATOR_COMMANDS}

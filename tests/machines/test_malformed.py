@@ -9,17 +9,34 @@ import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from raftkv.machines.txn_commands import refuse_txn_shape
 
 from raftkv.machines import coordinator as coord
-from raftkv.machines import moves as op
-from raftkv.machines.controller import JOIN, LEAVE, MOVE, REGISTER
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.group.expiry import PURGE
-from raftkv.machines.kv import APPEND, CAS, CONFIG, DELETE, MAP_TIME, PUT, PUT_EXPIRING, SET
 from raftkv.machines.machine import decode_command
+from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import (
-    ABSENT_MARK,
+from raftkv.machines.txids import make_txid
+from raftkv.protocol import errors
+from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
+from raftkv.raft.entry import Entry, EntryKind
+from tests import wire as op
+from tests.machines.streams import junk, known_commands, spoil
+from tests.machines.support import Client, Controllers, Replica, kv_replica
+from tests.wire import (
+    APPEND,
+    CAS,
+    CONFIG,
+    DELETE,
+    JOIN,
+    LEAVE,
+    MAP_TIME,
+    MOVE,
+    PURGE,
+    PUT,
+    PUT_EXPIRING,
+    REGISTER,
+    SET,
     TXN_ABORT,
     TXN_BEAT,
     TXN_COMMIT,
@@ -30,14 +47,7 @@ from raftkv.machines.txn_commands import (
     TXN_RESOLVE,
     TXN_SWEEP,
     TXN_VOTE,
-    make_txid,
-    refuse_txn_shape,
 )
-from raftkv.protocol import errors
-from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
-from raftkv.raft.entry import Entry, EntryKind
-from tests.machines.streams import junk, known_commands, spoil
-from tests.machines.support import Client, Controllers, Replica, kv_replica
 
 
 def good_kv_commands(client: Client) -> list[list[Any]]:

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines.commands import INCR
-from raftkv.machines.kv import APPEND, APPEND_IF, CAS, DELETE, EXPIRE_IF, PUT, KvMachine
+from raftkv.machines.kv import KvMachine
+from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.machines.sessions import Session
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.levels import PRESENT
 from tests.machines.support import Client, Replica, kv_replica, read_key
+from tests.wire import APPEND, APPEND_IF, CAS, DELETE, EXPIRE_IF, INCR, PUT
 
 SHARDS = 10
 KEYS = [b"%d" % number for number in range(12)] + [b"{1}x", b"{1}y"]

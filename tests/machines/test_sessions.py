@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.machines import sessions
 from raftkv.machines.group.kv_writes import CAS_CURRENT_BYTES_MAX
-from raftkv.machines.kv import APPEND, CAS, DELETE, MAP_TIME, PUT, KvMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import (
     KIND_SESSION,
     SWEEP_CURSOR_KEY,
@@ -28,6 +28,7 @@ from raftkv.machines.sessions import (
 from raftkv.machines.slots import shard_of
 from raftkv.storage.engine import Overlay
 from tests.machines.support import Client, DictEngine, Replica, kv_replica, map_time_command, read_key
+from tests.wire import APPEND, CAS, DELETE, MAP_TIME, PUT
 
 HOUR_MS = 3_600_000
 KEY = b"k"

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.machines import sweeps
 from raftkv.machines.rows import OUTCOME_CURSOR_KEY
-from raftkv.machines.txn_commands import make_txid, txid_ms
+from raftkv.machines.txids import make_txid, txid_ms
 from raftkv.storage.engine import Overlay
 from tests.machines.support import DictEngine
 

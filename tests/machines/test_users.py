@@ -9,7 +9,6 @@ from typing import Any
 import msgpack
 import pytest
 
-from raftkv.machines.commands import ADD_USER, ALLOW, AUTH, DENY, INIT_CLOSED, REMOVE_USER, SECRET, USERS
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import AUTH_KEY, USER_PREFIX
@@ -35,6 +34,7 @@ from raftkv.protocol.users import (
     User,
 )
 from tests.machines.support import CLUSTER_ID, Controllers, Replica
+from tests.wire import ADD_USER, ALLOW, AUTH, DENY, INIT_CLOSED, REMOVE_USER, SECRET, USERS
 
 A, B, C = (bytes([number]) * 32 for number in range(3))
 

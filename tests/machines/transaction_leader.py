@@ -17,19 +17,11 @@ from raftkv.machines import coordinator as coord
 from raftkv.machines.coordinator import CoordinatorMachine, Record, TxnState
 from raftkv.machines.group.participants import COMMITTED, FORGOTTEN, NO, NOT_HERE, VOTED, YES
 from raftkv.machines.results import ABORTED, CONFLICT, EXPIRED, OK, WRONG_GROUP, Result
-from raftkv.machines.txn_commands import (
-    TXN_ABORT,
-    TXN_DECIDE,
-    TXN_PREPARE,
-    TXN_PROBE,
-    TXN_RESOLVE,
-    TXN_SWEEP,
-    TXN_VOTE,
-    txid_ms,
-)
+from raftkv.machines.txids import txid_ms
 from raftkv.protocol.levels import VOTES_LEVEL
 from tests.machines.support import DictEngine, Replica, outcome_in
 from tests.machines.transaction_groups import COORDINATORS, GIDS, SHARDS, Groups, Network
+from tests.wire import TXN_ABORT, TXN_DECIDE, TXN_PREPARE, TXN_PROBE, TXN_RESOLVE, TXN_SWEEP, TXN_VOTE
 
 States = Mapping[int, int]
 

@@ -12,7 +12,7 @@ from raftkv.machines.group.locks import ShardLocks, outcome_key, unpack_outcome
 from raftkv.machines.group.participants import NOT_HERE, Participants
 from raftkv.machines.group.shards import Shard
 from raftkv.machines.rows import KIND_PREPARED, prefix_end
-from raftkv.machines.txn_commands import txid_ms
+from raftkv.machines.txids import txid_ms
 
 
 def reads_not_rechecked(patch: pytest.MonkeyPatch) -> None:

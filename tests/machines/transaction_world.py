@@ -27,7 +27,7 @@ from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.results import ABORTED, CONFLICT, EXPIRED, OK, WRONG_GROUP
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, make_txid, txid_ms
+from raftkv.machines.txids import make_txid, txid_ms
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.sim.check.history import Kind, Operation, Status, Step
@@ -35,6 +35,7 @@ from raftkv.sim.check.transactions import check_transactions
 from tests.machines.support import Replica, map_time_command
 from tests.machines.transaction_groups import COORDINATORS, GIDS, KEYS, SHARDS, Groups, Lists, Network
 from tests.machines.transaction_leader import Leader
+from tests.wire import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK
 
 Rule = Literal["logged", "votes", "upgrade"]
 """The commit rule of a world: that of level 1, that of level 2, or first one and then the other."""

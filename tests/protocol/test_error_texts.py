@@ -1,8 +1,8 @@
 """Daemons of release 0.3.0 match these texts in the replies of later releases."""
 
-from raftkv.machines.commands import OPERATE
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.error_texts import IS_DAMAGED, REQUIRES_CLUSTER_VERSION, STALE_FORWARDER
+from tests.wire import OPERATE
 
 
 def test_matched_texts_never_change() -> None:

@@ -5,7 +5,6 @@ from unittest.mock import patch
 import msgpack
 import pytest
 
-from raftkv.machines.commands import OPERATE, TXN_COMMIT, TXN_VOTE
 from raftkv.protocol import item_count
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError
 from raftkv.protocol.frames import LENGTH, FrameParser
@@ -14,6 +13,7 @@ from raftkv.protocol.messages import Hello, ReadOp, Verb, hello_array
 from raftkv.protocol.txn_messages import CoordinateOp
 from tests.daemons.access.rig import KEY, SecureRig, Wire, read, txn
 from tests.virtual import peak_bytes
+from tests.wire import OPERATE, TXN_COMMIT, TXN_VOTE
 
 UNFINISHED = b"\xdc\x0b\x00" * 1000
 """Nested arrays without items, for which the decoder would allocate 22 MB."""

@@ -8,12 +8,12 @@ from binascii import crc_hqx
 from typing import Any
 
 import msgpack
+from raftkv.machines.shapes import refuse_shape
 
 from raftkv.client import direct, settings
 from raftkv.client.rpc import retry, routing
-from raftkv.machines.commands import GROUP_COMMANDS, PUT
+from raftkv.machines.commands import GROUP_COMMANDS
 from raftkv.machines.sessions import SESSION_LIFETIME_MS, SESSION_REPLIES_MAX
-from raftkv.machines.shapes import refuse_shape
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import SLOTS, shard_of, slot_of
 from raftkv.protocol import errors, limits, messages
@@ -22,6 +22,7 @@ from raftkv.protocol.frames import FrameParser
 from raftkv.protocol.messages import GetBody, ReadOp, Verb
 from raftkv.protocol.node_messages import NodesOp
 from tests.manual import blocks, read
+from tests.wire import PUT
 
 PAGE = "docs/protocol.md"
 TEXT = " ".join(read(PAGE).split())

@@ -14,7 +14,6 @@ from typing import Any
 import msgpack
 
 from raftkv.daemons.replica.applying import Applier
-from raftkv.machines import commands as op
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.levels import PRESENT
@@ -28,6 +27,7 @@ from raftkv.salvage.survivors import machine_of
 from raftkv.storage.identity import Identity
 from raftkv.storage.memory import MemoryEngine
 from raftkv.storage.store import Store
+from tests import wire as op
 from tests.machines.support import CLUSTER_ID, Client, addresses_of
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.helpers import SEGMENT_BYTES, append, reset

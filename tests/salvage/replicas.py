@@ -22,13 +22,12 @@ from raftkv.backup.at_rest import SavedCollection
 from raftkv.backup.contents import Contents
 from raftkv.backup.manifest import GroupFiles, Manifest
 from raftkv.daemons.replica.applying import Applier
-from raftkv.machines import commands as op
 from raftkv.machines.collections import operations
 from raftkv.machines.collections.copying import operations_adding
 from raftkv.machines.group import clearing
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.levels import PRESENT
 from raftkv.raft.actions import HardState
 from raftkv.salvage.survivors import machine_of
@@ -37,6 +36,7 @@ from raftkv.storage.engine import Overlay
 from raftkv.storage.identity import Identity
 from raftkv.storage.rocks import RocksEngine
 from raftkv.storage.store import Store
+from tests import wire as op
 from tests.machines.support import CLUSTER_ID, Client
 from tests.salvage.directories import LOST_MS, SHARDS, Log, config, controllers, join
 from tests.storage.helpers import append, reset

@@ -8,8 +8,8 @@ import pytest
 
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import Salvaged
-from raftkv.machines import commands as op
 from raftkv.machines.rows import KIND_VALUE
+from tests import wire as op
 from tests.salvage.directories import (
     LOST_MS,
     A,

@@ -9,7 +9,6 @@ import pytest
 
 from raftkv.backup.errors import BackupError
 from raftkv.backup.restoring import floor_of
-from raftkv.machines import commands as op
 from raftkv.machines.revisions import revision_after
 from raftkv.raft.entry import EntryKind
 from raftkv.raft.halt import Halt
@@ -17,6 +16,7 @@ from raftkv.raft.membership import FIRST_GIVEN
 from raftkv.salvage.findings import Findings
 from raftkv.storage.errors import EngineFailed
 from raftkv.storage.memory import MemoryEngine
+from tests import wire as op
 from tests.machines.support import Client
 from tests.salvage.directories import (
     LOST_MS,

@@ -6,14 +6,15 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines import commands as op
 from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import LIST_PUSH, encode_operations
 from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
-from raftkv.machines.txn_commands import ABSENT_MARK, make_txid
+from raftkv.machines.revisions import ABSENT_MARK
+from raftkv.machines.txids import make_txid
 from raftkv.salvage import findings as findings_module
 from raftkv.salvage.findings import Findings
 from raftkv.salvage.transactions import Transaction, Verdict
+from tests import wire as op
 from tests.machines.support import Client
 from tests.salvage.directories import LOST_MS, A, B, Log, config, controllers, join, lossy, pairs, salvage
 

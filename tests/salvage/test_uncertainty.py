@@ -2,12 +2,12 @@
 
 import pytest
 
-from raftkv.machines import commands as op
 from raftkv.machines.group.keyspace import locate
 from raftkv.machines.group.locks import prepared_key
 from raftkv.machines.rows import TIME_KEY
 from raftkv.salvage.holes import Holes, only
 from raftkv.salvage.uncertainty import UncertainMachine
+from tests import wire as op
 from tests.machines.group.test_moves import SHARD
 from tests.machines.group.test_range_checks import NEW, OTHER, OUTSIDE, Scanning
 from tests.machines.group.test_ranges import KEYS

@@ -12,12 +12,12 @@ from raftkv.daemons import daemon, service
 from raftkv.daemons.access import checks, handshake, operations
 from raftkv.daemons.access.logins import Login, Logins
 from raftkv.daemons.map_follower import ControllerPolls, MapFollower
-from raftkv.machines.commands import TXN_PREPARE, TXN_VOTE
 from raftkv.machines.users import UserTable
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.users import USER
 from raftkv.sim.scenario import Scenario, load
 from tests.sim.ablations import Ablation
+from tests.wire import TXN_PREPARE, TXN_VOTE
 
 AUTH = load("auth")
 REVOKED = ("RevocationHolds",)

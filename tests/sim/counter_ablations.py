@@ -8,14 +8,13 @@ from typing import Any
 import pytest
 
 from raftkv.client.kv import RaftKV
-from raftkv.machines.commands import INCR
 from raftkv.machines.group.kv_writes import Writes
-from raftkv.machines.header import SHARD
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import Result
 from raftkv.protocol.errors import OutcomeUnknown
 from raftkv.sim.scenario import load
 from tests.sim.ablations import Ablation
+from tests.wire import INCR, SHARD
 
 _WHOLE = load("counters")
 COUNTERS = replace(

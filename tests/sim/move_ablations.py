@@ -12,20 +12,21 @@ import pytest
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.move_pages import Copier, Pass, _Proposed
 from raftkv.daemons.shardkv.moves import Moves
-from raftkv.machines import moves as op
 from raftkv.machines.group import exports
 from raftkv.machines.group.exports import Exports
 from raftkv.machines.group.imports import Imports, _write
 from raftkv.machines.group.kv_reads import Reads
 from raftkv.machines.group.shards import Shard, Shards
-from raftkv.machines.kv import MAP_TIME, KvMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_SESSION, export_key, meta_key, prefix_end
 from raftkv.machines.shard_states import ShardEvent, ShardState, next_state
 from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.move_messages import ShardBody, ShardOp
 from raftkv.sim.scenario import Scenario
+from tests import wire as op
 from tests.sim.ablations import NOT_LINEARIZABLE, Ablation, scenario
+from tests.wire import MAP_TIME
 
 # ---- what moves
 

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines.commands import DELETE_SLICE
 from raftkv.machines.group import kv_writes, range_reads
 from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.group.range_reads import RangeReads
@@ -16,6 +15,7 @@ from raftkv.machines.records import RangePage
 from raftkv.sim.scenario import load
 from tests.sim.ablations import Ablation
 from tests.sim.counter_ablations import bypass_session
+from tests.wire import DELETE_SLICE
 
 _WHOLE = load("prefixes")
 PREFIXES = replace(

@@ -21,12 +21,12 @@ from raftkv.machines.group.collection_rows import CollectionRows
 from raftkv.machines.group.collection_writes import CollectionWrites
 from raftkv.machines.group.exports import Exports
 from raftkv.machines.group.receipts import Receipts
-from raftkv.machines.header import KEY
 from raftkv.machines.rows import KIND_PAGE, KIND_RECEIPT
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.sim.queues import users
 from raftkv.sim.scenario import BackupPlan, Scenario, load
 from tests.sim.ablations import Ablation
+from tests.wire import KEY
 
 _WHOLE = load("queues")
 

@@ -13,7 +13,6 @@ from raftkv.client.txn.scanned import Scanned, ScannedRanges
 from raftkv.daemons.coordinator.broadcasts import Groups
 from raftkv.daemons.coordinator.commit_gate import CommitGate
 from raftkv.daemons.shardkv.pins import Pins
-from raftkv.machines.commands import TXN_DECIDE, TXN_VOTE
 from raftkv.machines.group import range_checks
 from raftkv.machines.group.keyspace import key_of
 from raftkv.machines.group.locks import ShardLocks
@@ -22,6 +21,7 @@ from raftkv.protocol.messages import Verb
 from raftkv.protocol.pin_messages import PinOp
 from raftkv.sim.scenario import BackupPlan, load
 from tests.sim.ablations import Ablation, Patch
+from tests.wire import TXN_DECIDE, TXN_VOTE
 
 _WHOLE = load("ranges")
 RANGES = replace(

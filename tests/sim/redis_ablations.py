@@ -15,10 +15,10 @@ from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.execution.view import Write
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriptions
-from raftkv.machines.commands import SET
 from raftkv.sim.scenario import load
 from tests.sim.ablations import NOT_LINEARIZABLE, Ablation
 from tests.sim.txn_ablations import WRONG
+from tests.wire import SET
 
 
 def set_sent_again(patch: pytest.MonkeyPatch) -> None:

@@ -28,7 +28,7 @@ from raftkv.machines.group import participants
 from raftkv.machines.group.locks import unpack_outcome
 from raftkv.machines.group.participants import Participants
 from raftkv.machines.results import EXPIRED
-from raftkv.machines.txn_commands import TXN_DECIDE, txid_ms
+from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Aborted, Expired, OutcomeUnknown, Timeout
 from raftkv.protocol.txn_messages import State
 from raftkv.sim.scenario import Scenario
@@ -41,6 +41,7 @@ from tests.machines.transaction_rules import (
     prepared_holder_wounded,
 )
 from tests.sim.ablations import Ablation, scenario
+from tests.wire import TXN_DECIDE
 
 
 def acknowledged_before_the_decision_is_logged(patch: pytest.MonkeyPatch) -> None:

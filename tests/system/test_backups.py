@@ -18,7 +18,7 @@ import pytest
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.restoring import Mark
 from raftkv.client.txn_status import TxnStatus
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from tests.cli.clusters import BIN, Ran, clean_environment, run
 from tests.system.cluster import Cluster, running
 from tests.waiting import HANG_S, wait_until

@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from raftkv.client.sync import SyncRaftKV
-from raftkv.machines.commands import PUT
 from raftkv.machines.group.locks import LOCK_MS
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Locked
@@ -25,6 +24,7 @@ from raftkv.protocol.transport.channel import Channel
 from tests.system.cluster import Cluster
 from tests.system.test_blocking_locks import is_idle
 from tests.waiting import HANG_S, wait_until
+from tests.wire import PUT
 
 LONGER_S = LOCK_MS / 1000 + 2
 

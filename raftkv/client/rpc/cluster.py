@@ -18,13 +18,12 @@ from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import Router
 from raftkv.client.rpc.sessions import Sessions
 from raftkv.client.settings import TIMEOUT_S_DEFAULT as TIMEOUT_S_DEFAULT
-from raftkv.machines.commands import GROUP_COMMANDS
-from raftkv.machines.header import FIRST_SENT, KEY
+from raftkv.machines.commands.base import SessionCommand
+from raftkv.machines.commands.controller import CONTROLLERS_SHARD
 from raftkv.machines.results import CODE, OK, RETURNED
 from raftkv.protocol.addresses import parse_addresses
 from raftkv.protocol.credentials import Credentials
 from raftkv.protocol.errors import BadRequest, Expired, Malformed, RaftKVError, ServerError, from_result
-from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Verb
 
 if TYPE_CHECKING:
@@ -41,8 +40,6 @@ class ReadAt(Protocol):
     ) -> Awaitable[Any]: ...
 
 
-CONTROLLERS_SHARD = -1
-"""What the header's `shard` field holds in commands to the controllers, which belong to no shard."""
 _WRITE = int(Verb.WRITE)  # in Python 3.11, each access to an enum's member runs Python code
 
 last_write: ContextVar[list[str] | None] = ContextVar("last write", default=None)
@@ -118,15 +115,8 @@ class Cluster:
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         return self.caller.call(name, key, is_write=is_write, timeout_s=timeout_s, command=command)
 
-    async def write(
-        self,
-        call: Call,
-        shard: int,
-        op: int,
-        args: Sequence[Any],
-        result_type: type[T],
-    ) -> T:
-        """Execute command `op` exactly once, and return its result, which must be of `result_type`.
+    async def write(self, call: Call, shard: int, command: SessionCommand, result_type: type[T]) -> T:
+        """Fill in the command's header, execute it exactly once, and return its result, which must be a `result_type`.
 
         All attempts carry the same client ID, sequence number and timestamp, by which servers deduplicate them. The
         timestamp is the latest cluster time that this client knows. If the command was definitely refused because its
@@ -135,22 +125,23 @@ class Cluster:
         router, session = self.router, self.sessions.of_shard(shard)
         seq, has_failed = None, False
         if call.first is not None:  # the fast path holds the sequence number
-            assert call.first.command is not None and call.first.command[KEY:] == list(args)
-            command = call.first.command
+            assert call.first.command is not None
+            command.stamp(*call.first.command[1:6])
+            assert command.to_array() == call.first.command
         else:
             await router.freshen_map_time(call)
             seq = session.try_begin()
             if seq is None:
                 seq = await call.before_deadline(session.begin(), "earlier writes of the same client did not complete")
-            command = [op, shard, self.sessions.client_id, seq, session.first_unacked, router.map_time_ms, *args]
+            command.stamp(shard, self.sessions.client_id, seq, session.first_unacked, router.map_time_ms)
         self._unsettled[call] = asyncio.current_task(self.caller.loop)
         try:
             try:
-                return await self._send(call, shard, command, result_type)
+                return await self._send(call, command, result_type)
             except Expired:  # nothing has applied: else the error would be OutcomeUnknown
                 await router.renew_map_time(call)
-                command[FIRST_SENT] = router.map_time_ms
-                return await self._send(call, shard, command, result_type)
+                command.first_sent_ms = router.map_time_ms
+                return await self._send(call, command, result_type)
         except BaseException:
             has_failed = True
             raise
@@ -192,8 +183,8 @@ class Cluster:
         await self.router.close()
         await self.pool.close()
 
-    def _send(self, call: Call, shard: int, command: list[Any], result_type: type[T]) -> Awaitable[T]:
-        encoded = encode_body(command)
+    def _send(self, call: Call, command: SessionCommand, result_type: type[T]) -> Awaitable[T]:
+        encoded, shard = command.encode(), command.shard
         decode = result_of(result_type)
         if shard == CONTROLLERS_SHARD:
             return self.caller.ask(call, self.router.controllers_route, Verb.CONTROL, [encoded], decode)
@@ -204,11 +195,6 @@ class Cluster:
             lambda route: [route.config_num, encoded],
             decode,
         )
-
-
-def group_command(op: int, **fields: Any) -> list[Any]:
-    """Return a command for a group: its number and all of its fields, in the order of the table of commands."""
-    return [op, *(fields[name] for name in GROUP_COMMANDS[op].fields)]
 
 
 def result_of(result_type: type[T]) -> Callable[[Any], T]:

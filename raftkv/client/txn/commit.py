@@ -12,14 +12,13 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import Any
 
 from raftkv.client.rpc.calls import Route
-from raftkv.client.rpc.cluster import Cluster, group_command, result_of
+from raftkv.client.rpc.cluster import Cluster, result_of
 from raftkv.client.rpc.deadlines import bounded_s
 from raftkv.client.rpc.retry import Call
 from raftkv.client.txn.coordinators import commit_at, coordinators_of, resolve_at
-from raftkv.machines.txn_commands import PART_SHARD, TXN_COMMIT
+from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.protocol.error_details import Details
 from raftkv.protocol.errors import (
     Aborted,
@@ -31,8 +30,8 @@ from raftkv.protocol.errors import (
     Unavailable,
     WrongGroup,
 )
-from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.parts import Part
 from raftkv.protocol.txn_messages import State
 
 RESOLVE_SHARE = 0.25
@@ -47,16 +46,13 @@ class _SeveralGroups(Exception):
 
 
 class Commit:
-    """The commit of one transaction. Call `run` only once.
+    """The commit of one transaction. Call `run` only once."""
 
-    `parts` is what the transaction reads and writes in each shard, as `machines/commands.py` describes it.
-    """
-
-    def __init__(self, cluster: Cluster, txid: bytes, parts: list[list[Any]], timeout_s: float) -> None:
+    def __init__(self, cluster: Cluster, txid: bytes, parts: list[Part], timeout_s: float) -> None:
         self._cluster = cluster
         self._txid = txid
         self._parts = parts
-        self._shards = [part[PART_SHARD] for part in parts]
+        self._shards = [part.shard for part in parts]
         now = asyncio.get_running_loop().time()
         self._timeout_s = timeout_s = bounded_s(timeout_s, now)
         self._deadline = now + timeout_s
@@ -92,7 +88,7 @@ class Commit:
     # ---- one group
 
     async def _at_one_group(self) -> None:
-        encoded = encode_body(group_command(TXN_COMMIT, txid=self._txid, parts=self._parts))
+        encoded = TxnCommit(self._txid, self._parts).encode()
         body = lambda route: [route.config_num, encoded]  # noqa: E731
         await self._cluster.caller.ask(self._call, self._single_group_route, Verb.TXN, body, result_of(list))
 

@@ -13,6 +13,7 @@ from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.retry import Call
 from raftkv.protocol.errors import Aborted, Expired, Malformed
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.parts import Part, parts_to_wire
 from raftkv.protocol.txn_messages import CoordinateOp, State, decode_state_reply
 
 T = TypeVar("T")
@@ -23,12 +24,12 @@ def coordinators_of(txid: bytes, gids: Sequence[int]) -> int:
     return gids[txid[-1] % len(gids)]
 
 
-async def commit_at(cluster: Cluster, call: Call, gid: int, txid: bytes, parts: list[list[Any]]) -> None:
+async def commit_at(cluster: Cluster, call: Call, gid: int, txid: bytes, parts: list[Part]) -> None:
     """Commit the transaction through the coordinators.
 
     Raise Conflict or Aborted if it does not commit, or the error of a request that failed.
     """
-    await _ask(cluster, call, gid, [CoordinateOp.COMMIT, txid, parts], _committed)
+    await _ask(cluster, call, gid, [CoordinateOp.COMMIT, txid, parts_to_wire(parts)], _committed)
 
 
 async def resolve_at(cluster: Cluster, call: Call, gid: int, txid: bytes, shards: Sequence[int]) -> State:

@@ -12,13 +12,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from raftkv.client.isolated_loop import IsolatedLoop
-from raftkv.client.rpc.cluster import Cluster, bad_reply, group_command, result_of
+from raftkv.client.rpc.cluster import Cluster, bad_reply, result_of
 from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.retry import Call
 from raftkv.client.tasks import gather_ordered
-from raftkv.machines.txn_commands import TXN_BEAT, TXN_DECIDE, TXN_LOCK
+from raftkv.machines.commands.transactions import TxnCommand, TxnDecide, TxnHeartbeat, TxnLock
 from raftkv.protocol.errors import Aborted, Denied, NotAuthenticated, RaftKVError, WrongGroup
-from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Verb
 
 BEAT_S = 2.0
@@ -74,7 +73,7 @@ class Locks:
         """
         call = self._cluster.call("lock", keys[0], timeout_s=timeout_s)
         self._requested[shard] = None
-        command = group_command(TXN_LOCK, txid=self._txid, age=age, shard=shard, keys=list(keys))
+        command = TxnLock(self._txid, age, shard, list(keys))
         asking = self._ask(call, shard, command, lambda body: _versions(body, len(keys)))
         task: asyncio.Task[list[int]] = asyncio.get_running_loop().create_task(asking, name="lock")
         self._waiting[task] = None
@@ -141,7 +140,7 @@ class Locks:
         set_task_deadline(None)  # even if the caller has gone, other transactions wait for the locks
         call = self._cluster.call("release of locks", None, timeout_s=timeout_s)
         try:
-            end = group_command(TXN_DECIDE, txid=self._txid, commit=False, shards=[shard])
+            end = TxnDecide(self._txid, commit=False, shards=[shard])
             await self._ask(call, shard, end, _check_released)
         except RaftKVError:
             return False
@@ -168,7 +167,7 @@ class Locks:
         """Send a heartbeat to one shard. Return the error if the transaction has lost its locks there, or will."""
         call = self._cluster.call("heartbeat of a transaction", None, timeout_s=BEAT_S)
         try:
-            beat = group_command(TXN_BEAT, txid=self._txid, shards=[shard])
+            beat = TxnHeartbeat(self._txid, [shard])
             await self._ask(call, shard, beat, result_of(int))
         except (Aborted, Denied, NotAuthenticated) as error:
             return error
@@ -176,8 +175,8 @@ class Locks:
             pass  # if the group stays unreachable, the commit fails
         return None
 
-    async def _ask(self, call: Call, shard: int, command: list[Any], decode: Callable[[Any], Any]) -> Any:
-        encoded = encode_body(command)
+    async def _ask(self, call: Call, shard: int, command: TxnCommand, decode: Callable[[Any], Any]) -> Any:
+        encoded = command.encode()
         cluster = self._cluster
         return await cluster.caller.ask(
             call,

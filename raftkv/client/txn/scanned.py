@@ -24,6 +24,7 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Conflict, TooLarge
 from raftkv.protocol.limits import PAGES_SHARDS_MAX, TXN_KEYS_MAX, TXN_RANGES_MAX
 from raftkv.protocol.messages import ReadOp
+from raftkv.protocol.parts import ScannedRange
 
 VALUE_BYTES_MAX = 64 * 1024 * 1024
 """The stored values that one scan in a transaction may return."""
@@ -174,13 +175,13 @@ class ScannedRanges:
         _check_range_count(sum(len(each.origins) for each in ranges))
         return ScannedRanges(ranges, [*self._found[: known.start], *found, *self._found[known.stop :]])
 
-    def by_shard(self, shards: int) -> dict[int, list[list[Any]]]:
+    def by_shard(self, shards: int) -> dict[int, list[ScannedRange]]:
         """Return the ranges of each part of the commit. A shard without keys has one too: it must refuse inserts."""
-        parts: dict[int, list[list[Any]]] = {}
+        parts: dict[int, list[ScannedRange]] = {}
         for keys, origins in self._disjoint():
             counts = Counter(shard_of(key, shards) for key in self._found[self._span(keys)])
             for shard in origins:
-                parts.setdefault(shard, []).append([*keys.to_wire(), counts[shard]])
+                parts.setdefault(shard, []).append(ScannedRange(keys.prefix, keys.low, keys.high, counts[shard]))
         return parts
 
     def _span(self, keys: KeyRange) -> slice:

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from raftkv.daemons.access.operations import ANYONE, OPERATIONS, Operation, fields_of, operation_of
-from raftkv.machines.commands import AUTH, TXN_DECIDE
-from raftkv.machines.header import KEY, NUMBER
-from raftkv.machines.txn_commands import SHARDS, TXID, are_shards, is_txid
-from raftkv.protocol.errors import BadRequest, Malformed, NotLeader, RaftKVError
+from raftkv.machines.codec import GROUP_COMMANDS
+from raftkv.machines.commands.base import Invalid
+from raftkv.machines.commands.controller import SetAuthMode
+from raftkv.machines.commands.keys import KeyWrite
+from raftkv.machines.commands.transactions import TxnDecide, TxnHeartbeat, TxnLock, TxnStep, shards_of
+from raftkv.protocol.errors import BadRequest, Malformed, NotLeader, RaftKVError, from_result
 from raftkv.protocol.messages import GET_KEY, QUEUE_KEYS, READ_OP, RELAY_VERB, WRITE_COMMAND, ReadOp, Verb
 from raftkv.protocol.users import ADMIN, MONITOR, READ, WRITE, Mode, Permissions, UsersOp
 
@@ -21,7 +23,7 @@ if TYPE_CHECKING:
 _READ: Final = int(Verb.READ)
 _WRITE: Final = int(Verb.WRITE)
 _GET: Final = int(ReadOp.GET)
-_KEY_COMMANDS: Final = frozenset([number for verb, number in OPERATIONS if verb == Verb.WRITE])
+_KEY_WRITES: Final = frozenset([kind for kind in GROUP_COMMANDS.kinds.values() if issubclass(kind, KeyWrite)])
 AUDITED_VERBS: Final = frozenset(
     [int(Verb.RELAY), *[int(verb) for (verb, _), row in OPERATIONS.items() if row.details is not None]]
 )
@@ -30,8 +32,6 @@ _STATUS: Final = operation_of(Verb.STATUS, [])
 _QUEUE: Final = OPERATIONS[Verb.READ, ReadOp.QUEUE]
 _FORWARDS: Final = OPERATIONS[Verb.USERS, UsersOp.FORWARDS]
 _GATEWAY: Final = operation_of(Verb.GATEWAY, [])
-_DECIDE: Final = OPERATIONS[Verb.TXN, TXN_DECIDE]
-_AUTH: Final = OPERATIONS[Verb.CONTROL, AUTH]
 
 
 def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, body: list[Any]) -> int | None:
@@ -54,7 +54,14 @@ def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, 
         _require(logins, login, operation, fields)
         if operation is _QUEUE and logins.is_enforced(login):
             return request_id if _may_queue(client, request_id, permissions, fields) else None
-    if operation is _AUTH and fields[KEY:] == [Mode.ON] and not login.is_node and not _is_granted(login, ADMIN):
+    if isinstance(fields, Invalid):  # a relay must not pass on what it hasn't checked
+        raise from_result(fields.refusal)
+    if (
+        isinstance(fields, SetAuthMode)
+        and fields.mode == Mode.ON
+        and not login.is_node
+        and not _is_granted(login, ADMIN)
+    ):
         raise BadRequest(  # the caller would be locked out
             "only an admin can turn authentication on; set RAFTKV_USER and RAFTKV_PASSWORD, or use --cluster-key"
         )
@@ -70,10 +77,8 @@ def _is_allowed_key_request(client: ClientConnection, permissions: Permissions, 
             key: bytes = body[GET_KEY]
             return key.startswith(permissions.read)
     elif verb == _WRITE and len(body) == 2 and type(body[WRITE_COMMAND]) is bytes:
-        command = client.decode(body[WRITE_COMMAND])
-        if len(command) > KEY and type(command[NUMBER]) is int and type(command[KEY]) is bytes:
-            key = command[KEY]
-            return command[NUMBER] in _KEY_COMMANDS and key.startswith(permissions.write)
+        command = client.decode(body[WRITE_COMMAND], GROUP_COMMANDS)
+        return type(command) in _KEY_WRITES and cast(KeyWrite, command).key.startswith(permissions.write)
     return False
 
 
@@ -97,24 +102,30 @@ def _is_granted(login: Login, permission: int) -> bool:
     return login.user is not None and Permissions(login.user.grants).allows(permission)
 
 
-def _require(logins: Logins, login: Login, operation: Operation, fields: list[Any]) -> None:
+def _require(logins: Logins, login: Login, operation: Operation, fields: Any) -> None:
     permissions = login.permissions
     if not permissions.allows(operation.permission):
         logins.refuse(login, operation.name, operation.permission)
+        return
+    if isinstance(fields, Invalid):
         return
     if operation.needs is not None:
         for permission, subject in operation.needs(fields):
             if not permissions.allows(permission, subject):
                 logins.refuse(login, operation.name, permission, subject)
                 return
-    revoked = None if operation.renews is None else _revoked_lock(logins, permissions, fields, operation.renews(fields))
+    revoked = _revoked_lock(logins, permissions, fields) if isinstance(fields, (TxnLock, TxnHeartbeat)) else None
     if revoked is not None:
         logins.refuse(login, operation.name, WRITE, revoked)
-    elif operation.needs_grant and not permissions.read and not (operation is _DECIDE and _releases(logins, fields)):
+    elif (
+        operation.needs_grant
+        and not permissions.read
+        and not (isinstance(fields, TxnDecide) and _releases(logins, fields))
+    ):
         logins.refuse(login, operation.name, READ, None)
 
 
-def _revoked_lock(logins: Logins, permissions: Permissions, command: list[Any], shards: Any) -> bytes | None:
+def _revoked_lock(logins: Logins, permissions: Permissions, command: TxnLock | TxnHeartbeat) -> bytes | None:
     """Return a key that the command's transaction has locked in these shards, and that the user may not write.
 
     A follower that relays the command decides by its own state. If that has a revocation, it has the earlier locks too.
@@ -122,21 +133,19 @@ def _revoked_lock(logins: Logins, permissions: Permissions, command: list[Any], 
     writable = permissions.write
     if b"" in writable:
         return None
-    revoked = [key for keys in _locks(logins, command, shards) for key in keys if not key.startswith(writable)]
+    revoked = [key for keys in _locks(logins, command) for key in keys if not key.startswith(writable)]
     return min(revoked) if revoked else None
 
 
-def _releases(logins: Logins, abort: list[Any]) -> bool:
+def _releases(logins: Logins, abort: TxnDecide) -> bool:
     """Whether an abort releases locks in each of its shards. A user who has lost all grants may still do that."""
-    locks = _locks(logins, abort, abort[SHARDS])
+    locks = _locks(logins, abort)
     return len(locks) > 0 and all(locks)
 
 
-def _locks(logins: Logins, command: list[Any], shards: Any) -> list[Collection[bytes]]:
-    """Return the keys that the command's transaction has locked in each shard; no shards if it is malformed."""
-    if len(command) <= TXID or not is_txid(command[TXID]) or not are_shards(shards):
-        return []
-    return [logins.locked_keys(shard, command[TXID]) for shard in shards]
+def _locks(logins: Logins, command: TxnStep) -> list[Collection[bytes]]:
+    """Return the keys that the command's transaction has locked in each of the command's shards."""
+    return [logins.locked_keys(shard, command.txid) for shard in dict.fromkeys(shards_of(command))]
 
 
 def _may_queue(client: ClientConnection, request_id: int, permissions: Permissions, body: list[Any]) -> bool:

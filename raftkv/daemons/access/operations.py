@@ -6,34 +6,31 @@ has no row is refused. The check runs before the handler has validated the reque
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from raftkv.machines import commands as op
-from raftkv.machines.header import KEY
-from raftkv.machines.machine import decode_command
-from raftkv.machines.txn_commands import IS_COMMIT, LOCK_SHARD, PAIR_KEY, PARTS, SHARDS
+from raftkv.machines.codec import CONTROLLER_COMMANDS, GROUP_COMMANDS, Codec
+from raftkv.machines.commands.base import Command, Invalid
+from raftkv.machines.commands.controller import ControlCommand
+from raftkv.machines.commands.keys import ShardWrite
+from raftkv.machines.commands.transactions import TxnCommand, TxnCommit
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import Malformed, RaftKVError
+from raftkv.protocol.fields import Need, from_array
 from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import PINNED, READ_FLAGS, ReadOp, Verb
 from raftkv.protocol.node_messages import NodesOp
+from raftkv.protocol.parts import needs_of
 from raftkv.protocol.pin_messages import PinOp
 from raftkv.protocol.txn_messages import CoordinateOp
-from raftkv.protocol.users import ADMIN, BACKUP, MONITOR, NODE, READ, USER, WRITE, Mode, UsersOp, name_problem, names_of
+from raftkv.protocol.users import ADMIN, BACKUP, MONITOR, NODE, READ, USER, WRITE, UsersOp
 from raftkv.protocol.watch_messages import WatchOp
-
-if TYPE_CHECKING:
-    from raftkv.machines.commands import CommandTable
 
 ANYONE: Final = 0
 WHOLE_VERB: Final = -1
 """In place of an operation's number: the verb has no operations, or they all need the same permission."""
-
-Need = tuple[int, bytes]
-"""A permission, and the key or prefix on which it is needed."""
 
 
 class Operation(NamedTuple):
@@ -53,10 +50,9 @@ class Operation(NamedTuple):
 
     name: str
     permission: int
-    needs: Callable[[list[Any]], Iterator[Need]] | None = None
-    details: Callable[[list[Any]], dict[str, Any]] | None = None
+    needs: Callable[[Any], Iterable[Need]] | None = None
+    details: Callable[[Any], dict[str, Any]] | None = None
     needs_grant: bool = False
-    renews: Callable[[list[Any]], Any] | None = None
     is_filtered: bool = False
     needs_key: bool = False
 
@@ -79,23 +75,7 @@ def _each(keys: Any, permission: int) -> Iterator[Need]:
 
 
 def _parts(fields: list[Any]) -> Iterator[Need]:
-    """Need read on the keys and ranges that a transaction has read, and write on those that it writes."""
-    for part in _array(fields[PARTS]):
-        _, reads, writes, ranges = _array(part if len(_array(part)) != 3 else [*part, []], 4)
-        yield from _each([prefix for prefix, *_ in (_array(scanned, 4) for scanned in _array(ranges))], READ)
-        yield from _each([_array(pair, 2)[PAIR_KEY] for pair in _array(reads)], READ)
-        yield from _each([_array(pair, 2)[PAIR_KEY] for pair in _array(writes)], WRITE)
-
-
-def _only_abort(command: list[Any]) -> Iterator[Need]:
-    """A client releases its locks with an abort, which has no effect on a vote. Only coordinators commit."""
-    if len(command) <= IS_COMMIT or command[IS_COMMIT] is not False:
-        yield NODE, b""
-
-
-def _lock_shard(command: list[Any]) -> Any:
-    """A transaction's locks in a shard have one deadline, so a new lock renews the earlier ones."""
-    return command[LOCK_SHARD : LOCK_SHARD + 1]
+    return needs_of(from_array(TxnCommit, fields[1:]).parts)
 
 
 def _array(value: Any, length: int = -1) -> list[Any]:
@@ -111,58 +91,39 @@ def _named(start: int, *names: str) -> Callable[[list[Any]], dict[str, Any]]:
 
 def _plain(value: Any, depth: int = 0) -> Any:
     """Return a field as JSON, cut to a bounded size."""
-    if type(value) is list:
+    if isinstance(value, (list, tuple)):
         return [_plain(item, depth + 1) for item in value[:16]] if depth < 3 else "…"
     if type(value) is bytes:
         return value[:256].decode("utf-8", "backslashreplace")
     return value[:256] if type(value) is str else value if type(value) in (int, bool) else None
 
 
-def _target(command: list[Any]) -> dict[str, Any]:
-    """Audit the user's name only if it is valid. A secret in its place is too long for a name."""
-    return {"target": command[KEY] if len(command) > KEY and name_problem(command[KEY]) is None else None}
+def _details(command: Command) -> dict[str, Any]:
+    return {name: _plain(field) for name, field in command.audit().items()}
 
 
-def _grant(command: list[Any]) -> dict[str, Any]:
-    details = _named(KEY + 1, "permissions", "prefix")(command)
-    bits = details.get("permissions")
-    return {**_target(command), **details, "permissions": names_of(bits) if type(bits) is int else None}
+def _commands(verb: Verb, base: type[Command]) -> dict[tuple[int, int], Operation]:
+    return {
+        (verb, number): Operation(
+            kind.display_name(), kind.permission, kind.needs, _details if kind.is_audited else None, kind.needs_grant
+        )
+        for number, kind in CODECS[verb].kinds.items()
+        if issubclass(kind, base)
+    }
 
 
-def _mode(command: list[Any]) -> dict[str, Any]:
-    return {"mode": next((mode.name.lower() for mode in Mode if command[KEY:] == [mode]), None)}
-
-
-def _secret(command: list[Any]) -> dict[str, Any]:
-    credential = command[KEY + 1 : KEY + 2]
-    new = None if credential == [None] else "certificate" if credential == [b""] else "secret"
-    return {**_target(command), **_named(KEY + 2, "keeps_old")(command), "new": new}
-
-
-def _commands(verb: Verb, table: CommandTable, row: Operation, *numbers: int) -> dict[tuple[int, int], Operation]:
-    return {(verb, number): row._replace(name=table[number].name.lower()) for number in numbers}
-
-
-def _group(verb: Verb, row: Operation, *numbers: int) -> dict[tuple[int, int], Operation]:
-    return _commands(verb, op.GROUP_COMMANDS, row, *numbers)
-
-
-def _control(permission: int, details: Any, *numbers: int) -> dict[tuple[int, int], Operation]:
-    return _commands(Verb.CONTROL, op.CONTROLLER_COMMANDS, Operation("", permission, details=details), *numbers)
-
-
+CODECS: Final[dict[int, Codec]] = {
+    Verb.WRITE: GROUP_COMMANDS,
+    Verb.TXN: GROUP_COMMANDS,
+    Verb.CONTROL: CONTROLLER_COMMANDS,
+}
 _NO_DETAILS: Final = _named(0)
 
 OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     # keys
-    **_group(
-        Verb.WRITE,
-        Operation("", USER, _at(KEY, WRITE)),
-        *(op.PUT, op.APPEND, op.DELETE, op.CAS, op.PUT_EXPIRING, op.APPEND_IF, op.EXPIRE_IF, op.DELETE_IF, op.INCR),
-        op.CLEAR,
-        op.DELETE_SLICE,
-        op.OPERATE,
-    ),
+    **_commands(Verb.WRITE, ShardWrite),
+    **_commands(Verb.TXN, TxnCommand),
+    **_commands(Verb.CONTROL, ControlCommand),
     (Verb.READ, ReadOp.GET): Operation("get", USER, _at(4, READ)),
     (Verb.READ, ReadOp.SCAN): Operation("scan", USER, _at(4, READ)),
     (Verb.READ, ReadOp.PAGES): Operation("scan", USER, _at(4, READ)),
@@ -182,20 +143,6 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     # transactions; a request that has only a txid needs no particular key, because other users' txids are secret
     (Verb.READ, ReadOp.QUEUE): Operation("queue", USER, _all_at(5, READ)),
     (Verb.READ, ReadOp.OUTCOME): Operation("txn_status", USER),
-    **_group(Verb.TXN, Operation("", USER, _parts, needs_grant=True), op.TXN_COMMIT),
-    **_group(Verb.TXN, Operation("", USER, _all_at(4, WRITE), renews=_lock_shard), op.TXN_LOCK),
-    **_group(Verb.TXN, Operation("", USER, needs_grant=True, renews=lambda command: command[SHARDS]), op.TXN_BEAT),
-    **_group(Verb.TXN, Operation("", USER, _only_abort, needs_grant=True), op.TXN_DECIDE),
-    **_group(
-        Verb.TXN,
-        Operation("", NODE),
-        op.TXN_PREPARE,
-        op.TXN_RESOLVE,
-        op.TXN_VOTE,
-        op.TXN_PROBE,
-        op.TXN_ABORT,
-        op.TXN_SWEEP,
-    ),
     (Verb.COORDINATE, CoordinateOp.COMMIT): Operation("txn_commit", USER, _parts, needs_grant=True),
     (Verb.COORDINATE, CoordinateOp.RESOLVE): Operation("txn_resolve", USER, needs_grant=True),
     (Verb.COORDINATE, CoordinateOp.STATUS): Operation("txn_status", USER),
@@ -220,10 +167,6 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     (Verb.INSPECT, InspectOp.LOCKS): Operation("locks", USER, is_filtered=True),
     (Verb.INSPECT, InspectOp.HOLDER): Operation("lock", USER, _at(2, READ)),
     (Verb.INSPECT, InspectOp.HOLD): Operation("lock", USER, _at(2, WRITE)),
-    **_control(ADMIN, _named(KEY, "groups"), op.JOIN, op.LEAVE, op.GIVE_UP, op.DRAIN, op.LEAVE_DRAINED),
-    **_control(ADMIN, _named(KEY, "shard", "gid"), op.MOVE),
-    **_control(ADMIN, _named(KEY, "role", "groups"), op.LOSE),
-    **_control(ADMIN, _NO_DETAILS, op.LIFT),
     (Verb.DRAIN, WHOLE_VERB): Operation("stop_serving", ADMIN, details=_NO_DETAILS),
     (Verb.TRANSFER, WHOLE_VERB): Operation("transfer", ADMIN, details=_named(0, "replica")),
     (Verb.LEVEL, WHOLE_VERB): Operation("upgrade", ADMIN, details=_named(0, "level")),
@@ -241,10 +184,6 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
     (Verb.NODES, NodesOp.DECOMMISSION): Operation("decommission", ADMIN, details=_named(1, "node_and_cancel")),
     (Verb.NODES, NodesOp.REPAIR): Operation("repair", ADMIN, details=_named(1, "is_on_and_after_ms")),
     # users
-    **_control(ADMIN, _secret, op.SECRET),
-    **_control(ADMIN, _grant, op.ALLOW, op.DENY),
-    **_control(ADMIN, _target, op.REMOVE_USER, op.ADD_USER),
-    **_control(ADMIN, _mode, op.AUTH),
     (Verb.USERS, UsersOp.LIST): Operation("users", ADMIN),
     # backup and restore; a backup has all keys and the hashes of all secrets
     **{
@@ -255,13 +194,8 @@ OPERATIONS: Final[dict[tuple[int, int], Operation]] = {
         )
         for each in BackupOp
     },
-    **_control(BACKUP, _NO_DETAILS, op.BACKED_UP),
-    **_control(ADMIN, _NO_DETAILS, op.RESTORE_BEGIN),
-    **_control(ADMIN, _named(KEY, "", "is_complete"), op.RESTORE_END),
-    **_control(ADMIN, None, op.RESTORE_MARK),
     (Verb.RESTORE, WHOLE_VERB): Operation("restore", ADMIN),
     # between daemons
-    **_control(NODE, None, op.REGISTER, op.FOUND, op.LOCATE),
     (Verb.USERS, UsersOp.FETCH): Operation("fetch_users", NODE),
     (Verb.USERS, UsersOp.FORWARDS): Operation("forward", NODE),
     (Verb.SHARD, WHOLE_VERB): Operation("migration", NODE),
@@ -274,21 +208,23 @@ UNKNOWN: Final = Operation("an internal or unknown request", NODE)
 COMMAND_AT: Final[dict[int, int]] = {Verb.WRITE: 1, Verb.TXN: 1, Verb.CONTROL: 0}
 """Where the body has the encoded command, for verbs whose operation is the command's number."""
 _NUMBER_AT: Final[dict[int, int]] = {Verb.READ: 2, Verb.PIN: 1}
-_VOTES: Final = (OPERATIONS[Verb.TXN, op.TXN_PREPARE], OPERATIONS[Verb.TXN, op.TXN_VOTE])
 
 
-def fields_of(verb: int, body: list[Any], decode: Callable[[Any], list[Any]]) -> list[Any]:
+def fields_of(verb: int, body: list[Any], decode: Callable[[bytes, Codec], Command]) -> Any:
     """Return a request's command if the verb is in COMMAND_AT, and otherwise its body."""
     index = COMMAND_AT.get(verb)
     if index is None:
         return body
     if len(body) != index + 1 or type(body[index]) is not bytes:  # further items would double the limit on decoding
         return []
-    return decode(body[index])
+    return decode(body[index], CODECS[verb])
 
 
-def operation_of(verb: int, fields: list[Any]) -> Operation:
+def operation_of(verb: int, fields: Any) -> Operation:
     """Return the row of a request. `fields` is the result of `fields_of`."""
+    if isinstance(fields, Command):
+        kind = fields.kind if isinstance(fields, Invalid) else type(fields)
+        return UNKNOWN if kind is None else OPERATIONS.get((verb, kind.number()), UNKNOWN)
     index = _NUMBER_AT.get(verb, 0)
     number = fields[index] if index < len(fields) and type(fields[index]) is int else WHOLE_VERB
     operation = OPERATIONS.get((verb, number)) or OPERATIONS.get((verb, WHOLE_VERB), UNKNOWN)
@@ -302,9 +238,9 @@ def first_key(verb: int, body: list[Any]) -> tuple[str, bytes | None]:
     """Return the name of any request's operation, and the first key or prefix in it."""
     operation = UNKNOWN
     with suppress(RaftKVError):
-        fields = fields_of(verb, body, decode_command)
+        fields = fields_of(verb, body, lambda encoded, codec: codec.decode_untrusted(encoded))
         operation = operation_of(verb, fields)
-        needs = _parts if operation in _VOTES else operation.needs
+        needs = None if isinstance(fields, Invalid) else operation.needs
         for permission, key in needs(fields) if needs is not None else ():
             if permission != NODE:
                 return operation.name, key

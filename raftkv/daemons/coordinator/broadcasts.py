@@ -17,13 +17,13 @@ from raftkv.daemons.coordinator.outages import REFUSALS, Outages
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.tasks import Tasks
+from raftkv.machines.commands.transactions import TxnCommand, TxnDecide, TxnPrepare, TxnResolve, TxnVote
 from raftkv.machines.group.participants import FORGOTTEN, NOT_HERE, VOTED
-from raftkv.machines.header import NUMBER
 from raftkv.machines.shard_map import NO_GROUP
-from raftkv.machines.txn_commands import PART_SHARD, TXN_DECIDE, TXN_RESOLVE, txid_ms
+from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Aborted, Busy, Malformed, RaftKVError, Unavailable, WrongGroup
-from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.parts import Part
 from raftkv.protocol.txn_messages import decode_decide_reply, decode_vote_reply
 
 ASKS_AT_ONCE = 128
@@ -70,7 +70,7 @@ class Groups:
 
     async def announce(self, gid: int) -> Any:
         """Make a group reject prepares from earlier leaders, and return its reply, which lists those that it holds."""
-        return await self.request(gid, Verb.TXN, [encode_body([TXN_RESOLVE, self._gid, self.term])])
+        return await self.request(gid, Verb.TXN, [TxnResolve(self._gid, self.term).encode()])
 
     def close(self) -> None:
         self.closed = True
@@ -89,13 +89,13 @@ class Groups:
     def jittered_s(self, backoff_s: float) -> float:
         return backoff_s * (0.5 + self._rng.random() / 2)
 
-    def send(self, gid: int, command: list[Any], deliver: Callable[[Any], None]) -> asyncio.Task[None] | None:
+    def send(self, gid: int, command: TxnCommand, deliver: Callable[[Any], None]) -> asyncio.Task[None] | None:
         """Send a command to a group's leader, and call `deliver` later with its result or a RaftKVError.
 
         Return None if the command has been sent, once. Otherwise return the task that looks for the leader, and may
         send it to several replicas.
         """
-        body = [self.locations.config_num, encode_body(command)]
+        body = [self.locations.config_num, command.encode()]
         if self._calls.send(gid, Verb.TXN, body, deliver):
             return None
         return self.start(self._deliver_answer(gid, body, deliver), "request to a group")
@@ -125,16 +125,19 @@ class Groups:
                 raise Unavailable(str(problem)) from None
 
 
+CommandFor = Callable[[list[int]], TxnCommand]
+
+
 class Broadcast:
-    """A command in flight to shards. `head` is the command without its last field, which differs by group.
+    """A command in flight to shards. `command_for(shards)` returns the command for the shards of one group.
 
     `is_exact` says that no request was sent twice, or lost its answer.
     """
 
-    def __init__(self, groups: Groups, head: list[Any], failpoint: str, backoff_s_max: float) -> None:
+    def __init__(self, groups: Groups, command_for: CommandFor, failpoint: str, backoff_s_max: float) -> None:
         self.is_exact = True
         self._groups = groups
-        self._head = head
+        self._command_for = command_for
         self._failpoint = failpoint
         self._backoff_s_max = backoff_s_max
         self._is_cancelled = False
@@ -160,7 +163,7 @@ class Broadcast:
             if gid in outages.down:
                 outages.park(self, theirs)
                 continue
-            command = [*self._head, self._last_field(theirs)]
+            command = self._command_for(theirs)
             task = self._groups.send(gid, command, partial(self._answered, gid, theirs, backoff_s))
             if task is not None:
                 self.is_exact = False
@@ -181,9 +184,6 @@ class Broadcast:
             pause_s = self._groups.jittered_s(backoff_s)
             asyncio.get_running_loop().call_later(pause_s, self.send, left, min(2 * backoff_s, self._backoff_s_max))
 
-    def _last_field(self, shards: list[int]) -> list[Any]:
-        raise NotImplementedError
-
     def _take(self, gid: int, shards: list[int], answer: Any) -> list[int]:
         """Handle a group's answer, and return the shards that have to be asked again."""
         raise NotImplementedError
@@ -196,10 +196,19 @@ class VoteRequests(Broadcast):
     """
 
     def __init__(
-        self, groups: Groups, head: list[Any], parts: list[Any], on_vote: Callable[[int | RaftKVError], None]
+        self,
+        groups: Groups,
+        parts: list[Part],
+        request_for: Callable[[list[Part]], TxnPrepare | TxnVote],
+        on_vote: Callable[[int | RaftKVError], None],
     ) -> None:
-        super().__init__(groups, head, "coordinator got a vote", BACKOFF_S_MAX / 4)
-        self.unvoted: dict[int, Any] = {part[PART_SHARD]: part for part in parts}
+        unvoted = self.unvoted = {part.shard: part for part in parts}
+        super().__init__(
+            groups,
+            lambda shards: request_for([unvoted[shard] for shard in shards]),
+            "coordinator got a vote",
+            BACKOFF_S_MAX / 4,
+        )
         self._on_vote = on_vote
 
     def send(self, shards: Sequence[int], backoff_s: float = BACKOFF_S_MIN) -> None:
@@ -214,9 +223,6 @@ class VoteRequests(Broadcast):
         gids = self._groups.outages.down_among(self.unvoted) or sorted(self._groups.locations.by_group(self.unvoted))
         which = f"group {gids[0]} has" if len(gids) == 1 else f"groups {', '.join(map(str, gids))} have"
         return Aborted(f"{which} not voted within {timeout_s:g} s")
-
-    def _last_field(self, shards: list[int]) -> list[Any]:
-        return [self.unvoted[shard] for shard in shards]
 
     def _take(self, gid: int, shards: list[int], answer: Any) -> list[int]:
         if not isinstance(answer, RaftKVError):
@@ -247,15 +253,14 @@ class StateRequests(Broadcast):
     """
 
     def __init__(
-        self, groups: Groups, head: list[Any], txid: bytes, on_states: Callable[[dict[int, int]], None]
+        self, groups: Groups, command_for: CommandFor, txid: bytes, on_states: Callable[[dict[int, int]], None]
     ) -> None:
-        super().__init__(groups, head, "coordinator got an acknowledgement", BACKOFF_S_MAX)
+        super().__init__(groups, command_for, "coordinator got an acknowledgement", BACKOFF_S_MAX)
         self.states: dict[int, int] = {}
         self._txid = txid
         self._on_states = on_states
-
-    def _last_field(self, shards: list[int]) -> list[Any]:
-        return shards
+        self._awaits_votes = type(command_for([])) is TxnDecide
+        """A fence has to wait until the votes have decided the transaction."""
 
     def _take(self, gid: int, shards: list[int], answer: Any) -> list[int]:
         locations = self._groups.locations
@@ -273,7 +278,7 @@ class StateRequests(Broadcast):
             state = states.get(shard, NOT_HERE)
             if state == NOT_HERE:
                 locations.not_here(shard, gid)
-            elif state != VOTED or self._head[NUMBER] != TXN_DECIDE:  # a fence has to wait until the votes have decided
+            elif state != VOTED or not self._awaits_votes:
                 heard[shard] = state
         if heard and self._txid:
             self._groups.failpoints.pass_by(self._failpoint, self._note, heard)
@@ -287,7 +292,7 @@ class StateRequests(Broadcast):
             self._on_states(self.states)
 
 
-async def states_of(groups: Groups, head: list[Any], txid: bytes, shards: Sequence[int]) -> dict[int, int]:
+async def states_of(groups: Groups, command_for: CommandFor, txid: bytes, shards: Sequence[int]) -> dict[int, int]:
     """Send a command as `StateRequests` does, and return the states once all shards have answered."""
     done: asyncio.Future[dict[int, int]] = asyncio.get_running_loop().create_future()
 
@@ -295,7 +300,7 @@ async def states_of(groups: Groups, head: list[Any], txid: bytes, shards: Sequen
         if len(states) == len(shards) and not done.done():
             done.set_result(states)
 
-    requests = StateRequests(groups, head, txid, on_states)
+    requests = StateRequests(groups, command_for, txid, on_states)
     requests.send(shards)
     try:
         return await done

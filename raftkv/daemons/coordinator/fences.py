@@ -14,7 +14,7 @@ from raftkv.daemons.coordinator.leader import Leader, logged_state
 from raftkv.daemons.coordinator.lost_coordinators import LostCoordinators
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction, wire_state
 from raftkv.daemons.replica.proposals import propose, submit
-from raftkv.machines import coordinator as op
+from raftkv.machines.commands.coordinator import Fence, Settle, Unfence
 from raftkv.machines.coordinator import TxnState
 from raftkv.machines.group.participants import YES
 from raftkv.machines.results import Result
@@ -31,7 +31,7 @@ class Fences:
 
     async def log(self, txn: OpenTransaction) -> TxnState:
         """Log a fence. Return FENCED, or the state in the transaction's record if it has one. Raise RaftKVError."""
-        return logged_state(await propose(self._leader.replica, [op.FENCE, txn.txid, list(txn.shards)]))
+        return logged_state(await propose(self._leader.replica, Fence(txn.txid, list(txn.shards))))
 
     async def settle(self, txn: OpenTransaction) -> TxnState | None:
         """Abort a fenced transaction in each shard that hasn't committed it, then log and return its outcome.
@@ -42,9 +42,9 @@ class Fences:
         outcomes = await leader.send_decision(txn, False)
         await leader.failpoints.reach("coordinator got all outcomes")
         if leader.is_forgotten(outcomes):
-            await leader.propose_until_applied([op.UNFENCE, txn.txid])
+            await leader.propose_until_applied(Unfence(txn.txid))
             return None
-        return await leader.log_decision(op.SETTLE, txn.txid, YES in outcomes.values())
+        return await leader.log_decision(Settle(txn.txid, YES in outcomes.values()))
 
     async def states_of_prepared(self, txids: Sequence[bytes]) -> dict[bytes, State]:
         """Return the states of transactions that a group has prepared. Those without a record are first aborted.
@@ -63,7 +63,7 @@ class Fences:
                 self._lost.start_resolving(txid)
                 states[txid] = State.BEGUN
             elif record is None:
-                fences[txid] = submit(leader.replica, [op.FENCE, txid, []])
+                fences[txid] = submit(leader.replica, Fence(txid, []))
             else:
                 states[txid] = wire_state(record.state)
         for txid, fence in fences.items():

@@ -12,12 +12,12 @@ from raftkv.daemons.coordinator.open_transactions import OpenTransaction, OpenTr
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import propose
 from raftkv.daemons.replica.replica import Replica
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.coordinator import Decide, Settle
+from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.group.participants import FORGOTTEN, YES
-from raftkv.machines.header import NUMBER
-from raftkv.machines.machine import Command
 from raftkv.machines.results import RETURNED, Result, raise_if_refused
-from raftkv.machines.txn_commands import TXN_DECIDE
 from raftkv.protocol.errors import Expired, RaftKVError
 from raftkv.protocol.levels import VOTES_LEVEL
 
@@ -59,18 +59,18 @@ class Leader:
             try:
                 return await propose(self.replica, command)
             except RaftKVError as error:
-                log.debug("%s: command %d: %s", self.name, command[NUMBER], error)
+                log.debug("%s: %s: %s", self.name, type(command).__name__, error)
                 backoff_s = await self.back_off(backoff_s, BACKOFF_S_MAX / 4)
 
-    async def log_decision(self, number: int, txid: bytes, commit: bool) -> TxnState:
-        """Log a DECIDE or SETTLE. Return the transaction's final state: the first decision in the log wins."""
-        return logged_state(await self.propose_until_applied([number, txid, commit]))
+    async def log_decision(self, decision: Decide | Settle) -> TxnState:
+        """Log a decision, and return the transaction's final state: the first decision in the log wins."""
+        return logged_state(await self.propose_until_applied(decision))
 
     # ---- the shards
 
     async def send_decision(self, txn: OpenTransaction, commit: bool) -> dict[int, int]:
         """Send the decision to every shard until it acknowledges. Return the transaction's outcome in each."""
-        return await states_of(self.groups, [TXN_DECIDE, txn.txid, commit], txn.txid, txn.shards)
+        return await states_of(self.groups, lambda shards: TxnDecide(txn.txid, commit, shards), txn.txid, txn.shards)
 
     def is_forgotten(self, outcomes: Mapping[int, int]) -> bool:
         """Whether a shard may have committed a fenced transaction, and dropped or lost its outcome since.

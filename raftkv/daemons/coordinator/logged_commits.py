@@ -21,9 +21,9 @@ from raftkv.daemons.coordinator.leader import Leader, logged_state
 from raftkv.daemons.coordinator.lost_coordinators import LostCoordinators
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.daemons.replica.proposals import submit
-from raftkv.machines import coordinator as op
+from raftkv.machines.commands.coordinator import Begin, Decide, End
+from raftkv.machines.commands.transactions import TxnPrepare
 from raftkv.machines.coordinator import TxnState
-from raftkv.machines.txn_commands import TXN_PREPARE
 from raftkv.protocol.errors import Aborted, Expired, RaftKVError
 
 END_DELAY_S = 0.02
@@ -61,7 +61,7 @@ class LoggedCommits:
                 await self._lost.resolve(txn)
                 return
             record = machine.record(leader.store.engine, txn.txid)
-            begun = submit(leader.replica, [op.BEGIN, txn.txid, txn.digest, txn.shards])
+            begun = submit(leader.replica, Begin(txn.txid, txn.digest, txn.shards))
             if record is None and not machine.is_expired(txn.txid) and not begun.done():
                 votes = self._request_votes(txn)
             state = logged_state(await begun)
@@ -104,7 +104,7 @@ class LoggedCommits:
             refusal = await self._count_votes(*(votes or self._request_votes(txn)))
             if refusal is None:
                 await leader.failpoints.reach("coordinator got all votes")
-            state = await leader.log_decision(op.DECIDE, txn.txid, refusal is None)
+            state = await leader.log_decision(Decide(txn.txid, refusal is None))
             await leader.failpoints.reach("coordinator logged decision")
         elif was_fenced:
             outcome = await self._fences.settle(txn)
@@ -131,7 +131,7 @@ class LoggedCommits:
             await asyncio.sleep(END_DELAY_S)
             ended, self._ended = self._ended, []
             self._has_ended.clear()
-            await self._leader.propose_until_applied([op.END, ended])
+            await self._leader.propose_until_applied(End(ended))
             for txid in ended:
                 if txid in logged.by_txid:
                     logged.close(logged.by_txid[txid])
@@ -146,8 +146,8 @@ class LoggedCommits:
             if not verdict.done() and (isinstance(vote, RaftKVError) or not requests.unvoted):
                 verdict.set_result(vote if isinstance(vote, RaftKVError) else None)
 
-        head = [TXN_PREPARE, txn.txid, leader.gid, leader.groups.term]
-        requests = VoteRequests(leader.groups, head, txn.parts, on_vote)
+        txid, gid, term = txn.txid, leader.gid, leader.groups.term
+        requests = VoteRequests(leader.groups, txn.parts, lambda parts: TxnPrepare(txid, gid, term, parts), on_vote)
         if txn.parts:
             requests.send(list(requests.unvoted))
         else:

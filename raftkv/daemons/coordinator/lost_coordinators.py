@@ -14,7 +14,7 @@ from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.machines.coordinator import TxnState
 from raftkv.machines.group.participants import YES
-from raftkv.machines.txn_commands import txid_ms
+from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import RaftKVError, WrongGroup
 from raftkv.protocol.messages import ReadOp, Verb
 from raftkv.protocol.txn_messages import State

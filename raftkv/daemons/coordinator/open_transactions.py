@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.coordinator.outages import Outages
 from raftkv.machines.coordinator import TxnState
 from raftkv.protocol.errors import Aborted, BadRequest, Busy, OutcomeUnknown, RaftKVError
+from raftkv.protocol.parts import Part
 from raftkv.protocol.txn_messages import State
 
 PREPARE_TIMEOUT_S = 5.0
@@ -30,7 +30,7 @@ Waiter = tuple[ClientConnection, int, bool]
 class OpenTransaction:
     """What the leader knows of a transaction that hasn't ended. `digest` is empty if its content isn't known."""
 
-    def __init__(self, txid: bytes, digest: bytes, shards: Sequence[int], parts: list[Any], size_bytes: int) -> None:
+    def __init__(self, txid: bytes, digest: bytes, shards: Sequence[int], parts: list[Part], size_bytes: int) -> None:
         self.opened_s = asyncio.get_running_loop().time()
         """When this leader learned of it. The timestamp in the txid may be minutes older than the transaction."""
         self.txid = txid

@@ -28,11 +28,15 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import raise_level
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.controller import REGISTER
-from raftkv.machines.coordinator import MAP_TIME, CoordinatorMachine, TxnState
-from raftkv.machines.txn_commands import is_txid, txid_ms
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.controller import RegisterCoordinators
+from raftkv.machines.commands.replicated import AdvanceClusterTime
+from raftkv.machines.commands.transactions import TxnCommit
+from raftkv.machines.coordinator import CoordinatorMachine, TxnState
+from raftkv.machines.txids import is_txid, txid_ms
 from raftkv.protocol import messages
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
+from raftkv.protocol.fields import from_array
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import ConfigReply
 from raftkv.protocol.status import CoordinatorStatus, TransactionStatus
@@ -90,10 +94,10 @@ class CoordinatorFollower(ControllerPolls):
         await self._follow_level(reply)
         await self._follow_users(channel, reply)
         if machine.sweep_pending or reply.map_time_ms - machine.map_time_ms >= MAP_TIME_STEP_MS:
-            await self._log([MAP_TIME, reply.map_time_ms])
+            await self._log(AdvanceClusterTime(reply.map_time_ms))
         for _ in range(SWEEPS_PER_POLL):
             if machine.level >= VOTES_LEVEL and machine.sweep_pending:
-                await self._log([MAP_TIME, reply.map_time_ms])
+                await self._log(AdvanceClusterTime(reply.map_time_ms))
         await self._remember(reply, {})
         await self._tell_addresses(reply)
         if self._told is None:
@@ -116,7 +120,7 @@ class CoordinatorFollower(ControllerPolls):
         options = self._options
         addresses = tuple(address for _, address in sorted(options.peers.items()))
         if reply.coordinators.get(options.gid) != addresses:
-            await self._control([REGISTER, options.gid, addresses], reply)
+            await self._control(RegisterCoordinators(*NO_SESSION, options.gid, list(addresses)), reply)
             log.info("%s: registered coordinator group %d", self._name, options.gid)
         self._told = addresses
 
@@ -231,7 +235,9 @@ class CoordinatorRole:
         elif request.op == CoordinateOp.COMMIT:
             assert request.parts is not None
             self._check_timestamp(request.txid)
-            self._transactions.commit(client, request_id, request.txid, request.parts)
+            self._transactions.commit(
+                client, request_id, request.txid, from_array(TxnCommit, [request.txid, request.parts]).parts
+            )
         elif request.op == CoordinateOp.RESOLVE:
             self._check_timestamp(request.txid)
             self._transactions.resolve(client, request_id, request.txid, request.shards)

@@ -7,9 +7,10 @@ no shard has the transaction prepared. While a group is down, the safe point sta
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from raftkv.daemons.coordinator.broadcasts import Groups, states_of
-from raftkv.machines.txn_commands import TXN_SWEEP
+from raftkv.machines.commands.transactions import TxnSweep
 
 ROUND_S = 20.0
 """The pause between two rounds. Each round delivers the safe point that the one before has found."""
@@ -35,7 +36,7 @@ class SafePoint:
             shard_map = self._groups.locations.latest
             assert shard_map is not None
             if shard_map.groups:
-                floors = await states_of(self._groups, [TXN_SWEEP, safe_ms], b"", range(shard_map.shards))
+                floors = await states_of(self._groups, partial(TxnSweep, safe_ms), b"", range(shard_map.shards))
                 safe_ms = min(floors.values())
             self.all_vote.set()
             await asyncio.sleep(ROUND_S)

@@ -14,7 +14,7 @@ from raftkv.daemons.coordinator.fences import Fences
 from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.logged_commits import LoggedCommits
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction
-from raftkv.machines import coordinator as op
+from raftkv.machines.commands.coordinator import TakeOver
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.txn_messages import State, decode_resolve_reply
 
@@ -46,7 +46,7 @@ class Takeover:
     async def run(self) -> None:
         """Log the takeover, which aborts the undecided transactions. Then resume all that haven't ended."""
         leader = self._leader
-        await leader.propose_until_applied([op.TAKE_OVER])
+        await leader.propose_until_applied(TakeOver())
         await leader.failpoints.reach("coordinator took over")
         unfinished = sorted(leader.machine.open.items())
         if unfinished:

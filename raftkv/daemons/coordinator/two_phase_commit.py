@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b
-from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.coordinator.commit_gate import CommitGate
@@ -21,12 +20,14 @@ from raftkv.daemons.coordinator.safe_point import SafePoint
 from raftkv.daemons.coordinator.takeover import Takeover
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines.results import raise_if_refused
+from raftkv.machines.rules import NOT_A_TXID, check_item_counts, refuse_parts
 from raftkv.machines.shard_map import ShardMap
-from raftkv.machines.txn_commands import PART_SHARD, check_item_counts, is_txid, refuse_parts
+from raftkv.machines.txids import is_txid
 from raftkv.protocol.errors import BadRequest, BadShard, Busy, RaftKVError
 from raftkv.protocol.frames import encode_body
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.limits import ID_BYTES
+from raftkv.protocol.parts import Part, parts_to_wire
 
 WAITING_MAX = 1_024
 """How many transactions may wait for groups that are down. Recovery may exceed this, because it releases locks."""
@@ -84,15 +85,15 @@ class TwoPhaseCommit:
 
     # ---- requests from clients and groups
 
-    def commit(self, client: ClientConnection, request_id: int, txid: bytes, parts: list[Any]) -> None:
+    def commit(self, client: ClientConnection, request_id: int, txid: bytes, parts: list[Part]) -> None:
         """Commit a transaction, and reply with its outcome. A client may retry with the same parts."""
         shard_map = self.check_ready()
         _check_txid(txid)
         raise_if_refused(refuse_parts(parts, shard_map.shards, self._leader.machine.level))
         check_item_counts(parts)
-        shards = [part[PART_SHARD] for part in parts]
+        shards = [part.shard for part in parts]
         _check_shards(shards, shard_map)
-        packed = encode_body(parts)
+        packed = encode_body(parts_to_wire(parts))
         digest = blake2b(packed, digest_size=ID_BYTES).digest()
         txn = self.find(txid)
         if txn is None:
@@ -178,7 +179,7 @@ class TwoPhaseCommit:
 
 def _check_txid(txid: bytes) -> None:
     if not is_txid(txid):
-        raise BadRequest("the transaction ID is not 16 bytes that begin with a timestamp")
+        raise BadRequest(NOT_A_TXID)
 
 
 def _check_shards(shards: Sequence[int], shard_map: ShardMap) -> None:

@@ -18,9 +18,9 @@ from collections.abc import Mapping, Sequence
 from raftkv.daemons.coordinator import open_transactions
 from raftkv.daemons.coordinator.broadcasts import Broadcast, Groups, StateRequests, VoteRequests
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction, OpenTransactions
+from raftkv.machines.commands.transactions import TxnAbort, TxnDecide, TxnProbe, TxnVote
 from raftkv.machines.coordinator import TxnState
 from raftkv.machines.group.participants import COMMITTED, FORGOTTEN, NO, YES
-from raftkv.machines.txn_commands import TXN_ABORT, TXN_DECIDE, TXN_PROBE, TXN_VOTE
 from raftkv.protocol.errors import Aborted, Conflict, Expired, OutcomeUnknown, RaftKVError
 
 
@@ -31,7 +31,8 @@ class Ballot:
         self._txn = txn
         self._txns = txns
         self._groups = groups
-        self._leader = [gid, term]
+        self._gid = gid
+        self._term = term
         self._requests: Broadcast | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._refusal: RaftKVError | None = None
@@ -42,8 +43,10 @@ class Ballot:
 
     def ask_for_votes(self) -> None:
         txn = self._txn
-        head = [TXN_VOTE, txn.txid, *self._leader, txn.shards]
-        self._requests = VoteRequests(self._groups, head, txn.parts, self._voted)
+        txid, gid, term, voters = txn.txid, self._gid, self._term, txn.shards
+        self._requests = VoteRequests(
+            self._groups, txn.parts, lambda parts: TxnVote(txid, gid, term, voters, parts), self._voted
+        )
         self._timer = asyncio.get_running_loop().call_later(open_transactions.PREPARE_TIMEOUT_S, self._timed_out)
         self._requests.send(txn.shards)
 
@@ -77,7 +80,10 @@ class Ballot:
         txn = self._txn
         self._stop_requests()
         self._txns.drop_parts(txn)
-        self._requests = StateRequests(self._groups, [TXN_PROBE, txn.txid, *self._leader], txn.txid, self._probed)
+        txid, gid, term = txn.txid, self._gid, self._term
+        self._requests = StateRequests(
+            self._groups, lambda shards: TxnProbe(txid, gid, term, shards), txid, self._probed
+        )
         self._requests.send(txn.shards)
 
     def _probed(self, states: dict[int, int]) -> None:
@@ -103,8 +109,11 @@ class Ballot:
 
     def _tell(self, commit: bool) -> None:
         txid = self._txn.txid
-        head = [TXN_DECIDE, txid, True] if commit else [TXN_ABORT, txid]
-        StateRequests(self._groups, head, txid, self._told).send(self._txn.shards)
+
+        def outcome_for(shards: list[int]) -> TxnDecide | TxnAbort:
+            return TxnDecide(txid, True, shards) if commit else TxnAbort(txid, shards)
+
+        StateRequests(self._groups, outcome_for, txid, self._told).send(self._txn.shards)
 
     def _told(self, states: dict[int, int]) -> None:
         if len(states) == len(self._txn.shards):

@@ -21,8 +21,8 @@ from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded, Wro
 from raftkv.daemons.node.front import Front
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.controller import is_address
 from raftkv.machines.nodes.operations import check_creation
+from raftkv.machines.rules import is_address
 from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, ClusterKey
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from raftkv.daemons.options import BadOptions, DaemonOptions
-from raftkv.machines.controller import is_address
 from raftkv.machines.placement import is_local
+from raftkv.machines.rules import is_address
 from raftkv.protocol.addresses import format_address, is_any_host, parse_address
 from raftkv.protocol.node_messages import Supervision
 from raftkv.protocol.node_records import (

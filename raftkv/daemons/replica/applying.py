@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from raftkv.daemons.last_words import ForGood
 from raftkv.daemons.replica.prefetch import ROWS_MIN, prefetch
+from raftkv.machines.commands.base import Command
 from raftkv.machines.leveled import UnknownCommand
 from raftkv.machines.machine import Machine
 from raftkv.machines.results import BUSY, OK, Result
@@ -54,7 +55,7 @@ class Applier:
         store: Store,
         machine: Machine,
         *,
-        answer: Callable[[Entry, list[list[Any]]], None],
+        answer: Callable[[Entry, list[Result]], None],
         ranges_deleted: Callable[[Sequence[Range]], None],
         membership_applied: Callable[[], None],
         applied: Callable[[], None],
@@ -72,7 +73,7 @@ class Applier:
         self._fatal = fatal
         self._loop = asyncio.get_running_loop()
         self._queue: deque[Entry] = deque()
-        self._stalled: tuple[Entry, Overlay, list[list[Any]]] | None = None
+        self._stalled: tuple[Entry, Overlay, list[Result]] | None = None
         self._prefetching = 0
         """The index of the entry whose rows are in `_rows`."""
         self._rows: list[bytes] = []
@@ -83,7 +84,7 @@ class Applier:
         """Whether a call of `go_on` is planned already."""
         self.behind_since_s: float | None = None
         """Since when something committed waits to be applied, in loop time; None if nothing does."""
-        self.too_early: frozenset[int] = frozenset()
+        self.too_early: frozenset[type[Command]] = frozenset()
         """Numbers of the commands that are refused, because the group's level doesn't have them yet."""
         self.stays_at: set[int] = set()
         """The numbers of the halts at which nothing more is applied, because their state is to be copied."""
@@ -158,7 +159,7 @@ class Applier:
         if entry.kind != EntryKind.COMMANDS or entry.index <= self.index:
             return True
         if entry.index != self._prefetching:
-            commands: Any = self._machine.decode(entry.data_view) if entry.memo is None else entry.memo
+            commands: Any = self._machine.codec.decode_entry(entry.data_view) if entry.memo is None else entry.memo
             entry.memo = commands
             rows = self._machine.header_reads(commands)
             if len(rows) < ROWS_MIN:
@@ -200,7 +201,7 @@ class Applier:
         self._store.meta_changes(view.changes, entry.index, entry.term, entry.stamp_ms, membership, level, halt)
         return self._write(entry, view, results)
 
-    def _write(self, entry: Entry, view: Overlay, results: list[list[Any]]) -> bool:
+    def _write(self, entry: Entry, view: Overlay, results: list[Result]) -> bool:
         try:
             self._store.engine.write(view.changes, view.range_deletes)
         except WriteStall as stall:

@@ -20,7 +20,7 @@ from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.replica.proposals import caught_up
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.controller import ADDRESSES_MAX
+from raftkv.machines.shard_map import ADDRESSES_MAX
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, RaftKVError, Unavailable
 from raftkv.protocol.levels import MEMBERS_LEVEL, too_old

@@ -5,22 +5,21 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import msgpack
-
 from raftkv.daemons.replica.replica import Replica
-from raftkv.machines.results import CODE, OK
+from raftkv.machines.commands.base import Command
+from raftkv.machines.results import CODE, OK, Result
 from raftkv.protocol.errors import from_result
 from raftkv.protocol.transport.channel import settle
 from raftkv.raft.level import Level
 
 
-async def propose(replica: Replica, command: list[Any]) -> list[Any]:
+async def propose(replica: Replica, command: Command) -> Result:
     """Propose a command, wait until it is applied, and return its result [0, …].
 
     Raise the error if it isn't logged, or if the state machine refuses it.
     """
-    applied: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
-    replica.submit(msgpack.packb(command), command, settle, applied)
+    applied: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+    replica.submit(command.encode(), settle, applied)
     result = await applied
     if result[CODE] != OK:
         raise from_result(result)
@@ -36,18 +35,18 @@ async def caught_up(replica: Replica, *, follower_ok: bool = False) -> None:
 
 async def raise_level(replica: Replica, level: Level, *, new_cluster: bool = False) -> None:
     """Take the group to `level`, and wait until it is there. Raise the error that says why it can't go."""
-    applied: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
+    applied: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
     replica.propose_level(level, settle, applied, new_cluster=new_cluster)
     await applied
 
 
-def submit(replica: Replica, command: list[Any]) -> asyncio.Future[Any]:
+def submit(replica: Replica, command: Command) -> asyncio.Future[Any]:
     """Propose a command at once, without waiting. The future's value is its result, or the RaftKVError that refused it.
 
     Commands that are proposed in the same turn of the loop share an entry.
     """
     applied: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    replica.submit(msgpack.packb(command), command, _give, applied)
+    replica.submit(command.encode(), _give, applied)
     return applied
 
 

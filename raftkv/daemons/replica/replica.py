@@ -33,7 +33,7 @@ from raftkv.daemons.replica.timeline import Timeline
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.header import NUMBER
+from raftkv.machines.commands.base import Command, Invalid
 from raftkv.machines.machine import Machine
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, RaftKVError, ShuttingDown, Unavailable
 from raftkv.protocol.levels import INTEGRITY_LEVEL, LOG_END_LEVEL, too_old
@@ -206,19 +206,23 @@ class Replica:
         leader = self.raft.leader
         return NotLeader(None if leader is None or leader == self.raft.replica else self.address_of(leader))
 
-    def submit(self, raw: bytes, command: list[Any], deliver: Deliver, token: Any) -> None:
-        """Queue a valid command for the log; `raw` is its encoding.
+    def submit(self, raw: bytes, deliver: Deliver, token: Any, decoded: Command | None = None) -> None:
+        """Queue an encoded command for the log. `deliver(token, …)` gets its result once it is applied, or an error.
 
-        `deliver(token, …)` is called with the command's result once it is applied, or with an error.
+        A caller that has decoded and validated `raw` passes the result as `decoded`. That must never be a command that
+        the caller has created: this replica applies it, whereas the others apply what they decode.
         """
+        command = self.machine.codec.decode(raw) if decoded is None else decoded
         if self.raft.role != "leader":
             self.writes.refuse(deliver, token, self.not_leader())
         elif self._closing or self._stopped:
             self.writes.refuse(deliver, token, ShuttingDown())
         elif self.applier.is_stalled:
             self.writes.refuse(deliver, token, Busy("the storage engine is stalled"))
-        elif self.applier.too_early and command[NUMBER] in self.applier.too_early:
-            deliver(token, self.machine.too_early(command[NUMBER]))  # in the log, it would stop all older replicas
+        elif decoded is None and type(command) is Invalid:
+            deliver(token, command.refusal)
+        elif self.applier.too_early and type(command) in self.applier.too_early:
+            deliver(token, self.machine.too_early(type(command)))  # in the log, it would stop all older replicas
         else:
             self.writes.add(raw, command, deliver, token)
             if not self._turn_scheduled:

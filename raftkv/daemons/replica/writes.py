@@ -15,7 +15,8 @@ from typing import Any, Final
 from raftkv.daemons.replica.delays import QueueingDelay
 from raftkv.daemons.replica.timeline import PENDING, Batch, Timeline
 from raftkv.daemons.replica.waiting import Deliver, Waiter
-from raftkv.machines.header import NUMBER
+from raftkv.machines.commands.base import Command
+from raftkv.machines.results import Result
 from raftkv.protocol.errors import Busy, NotLeader, OutcomeUnknown, RaftKVError
 from raftkv.raft import errors as refusal
 from raftkv.raft.core import Raft
@@ -69,7 +70,7 @@ class WriteQueue:
         self._raft = raft
         self._now_ms = now_ms
         self._not_leader = not_leader
-        self.commands: list[list[Any]] = []
+        self.commands: list[Command] = []
         self._encoded: list[bytes] = []
         self._callers: list[Waiter] = []
         self._pending_bytes = 0
@@ -88,15 +89,15 @@ class WriteQueue:
         self.failed = 0
         """The number of commands that were not logged, or whose outcome is unknown here."""
         self.delay = QueueingDelay()
-        self.background: frozenset[int] = frozenset()
-        """The numbers of the commands that don't count as clients' requests."""
+        self.background: frozenset[type[Command]] = frozenset()
+        """The commands that don't count as clients' requests."""
         self._client_queued_ms = 0
         self._times: dict[int, Batch] = {}
         """The times of each entry in `_logged` that came through this queue."""
 
     # ---- before the log
 
-    def add(self, encoded: bytes, command: list[Any], deliver: Deliver, token: Any) -> None:
+    def add(self, encoded: bytes, command: Command, deliver: Deliver, token: Any) -> None:
         """Queue a command for the next entry."""
         if len(self._encoded) >= PENDING_COMMANDS_MAX or self._pending_bytes >= PENDING_BYTES_MAX:
             self.refuse(deliver, token, Busy("too many commands are queued for the log"))
@@ -114,9 +115,8 @@ class WriteQueue:
     def _exceeds_pace(self, size_bytes: int) -> bool:
         return self._pending_bytes >= PACED_PENDING_BYTES_MAX // (2 if size_bytes >= LARGE_COMMAND_BYTES else 1)
 
-    def _is_clients(self, command: list[Any]) -> bool:
-        number = command[NUMBER] if type(command) is list and command else None
-        return type(number) is not int or number not in self.background
+    def _is_clients(self, command: Command) -> bool:
+        return type(command) not in self.background
 
     def refuse(self, deliver: Deliver, token: Any, error: RaftKVError) -> None:
         """Give a caller the error that says why the command isn't logged."""
@@ -233,7 +233,7 @@ class WriteQueue:
         since_ms = max(self._proposed_ms, self._held_ms)
         return self._now_ms() - since_ms if self._encoded and not self.may_propose() else 0
 
-    def take_back(self, is_meant: Callable[[list[Any]], bool]) -> None:
+    def take_back(self, is_meant: Callable[[Command], bool]) -> None:
         """Refuse queued commands, because the log takes none at present: those for which `is_meant(command)` is true.
 
         Commands that are in the log already go on.
@@ -284,7 +284,7 @@ class WriteQueue:
             if index <= last_index and times.quorum_s == PENDING:
                 times.quorum_s = self._timeline.waited_s(times)
 
-    def answer(self, entry: Entry, results: list[list[Any]]) -> None:
+    def answer(self, entry: Entry, results: list[Result]) -> None:
         """Give the results of an entry that has been applied to the callers who wait for them."""
         waiting = self._logged.pop(entry.index, None)
         if waiting is None:

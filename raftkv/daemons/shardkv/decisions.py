@@ -15,11 +15,10 @@ import asyncio
 from collections.abc import Callable
 
 from raftkv.daemons.shardkv.serving import Serving
-from raftkv.machines.header import NUMBER
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.transactions import TxnAbort, TxnDecide
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import Command
 from raftkv.machines.records import Found
-from raftkv.machines.txn_commands import IS_COMMIT, SHARDS, TXID, TXN_DECIDE
 
 DELAY_S = 0.01
 """How long a decision waits at most for another command. It doesn't wait while a request here needs its keys."""
@@ -33,7 +32,7 @@ class Decisions:
         """How many transaction commands other than TXN_COMMIT were submitted here, and have no result yet."""
         self._machine = machine
         self._serving = serving
-        self._held: dict[bytes, list[tuple[Command, Callable[[], None]]]] = {}
+        self._held: dict[bytes, list[tuple[TxnDecide | TxnAbort, Callable[[], None]]]] = {}
         """The delayed decisions whose order is still open, by txid."""
         self._ordered: list[Callable[[], None]] = []
         """The delayed decisions that will be submitted first, in this order."""
@@ -42,17 +41,17 @@ class Decisions:
         """For each shard, the txids of the commits that are ordered or submitted, but not applied yet."""
         self._timer: asyncio.TimerHandle | None = None
 
-    def hold(self, command: Command, submit: Callable[[], None]) -> None:
+    def hold(self, command: TxnDecide | TxnAbort, submit: Callable[[], None]) -> None:
         """Hold back a commit or an abort until `flush` calls `submit`. Call `answered` when it has its result."""
-        self._held.setdefault(command[TXID], []).append((command, submit))
-        self._held_txids.add(command[TXID])
+        self._held.setdefault(command.txid, []).append((command, submit))
+        self._held_txids.add(command.txid)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(DELAY_S, self.flush)
 
     def answered(self, command: Command) -> None:
-        if command[NUMBER] == TXN_DECIDE and command[IS_COMMIT]:
-            for shard in command[SHARDS]:
-                self._commits[shard].remove(command[TXID])
+        if type(command) is TxnDecide and command.commit:
+            for shard in command.shards:
+                self._commits[shard].remove(command.txid)
 
     def flush(self) -> None:
         if self._timer is not None:
@@ -83,8 +82,8 @@ class Decisions:
     def _order(self, txid: bytes) -> None:
         for command, submit in self._held.pop(txid):
             self._ordered.append(submit)
-            if command[NUMBER] == TXN_DECIDE:
-                for shard in command[SHARDS]:
+            if type(command) is TxnDecide:
+                for shard in command.shards:
                     self._commits.setdefault(shard, []).append(txid)
 
     def _writes_pending(self) -> bool:

@@ -10,18 +10,16 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-import msgpack
-
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.shardkv.move_room import disk_room
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.throttle import WriteThrottle
-from raftkv.machines import moves as op
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.migration import ExportList, ExportRelease, FreezeShard
 from raftkv.machines.group.exports import PAGE_BYTES_MAX
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import Command
 from raftkv.machines.results import raise_if_refused
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import RaftKVError, Unavailable
@@ -29,12 +27,12 @@ from raftkv.protocol.move_messages import ShardBody, ShardOp, decode_shard_body
 from raftkv.storage.store import Store
 
 _COMMANDS: dict[int, Callable[[ShardBody], Command]] = {
-    ShardOp.LIST: lambda body: [op.EXPORT_LIST, body.shard, body.to_gid, body.config_num, body.attempt],
-    ShardOp.ASK: lambda body: [
-        op.EXPORT_ASK, body.shard, body.to_gid, body.config_num, body.attempt, body.list_id, body.since,
-    ],
-    ShardOp.RELEASE: lambda body: [op.EXPORT_RELEASE, body.shard, body.to_gid, body.config_num],
-}  # fmt: skip
+    ShardOp.LIST: lambda body: ExportList(body.shard, body.to_gid, body.config_num, body.attempt),
+    ShardOp.ASK: lambda body: FreezeShard(
+        body.shard, body.to_gid, body.config_num, body.attempt, body.list_id, body.since
+    ),
+    ShardOp.RELEASE: lambda body: ExportRelease(body.shard, body.to_gid, body.config_num),
+}
 """For each operation that is logged, the function that builds its command."""
 
 
@@ -82,7 +80,7 @@ class ExportRequests:
         if request.op == ShardOp.LIST:
             raise_if_refused(self._machine.exports.refusal(request.shard, request.to_gid, request.config_num))
         command = _COMMANDS[request.op](request)
-        replica.submit(msgpack.packb(command), command, client.deliver, request_id)
+        replica.submit(command.encode(), client.deliver, request_id)
 
     def _check_cluster_version(self, client: ClientConnection, request: ShardBody) -> None:
         """Raise Unavailable if the destination is at a lower cluster version, and so may be unable to read the rows.

@@ -17,8 +17,8 @@ from raftkv.daemons.map_follower import ControllerPolls
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import submit
 from raftkv.daemons.replica.replica import Replica
+from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.txn_commands import TXN_DECIDE
 from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.txn_messages import CoordinateOp, State, decode_states_reply
@@ -114,8 +114,7 @@ class InDoubtTransactions:
         assert self.replica is not None
         ended = {txid: state for txid, state in states.items() if txid in txns and state > State.BEGUN}
         results = [
-            submit(self.replica, [TXN_DECIDE, txid, state == State.COMMITTED, txns[txid]])
-            for txid, state in ended.items()
+            submit(self.replica, TxnDecide(txid, state == State.COMMITTED, txns[txid])) for txid, state in ended.items()
         ]
         for result in results:
             await result

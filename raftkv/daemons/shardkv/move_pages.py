@@ -16,8 +16,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, NamedTuple
 
-import msgpack
-
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.move_pacing import (
     WINDOW_BYTES_MAX,
@@ -30,7 +28,7 @@ from raftkv.daemons.shardkv.move_pacing import (
 from raftkv.daemons.shardkv.move_room import Room
 from raftkv.daemons.shardkv.move_state import Move, Urgency
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines import moves as op
+from raftkv.machines.commands.migration import ImportChunk, ImportInstall
 from raftkv.machines.group.exports import PAGE_BYTES_MAX
 from raftkv.machines.results import CODE, OK, RETURNED
 from raftkv.machines.rows import ImportProgress, Incarnation
@@ -203,8 +201,7 @@ class Copier:
     # ---- logging
 
     async def _propose(self, todo: Pass, move: Move, number: int, page: ShardPage, proposed: _Proposed) -> None:
-        command = _command(todo, number, page)
-        raw = msgpack.packb(command)
+        raw = _command(todo, number, page).encode()
         is_final = todo.progress.handoff_requested  # clients wait for it, so nothing slows it
         if not is_final and page.cursor is not None:  # a new cluster's empty shards need no room
             self._room.take(self._replica, len(raw))
@@ -214,7 +211,7 @@ class Copier:
         await window.enter(len(raw))
         result: asyncio.Future[Any] = self._loop.create_future()
         proposed.results.append(result)
-        self._replica.submit(raw, command, partial(_applied, window, len(raw), self._loop.time()), result)
+        self._replica.submit(raw, partial(_applied, window, len(raw), self._loop.time()), result)
         move.count(len(raw), self._loop.time())
         pause_s = self._limit.pause_s(len(raw), self._loop.time())
         if pause_s and not is_final:
@@ -246,14 +243,13 @@ def _applied(window: Window, size_bytes: int, entered_s: float, future: asyncio.
     future.set_result(result)
 
 
-def _command(todo: Pass, number: int, page: ShardPage) -> list[Any]:
+def _command(todo: Pass, number: int, page: ShardPage) -> ImportChunk | ImportInstall:
     """Return the command that logs a page. That of the final pass's last page installs the shard."""
     shard, incarnation, progress = todo
-    head = [shard, *incarnation, progress.list_id, number, page.rows]
+    step = shard, *incarnation, progress.list_id
     if progress.handoff_requested:
         if page.final is None:
             raise Unavailable(f"group {progress.source_gid} has not frozen shard {shard}")
         if page.cursor is None:
-            clock = [page.clock_ms] if page.clock_ms else []  # earlier releases don't know this field
-            return [op.IMPORT_INSTALL, *head, *page.final, *clock]
-    return [op.IMPORT_CHUNK, *head, page.cursor, page.read_index]
+            return ImportInstall(*step, number, page.rows, *page.final, page.clock_ms)
+    return ImportChunk(*step, number, page.rows, page.cursor, page.read_index)

@@ -33,7 +33,8 @@ from raftkv.daemons.shardkv.move_pages import Copier, Pass
 from raftkv.daemons.shardkv.move_room import Room
 from raftkv.daemons.shardkv.move_state import Move, Urgency
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines import moves as op
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.migration import ImportDrop, ImportReleased, ImportStart, RequestHandoff
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import ImportProgress, Incarnation
 from raftkv.machines.shard_states import ShardState
@@ -254,7 +255,7 @@ class Moves:
         if progress.handoff_requested:
             await self._finish(copier, Pass(shard, incarnation, progress), move)
         elif progress.passes and not progress.next_since and (move.may_freeze or progress.passes > PASSES_MAX):
-            await self._propose(op.IMPORT_ASK, shard, *incarnation, progress.list_id)
+            await self._propose(RequestHandoff(shard, *incarnation, progress.list_id))
         else:
             await self._copy(copier, Pass(shard, incarnation, progress), move)
 
@@ -289,7 +290,7 @@ class Moves:
                 return
             move.listed_s = self._loop.time()
             log.info("%s: copying shard %d from group %d (configuration %d)", self._name, shard, gid, config_num)
-            await self._propose(op.IMPORT_START, shard, config_num, move.attempt, gid, list_id)
+            await self._propose(ImportStart(shard, config_num, move.attempt, gid, list_id))
             return
         if silence is not None:
             raise silence
@@ -362,7 +363,7 @@ class Moves:
         move.attempt = incarnation.attempt + 1
         move.interrupted()
         log.info("%s: discarding the partial copy of shard %d from group %d", self._name, shard, progress.source_gid)
-        await self._propose(op.IMPORT_DROP, shard, *incarnation, progress.list_id)
+        await self._propose(ImportDrop(shard, *incarnation, progress.list_id))
 
     # ---- one release
 
@@ -371,7 +372,7 @@ class Moves:
 
         async def release() -> None:
             await self._ask(gid, ShardBody(ShardOp.RELEASE, shard, self._gid, config_num))
-            await self._propose(op.IMPORT_RELEASED, shard, config_num)
+            await self._propose(ImportReleased(shard, config_num))
 
         while not await self._try(move, release()):
             pass
@@ -396,9 +397,9 @@ class Moves:
         self.replica.check_readable()
         return self._store.engine
 
-    async def _propose(self, *command: Any) -> None:
+    async def _propose(self, command: Command) -> None:
         assert self.replica is not None
-        await propose(self.replica, list(command))
+        await propose(self.replica, command)
 
 
 def _phase(progress: ImportProgress | None) -> str:

@@ -13,10 +13,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import msgpack
-
 from raftkv.daemons.replica.replica import Replica
-from raftkv.machines.group.expiry import PURGE
+from raftkv.machines.commands.maintenance import Purge
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import RETURNED
 
@@ -91,8 +89,7 @@ class Purges:
             self._under_way = len(due)
             rows_max = PURGE_ROWS_MAX // len(due)
             for shard in due:
-                command = [PURGE, shard, rows_max]
-                self.replica.submit(msgpack.packb(command), command, self._purged, rows_max)
+                self.replica.submit(Purge(shard, rows_max).encode(), self._purged, rows_max)
         elif self.replica.applier.idle_ms >= TICK_S * 1000 / 2:  # half: the timer may fire a little early
             self.replica.propose_tick()
         self._plan()

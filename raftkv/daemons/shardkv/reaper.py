@@ -10,10 +10,8 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
-import msgpack
-
 from raftkv.daemons.replica.replica import Replica
-from raftkv.machines.commands import REAP
+from raftkv.machines.commands.maintenance import Reap
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import RaftKVError
 
@@ -58,6 +56,5 @@ def _reap(replica: Replica, number: int, owner: bytes) -> asyncio.Future[bool]:
         if not has_more.done():
             has_more.set_result(result == [0, True])
 
-    command = [REAP, number, owner]
-    replica.submit(msgpack.packb(command), command, done, None)
+    replica.submit(Reap(number, owner).encode(), done, None)
     return has_more

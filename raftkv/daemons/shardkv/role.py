@@ -13,8 +13,6 @@ from collections import Counter
 from collections.abc import Collection
 from typing import Any
 
-import msgpack
-
 from raftkv.daemons.client_connection import ClientConnection, Verb
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.inspection.hot_keys import HotKeys
@@ -40,28 +38,15 @@ from raftkv.daemons.shardkv.transactions import Transactions
 from raftkv.daemons.shardkv.watches import Watches
 from raftkv.daemons.shardkv.writes import WriteRequests
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.commands import (
-    CONFIG,
-    DELETE_SLICE,
-    GROUP_COMMANDS,
-    LOCATED,
-    MAP_TIME,
-    PURGE,
-    REAP,
-    RESTORE_CLOSE,
-    RESTORE_FILL,
-    RESTORE_PIECES,
-    STOP_SERVING,
-    TXN_SWEEP,
-)
-from raftkv.machines.header import NUMBER
+from raftkv.machines.codec import GROUP_COMMANDS
+from raftkv.machines.commands.keys import DeleteSlice
+from raftkv.machines.commands.maintenance import ApplyConfig, Purge, Reap, RestoreCommand, StopServing
+from raftkv.machines.commands.migration import MigrationCommand
+from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses
+from raftkv.machines.commands.transactions import TxnSweep
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import decode_command
-from raftkv.machines.moves import MOVE_OPS
-from raftkv.machines.restore_commands import refuse_backup_fields
-from raftkv.machines.results import raise_if_refused
 from raftkv.protocol import messages
-from raftkv.protocol.errors import BadRequest, show
+from raftkv.protocol.errors import show
 from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.messages import decode_control_body, decode_drain_body
 from raftkv.protocol.status import ShardKvStatus
@@ -72,7 +57,13 @@ log = logging.getLogger(__name__)
 
 LOCKS_SHOWN_MAX = 100
 """How many lock holders a status reply lists, and how many keys for each."""
-_BACKGROUND = MOVE_OPS | {CONFIG, DELETE_SLICE, MAP_TIME, LOCATED, PURGE, REAP, TXN_SWEEP}
+_BACKGROUND = frozenset(
+    kind
+    for kind in GROUP_COMMANDS.kinds.values()
+    if issubclass(
+        kind, (MigrationCommand, ApplyConfig, DeleteSlice, AdvanceClusterTime, StoreAddresses, Purge, Reap, TxnSweep)
+    )
+)
 """The frequent commands that are background or bulk work. Their latency is not that of clients."""
 _REQUEUED = {
     "disconnected": "requeued %d elements of key %s, because their clients had disconnected",
@@ -286,15 +277,10 @@ class ShardKvRole:
     def _drain(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         """Log a command that closes the shards if they are empty. A cluster's last group needs this to leave."""
         replica = self._serving.require_leader()
-        command = [STOP_SERVING, *decode_drain_body(body)]
-        replica.submit(msgpack.packb(command), command, client.deliver, request_id)
+        replica.submit(StopServing(*decode_drain_body(body)).encode(), client.deliver, request_id)
 
     def _restore(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         """Log a command that closes the shards for a restore, or fills them."""
         raw = decode_control_body(body)
-        command = decode_command(raw)
-        number = command[NUMBER] if command and type(command[NUMBER]) is int else 0
-        if number not in (RESTORE_CLOSE, RESTORE_FILL, RESTORE_PIECES) or len(command) != GROUP_COMMANDS[number].items:
-            raise BadRequest("not a restore command")
-        raise_if_refused(refuse_backup_fields(number, command[1:]))
-        self._serving.require_replica().submit(raw, command, client.deliver, request_id)
+        command = self.machine.validate(client.command(raw, self.machine.codec), RestoreCommand)
+        self._serving.require_replica().submit(raw, client.deliver, request_id, command)

@@ -11,14 +11,13 @@ from collections import deque
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-import msgpack
+from msgspec.structs import replace
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.serving import Serving
+from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.machines.group.keyspace import SKIPS_MAX
-from raftkv.machines.header import SHARD
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import Command
 from raftkv.protocol.errors import Busy
 from raftkv.protocol.limits import SLICE_KEYS_MAX
 from raftkv.storage.store import Store
@@ -37,14 +36,11 @@ LATENCIES_KEPT: Final = 32
 """The log holds one more full slice for each WINDOW_STEP_S that the fastest recent one took, to hide a slow network.
 The minimum is used because load must not widen the window. Without other clients it is always WINDOW_MAX."""
 
-_ROWS_MAX: Final = -1
-"""The position of `rows_max` in the command."""
-
 
 class _Request(NamedTuple):
     client: ClientConnection
     request_id: int
-    command: Command
+    command: DeleteSlice
 
 
 class SliceQueue:
@@ -59,7 +55,7 @@ class SliceQueue:
         self._admitted_keys = 0
         self._latencies_s: deque[float] = deque(maxlen=LATENCIES_KEPT)
 
-    def add(self, client: ClientConnection, request_id: int, command: Command) -> None:
+    def add(self, client: ClientConnection, request_id: int, command: DeleteSlice) -> None:
         if len(self._waiting) >= WAITING_MAX:
             client.refuse(request_id, Busy("too many deletions of prefixes are in progress"))
             return
@@ -71,28 +67,27 @@ class SliceQueue:
         window = min(WINDOW_MAX, 1 + int(min(self._latencies_s, default=0.0) / WINDOW_STEP_S))
         if not self._serving.require_replica().has_clients():
             window = WINDOW_MAX
-        while self._waiting and self._admitted_keys + self._waiting[0].command[_ROWS_MAX] <= window * SLICE_KEYS_MAX:
+        while self._waiting and self._admitted_keys + self._waiting[0].command.rows_max <= window * SLICE_KEYS_MAX:
             request = self._waiting.popleft()
             if not request.client.closed:
-                self._admitted_keys += request.command[_ROWS_MAX]
+                self._admitted_keys += request.command.rows_max
                 answer = partial(self._answer, self._loop.time())
-                command = self._bounded(request.command)
-                self._serving.require_replica().submit(msgpack.packb(command), command, answer, request)
+                self._serving.require_replica().submit(self._bounded(request.command).encode(), answer, request)
 
-    def _bounded(self, command: Command) -> Command:
+    def _bounded(self, command: DeleteSlice) -> DeleteSlice:
         """Lower the slice's `high` to what this engine can scan quickly. A retry may differ: only one is applied."""
-        *header, prefix, low, high, rows_max = command
-        shard = self._machine.shards.serving.get(command[SHARD])
+        shard = self._machine.shards.serving.get(command.shard)
         if shard is None:
             return command
-        skips_max = SKIPS_MAX * rows_max // SLICE_KEYS_MAX
-        stop = self._machine.keyspace.reach(self._store.engine, shard, prefix, low, high, skips_max).stop
-        return [*header, prefix, low, stop or high, rows_max]
+        skips_max = SKIPS_MAX * command.rows_max // SLICE_KEYS_MAX
+        keyspace, engine = self._machine.keyspace, self._store.engine
+        stop = keyspace.reach(engine, shard, command.prefix, command.low, command.high, skips_max).stop
+        return replace(command, high=stop or command.high)
 
     def _answer(self, admitted_s: float, request: _Request, result: Any) -> None:
         request.client.deliver(request.request_id, result)
         self._latencies_s.append(self._loop.time() - admitted_s)
-        keys: int = request.command[_ROWS_MAX]
+        keys = request.command.rows_max
         self._loop.call_later(self._rest_s() * keys / SLICE_KEYS_MAX, self._admit, keys)
 
     def _rest_s(self) -> float:

@@ -6,7 +6,7 @@ A write to a key that a transaction has locked waits for the lock, and is then s
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.map_follower import MapFollower
@@ -15,10 +15,8 @@ from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.slice_queue import SliceQueue
 from raftkv.daemons.shardkv.throttle import WriteThrottle
-from raftkv.machines.commands import CLEAR, DELETE_IF, DELETE_SLICE, OPERATE
-from raftkv.machines.header import FIRST_SENT, KEY, NUMBER, SHARD
+from raftkv.machines.commands.keys import Clear, DeleteIf, DeleteSlice, Operate, ShardWrite
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import Command
 from raftkv.machines.results import CODE, HOLDER, LOCKED
 from raftkv.protocol.errors import Locked
 from raftkv.protocol.item_count import check_item_count
@@ -26,10 +24,7 @@ from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX
 from raftkv.protocol.messages import decode_write_body
 from raftkv.storage.store import Store
 
-_OPERATIONS: Final = -1
-"""The position of the operations in an OPERATE command."""
-
-Writing = tuple[ClientConnection, int, bytes, Command, float]
+Writing = tuple[ClientConnection, int, bytes, ShardWrite, float]
 """A WRITE in progress: (client, request ID, encoded command, command, deadline).
 
 The deadline limits the wait for locks, in loop time. It is 0 until the request first finds its key locked.
@@ -60,14 +55,13 @@ class WriteRequests:
     def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         self._serving.require_leader()
         _, raw = decode_write_body(body)
-        command = client.command(raw)
-        self._machine.validate(command)
-        if command[NUMBER] == OPERATE:
-            check_item_count(command[_OPERATIONS])
-        shard = command[SHARD]
+        command = self._machine.validate(client.command(raw, self._machine.codec), ShardWrite)
+        if type(command) is Operate:
+            check_item_count(command.operations)
+        shard = command.shard
         if not self._machine.serves(shard):
             raise self._serving.not_served(shard)
-        timestamp_ms: int = command[FIRST_SENT]
+        timestamp_ms = command.first_sent_ms
         logged_ms = self._machine.map_time_ms
         if timestamp_ms > logged_ms + TIMESTAMP_AHEAD_MS_MAX:  # saves the hot path a call of interpreted code
             self._follower.check_timestamp(timestamp_ms, logged_ms)
@@ -79,31 +73,31 @@ class WriteRequests:
 
     def _submit(self, writing: Writing) -> None:
         client, request_id, raw, command, _ = writing
-        if command[NUMBER] == DELETE_SLICE:
+        if type(command) is DeleteSlice:
             self._slices.add(client, request_id, command)
-        elif self._waits and self._waits.has_queue((command[SHARD], command[KEY])):
-            self._machine.shards.samples.conflict(command[KEY])
+        elif self._waits and self._waits.has_queue((command.shard, command.subject)):
+            self._machine.shards.samples.conflict(command.subject)
             self._wait_for_lock(writing, None)  # behind the earlier writes
         else:
-            self._serving.require_replica().submit(raw, command, self._answer, writing)
-            if self._lock_queues.queues and command[NUMBER] == DELETE_IF:
-                self._lock_queues.releasing(command[KEY])
+            self._serving.require_replica().submit(raw, self._answer, writing, command)
+            if self._lock_queues.queues and type(command) is DeleteIf:
+                self._lock_queues.releasing(command.key)
 
     def _answer(self, writing: Writing, result: Any) -> None:
         client, request_id, _raw, command, _deadline_s = writing
-        if type(result) is list and result[CODE] == LOCKED and command[NUMBER] != CLEAR:  # CLEAR has no key to wait for
+        if type(result) is list and result[CODE] == LOCKED and type(command) is not Clear:  # it has no key to wait for
             self._wait_for_lock(writing, result[HOLDER])
         else:
             client.deliver(request_id, result)
 
     def _wait_for_lock(self, writing: Writing, holder: bytes | None) -> None:
         client, request_id, raw, command, deadline_s = writing
-        shard, key = command[SHARD], command[KEY]
+        shard, key = command.shard, command.subject
 
         def retry() -> None:
             if not client.closed:
                 replica = self._serving.require_replica()
-                replica.submit(raw, command, self._answer, (client, request_id, raw, command, deadline_s))
+                replica.submit(raw, self._answer, (client, request_id, raw, command, deadline_s), command)
 
         def refuse() -> None:
             current_holder = self._machine.participants.writer_blocked_by(shard, key) or holder

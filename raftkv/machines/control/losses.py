@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import msgpack
 
 from raftkv.machines.rows import LOSS_PREFIX, LOST_COORDINATORS_KEY, loss_key, prefix_end, unpack_u64
-from raftkv.protocol.losses import Loss, Losses
+from raftkv.protocol.losses import Loss, Losses, loss_from_wire
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
@@ -30,7 +30,7 @@ class LossBook:
         if engine is None:
             return
         for key, row in engine.scan(LOSS_PREFIX, prefix_end(LOSS_PREFIX)):
-            self._cache(unpack_u64(key[len(LOSS_PREFIX) :]), Loss(*msgpack.unpackb(row)))
+            self._cache(unpack_u64(key[len(LOSS_PREFIX) :]), loss_from_wire(*msgpack.unpackb(row)))
         coordinators = engine.get(LOST_COORDINATORS_KEY)
         self.coordinators = {} if coordinators is None else dict(msgpack.unpackb(coordinators))
 

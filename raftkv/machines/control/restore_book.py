@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING
 
 import msgpack
 
-from raftkv.machines.restore_commands import FLOOR_MS_MAX, RESTORE_IS_OVER
+from raftkv.machines.commands.controller import RestoreMark
+from raftkv.machines.commands.maintenance import FLOOR_MS_MAX
 from raftkv.machines.results import OK, Result, bad_request
 from raftkv.machines.rows import RESTORE_KEY
 from raftkv.machines.sessions import SESSION_LIFETIME_MS
-from raftkv.protocol.restores import NO_RESTORE, Restore
+from raftkv.protocol.restores import NO_RESTORE, RESTORE_IS_OVER, Restore
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
@@ -47,11 +48,11 @@ class RestoreBook:
             )
         return [OK, self.latest.number]
 
-    def mark(self, view: Overlay, restore: int, mark: bytes) -> Result:
-        if not self._is_in_progress(restore):
+    def mark(self, view: Overlay, command: RestoreMark) -> Result:
+        if not self._is_in_progress(command.restore):
             return bad_request(RESTORE_IS_OVER)
-        self._save(view, self.latest._replace(mark=mark))
-        return [OK, restore]
+        self._save(view, self.latest._replace(mark=command.mark))
+        return [OK, command.restore]
 
     def end(self, view: Overlay, number: int, is_complete: bool, map_time_ms: int) -> Result:
         """Complete or cancel a restore if it is in progress. Return [0, the number of the last complete restore]."""

@@ -6,26 +6,22 @@ and wait for the replicas again.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING
 
-from raftkv.machines.commands import ADD_USER, ALLOW, AUTH, DENY, REMOVE_USER, SECRET
+from raftkv.machines.commands.controller import AddUser, Allow, Deny, RemoveUser, SetAuthMode, SetSecret
+from raftkv.machines.leveled import on
 from raftkv.machines.results import OK, Result, bad_request
 from raftkv.machines.users import UserTable, size_of
 from raftkv.protocol.errors import show
-from raftkv.protocol.limits import CREDENTIALS_MAX, GRANT_PREFIX_BYTES_MAX, GRANTS_MAX, USER_TABLE_BYTES_MAX, USERS_MAX
+from raftkv.protocol.limits import CREDENTIALS_MAX, GRANTS_MAX, USER_TABLE_BYTES_MAX, USERS_MAX
 from raftkv.protocol.users import (
     ADMIN,
-    BACKUP,
     BY_PREFIX,
-    CERTIFICATE,
     CLUSTER_WIDE,
-    SECRET_HASH_BYTES,
     Mode,
     Outcome,
     Permissions,
     User,
-    name_problem,
     names_of,
     with_implied,
 )
@@ -33,22 +29,18 @@ from raftkv.protocol.users import (
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay
 
-USER_OPS: Final = frozenset((SECRET, ALLOW, DENY, REMOVE_USER, ADD_USER, AUTH))
-
 
 class UserChanges:
-    """Executes the commands in USER_OPS. `handlers` get the view, and the fields after the command's header."""
-
     def __init__(self, table: UserTable) -> None:
         self._table = table
-        self.handlers: dict[int, Callable[..., Result]] = {
-            SECRET: self._secret,
-            ALLOW: self._allow,
-            DENY: self._deny,
-            REMOVE_USER: self._remove,
-            ADD_USER: self._add,
-            AUTH: self._auth,
-        }
+        self.handlers = [
+            on(SetSecret, self._secret),
+            on(Allow, self._allow),
+            on(Deny, self._deny),
+            on(RemoveUser, self._remove),
+            on(AddUser, self._add),
+            on(SetAuthMode, self._auth),
+        ]
 
     def set_mode(self, view: Overlay, mode: Mode) -> Result:
         table = self._table
@@ -57,25 +49,26 @@ class UserChanges:
         table.mode = mode
         return self._changed(view, revokes=mode == Mode.ON)
 
-    def _auth(self, view: Overlay, mode: int) -> Result:
-        if mode == Mode.ON != self._table.mode and not self._has_admin():
+    def _auth(self, view: Overlay, command: SetAuthMode) -> Result:
+        if command.mode == Mode.ON != self._table.mode and not self._has_admin():
             return bad_request("no user is an admin; run `secret NAME` and `allow NAME admin` first")
-        return self.set_mode(view, Mode(mode))
+        return self.set_mode(view, Mode(command.mode))
 
-    def _secret(self, view: Overlay, name: str, credential: bytes | None, keeps_old: bool) -> Result:
-        """Give a user a new credential, and create the user if needed. With None, drop the older credential."""
+    def _secret(self, view: Overlay, command: SetSecret) -> Result:
+        name, credential = command.name, command.credential
         user = self._table.users.get(name)
         if credential is None:
             if user is None:
                 return _no_such_user(name)
             return self._store(view, name, User(user.credentials[-1:], user.grants))
         user = user or User((), {})
-        kept = [each for each in user.credentials if each != credential] if keeps_old else []
+        kept = [each for each in user.credentials if each != credential] if command.keeps_old else []
         if len(kept) >= CREDENTIALS_MAX:
             return bad_request(f"user '{name}' already has {CREDENTIALS_MAX} credentials; use --drop-old first")
         return self._store(view, name, User((*kept, credential), user.grants))
 
-    def _allow(self, view: Overlay, name: str, permissions: int, prefix: bytes) -> Result:
+    def _allow(self, view: Overlay, command: Allow) -> Result:
+        name, permissions, prefix = command.name, command.permissions, command.prefix
         user = self._table.users.get(name)
         if user is None:
             return _no_such_user(name)
@@ -87,11 +80,9 @@ class UserChanges:
             return bad_request(f"a user can have permissions on at most {GRANTS_MAX} prefixes; use a shorter prefix")
         return self._store(view, name, User(user.credentials, grants))
 
-    def _deny(self, view: Overlay, name: str, permissions: int, prefix: bytes) -> Result:
-        """Revoke permissions under a prefix, including the grants of longer prefixes.
-
-        Grants are additive, so this is refused if another grant would still give one of the permissions.
-        """
+    def _deny(self, view: Overlay, command: Deny) -> Result:
+        """Grants are additive, so this is refused if another grant would still give one of the permissions."""
+        name, permissions, prefix = command.name, command.permissions, command.prefix
         user = self._table.users.get(name)
         if user is None:
             return _no_such_user(name)
@@ -106,14 +97,15 @@ class UserChanges:
                 grants[where] = bits
         return self._store(view, name, User(user.credentials, grants))
 
-    def _remove(self, view: Overlay, name: str) -> Result:
+    def _remove(self, view: Overlay, command: RemoveUser) -> Result:
+        name = command.name
         return self._store(view, name, None) if name in self._table.users else _no_such_user(name)
 
-    def _add(self, view: Overlay, name: str, credentials: list[bytes], grants: list[Any]) -> Result:
-        """Create a user from a backup. An existing user is left alone, because the backup may hold revoked secrets."""
-        if name in self._table.users:
+    def _add(self, view: Overlay, command: AddUser) -> Result:
+        """An existing user is left unchanged, because the backup may hold revoked secrets."""
+        if command.name in self._table.users:
             return [OK, Outcome(self._table.num).pack()]
-        return self._store(view, name, User(tuple(credentials), dict(grants)))
+        return self._store(view, command.name, User(tuple(command.credentials), dict(command.grants)))
 
     def _store(self, view: Overlay, name: str, user: User | None) -> Result:
         table = self._table
@@ -163,47 +155,3 @@ def _still_granted(name: str, still: int, bits: int, prefix: bytes) -> Result:
         f"user '{name}' would keep {','.join(names_of(still))} through the grant of {','.join(names_of(giving))}"
         f"{where}; nothing was changed; deny that grant too, and allow again what the user should keep"
     )
-
-
-def refuse_user_fields(number: int, fields: list[Any]) -> Result | None:
-    """Return the refusal of a malformed command in USER_OPS; None if it is well-formed."""
-    first, *others = fields
-    if number == AUTH:
-        return None if type(first) is int and Mode.OFF <= first <= Mode.ON else bad_request("unknown mode")
-    problem = name_problem(first)
-    if problem is None and number == SECRET:
-        credential, keeps_old = others
-        good = type(keeps_old) is bool and (credential is None or _is_credential(credential))
-        problem = None if good else "the credential is not a SHA-256 hash"
-    elif problem is None and number in (ALLOW, DENY):
-        permissions, prefix = others
-        problem = _grant_problem(prefix, permissions)
-    elif problem is None and number == ADD_USER:
-        problem = _user_problem(*others)
-    return None if problem is None else bad_request(problem)
-
-
-def _is_credential(value: Any) -> bool:
-    return type(value) is bytes and (value == CERTIFICATE or len(value) == SECRET_HASH_BYTES)
-
-
-def _grant_problem(prefix: Any, bits: Any) -> str | None:
-    if type(bits) is not int or not 0 < bits <= BY_PREFIX | CLUSTER_WIDE or type(prefix) is not bytes:
-        return "expected at least one known permission, and a prefix"
-    if len(prefix) > GRANT_PREFIX_BYTES_MAX:
-        return f"the prefix of a permission is limited to {GRANT_PREFIX_BYTES_MAX} bytes"
-    if prefix and (bits & (ADMIN | BACKUP) or not bits & BY_PREFIX):
-        names = ",".join(names_of(bits & CLUSTER_WIDE))
-        return f"{names} applies to the whole cluster, and can't be limited to a prefix; omit the prefix"
-    return None
-
-
-def _user_problem(credentials: Any, grants: Any) -> str | None:
-    good = type(credentials) is list and 0 < len(credentials) <= CREDENTIALS_MAX
-    good = good and all(map(_is_credential, credentials)) and type(grants) is list and len(grants) <= GRANTS_MAX
-    if not good or not all(type(grant) is list and len(grant) == 2 for grant in grants):
-        return "malformed user: invalid credentials or grants"
-    for prefix, bits in grants:
-        if _grant_problem(prefix, bits) is not None or (prefix and bits & CLUSTER_WIDE):
-            return "malformed user: invalid grant"
-    return None

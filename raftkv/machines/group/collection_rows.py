@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 from raftkv.machines.collections.editor import ABSENT, DAMAGED, Editor, generation_of
 from raftkv.machines.collections.operations import NUMBER, OPERATIONS, STRING, Operation
 from raftkv.machines.collections.pages import PAGE_WORK_BYTES, WORK_BYTES_MAX, Budget
+from raftkv.machines.commands.maintenance import Reap
 from raftkv.machines.records import Found, Root
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, owner_id, pack_u64, prefix_end
@@ -172,9 +173,9 @@ class CollectionRows:
                 found.append(after)
         return found, b""
 
-    def reap(self, view: Overlay, number: int, owner: bytes) -> Result:
-        """Execute REAP: delete some pages of an orphaned collection. Return [0, whether there are more]."""
-        shard = self._shards.serving.get(number)
+    def reap(self, view: Overlay, command: Reap) -> Result:
+        """Delete some pages of an orphaned collection. Return [0, whether there are more]."""
+        shard, owner = self._shards.serving.get(command.shard), command.owner
         row = None if shard is None else view.get(shard.prefix + KIND_OWNER + owner)
         if shard is None or row is None or not self._is_orphan(view, shard, owner, row):
             return [OK, False]
@@ -203,7 +204,7 @@ def stored_pages(rows: Overlay | RowSource, shard: Shard, root: Root, start: int
         yield int.from_bytes(row_key[len(prefix) :]), page
 
 
-def fill_pages(view: Overlay, shard: Shard, key: bytes, value: bytes, pages: list[Any]) -> None:
+def fill_pages(view: Overlay, shard: Shard, key: bytes, value: bytes, pages: list[tuple[int, bytes]]) -> None:
     """Store each [number, page] of the restored collection `value`. Its generation is below all new revisions."""
     if generation_of(value):
         owner = owner_id(key, generation_of(value))

@@ -7,19 +7,19 @@ with writes that change its replies. The commit runs them again. The key is lock
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgpack
 
 from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import ACKNOWLEDGE, NUMBER, REQUEUE, Operation, decode_operations
 from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Budget
-from raftkv.machines.header import CLIENT_ID, SEQ
-from raftkv.machines.machine import Command
+from raftkv.machines.commands.keys import Operate
 from raftkv.machines.records import Item, item_from_wire
 from raftkv.machines.results import BUSY, CODE, OK, RETURNED, Result
 from raftkv.machines.rows import pack_u64
 from raftkv.protocol import errors
+from raftkv.protocol.parts import Write
 
 if TYPE_CHECKING:
     from raftkv.machines.group.collection_rows import CollectionRows, Draft
@@ -42,17 +42,17 @@ class CollectionWrites:
 
     # ---- OPERATE
 
-    def operate(self, view: Overlay, shard: Shard, command: Command) -> Result:
+    def operate(self, view: Overlay, shard: Shard, command: Operate) -> Result:
         """Apply all operations at one revision, or none. Return [0, packed replies, 0] for the session to record.
 
         Large replies are recorded as nil; see `with_replies`. Receipts are settled last, and their replies come last.
         """
         if self._collections.is_entry_full:
             return [BUSY, "the log entry has too much work on collections"]
-        _, _, _, _, _, _, key, operations = command
+        key = command.key
         budget = Budget()
         try:
-            decoded = self._decode(operations)
+            decoded = self._decode(command.operations)
             settled = [each for each in decoded if each[NUMBER] == ACKNOWLEDGE or each[NUMBER] == REQUEUE]
             if settled:
                 decoded = [each for each in decoded if each[NUMBER] != ACKNOWLEDGE and each[NUMBER] != REQUEUE]
@@ -71,7 +71,7 @@ class CollectionWrites:
         self._receipts.keep_reply(view, shard, _request_id(command), replies)
         return [OK, None, 0]
 
-    def with_replies(self, view: Overlay, shard: Shard, command: Command, result: Result) -> Result:
+    def with_replies(self, view: Overlay, shard: Shard, command: Operate, result: Result) -> Result:
         """Convert what the session has recorded into the client's result: [0, packed replies], or an error."""
         if result[CODE] != OK or len(result) != 3:
             return result
@@ -94,7 +94,7 @@ class CollectionWrites:
         except errors.RaftKVError:
             return False
 
-    def commit(self, view: Overlay, shard: Shard, writes: list[list[Any]]) -> int:
+    def commit(self, view: Overlay, shard: Shard, writes: list[Write]) -> int:
         """Apply a transaction's writes of all kinds at one revision, and return it; the current one without changes."""
         items: list[tuple[bytes, Item | None]] = []
         drafts: list[Draft] = []
@@ -129,6 +129,5 @@ class CollectionWrites:
         self._receipts.issue(view, shard, draft)
 
 
-def _request_id(command: Command) -> bytes:
-    client_id: bytes = command[CLIENT_ID]
-    return client_id + pack_u64(command[SEQ])
+def _request_id(command: Operate) -> bytes:
+    return command.client_id + pack_u64(command.seq)

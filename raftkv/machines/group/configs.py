@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from raftkv.machines.commands.maintenance import ApplyConfig, ApplyConfigWithLoss
 from raftkv.machines.results import OK, UNAVAILABLE, Result, bad_request
 from raftkv.machines.revisions import revision_after
 from raftkv.machines.rows import Incarnation, ShardMeta
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class Configs:
-    """Executes CONFIG and CONFIG_LOST. Both return [0, latest configuration's number], and ignore a duplicate."""
+    """Both commands return [0, number of the latest configuration], and ignore a duplicate."""
 
     def __init__(
         self,
@@ -47,20 +48,12 @@ class Configs:
         self._refill = refill
         self._participants = participants
 
-    def apply(self, view: Overlay, encoded_map: bytes) -> Result:
-        return self._apply(view, encoded_map, NO_LOSS)
+    def apply(self, view: Overlay, command: ApplyConfig) -> Result:
+        return self._apply(view, command.encoded_map, NO_LOSS)
 
-    def apply_with_loss(
-        self,
-        view: Overlay,
-        encoded_map: bytes,
-        map_time_ms: int,
-        gids: list[int],
-        shards: list[int],
-        kept: list[list[int]],
-    ) -> Result:
-        """Apply a configuration that declares groups lost, together with the data of some shards."""
-        return self._apply(view, encoded_map, Loss(map_time_ms, gids, shards, kept))
+    def apply_with_loss(self, view: Overlay, command: ApplyConfigWithLoss) -> Result:
+        loss = Loss(command.map_time_ms, command.gids, command.shards, command.kept)
+        return self._apply(view, command.encoded_map, loss)
 
     def _apply(self, view: Overlay, encoded_map: bytes, loss: Loss) -> Result:
         try:

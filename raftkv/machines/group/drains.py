@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from raftkv.machines.commands.maintenance import ServeAgain, StopServing
 from raftkv.machines.group.keyspace import has_keys
 from raftkv.machines.results import DRAIN_OVER, LAST_GROUP, OK, UNAVAILABLE, Result
 from raftkv.machines.rows import DRAIN_KEY, KIND_LOCK, KIND_PREPARED, KIND_RECEIPT, pack_u64, prefix_end, unpack_u64
@@ -42,13 +43,13 @@ class Drain:
         row = None if engine is None else engine.get(DRAIN_KEY)
         self.num = 0 if row is None else unpack_u64(row)
 
-    def begin(self, view: Overlay, num: int, config_num: int, exports: int) -> Result:
-        """Close all shards of this group for drain `num`, so that the group can leave.
+    def stop_serving(self, view: Overlay, command: StopServing, exports: int) -> Result:
+        """Close all shards of this group, so that it can leave.
 
-        This is rejected if a shard has data or is migrating, or if `config_num` isn't this group's latest
-        configuration. `exports` is the number of shards that other groups are copying.
+        This is rejected if a shard has data or is migrating, or if the command is for another configuration than this
+        group's latest. `exports` is the number of shards that other groups are copying.
         """
-        shards = self._shards
+        shards, num, config_num = self._shards, command.leave_num, command.config_num
         if config_num > shards.config_num:
             return [UNAVAILABLE, f"group {shards.gid} has not applied configuration {config_num} yet"]
         if config_num < shards.config_num or num < self.num:
@@ -63,21 +64,21 @@ class Drain:
         self._save(view, num)
         return [OK, num]
 
-    def lift(self, view: Overlay, drain: int) -> Result:
-        """Reopen the shards if they are closed for drain `drain`, because the group stays.
-
-        Return [0, number of the drain for which the shards remain closed, or 0 if they are open].
-        """
-        if drain == self.num != 0:
-            for shard in list(self._shards.here.values()):
-                self._shards.change(view, shard, ShardEvent.LIFTED)
-            self._save(view, 0)
+    def serve_again(self, view: Overlay, command: ServeAgain) -> Result:
+        """Return [0, number of the last leave for which the shards remain closed, or 0 if they are open]."""
+        if command.leave_num == self.num:
+            self._reopen(view)
         return [OK, self.num]
 
     def on_config(self, view: Overlay) -> None:
         """Reopen the shards, because a new configuration ends the drain. Call this before it is applied."""
         if self.num:
-            self.lift(view, self.num)
+            self._reopen(view)
+
+    def _reopen(self, view: Overlay) -> None:
+        for shard in list(self._shards.here.values()):
+            self._shards.change(view, shard, ShardEvent.LIFTED)
+        self._save(view, 0)
 
     def is_drained(self, number: int) -> bool:
         return self._shards.state(number) == ShardState.DRAINED

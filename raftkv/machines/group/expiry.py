@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from raftkv.machines.commands import PURGE as PURGE
 from raftkv.machines.rows import expiry_key, prefix_end, split_expiry_key
 
 if TYPE_CHECKING:

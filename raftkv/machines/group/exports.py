@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
+from raftkv.machines.commands.migration import ExportList, ExportRelease, FreezeShard, Row
 from raftkv.machines.group.recent_changes import RecentChanges
 from raftkv.machines.group.shards import META_KEY_BYTES, Shard, Shards
 from raftkv.machines.results import BUSY, LIST_LOST, NOT_HOLDER, OK, SUPERSEDED, UNAVAILABLE, Result, bad_request
@@ -67,8 +68,8 @@ RECENT_BYTES_MAX: Final = 32 << 20
 _PREFIX_BYTES: Final = 15
 _ID_BYTES: Final = 8
 
-Page = tuple[list[list[bytes | None]], bytes | None]
-"""The rows of a page as [suffix, row], with None for a deleted row, and the cursor of the next page or None."""
+Page = tuple[list[Row], bytes | None]
+"""The rows of a page, and the cursor of the next page or None."""
 
 
 class Exports:
@@ -182,13 +183,9 @@ class Exports:
 
     # ---- commands
 
-    def start_change_list(
-        self, view: Overlay, number: int, to_gid: int, config_num: int, attempt: int, index: int, map_time_ms: int
-    ) -> Result:
-        """Execute EXPORT_LIST: start a change list for the copy by group `to_gid`, and return [0, list ID].
-
-        A repeated request of the same attempt renews the list, and gets the same ID.
-        """
+    def start_change_list(self, view: Overlay, command: ExportList, index: int, map_time_ms: int) -> Result:
+        """Return [0, list ID]. A repeated request of the same attempt renews the list, and gets the same ID."""
+        number, to_gid, config_num, attempt = command.shard, command.to_gid, command.config_num, command.attempt
         refusal = self.refusal(number, to_gid, config_num)
         if refusal is not None:
             return refusal
@@ -205,34 +202,35 @@ class Exports:
         self._save(view, shard, ChangeList(to_gid, config_num, attempt, index, 0, 0, map_time_ms))
         return [OK, index]
 
-    def freeze(
-        self, view: Overlay, number: int, to_gid: int, config_num: int, attempt: int, list_id: int, base_index: int
-    ) -> Result:
-        """Execute a handoff request: freeze the shard, so that group `to_gid` can copy the last changes. Return [0].
+    def freeze(self, view: Overlay, command: FreezeShard) -> Result:
+        """Execute a handoff request: freeze the shard, so that the destination can copy the last changes. Return [0].
 
         A duplicate request succeeds, too. The request is rejected if the change list on which the copy is based is
         lost.
         """
+        number, to_gid, config_num = command.shard, command.to_gid, command.config_num
         change_list = self.change_lists.get(number)
         frozen = change_list is not None and number not in self._shards.serving
         if not (frozen and change_list is not None and change_list.is_for(to_gid, config_num)):
             refusal = self.refusal(number, to_gid, config_num)
             if refusal is not None:
                 return refusal
-        if change_list is None or change_list.claim() != (to_gid, config_num, attempt, list_id) or base_index < list_id:
-            return [LIST_LOST, attempt if change_list is None else change_list.attempt]
+        claim = to_gid, config_num, command.attempt, command.list_id
+        if change_list is None or change_list.claim() != claim or command.base_index < command.list_id:
+            return [LIST_LOST, command.attempt if change_list is None else change_list.attempt]
         if not frozen:
             shard = self._shards.here[number]
             self._shards.change(view, shard, ShardEvent.FROZEN)
             self._shards.history.left(number, shard.incarnation.config_num, config_num, to_gid)
         return [OK]
 
-    def release(self, view: Overlay, number: int, to_gid: int, config_num: int) -> Result:
+    def release(self, view: Overlay, command: ExportRelease) -> Result:
         """Delete a frozen shard that the destination has installed, and return [0, whether it was still here].
 
         A release is acknowledged even if the shard is gone, because the destination sends it only once it has the
         shard.
         """
+        number, to_gid, config_num = command.shard, command.to_gid, command.config_num
         change_list = self.change_lists.get(number)
         if change_list is None or number in self._shards.serving or not change_list.is_for(to_gid, config_num):
             return [OK, False]
@@ -274,7 +272,7 @@ class Exports:
         change list is exactly the one that `claim` identifies.
         """
         shard = self._claimed_shard(number, claim)
-        rows: list[list[bytes | None]] = []
+        rows: list[Row] = []
         size_bytes = 0
         after_lists = prefix_end(shard.prefix + KIND_CHANGE_LIST)
         start = shard.prefix + cursor + b"\x00" if cursor else shard.prefix
@@ -289,7 +287,7 @@ class Exports:
                 if len(rows) >= PAGE_ROWS_MAX or size_bytes >= PAGE_BYTES_MAX:
                     last_suffix, _ = rows[-1]
                     return rows, last_suffix
-                rows.append([key[_PREFIX_BYTES:], row])
+                rows.append((key[_PREFIX_BYTES:], row))
                 size_bytes += len(key) - _PREFIX_BYTES + len(row)
             if stop is not None:
                 return rows, stop[_PREFIX_BYTES:]
@@ -302,7 +300,7 @@ class Exports:
         `pull`.
         """
         shard = self._claimed_shard(number, claim)
-        rows: list[list[bytes | None]] = []
+        rows: list[Row] = []
         size_bytes = 0
         last_suffix = cursor
         for examined, (suffix, is_wanted) in enumerate(self._listed(engine, shard, since, cursor)):
@@ -311,7 +309,7 @@ class Exports:
             last_suffix = suffix
             if is_wanted:
                 row = engine.get(shard.prefix + suffix)
-                rows.append([suffix, row])
+                rows.append((suffix, row))
                 size_bytes += len(suffix) + len(row or b"")
         return rows, None
 

@@ -6,26 +6,17 @@ A wrong prediction only costs time. A transaction's decision needs none, because
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Final, cast
 
-from raftkv.machines.commands import DELETE, DELETE_IF
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import Delete, DeleteIf
+from raftkv.machines.commands.transactions import TxnCommit, TxnLock, TxnPrepare, TxnVote, WithParts
 from raftkv.machines.group.keyspace import locate
 from raftkv.machines.group.shards import Shards
-from raftkv.machines.header import KEY, NUMBER, SHARD
-from raftkv.machines.machine import Command
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import (
-    LOCK_KEYS,
-    LOCK_SHARD,
-    PART_READS,
-    PART_SHARD,
-    PART_WRITES,
-    PARTS,
-    TXN_COMMIT,
-    TXN_LOCK,
-    TXN_PREPARE,
-    TXN_VOTE,
-)
+from raftkv.protocol.parts import Part
+
+_READERS: Final = frozenset((Delete, DeleteIf, TxnLock, TxnCommit, TxnPrepare, TxnVote))
 
 
 def rows_of_keys(shards: Shards, keys: Sequence[bytes]) -> list[bytes]:
@@ -38,27 +29,25 @@ def rows_of_keys(shards: Shards, keys: Sequence[bytes]) -> list[bytes]:
 
 def rows_of_commands(shards: Shards, commands: Sequence[Command]) -> list[bytes]:
     rows: list[bytes] = []
-    try:
-        for command in commands:
-            number = command[NUMBER]
-            if number in (DELETE, DELETE_IF):
-                _add(rows, shards, command[SHARD], command[KEY])
-            elif number in (TXN_COMMIT, TXN_VOTE, TXN_PREPARE):
-                for part in command[PARTS]:
-                    _add_part(rows, shards, part)
-            elif number == TXN_LOCK:
-                for key in command[LOCK_KEYS]:
-                    _add(rows, shards, command[LOCK_SHARD], key)
-    except (TypeError, ValueError, LookupError):
-        pass  # a malformed command, which `apply` refuses
+    for command in commands:
+        if type(command) not in _READERS:  # faster than isinstance, for the puts
+            continue
+        if isinstance(command, (Delete, DeleteIf)):
+            _add(rows, shards, command.shard, command.key)
+        elif isinstance(command, TxnLock):
+            for key in command.keys:
+                _add(rows, shards, command.shard, key)
+        else:
+            for part in cast(WithParts, command).parts:
+                _add_part(rows, shards, part)
     return rows
 
 
-def _add_part(rows: list[bytes], shards: Shards, part: list[Any]) -> None:
-    number: int = part[PART_SHARD]
-    for key, _ in part[PART_READS]:
+def _add_part(rows: list[bytes], shards: Shards, part: Part) -> None:
+    number = part.shard
+    for key, _ in part.reads:
         _add(rows, shards, number, key)
-    for key, item in part[PART_WRITES]:
+    for key, item in part.writes:
         if type(item) is not bytes:  # a value without a TTL replaces its row unread
             _add(rows, shards, number, key)
 

@@ -23,6 +23,16 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftkv.machines.commands.migration import (
+    ImportChunk,
+    ImportDrop,
+    ImportInstall,
+    ImportReleased,
+    ImportStart,
+    ImportStep,
+    RequestHandoff,
+    Rows,
+)
 from raftkv.machines.group.shards import META_KEY_BYTES, Shard, Shards
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import (
@@ -43,23 +53,6 @@ from raftkv.machines.shard_states import ShardEvent, ShardState
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
-
-
-Rows = list[list[bytes | None]]
-"""Rows of a shard that come from the source: an array of [suffix, row], with None for a row that was deleted. The
-suffix is what follows the shard's prefix in the row's key."""
-
-
-class Counters(NamedTuple):
-    """The counters that the source sends with a frozen shard.
-
-    `clock_ms` is the time at which the shard's clock has stopped. It is 0 if no key in the shard expires.
-    """
-
-    revision: int
-    last_delete_revision: int
-    min_timestamp_ms: int
-    clock_ms: int
 
 
 class Release(NamedTuple):
@@ -133,84 +126,62 @@ class Imports:
 
     # ---- commands
 
-    def start(self, view: Overlay, number: int, config_num: int, attempt: int, source_gid: int, list_id: int) -> Result:
-        """Start to import a shard that the shard map has assigned to this group.
-
-        Group `source_gid` holds the shard, and records the keys that change during the copy in change list `list_id`.
-        """
-        shards = self._shards
-        if number in shards.here or not shards.is_ours(number, config_num):
+    def start(self, view: Overlay, command: ImportStart) -> Result:
+        """Start to import a shard that the shard map has assigned to this group."""
+        shards, number, list_id = self._shards, command.shard, command.list_id
+        if number in shards.here or not shards.is_ours(number, command.config_num):
             return [OK, False]
-        meta = ShardMeta(ShardState.IMPORTING, Incarnation(config_num, attempt), 0, 0, 0)
+        meta = ShardMeta(ShardState.IMPORTING, Incarnation(command.config_num, command.attempt), 0, 0, 0)
         shards.arrive(view, number, ShardEvent.IMPORT_STARTED, meta)
-        self._save(view, number, ImportProgress(source_gid, list_id, False, 0, 0, list_id, 0, 0, b""))
+        self._save(view, number, ImportProgress(command.source_gid, list_id, False, 0, 0, list_id, 0, 0, b""))
         return [OK, True]
 
-    def chunk(
-        self,
-        view: Overlay,
-        number: int,
-        config_num: int,
-        attempt: int,
-        list_id: int,
-        chunk: int,
-        rows: Rows,
-        cursor: bytes | None,
-        source_index: int,
-    ) -> Result:
-        """Store a page of copied rows, if `chunk` is the next page number.
-
-        `cursor` is None on the last page of a pass over the shard.
-        """
-        shard = self._find(number, config_num, attempt, list_id)
-        if shard is None or self.progress[number].chunks != chunk:
+    def chunk(self, view: Overlay, page: ImportChunk) -> Result:
+        """Store a page of copied rows, if it is the next one."""
+        shard, number = self._find(page), page.shard
+        if shard is None or self.progress[number].chunks != page.chunk:
             return [OK, False]
         progress = self.progress[number]
-        size_bytes = _write(view, shard, rows)
+        size_bytes = _write(view, shard, page.rows)
         self.imported_bytes += size_bytes
-        next_since = progress.next_since or source_index
+        next_since = progress.next_since or page.source_index
         progress = progress._replace(
-            chunks=chunk + 1,
+            chunks=page.chunk + 1,
             size_bytes=progress.size_bytes + size_bytes,
-            cursor=cursor or b"",
+            cursor=page.cursor or b"",
             next_since=next_since,
         )
-        if cursor is None and not progress.handoff_requested:
+        if page.cursor is None and not progress.handoff_requested:
             progress = progress._replace(passes=progress.passes + 1, since=next_since, next_since=0)
         self._save(view, number, progress)
         return [OK, True]
 
-    def request_handoff(self, view: Overlay, number: int, config_num: int, attempt: int, list_id: int) -> Result:
+    def request_handoff(self, view: Overlay, command: RequestHandoff) -> Result:
         """Record that this group is about to send the handoff request, and start the last pass of the copy.
 
         From now on only the source's response can cancel the import. The last pass copies all changes since the last
         complete pass. Pages that were read before this entry must not count towards it: this command takes a page
         number, so they are rejected as stale.
         """
-        shard = self._find(number, config_num, attempt, list_id)
+        shard, number = self._find(command), command.shard
         if shard is None or self.progress[number].handoff_requested or self.progress[number].passes == 0:
             return [OK, False]
         progress = self.progress[number]
         self._save(view, number, progress._replace(handoff_requested=True, chunks=progress.chunks + 1, cursor=b""))
         return [OK, True]
 
-    def install(
-        self,
-        view: Overlay,
-        number: int,
-        config_num: int,
-        attempt: int,
-        list_id: int,
-        chunk: int,
-        rows: Rows,
-        counters: Counters,
-    ) -> Result:
+    def install(self, view: Overlay, command: ImportInstall) -> Result:
         """Finish an import: store the last changes, which were read from the frozen shard, and start serving it."""
-        shard = self._find(number, config_num, attempt, list_id)
-        if shard is None or not self.progress[number].handoff_requested or self.progress[number].chunks != chunk:
+        shard, number, config_num = self._find(command), command.shard, command.config_num
+        if (
+            shard is None
+            or not self.progress[number].handoff_requested
+            or self.progress[number].chunks != command.chunk
+        ):
             return [OK, False]
-        _write(view, shard, rows)
-        shard.revision, shard.last_delete_revision, shard.min_timestamp_ms, shard.clock_ms = counters
+        _write(view, shard, command.rows)
+        shard.revision, shard.last_delete_revision = command.revision, command.last_delete_revision
+        shard.min_timestamp_ms, shard.clock_ms = command.min_timestamp_ms, command.clock_ms
         self._shards.change(view, shard, ShardEvent.INSTALLED)
         self._shards.history.arrived(number, config_num)
         source_gid = self.progress.pop(number).source_gid
@@ -219,31 +190,30 @@ class Imports:
         view.put(release_key(number, config_num), pack_gid(source_gid))
         return [OK, True]
 
-    def drop(self, view: Overlay, number: int, config_num: int, attempt: int, list_id: int) -> Result:
-        """Cancel this import attempt, and delete the copied rows."""
-        shard = self._find(number, config_num, attempt, list_id)
+    def drop(self, view: Overlay, command: ImportDrop) -> Result:
+        shard = self._find(command)
         if shard is None:
             return [OK, False]
         self._cancel(view, shard)
         return [OK, True]
 
-    def released(self, view: Overlay, number: int, config_num: int) -> Result:
+    def released(self, view: Overlay, command: ImportReleased) -> Result:
         """Record that the source has acknowledged the release, so that it isn't sent again."""
-        if (number, config_num) not in self.releases:
+        if (command.shard, command.config_num) not in self.releases:
             return [OK, False]
-        self._forget_release(view, number, config_num)
+        self._forget_release(view, command.shard, command.config_num)
         self._shards.changes += 1
         return [OK, True]
 
     # ---- helpers
 
-    def _find(self, number: int, config_num: int, attempt: int, list_id: int) -> Shard | None:
+    def _find(self, step: ImportStep) -> Shard | None:
         """Return the shard if exactly this attempt is importing it, with this change list; otherwise None."""
-        progress = self.progress.get(number)
-        if progress is None or progress.list_id != list_id:
+        progress = self.progress.get(step.shard)
+        if progress is None or progress.list_id != step.list_id:
             return None
-        shard = self._shards.here[number]
-        return shard if shard.incarnation == (config_num, attempt) else None
+        shard = self._shards.here[step.shard]
+        return shard if shard.incarnation == (step.config_num, step.attempt) else None
 
     def _save(self, view: Overlay, number: int, progress: ImportProgress) -> None:
         self.progress[number] = progress
@@ -263,7 +233,6 @@ def _write(view: Overlay, shard: Shard, rows: Rows) -> int:
     """Store copied rows under the shard's local prefix, and return their size in bytes."""
     size_bytes = 0
     for suffix, row in rows:
-        assert suffix is not None
         if row is None:
             view.delete(shard.prefix + suffix)
         else:

@@ -15,13 +15,14 @@ therefore not purged, and reads of that key fail with `Locked` until the transac
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 from raftkv.machines.collections.events import event_of
 from raftkv.machines.collections.operations import EXPIRE as EXPIRE_COLLECTION
 from raftkv.machines.collections.operations import TYPE_NAMES
+from raftkv.machines.commands.maintenance import Purge
 from raftkv.machines.group.clearing import few_rows, ranges_to_clear
 from raftkv.machines.group.delete_marks import (
     MARKED_KEYS_MAX,
@@ -33,8 +34,8 @@ from raftkv.machines.group.delete_marks import (
 from raftkv.machines.group.expiry import HELD_MS, ExpiryIndex
 from raftkv.machines.group.history import CLEARED, LARGE_BYTES_MIN, RESTORED
 from raftkv.machines.records import Found, Item, Pair, Root
-from raftkv.machines.restore_commands import PAIR_KEY, PAIR_LEFT, PAIR_VALUE, PIECE_KIND
 from raftkv.machines.results import OK, Result
+from raftkv.machines.revisions import EXPIRED_MARK
 from raftkv.machines.rows import (
     VALUE_FLAGS_OFFSET,
     VALUE_HEADER,
@@ -47,7 +48,6 @@ from raftkv.machines.rows import (
     prefix_end,
     unpack_value,
 )
-from raftkv.machines.txn_commands import EXPIRED_MARK
 from raftkv.protocol import errors
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
@@ -69,6 +69,8 @@ SKIPS_MAX: Final = 8_192
 _ABSENT: Final = Found(None, 0)
 _SUMMARY_KIND: Final = 0
 """The offset of the collection's type in a summary; see `put_collection`."""
+
+_pack_header: Final = VALUE_HEADER.pack
 
 
 class Keyspace:
@@ -362,16 +364,13 @@ class Keyspace:
                 self._store(view, shard, PUT, key, item.value, item.ttl_ms, item.expires_ms)
         return shard.revision
 
-    def purge(self, view: Overlay, number: int, rows_max: int) -> Result:
-        """Execute PURGE: check up to `rows_max` due keys of shard `number`, and delete the expired at one revision.
-
-        Return [0, how many keys were checked].
-        """
-        shard = self._shards.serving.get(number)
+    def purge(self, view: Overlay, command: Purge) -> Result:
+        """Delete the expired keys at one revision. Return [0, number of keys examined]."""
+        shard = self._shards.serving.get(command.shard)
         if shard is None:
             return [OK, 0]
         clock_ms, before = self._shards.clock_ms(shard), shard.revision
-        checks = self.expiry.take_due(view, shard, rows_max)
+        checks = self.expiry.take_due(view, shard, command.rows_max)
         for index_key, key, is_suffix in checks:
             view.delete(index_key)
             row = None if is_suffix else view.head(shard.value_prefix + key)
@@ -444,7 +443,7 @@ class Keyspace:
     ) -> None:
         """Write a value row at the shard's current revision."""
         if not ttl_ms and not expires_ms and kind == PUT and len(value) < LARGE_BYTES_MIN:
-            row = VALUE_HEADER.pack(0, shard.revision) + value  # `pack_value`, inlined
+            row = _pack_header(0, shard.revision) + value  # `pack_value`, inlined
             view.put(shard.value_prefix + key, row)
             self._history.add_row(shard.number, key, row)
             return
@@ -484,18 +483,21 @@ class Keyspace:
 
     # ---- changes of a shard that isn't served; `Shards.change` writes its meta row and loads its expiry index later
 
-    def fill(self, view: Overlay, shards: list[Shard], pairs: list[Any], version: int) -> None:
-        """Store each [key, value, ttl_ms] of a backup in its shard, which is closed, and whose clock has stopped.
+    def fill(
+        self,
+        view: Overlay,
+        shards: list[Shard],
+        pairs: Sequence[tuple[bytes, bytes, int]],
+        kinds: list[int],
+        version: int,
+    ) -> None:
+        """Store each (key, value, ttl_ms) of a backup in its shard, which is closed, and whose clock has stopped.
 
-        A collection has its type as a fourth item.
+        `kinds` has their types if they are collections, and is empty otherwise.
         """
         header = pack_value(version, b"", 0)
-        for position, shard in enumerate(shards):
-            pair: list[Any] = pairs[position]
-            key: bytes = pair[PAIR_KEY]
-            value: bytes = pair[PAIR_VALUE]
-            ttl_ms: int = pair[PAIR_LEFT]
-            kind: int = pair[PIECE_KIND] if len(pair) > PIECE_KIND else 0
+        for position, (key, value, ttl_ms) in enumerate(pairs):
+            shard, kind = shards[position], kinds[position] if kinds else 0
             if ttl_ms:
                 expires_ms = min(shard.clock_ms + ttl_ms, NUMBER_MAX)
                 view.put(shard.value_prefix + key, pack_value(version, value, expires_ms, kind))

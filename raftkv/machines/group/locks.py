@@ -36,6 +36,7 @@ from raftkv.machines.rows import (
     unpack_u64,
 )
 from raftkv.protocol.frames import encode_body
+from raftkv.protocol.parts import Write
 
 if TYPE_CHECKING:
     from raftkv.machines.group.shards import Shard
@@ -70,7 +71,7 @@ class Prepared(NamedTuple):
     term: int
     since_ms: int
     reads: list[bytes]
-    writes: list[list[Any]]
+    writes: list[Write]
     shards: list[int]
     ranges: tuple[KeyRange, ...] = ()
 
@@ -78,7 +79,7 @@ class Prepared(NamedTuple):
 class Explicit(NamedTuple):
     """An explicit lock: transaction `txid` holds the key until cluster time `deadline_ms`.
 
-    `age` is the transaction's age (see `commands.py`). The older of two transactions gets the lock.
+    `age` is the transaction's age (see `TxnLock`). The older of two transactions gets the lock.
     """
 
     txid: bytes
@@ -325,7 +326,8 @@ def unpack_prepared(row: bytes) -> Prepared:
     fields: list[Any] = [*msgpack.unpackb(row[1:]), [], []]
     coordinator, term, since_ms, reads, writes, shards, ranges, *_ = fields
     scanned = tuple(KeyRange(prefix, low, high) for prefix, low, high in ranges)
-    return Prepared(coordinator, term, since_ms, reads, writes, _last_voters.shared(shards), scanned)
+    written = [(key, item) for key, item in writes]
+    return Prepared(coordinator, term, since_ms, reads, written, _last_voters.shared(shards), scanned)
 
 
 def pack_explicit(lock: Explicit) -> bytes:

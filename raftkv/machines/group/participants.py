@@ -18,10 +18,22 @@ or how its transaction ended, and its commands are rejected as `Expired`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Collection, Iterable, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftkv.machines.collections.pages import Budget
+from raftkv.machines.commands.transactions import (
+    TxnAbort,
+    TxnCommit,
+    TxnDecide,
+    TxnHeartbeat,
+    TxnLock,
+    TxnPrepare,
+    TxnProbe,
+    TxnResolve,
+    TxnSweep,
+    TxnVote,
+)
 from raftkv.machines.group.locks import (
     LOCK_MS,
     LOCKS_MAX,
@@ -42,8 +54,9 @@ from raftkv.machines.group.locks import (
 )
 from raftkv.machines.group.range_checks import RangeChecks
 from raftkv.machines.group.range_reads import prepared_writes
-from raftkv.machines.machine import Command
-from raftkv.machines.records import Found, Item, item_from_wire
+from raftkv.machines.key_ranges import ranges_of
+from raftkv.machines.leveled import on
+from raftkv.machines.records import Found, has_operations, item_from_wire
 from raftkv.machines.results import (
     ABORTED,
     BUSY,
@@ -55,6 +68,7 @@ from raftkv.machines.results import (
     Result,
     bad_request,
 )
+from raftkv.machines.revisions import EXPIRED_MARK, is_as_read
 from raftkv.machines.rows import (
     FENCE_PREFIX,
     KIND_OUTCOME,
@@ -68,28 +82,10 @@ from raftkv.machines.rows import (
 )
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.sweeps import sweep
-from raftkv.machines.txn_commands import (
-    EXPIRED_MARK,
-    PART_READS,
-    PART_SHARD,
-    PART_WRITES,
-    TXN_ABORT,
-    TXN_BEAT,
-    TXN_COMMIT,
-    TXN_DECIDE,
-    TXN_LOCK,
-    TXN_PREPARE,
-    TXN_PROBE,
-    TXN_RESOLVE,
-    TXN_SWEEP,
-    TXN_VOTE,
-    has_operations,
-    is_as_read,
-    ranges_of,
-    txid_ms,
-)
+from raftkv.machines.txids import txid_ms
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.long_work import note_work
+from raftkv.protocol.parts import Part, Write
 
 if TYPE_CHECKING:
     from raftkv.machines.group.collection_writes import CollectionWrites
@@ -117,9 +113,6 @@ VOTED: Final = 3
 """In the result of TXN_VOTE or TXN_PROBE: a sealed yes. Of TXN_DECIDE: a yes, so the abort is refused."""
 FORGOTTEN: Final = -2
 """In the result of an abort or a probe: the shard has no record of the transaction, which is too old to get a vote."""
-
-Parts = list[list[Any]]
-"""A transaction's reads and writes, by shard; `commands.py` describes them."""
 
 _CANCELLED = "it was cancelled or lost its locks"
 _REPLACED = "its coordinator has been replaced"
@@ -159,18 +152,18 @@ class Participants:
         self._keyspace = keyspace
         self._placement = placement
         self.ranges = RangeChecks(shards, placement, keyspace)
-        self.handlers: dict[int, Callable[..., Result]] = {
-            TXN_COMMIT: self._commit,
-            TXN_PREPARE: self._prepare,
-            TXN_DECIDE: self._decide,
-            TXN_RESOLVE: self._resolve,
-            TXN_LOCK: self._lock,
-            TXN_BEAT: self._heartbeat,
-            TXN_VOTE: self._vote,
-            TXN_PROBE: self._probe,
-            TXN_ABORT: self._abort,
-            TXN_SWEEP: self._advance_safe_point,
-        }
+        self.handlers = [
+            on(TxnCommit, self._commit),
+            on(TxnPrepare, self._prepare),
+            on(TxnDecide, self._decide),
+            on(TxnResolve, self._resolve),
+            on(TxnLock, self._lock),
+            on(TxnHeartbeat, self._heartbeat),
+            on(TxnVote, self._vote),
+            on(TxnProbe, self._probe),
+            on(TxnAbort, self._abort),
+            on(TxnSweep, self._advance_safe_point),
+        ]
         self._releases = 0
         self.load(None)
 
@@ -306,16 +299,16 @@ class Participants:
         shard = self._shards.serving.get(number)
         return None if shard is None else shard.locks.of_write(key, self._shards.map_time_ms)
 
-    def commit_blocked_by(self, command: Command) -> tuple[int, bytes] | None:
+    def commit_blocked_by(self, commit: TxnCommit) -> tuple[int, bytes] | None:
         """Return (shard, txid) of a prepared transaction with which this TXN_COMMIT would conflict, or None."""
-        _, txid, parts = command
-        for part in parts:
-            shard = self._shards.serving.get(part[PART_SHARD])
+        txid = commit.txid
+        for part in commit.parts:
+            shard = self._shards.serving.get(part.shard)
             if shard is None or not shard.locks.prepared:
                 continue
             locks = shard.locks
-            holders = [locks.of_read(key, txid) for key, _ in part[PART_READS]]
-            holders += [locks.of_prepared(key, txid) or locks.of_range(key, txid) for key, _ in part[PART_WRITES]]
+            holders = [locks.of_read(key, txid) for key, _ in part.reads]
+            holders += [locks.of_prepared(key, txid) or locks.of_range(key, txid) for key, _ in part.writes]
             for keys in ranges_of(part):
                 written = prepared_writes(shard, keys.prefix, keys.low, keys.high)
                 holders += [locks.of_read(key, txid) for key in written]
@@ -350,12 +343,13 @@ class Participants:
 
     # ---- commands
 
-    def _commit(self, view: Overlay, txid: bytes, parts: Parts) -> Result:
+    def _commit(self, view: Overlay, commit: TxnCommit) -> Result:
         """Commit a transaction whose shards are all here, or abort it on a conflict.
 
         Return [0, [[shard, revision] …]], or the conflict. All its shards record the outcome.
         """
-        shards = self._served([part[PART_SHARD] for part in parts])
+        txid, parts = commit.txid, commit.parts
+        shards = self._served([part.shard for part in parts])
         if isinstance(shards, list):
             return shards
         known = self._known(view, txid, shards)
@@ -370,16 +364,16 @@ class Participants:
             return [CONFLICT, conflicts]
         revisions: list[list[int]] = []
         for part in parts:
-            number: int = part[PART_SHARD]
-            revisions.append([number, self._finish(view, shards[number], txid, part[PART_WRITES])])
+            revisions.append([part.shard, self._finish(view, shards[part.shard], txid, part.writes)])
         return [OK, revisions]
 
-    def _prepare(self, view: Overlay, txid: bytes, coordinator: int, term: int, parts: Parts) -> Result:
+    def _prepare(self, view: Overlay, request: TxnPrepare) -> Result:
         """Vote on a transaction. If it can commit, lock its keys, and return [0, YES].
 
         The result is [0, COMMITTED] if it is committed already. Any other result is a no, and takes no locks.
         """
-        shards = self._served([part[PART_SHARD] for part in parts])
+        txid, coordinator, term, parts = request.txid, request.coordinator, request.term, request.parts
+        shards = self._served([part.shard for part in parts])
         if isinstance(shards, list):
             return shards
         known = self._known(view, txid, shards)
@@ -389,7 +383,7 @@ class Participants:
             return [ABORTED, _REPLACED]
         fresh = []
         for part in parts:
-            before = shards[part[PART_SHARD]].locks.prepared.get(txid)
+            before = shards[part.shard].locks.prepared.get(txid)
             if before is None:
                 fresh.append(part)
             elif before.shards or not _is_same(before, part):
@@ -398,16 +392,18 @@ class Participants:
         if conflicts:
             return [CONFLICT, conflicts]
         for part in fresh:
-            self._save_prepared(view, shards[part[PART_SHARD]], txid, self._yes(part, coordinator, term, []))
+            self._save_prepared(view, shards[part.shard], txid, self._yes(part, coordinator, term, []))
         return [OK, YES]
 
-    def _vote(self, view: Overlay, txid: bytes, coordinator: int, term: int, voters: list[int], parts: Parts) -> Result:
+    def _vote(self, view: Overlay, request: TxnVote) -> Result:
         """Vote on a transaction that is committed once all `voters` have voted yes.
 
         A yes is [0, YES] if the sender can still withdraw it in some shard, else [0, VOTED]. Conflict and Aborted mean
         that there is a tombstone, so a duplicate of this command can't vote yes later.
         """
-        shards = self._served([part[PART_SHARD] for part in parts])
+        txid, coordinator, term = request.txid, request.coordinator, request.term
+        voters, parts = request.voters, request.parts
+        shards = self._served([part.shard for part in parts])
         if isinstance(shards, list):
             return shards
         known = self._known(view, txid, shards)
@@ -415,7 +411,7 @@ class Participants:
             return [OK, COMMITTED] if known[CODE] == OK else known
         fresh = []
         for part in parts:
-            shard = shards[part[PART_SHARD]]
+            shard = shards[part.shard]
             before = shard.locks.prepared.get(txid)
             note_work(len(voters))
             if before is None:
@@ -432,7 +428,7 @@ class Participants:
         if conflicts:
             return self._vote_no(view, txid, shards, [CONFLICT, conflicts])
         for part in fresh:
-            self._save_prepared(view, shards[part[PART_SHARD]], txid, self._yes(part, coordinator, term, voters))
+            self._save_prepared(view, shards[part.shard], txid, self._yes(part, coordinator, term, voters))
         vote = VOTED
         for shard in shards.values():
             if _is_owned(shard.locks.prepared[txid], coordinator, term):
@@ -441,23 +437,24 @@ class Participants:
                 self._seal(view, shard, txid)
         return [OK, vote]
 
-    def _yes(self, part: list[Any], coordinator: int, term: int, voters: list[int]) -> Prepared:
-        read = [key for key, _ in part[PART_READS]]
-        return Prepared(coordinator, term, self._shards.map_time_ms, read, part[PART_WRITES], voters, ranges_of(part))
+    def _yes(self, part: Part, coordinator: int, term: int, voters: list[int]) -> Prepared:
+        read = [key for key, _ in part.reads]
+        return Prepared(coordinator, term, self._shards.map_time_ms, read, part.writes, voters, ranges_of(part))
 
     def _vote_no(self, view: Overlay, txid: bytes, shards: dict[int, Shard], refusal: Result) -> Result:
         for shard in shards.values():
             self._finish(view, shard, txid, None)
         return refusal
 
-    def _probe(self, view: Overlay, txid: bytes, coordinator: int, term: int, numbers: list[int]) -> Result:
+    def _probe(self, view: Overlay, probe: TxnProbe) -> Result:
         """Make the votes of these shards final, and return [0, [[shard, state, revision] …]].
 
         A yes vote that another leader requested is sealed, and its state is VOTED. One that the sender requested is
         withdrawn and leaves a tombstone, as in a shard that hasn't voted. The other states are those of TXN_DECIDE.
         """
+        txid, coordinator, term = probe.txid, probe.coordinator, probe.term
         states: list[list[int]] = []
-        for number in numbers:
+        for number in probe.shards:
             shard = self._shards.serving.get(number)
             prepared = None if shard is None else shard.locks.prepared.get(txid)
             if shard is not None and prepared and prepared.shards and not _is_owned(prepared, coordinator, term):
@@ -467,9 +464,9 @@ class Participants:
                 states.append(self._abort_in(view, txid, number))
         return [OK, states]
 
-    def _abort(self, view: Overlay, txid: bytes, numbers: list[int]) -> Result:
+    def _abort(self, view: Overlay, abort: TxnAbort) -> Result:
         """Abort a transaction in these shards, whatever they have voted. The result is that of TXN_DECIDE."""
-        return [OK, [self._abort_in(view, txid, number) for number in numbers]]
+        return [OK, [self._abort_in(view, abort.txid, number) for number in abort.shards]]
 
     def _abort_in(self, view: Overlay, txid: bytes, number: int) -> list[int]:
         """Leave a tombstone unless the shard has an outcome, and return [shard, state, revision]."""
@@ -484,7 +481,7 @@ class Participants:
         self._finish(view, shard, txid, None)
         return [number, NO, 0]
 
-    def _decide(self, view: Overlay, txid: bytes, commit: bool, numbers: list[int]) -> Result:
+    def _decide(self, view: Overlay, decision: TxnDecide) -> Result:
         """Commit or abort a transaction in these shards, and return [0, [[shard, state, revision] …]].
 
         The state is YES if the transaction is committed in the shard, and NO if it is aborted there. A recorded outcome
@@ -492,7 +489,7 @@ class Participants:
         effect on a yes to TXN_VOTE, because the votes may have committed the transaction; the state is then VOTED. It
         may also be FORGOTTEN.
         """
-        return [OK, [self._decide_in(view, txid, commit, number) for number in numbers]]
+        return [OK, [self._decide_in(view, decision.txid, decision.commit, number) for number in decision.shards]]
 
     def _decide_in(self, view: Overlay, txid: bytes, commit: bool, number: int) -> list[int]:
         shard = self._shards.serving.get(number)
@@ -508,12 +505,13 @@ class Participants:
             return [number, YES, 0]
         return [number, YES if known.committed else NO, known.revision]
 
-    def _resolve(self, view: Overlay, coordinator: int, term: int) -> Result:
+    def _resolve(self, view: Overlay, request: TxnResolve) -> Result:
         """Fence the coordinator leaders of all terms before `term`, and return the transactions that they prepared.
 
         The result is [0, [[txid, shards] …]], and includes frozen shards. Transactions that commit by votes are in a
         third item, if there are any, each with all its shards.
         """
+        coordinator, term = request.coordinator, request.term
         if self._fences.get(coordinator, 0) < term:
             self._fences[coordinator] = term
             view.put(FENCE_PREFIX + pack_gid(coordinator), pack_u64(term))
@@ -532,12 +530,13 @@ class Participants:
                     found.setdefault(txid, []).append(number)
         return [OK, _as_array(found), _as_array(voted)] if voted else [OK, _as_array(found)]
 
-    def _lock(self, view: Overlay, txid: bytes, age: bytes, number: int, keys: list[bytes]) -> Result:
+    def _lock(self, view: Overlay, request: TxnLock) -> Result:
         """Acquire explicit locks on these keys for a transaction, and return [0, the keys' versions].
 
         When another transaction holds one of the keys, the older of the two gets it (wound-wait): a younger holder is
         aborted here, and an older one keeps its lock, so that the result is Locked. A prepared holder always keeps it.
         """
+        txid, age, number, keys = request.txid, request.age, request.shard, request.keys
         shard = self._shards.serving.get(number)
         if shard is None:
             return self._placement.refusal(number)
@@ -571,13 +570,13 @@ class Participants:
             view.put(explicit_key(shard, key), pack_explicit(lock))
         return [OK, [self._keyspace.version(view, shard, key) for key in keys]]
 
-    def _heartbeat(self, view: Overlay, txid: bytes, numbers: list[int]) -> Result:
+    def _heartbeat(self, view: Overlay, heartbeat: TxnHeartbeat) -> Result:
         """Handle a client's heartbeat: extend the transaction's explicit locks in these shards.
 
         Return [0, their new deadline in cluster time], or Aborted if the transaction has lost its locks in one of the
         shards.
         """
-        shards = self._served(numbers)
+        txid, shards = heartbeat.txid, self._served(heartbeat.shards)
         if isinstance(shards, list):
             return shards
         if any(txid not in shard.locks.held for shard in shards.values()):
@@ -597,17 +596,17 @@ class Participants:
                 self._unlock(view, shard, key)
         self._sweep(view)
 
-    def _advance_safe_point(self, view: Overlay, safe_ms: int, numbers: list[int]) -> Result:
+    def _advance_safe_point(self, view: Overlay, command: TxnSweep) -> Result:
         """Advance the safe point to `safe_ms`, sweep, and return [0, [[shard, floor or NOT_HERE, 0] …]].
 
         A shard's floor is a cluster time: the shard holds no vote for an earlier txid, and never will. The
         coordinators' next safe point is the lowest floor of all shards.
         """
-        if safe_ms > self._safe_ms:
-            self._safe_ms = safe_ms
-            view.put(SAFE_POINT_KEY, pack_u64(safe_ms))
+        if command.safe_ms > self._safe_ms:
+            self._safe_ms = command.safe_ms
+            view.put(SAFE_POINT_KEY, pack_u64(self._safe_ms))
         self._sweep(view)
-        return [OK, [[number, self._floor_ms(number), 0] for number in numbers]]
+        return [OK, [[number, self._floor_ms(number), 0] for number in command.shards]]
 
     def _floor_ms(self, number: int) -> int:
         shard = self._shards.serving.get(number)
@@ -675,43 +674,42 @@ class Participants:
         if prepared.shards and prepared.term != SEALED:
             self._save_prepared(view, shard, txid, prepared._replace(term=SEALED))
 
-    def _conflicts(self, view: Overlay, txid: bytes, parts: Parts) -> list[bytes]:
+    def _conflicts(self, view: Overlay, txid: bytes, parts: list[Part]) -> list[bytes]:
         """Return the keys that other transactions have locked, or that have changed since `parts` were read."""
         conflicts: list[bytes] = []
         for part in parts:
-            shard = self._shards.serving[part[PART_SHARD]]
+            shard = self._shards.serving[part.shard]
             locks, now = shard.locks, self._shards.map_time_ms
-            for key, version in part[PART_READS]:
+            for key, version in part.reads:
                 held = locks.of_read(key, txid) or locks.of_explicit(key, now, txid)
                 found = self._keyspace.version(view, shard, key)
                 if found & EXPIRED_MARK:  # a prepared transaction may have read the value before it expired
                     held = held or locks.of_prepared(key, txid)
                 if held is not None or not is_as_read(version, found):
                     conflicts.append(key)
-            conflicts += [key for key, _ in part[PART_WRITES] if locks.of_write(key, now, txid) is not None]
-            shard.writes += len(part[PART_WRITES])
+            conflicts += [key for key, _ in part.writes if locks.of_write(key, now, txid) is not None]
+            shard.writes += len(part.writes)
         if conflicts:
             conflicts = sorted(set(conflicts))[:CONFLICT_KEYS_MAX]
         else:
             conflicts = self.ranges.conflicts(view, txid, parts) or self._digest_conflicts(view, parts)
         if self._shards.samples.active:
-            self._shards.samples.applied([key for part in parts for key, _ in part[PART_WRITES]], conflicts)
+            self._shards.samples.applied([key for part in parts for key, _ in part.writes], conflicts)
         return conflicts
 
-    def _digest_conflicts(self, view: Overlay, parts: Parts) -> list[bytes]:
+    def _digest_conflicts(self, view: Overlay, parts: list[Part]) -> list[bytes]:
         """Return the first key whose operations don't give the replies that the transaction expects, if any."""
         budget: Budget | None = None
         for part in parts:
-            number: int = part[PART_SHARD]
-            for key, wire in part[PART_WRITES]:
-                if has_operations(wire):
-                    operations, digest = wire
-                    budget, item = budget or Budget(), Item(operations, 0, 0, digest)
-                    if not self._collections.is_as_expected(view, self._shards.serving[number], key, item, budget):
+            for key, wire in part.writes:
+                item = item_from_wire(wire) if has_operations(wire) else None
+                if item is not None:
+                    budget = budget or Budget()
+                    if not self._collections.is_as_expected(view, self._shards.serving[part.shard], key, item, budget):
                         return [key]
         return []
 
-    def _finish(self, view: Overlay, shard: Shard, txid: bytes, writes: list[list[Any]] | None) -> int:
+    def _finish(self, view: Overlay, shard: Shard, txid: bytes, writes: list[Write] | None) -> int:
         """Commit `writes` in the shard, or abort the transaction there if `writes` is None.
 
         The transaction's locks in the shard are released, and its outcome is recorded. Return the revision of the
@@ -739,9 +737,9 @@ class Participants:
         view.delete(explicit_key(shard, key))
 
 
-def _is_same(prepared: Prepared, part: list[Any]) -> bool:
-    read = [key for key, _ in part[PART_READS]]
-    return prepared.writes == part[PART_WRITES] and prepared.reads == read and prepared.ranges == ranges_of(part)
+def _is_same(prepared: Prepared, part: Part) -> bool:
+    read = [key for key, _ in part.reads]
+    return prepared.writes == part.writes and prepared.reads == read and prepared.ranges == ranges_of(part)
 
 
 def _is_owned(prepared: Prepared, coordinator: int, term: int) -> bool:
@@ -749,5 +747,5 @@ def _is_owned(prepared: Prepared, coordinator: int, term: int) -> bool:
     return prepared.coordinator == coordinator and prepared.term == term
 
 
-def _as_array(shards_by_txid: dict[bytes, list[int]]) -> list[list[Any]]:
+def _as_array(shards_by_txid: dict[bytes, list[int]]) -> list[list[object]]:
     return [[txid, numbers] for txid, numbers in sorted(shards_by_txid.items())]

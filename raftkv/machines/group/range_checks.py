@@ -7,15 +7,15 @@ isn't logged and takes no locks, so it must also detect a key that came and went
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from raftkv.machines.group.history import KEY, KIND, LEFT, POSITION, SHARD, UNKNOWN
 from raftkv.machines.group.keyspace import key_of
 from raftkv.machines.group.range_reads import prepared_writes
 from raftkv.machines.key_ranges import KeyRange
-from raftkv.machines.txn_commands import PART_RANGES, PART_READS, PART_SHARD
 from raftkv.protocol.errors import Conflict, Locked
 from raftkv.protocol.messages import CheckRangeBody
+from raftkv.protocol.parts import Part
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
@@ -37,16 +37,16 @@ class RangeChecks:
 
     # ---- for commits and votes
 
-    def conflicts(self, view: Overlay, txid: bytes, parts: list[list[Any]]) -> list[bytes]:
+    def conflicts(self, view: Overlay, txid: bytes, parts: list[Part]) -> list[bytes]:
         """Return a key that invalidates one of the parts' ranges, or else its prefix; nothing if all are valid."""
         expired_left = EXPIRED_ROWS_MAX
         for part in parts:
-            if len(part) <= PART_RANGES:
+            if not part.ranges:
                 continue
-            shard = self._shards.serving[part[PART_SHARD]]
+            shard = self._shards.serving[part.shard]
             locked = self._locked_keys(shard, txid)
-            read = {key for key, _ in part[PART_READS]}
-            for prefix, low, high, count in part[PART_RANGES]:
+            read = {key for key, _ in part.reads}
+            for prefix, low, high, count in part.ranges:
                 keys = KeyRange(prefix, low, high)
                 conflict = keys.first_of(locked)
                 if conflict is None:

@@ -16,18 +16,20 @@ This module is the group's side, and `control/restore_book.py` the controllers'.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import msgpack
 
+from raftkv.machines.commands.maintenance import RestoreClose, RestoreFill, RestoreOpen, RestorePieces
 from raftkv.machines.group.collection_rows import drop_pages, fill_pages
 from raftkv.machines.group.drains import holds_data
-from raftkv.machines.restore_commands import PAIR_KEY, RESTORE_IS_OVER
 from raftkv.machines.results import CODE, OK, UNAVAILABLE, Result, bad_request
 from raftkv.machines.revisions import revision_after
 from raftkv.machines.rows import RESTORE_KEY
 from raftkv.machines.shard_states import ShardEvent
 from raftkv.machines.slots import shard_of
+from raftkv.protocol.restores import RESTORE_IS_OVER
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
@@ -54,13 +56,12 @@ class Refill:
         if row is not None:
             self.closed_for, self._last_ended, self._floor_ms = msgpack.unpackb(row)
 
-    def close(self, view: Overlay, restore: int, config_num: int, floor_ms: int, exports: int) -> Result:
+    def close(self, view: Overlay, command: RestoreClose, exports: int) -> Result:
         """Close all shards, unless one has data. Return [0, whether they are closed].
 
-        `config_num` is the configuration in which the restore started, and `exports` the number of shards that other
-        groups are copying.
+        `exports` is the number of shards that other groups are copying.
         """
-        shards = self._shards
+        shards, restore, config_num = self._shards, command.restore, command.config_num
         if restore <= self._last_ended or config_num < shards.config_num:
             return bad_request(RESTORE_IS_OVER)
         if restore == self.closed_for:
@@ -74,42 +75,45 @@ class Refill:
         for shard in list(shards.here.values()):
             drop_pages(view, shard)  # orphans, which may have the owner ID of a restored collection
             shards.change(view, shard, ShardEvent.CLOSED)
-        self.closed_for, self._floor_ms = restore, floor_ms
+        self.closed_for, self._floor_ms = restore, command.floor_ms
         self._save(view)
         return [OK, True]
 
-    def fill(self, view: Overlay, restore: int, pairs: list[Any]) -> Result:
-        """Store `pairs`, which are [key, value, remaining time in ms or 0] each. Return [0, their number]."""
+    def fill(self, view: Overlay, command: RestoreFill) -> Result:
+        """Return [0, number of pairs]."""
+        return self._fill(view, command.restore, command.pairs, [])
+
+    def fill_pieces(self, view: Overlay, command: RestorePieces) -> Result:
+        pieces = command.pieces
+        roots = [(piece.key, piece.value, piece.left_ms) for piece in pieces]
+        result = self._fill(view, command.restore, roots, [piece.kind for piece in pieces])
+        for piece in pieces if result[CODE] == OK else []:
+            shard = self._shards.here[shard_of(piece.key, self._shards.count)]
+            fill_pages(view, shard, piece.key, piece.value, piece.pages)
+        return result
+
+    def _fill(self, view: Overlay, restore: int, pairs: Sequence[tuple[bytes, bytes, int]], kinds: list[int]) -> Result:
         if restore != self.closed_for:
             return bad_request(RESTORE_IS_OVER)
         here, count = self._shards.here, self._shards.count
-        numbers = [shard_of(pair[PAIR_KEY], count) for pair in pairs]
+        numbers = [shard_of(key, count) for key, _, _ in pairs]
         if not here.keys() >= set(numbers):
             return bad_request("a key does not belong to this group")
-        self._keyspace.fill(view, [here[number] for number in numbers], pairs, revision_after(self._floor_ms))
+        self._keyspace.fill(view, [here[number] for number in numbers], pairs, kinds, revision_after(self._floor_ms))
         return [OK, len(pairs)]
 
-    def fill_pieces(self, view: Overlay, restore: int, pieces: list[Any]) -> Result:
-        """Like `fill`, for collections. A large one comes in several pieces, in any order."""
-        result = self.fill(view, restore, pieces)
-        if result[CODE] == OK:
-            for key, value, _, _, pages in pieces:
-                fill_pages(view, self._shards.here[shard_of(key, self._shards.count)], key, value, pages)
-        return result
-
-    def open(self, view: Overlay, restore: int, is_complete: bool) -> Result:
-        """Serve the shards again: with the restored keys if the restore is complete, and otherwise empty."""
-        if restore != self.closed_for:
+    def open(self, view: Overlay, command: RestoreOpen) -> Result:
+        if command.restore != self.closed_for:
             return [OK, self.closed_for]
         for _, shard in sorted(self._shards.here.items()):
-            if is_complete:
+            if command.is_complete:
                 self._keyspace.complete_restore(view, shard, revision_after(self._floor_ms))
                 shard.min_timestamp_ms = max(shard.min_timestamp_ms, self._floor_ms)
             else:
                 self._keyspace.cancel_restore(view, shard)
                 drop_pages(view, shard)
             self._shards.change(view, shard, ShardEvent.OPENED)
-        self.closed_for, self._last_ended = 0, restore
+        self.closed_for, self._last_ended = 0, command.restore
         self._save(view)
         return [OK, 0]
 

@@ -6,16 +6,18 @@ Every change is made both in the entry's view and in memory. This module only ho
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgpack
 
 from raftkv.machines.addresses import Addresses
+from raftkv.machines.commands.replicated import StoreAddresses
 from raftkv.machines.group.history import History
 from raftkv.machines.group.key_samples import KeySamples
 from raftkv.machines.group.locks import ShardLocks
 from raftkv.machines.group.past_owners import PastOwners
 from raftkv.machines.results import Result
+from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.machines.rows import (
     BEGAN_KEY,
     CONFIG_NUM_KEY,
@@ -48,7 +50,6 @@ from raftkv.machines.rows import (
 )
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardEvent, ShardState, next_state
-from raftkv.machines.txn_commands import ABSENT_MARK
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.losses import NO_LOSS, Loss
 
@@ -307,9 +308,8 @@ class Shards:
         view.put(HISTORY_KEY, pack_history(self.owners))
         return first
 
-    def located(self, view: Overlay, controllers: list[str], groups: list[Any]) -> Result:
-        """Execute LOCATED: store the addresses of the controllers, and of the groups whose addresses have changed."""
-        result = self.addresses.located(view, controllers, groups)
+    def store_addresses(self, view: Overlay, command: StoreAddresses) -> Result:
+        result = self.addresses.store(view, command)
         self._locate_groups()
         return result
 

@@ -10,11 +10,11 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Final
 
-from raftkv.machines.controller import is_address
 from raftkv.machines.nodes.facts import Facts
 from raftkv.machines.nodes.moves import other_nodes, size_of
 from raftkv.machines.nodes.targets import Targets
 from raftkv.machines.placement import host_of
+from raftkv.machines.rules import is_address
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import BadRequest, show_value
 from raftkv.protocol.limits import SHARDS_MAX

@@ -7,7 +7,8 @@ from typing import Any
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.users import UserChange
-from raftkv.machines.commands import SECRET
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.controller import SetSecret
 from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, SECRET_PREFIX, ClusterKey, hash_secret
 
 
@@ -23,7 +24,9 @@ class SeededKey(ClusterKey):
 class SeededControllers(Controllers):
     async def new_secret(self, name: str, *, keep_old: bool = False) -> UserChange:
         secret = _secret(self._cluster.rng)
-        return await self._change_users("secret", SECRET, [name, hash_secret(secret.encode()), keep_old], secret=secret)
+        return await self._change_users(
+            "secret", SetSecret(*NO_SESSION, name, hash_secret(secret.encode()), keep_old), secret=secret
+        )
 
 
 def _secret(rng: random.Random) -> str:

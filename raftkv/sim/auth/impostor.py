@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from raftkv.client.rpc.pool import Pool
-from raftkv.machines.commands import TXN_DECIDE, TXN_PREPARE, TXN_VOTE
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.commands.transactions import TxnDecide, TxnPrepare, TxnVote
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import (
     ConnectFailed,
     ConnectionLost,
@@ -20,9 +20,9 @@ from raftkv.protocol.errors import (
     RaftKVError,
     Unavailable,
 )
-from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.move_messages import ShardBody, ShardOp, encode_shard_body
+from raftkv.protocol.parts import Part
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.txn_messages import CoordinateOp
 from raftkv.protocol.users import UsersOp
@@ -96,10 +96,10 @@ class Impostor:
             )
         if rng.random() < 0.5:
             return Verb.SHARD, encode_shard_body(ShardBody(rng.choice(list(ShardOp)), shard, 1, 1))
-        parts = [[shard, [], [[b"k1", b"forged"]]]]
+        parts = [Part(shard, [], [(b"k1", b"forged")])]
         commands = (
-            [TXN_PREPARE, txid, 1, 1, parts],
-            [TXN_VOTE, txid, 1, 1, [shard], parts],
-            [TXN_DECIDE, txid, True, [shard]],
+            TxnPrepare(txid, 1, 1, parts),
+            TxnVote(txid, 1, 1, [shard], parts),
+            TxnDecide(txid, True, [shard]),
         )
-        return Verb.TXN, [0, encode_body(rng.choice(commands))]
+        return Verb.TXN, [0, rng.choice(commands).encode()]

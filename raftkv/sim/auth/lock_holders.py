@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from raftkv.machines.commands import TXN_BEAT, TXN_LOCK
+from raftkv.machines.commands.transactions import TxnCommand, TxnHeartbeat, TxnLock
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Denied, RaftKVError
-from raftkv.protocol.frames import encode_body
 from raftkv.protocol.messages import Verb
 from raftkv.sim.auth.probers import Prober, ask, cluster_time_ms
 from raftkv.sim.auth.revocations import Revocations
@@ -55,12 +54,12 @@ class LockHolder:
                 continue
             txid = make_txid(cluster_time_ms(cluster), rng.randbytes(8))
             with suppress(RaftKVError):
-                await self._send(target, [TXN_LOCK, txid, txid, self._shard, [self._key]])
+                await self._send(target, TxnLock(txid, txid, self._shard, [self._key]))
 
     async def _renew(self, target: DaemonProcess, txid: bytes) -> None:
         commands = {
-            "heartbeat": [TXN_BEAT, txid, [self._shard]],
-            "further lock": [TXN_LOCK, txid, txid, self._shard, [self._kept_key]],
+            "heartbeat": TxnHeartbeat(txid, [self._shard]),
+            "further lock": TxnLock(txid, txid, self._shard, [self._kept_key]),
         }
         kind = self._rng.choice(list(commands))
         text = f"renewal of the lock on {self._key.decode()} by a {kind} at {target.host}"
@@ -80,7 +79,7 @@ class LockHolder:
         machine = None if target.replica is None else target.replica.machine
         return isinstance(machine, KvMachine) and self._key in machine.participants.locked_keys(self._shard, txid)
 
-    async def _send(self, target: DaemonProcess, command: list[Any]) -> None:
+    async def _send(self, target: DaemonProcess, command: TxnCommand) -> None:
         """Send the command as a RELAY, which a leader answers itself."""
         pool = self._prober.pool(self._prober.secrets[-1])
-        await ask(pool, target.options.address, Verb.RELAY, [Verb.TXN, 0, encode_body(command)])
+        await ask(pool, target.options.address, Verb.RELAY, [Verb.TXN, 0, command.encode()])

@@ -12,15 +12,16 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from raftkv.client.rpc.pool import Pool
-from raftkv.machines.commands import PUT, TXN_COMMIT
+from raftkv.machines.commands.keys import Put
+from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import Denied, NoAnswer, NotAuthenticated, RaftKVError, Unavailable
-from raftkv.protocol.frames import encode_body
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import FOLLOWER_OK, UNCONFIRMED, ReadOp, Verb
+from raftkv.protocol.parts import Part, parts_to_wire
 from raftkv.protocol.txn_messages import CoordinateOp
 from raftkv.sim.auth.revocations import ANONYMOUS, PROBER, Access, Revocations
 from raftkv.sim.process import ClientProcess, DaemonProcess
@@ -197,16 +198,13 @@ class Prober:
             return Verb.READ, [0, READ_FLAGS[kind], ReadOp.GET, shard, key]
         now_ms = cluster_time_ms(self._cluster)
         if kind == "put":
-            return Verb.WRITE, [
-                0,
-                encode_body([PUT, shard, self._rng.randbytes(ID_BYTES), 1, 1, now_ms, key, b"", None]),
-            ]
+            return Verb.WRITE, [0, Put(shard, self._rng.randbytes(ID_BYTES), 1, 1, now_ms, key, b"", None).encode()]
         txid = make_txid(now_ms, self._rng.randbytes(8))
         shards = sorted({self._shard_of(each) for each in keys})
-        parts = [[at, [], [[each, b""] for each in keys if self._shard_of(each) == at]] for at in shards]
+        parts = [Part(at, [], [(each, b"") for each in keys if self._shard_of(each) == at]) for at in shards]
         if kind == "commit":
-            return Verb.TXN, [0, encode_body([TXN_COMMIT, txid, parts])]
-        return Verb.COORDINATE, [CoordinateOp.COMMIT, txid, parts]
+            return Verb.TXN, [0, TxnCommit(txid, parts).encode()]
+        return Verb.COORDINATE, [CoordinateOp.COMMIT, txid, parts_to_wire(parts)]
 
     def _login(self, secret: str) -> Password | None:
         return Password(self.name, secret) if self.name else None

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from raftkv.client.controllers import Controllers
 from raftkv.daemons.group_calls import GroupCalls, named_client
+from raftkv.machines.codec import GROUP_COMMANDS
+from raftkv.machines.commands.migration import ImportInstall
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import decode_commands
-from raftkv.machines.moves import IMPORT_INSTALL
 from raftkv.protocol.errors import LastGroup, RaftKVError
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.move_messages import ShardBody, ShardOp, encode_shard_body
@@ -165,7 +165,7 @@ def _about_to_install(process: DaemonProcess) -> bool:
     if replica is None or replica.raft.last_index <= replica.applied_index:
         return False
     entry = replica.raft.node.log.entry_at(replica.raft.last_index)
-    return entry.kind == EntryKind.COMMANDS and any(c[0] == IMPORT_INSTALL for c in decode_commands(entry.data))
+    return entry.kind == EntryKind.COMMANDS and ImportInstall in map(type, GROUP_COMMANDS.decode_entry(entry.data))
 
 
 @lasting(long_enough)

@@ -10,10 +10,11 @@ import msgpack
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.editor import Editor, generation_of
 from raftkv.machines.collections.pages import Budget
+from raftkv.machines.commands.base import Command
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import Command
 from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, KIND_RECEIPT, kind_of, owner_id, unpack_value
-from raftkv.sim.process import REQUEUED, ObservedKvMachine, rows_under
+from raftkv.sim.commands import Requeued
+from raftkv.sim.process import ObservedKvMachine, rows_under
 from raftkv.storage.engine import Overlay
 
 if TYPE_CHECKING:
@@ -34,8 +35,8 @@ class Storage:
         if (machine.index, machine.steps) <= self._applied.get(machine.gid, (0, 0)):
             return
         self._applied[machine.gid] = machine.index, machine.steps
-        if command[0] == REQUEUED:
-            self._note_requeue(machine, command[1], command[2][-1])
+        if isinstance(command, Requeued):
+            self._note_requeue(machine, command.key, command.undo[-1])
         for number, shard in machine.shards.serving.items():
             present = rows_under(view, shard.prefix + KIND_RECEIPT)
             self.receipt_changes += present != self._receipts[number]

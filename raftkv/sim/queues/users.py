@@ -20,7 +20,7 @@ import hiredis
 
 from raftkv.machines.collections.pages import PAGE_WORK_BYTES
 from raftkv.machines.collections.trimming import REBUILD_WORK_BYTES
-from raftkv.machines.commands import OPERATE
+from raftkv.machines.commands.keys import Operate
 from raftkv.machines.group.keyspace import TRACE_BUCKETS
 from raftkv.machines.kv import KvMachine
 from raftkv.sim.check.history import Status
@@ -397,7 +397,7 @@ def popped(key: bytes, reply: Any) -> list[bytes]:
 
 def _has_old_group(cluster: Cluster) -> bool:
     """A group can't reach the cluster's version while a replica is away, and may serve meanwhile."""
-    return any(machine.config_num > 0 and OPERATE in machine.above for machine in _machines(cluster))
+    return any(machine.config_num > 0 and Operate in machine.above for machine in _machines(cluster))
 
 
 def _marks_era(cluster: Cluster, key: bytes) -> tuple[int, int] | None:
@@ -406,7 +406,7 @@ def _marks_era(cluster: Cluster, key: bytes) -> tuple[int, int] | None:
     Return None while deletes may leave no marks.
     """
     machines = _machines(cluster)
-    if not machines or any(machine.config_num == 0 or OPERATE in machine.above for machine in machines):
+    if not machines or any(machine.config_num == 0 or Operate in machine.above for machine in machines):
         return None
     return min(machine.shards.floor_ms for machine in machines), cluster.watch.flushes(key) if cluster.watch else 0
 

@@ -7,12 +7,13 @@ from collections.abc import Iterator, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from raftkv.machines.codec import GROUP_COMMANDS
+from raftkv.machines.commands.base import Command
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.group.locks import Outcome, outcome_key, unpack_outcome
 from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import decode_commands
 from raftkv.machines.rows import unpack_value
 from raftkv.raft.entry import EntryKind
 from raftkv.raft.level import Level
@@ -91,10 +92,11 @@ class Image:
         changes = [entry for entry in self.store.entries if entry.kind == EntryKind.MEMBERSHIP]
         return Membership.decode(changes[-1].data) if changes else self.store.membership
 
-    def commands(self) -> Iterator[list[Any]]:
+    def commands(self) -> Iterator[Command]:
+        """The commands in the log of a shard group's replica."""
         assert self.store is not None
         for entry in self.store.entries:
-            yield from decode_commands(entry.data) if entry.kind == EntryKind.COMMANDS else ()
+            yield from GROUP_COMMANDS.decode_entry(entry.data) if entry.kind == EntryKind.COMMANDS else ()
 
     @cached_property
     def machine(self) -> KvMachine | CoordinatorMachine | ShardMapMachine:
@@ -113,7 +115,7 @@ class Image:
                 level = max(level, Level.decode(entry.data).number)
                 machine.set_level(level)
             view = Overlay(store.engine)
-            machine.apply(view, entry, machine.decode(entry.data) if entry.kind == EntryKind.COMMANDS else ())
+            machine.apply(view, entry)
             store.engine.write(view.changes, view.range_deletes)
         return machine  # type: ignore[no-any-return]
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.transactions import TxnVote
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.records import item_from_wire
 from raftkv.machines.shard_states import ShardState
-from raftkv.machines.txn_commands import TXN_VOTE
 from raftkv.salvage.findings import Findings
 from raftkv.salvage.holders import Condition
 from raftkv.salvage.transactions import Verdict
@@ -76,7 +77,7 @@ class Oracle:
         """
         verdicts = {each.txid: each.verdict for each in findings.transactions}
         present: dict[bytes, set[int]] = {}
-        named = {command[1] for command in self._logged() if command[0] == TXN_VOTE}
+        named = {command.txid for command in self._logged() if isinstance(command, TxnVote)}
         for number, copy in self.holders.items():
             committed = [txid for txid, outcome in copy.outcomes().items() if outcome.committed]
             named |= copy.shard.locks.prepared.keys()
@@ -89,7 +90,7 @@ class Oracle:
                     yield f"TornIsReported: transaction {txid.hex()} is in shards {shards}, but not in {absent}"
                 probes.hit("salvage: torn transaction without evidence")
 
-    def _logged(self) -> Iterator[list[object]]:
+    def _logged(self) -> Iterator[Command]:
         for image in self._survivors:
             if image.store is not None and image.store.identity.role == "shardkv":
                 yield from image.commands()

@@ -10,12 +10,12 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from raftkv.machines.collections import operations as op
-from raftkv.machines.commands import EXPIRE_IF, OPERATE
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import ExpireIf, Operate
+from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.machines.group.locks import Prepared
-from raftkv.machines.machine import Command
 from raftkv.machines.records import item_from_wire
-from raftkv.machines.txn_commands import TXN_COMMIT
-from raftkv.sim.process import REQUEUED
+from raftkv.sim.commands import Requeued
 
 _ADDITIONS: Final = {op.HASH_INCR: "hincrby", op.SET_ADD: "sadd", op.STREAM_ADD: "xadd"}
 """No simulated client removes elements of these types."""
@@ -23,13 +23,13 @@ _ADDITIONS: Final = {op.HASH_INCR: "hincrby", op.SET_ADD: "sadd", op.STREAM_ADD:
 
 def operations_on(key: bytes, command: Command, prepared: Iterable[Prepared]) -> list[op.Operation]:
     """Return the operations of a command that has changed `key`. `prepared` are its shard's votes before that."""
-    if command[0] == OPERATE:
-        return op.decode_operations(command[-1])
-    if command[0] == REQUEUED:
-        return [command[-1]]
-    if command[0] == EXPIRE_IF:
-        return [[op.EXPIRE, command[-1]]]
-    parts = [part[2] for part in command[2]] if command[0] == TXN_COMMIT else [vote.writes for vote in prepared]
+    if isinstance(command, Operate):
+        return op.decode_operations(command.operations)
+    if isinstance(command, Requeued):
+        return [command.undo]
+    if isinstance(command, ExpireIf):
+        return [[op.EXPIRE, command.ttl_ms]]
+    parts = [each.writes for each in (command.parts if isinstance(command, TxnCommit) else prepared)]
     item = next((item_from_wire(wire) for writes in parts for written, wire in writes if written == key), None)
     return op.decode_operations(item.value) if item is not None and item.digest else []
 

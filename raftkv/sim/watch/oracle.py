@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftkv.client.watch.events import Change
 from raftkv.machines.collections.editor import Editor
 from raftkv.machines.collections.operations import TYPE_NAMES
-from raftkv.machines.commands import CLEAR, CONFIG, CONFIG_LOST, EXPIRE_IF, OPERATE, PURGE, PUT_EXPIRING, RESTORE_OPEN
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import Clear, ExpireIf, Operate, PutExpiring
+from raftkv.machines.commands.maintenance import ApplyConfig, ApplyConfigWithLoss, Purge, RestoreOpen
 from raftkv.machines.group.locks import Prepared
 from raftkv.machines.group.shards import Shard
-from raftkv.machines.header import KEY
-from raftkv.machines.machine import Command
 from raftkv.machines.rows import expiry_of, kind_of, unpack_value
 from raftkv.machines.slots import shard_of
 from raftkv.sim.process import ObservedKvMachine, rows_under
@@ -132,18 +132,24 @@ class Oracle:
             return
         group.applied = index, machine.steps
         serving = machine.shards.serving
-        if command[0] in (CONFIG, CONFIG_LOST) and machine.config is not None and machine.config.given_up_ms:
+        if (
+            isinstance(command, (ApplyConfig, ApplyConfigWithLoss))
+            and machine.config is not None
+            and machine.config.given_up_ms
+        ):
             group.breaks += [Break(index, number, b"", "discard") for number in range(self.shards)]
         for number, shard in serving.items():
             is_new = number not in group.serving
             if is_new:
                 group.arrivals.setdefault((number, shard.incarnation.config_num), index)
-                if command[0] == RESTORE_OPEN:
+                if isinstance(command, RestoreOpen):
                     group.breaks.append(Break(index, number, b"", "restore"))
             elif shard.revision == self._revisions[number]:
                 continue
-            elif command[0] == CLEAR and any(start.startswith(shard.value_prefix) for start, _ in view.range_deletes):
-                group.breaks.append(Break(index, number, command[KEY], "flush"))
+            elif isinstance(command, Clear) and any(
+                start.startswith(shard.value_prefix) for start, _ in view.range_deletes
+            ):
+                group.breaks.append(Break(index, number, command.prefix, "flush"))
             self._compare(machine, shard, _pairs_of(view, shard), command)
         group.records += [Record(index)] * len(group.serving ^ serving.keys())
         group.serving = set(serving)
@@ -220,14 +226,14 @@ def _pairs_of(rows: Overlay | StorageEngine, shard: Shard) -> Pairs:
 def _change(command: Command, key: bytes, before: Row | None, row: Row | None, shard: Shard, clock_ms: int) -> Change:
     """The result has no `operations`, because rows don't show them."""
     if row is None:
-        has_expired = command[0] in (PURGE, OPERATE) and before is not None and 0 < before.expires_ms <= clock_ms
+        has_expired = isinstance(command, (Purge, Operate)) and before is not None and 0 < before.expires_ms <= clock_ms
         return Change("expire" if has_expired else "delete", key, None, shard.revision, shard.number)
-    if command[0] in (EXPIRE_IF, PUT_EXPIRING):
-        ttl_ms = command[-1 if command[0] == EXPIRE_IF else -2]
+    if isinstance(command, (ExpireIf, PutExpiring)):
+        ttl_ms = command.ttl_ms
     else:
         ttl_ms = row.expires_ms - clock_ms if row.expires_ms not in (0, before and before.expires_ms) else 0
     change = Change("put", key, row.value, row.version, shard.number, ttl_ms / 1000 or None)
-    is_ttl = command[0] == EXPIRE_IF
+    is_ttl = isinstance(command, ExpireIf)
     if row.kind:
         change = change._replace(value=None, type=TYPE_NAMES[row.kind])
         is_ttl |= before is not None and before.value == row.value and before.expires_ms != row.expires_ms

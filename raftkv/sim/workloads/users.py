@@ -10,9 +10,10 @@ from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
 from raftkv.client.kv import RaftKV, Value
+from raftkv.machines.commands.base import NO_SESSION
 from raftkv.protocol.errors import BadRequest, CasMismatch, RaftKVError, VersionMismatch
 from raftkv.sim.check.history import Kind, Output
-from raftkv.sim.next_release import PUT_COUNTED
+from raftkv.sim.commands import PutCounted
 from raftkv.sim.recorder import Recorder
 from raftkv.sim.scenario import WorkPlan, draw
 
@@ -186,7 +187,7 @@ class User(KeyUser):
     async def _put(self, key: bytes, value: bytes, if_version: int | None) -> int:
         if self._is_next:
             try:
-                version = await self._kv._write("put", PUT_COUNTED, key, [value, if_version], int)
+                version = await self._kv._write("put", PutCounted(*NO_SESSION, key, value, if_version), int)
             except BadRequest:
                 self._recorder.probes.hit("new command refused")
             else:

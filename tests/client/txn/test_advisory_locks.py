@@ -15,10 +15,10 @@ from raftkv.daemons.shardkv.advisory_locks import CHECK_S, HOLD_S_MAX
 from raftkv.daemons.shardkv.transactions import Transactions
 from raftkv.machines.machine import decode_command
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import TXN_COMMIT, TXN_LOCK, TXN_PREPARE, TXN_VOTE
 from raftkv.protocol.errors import Locked
 from tests.acceptance.kv_rig import Clerk
 from tests.client.contention import ContentionRig, increment
+from tests.wire import TXN_COMMIT, TXN_LOCK, TXN_PREPARE, TXN_VOTE
 
 pytestmark = pytest.mark.long
 

@@ -13,7 +13,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.client.rpc import replicas
 from raftkv.client.transactions import Transaction, TxnPhase
 from raftkv.client.txn import coordinators
-from raftkv.machines.txn_commands import TXN_COMMIT, TXN_DECIDE, txid_ms
+from raftkv.machines.txids import txid_ms
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Aborted, BadRequest, CommitUnknown, Conflict, RaftKVError, Timeout, Unavailable
 from raftkv.protocol.messages import Verb
@@ -30,6 +30,7 @@ from tests.client.fakes import (
     reset,
 )
 from tests.client.txn_fakes import COORDINATORS, NOW_MS, Died, TxnCluster, key_at, put_all, with_txn_cluster
+from tests.wire import TXN_COMMIT, TXN_DECIDE
 
 A, B, C = key_at(0), key_at(2), key_at(1)
 """A and B are at group 1, C is at group 2."""

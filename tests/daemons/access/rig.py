@@ -13,7 +13,7 @@ import msgpack
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.daemon import Daemon
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.credentials import ClusterKey, Credentials, Password
 from raftkv.protocol.errors import RaftKVError

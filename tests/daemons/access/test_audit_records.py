@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.access.audit import WINDOW_S
-from raftkv.machines.commands import ADD_USER, ALLOW, PUT, REMOVE_USER, SECRET
 from raftkv.protocol.credentials import Password, hash_secret, new_secret
 from raftkv.protocol.errors import Denied, NotAuthenticated
 from raftkv.protocol.messages import KIND_REQUEST, Hello, ReadOp, Verb, hello_array
 from raftkv.protocol.users import READ
 from tests.daemons.access.rig import KEY, SecureRig, Wire, daemon_of, packed, read, relayed
+from tests.wire import ADD_USER, ALLOW, PUT, REMOVE_USER, SECRET
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from raftkv.client.direct import client_hello
-from raftkv.machines.commands import PUT
 from raftkv.protocol.credentials import KIND_CHALLENGE, KIND_PROOF, ClusterKey, Password, answer_challenge
 from raftkv.protocol.errors import Busy, Denied, Malformed, NotAuthenticated, ReplicaMustBeReplaced, WrongCluster
 from raftkv.protocol.frames import LENGTH
@@ -32,6 +31,7 @@ from raftkv.protocol.transport.connection import Connection, Server
 from raftkv.sim.cluster import PORT
 from raftkv.sim.process import ClientProcess
 from tests.daemons.access.rig import KEY, OTHER_KEY, SecureRig, Wire, daemon_of, packed, read
+from tests.wire import PUT
 
 STATUS = [KIND_REQUEST, 1, Verb.STATUS]
 

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.map_follower import QUIET_S
-from raftkv.machines import commands as op
 from raftkv.machines.group.locks import LOCK_MS
-from raftkv.machines.txn_commands import make_txid, txid_ms
+from raftkv.machines.txids import make_txid, txid_ms
 from raftkv.protocol.errors import Denied, RaftKVError, Unavailable
 from raftkv.protocol.limits import NUMBER_MAX, TIMESTAMP_AHEAD_MS_MAX
 from raftkv.protocol.messages import PINNED, ReadOp, Verb
 from raftkv.protocol.pin_messages import PinOp
 from raftkv.protocol.txn_messages import CoordinateOp
+from tests import wire as op
 from tests.daemons.access.rig import KEY, Request, SecureRig, daemon_of, packed, read, relayed, txn
 
 EXPIRY_S = LOCK_MS / 1000 + 2.5

@@ -10,8 +10,7 @@ import pytest
 
 from raftkv.daemons.access.freshness import warn_if_exposed
 from raftkv.daemons.options import DaemonOptions
-from raftkv.machines.commands import AUTH, PUT, SECRET, TXN_LOCK
-from raftkv.machines.txn_commands import ABSENT_MARK
+from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.protocol.credentials import ClusterKey, Password, hash_secret
 from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import BadRequest, Denied, Locked, NotAuthenticated, Unavailable, Unconfirmed
@@ -19,6 +18,7 @@ from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.messages import FOLLOWER_OK, ReadOp, Verb
 from raftkv.protocol.users import Mode, UsersOp
 from tests.daemons.access.rig import KEY, OTHER_KEY, SecureRig, daemon_of, read, relayed, txn
+from tests.wire import AUTH, PUT, SECRET, TXN_LOCK
 
 GET = read(ReadOp.GET, b"k", flags=FOLLOWER_OK)
 ABSENT = [None, ABSENT_MARK, 0]

@@ -9,19 +9,17 @@ from typing import Any, cast
 
 import msgpack
 import pytest
+from raftkv.machines.txn_commands import TXN_OPS, refuse_parts, refuse_txn_shape
 
 from raftkv.daemons.access import checks
 from raftkv.daemons.access.logins import Login
 from raftkv.daemons.access.operations import COMMAND_AT, OPERATIONS, WHOLE_VERB
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.inspection.slow_log import SlowLog
-from raftkv.machines import commands as op
 from raftkv.machines.collections.operations import encode_operations
 from raftkv.machines.commands import CONTROLLER_COMMANDS, GROUP_COMMANDS, Sender
-from raftkv.machines.header import KEY as KEY_FIELD
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.machine import decode_command
-from raftkv.machines.txn_commands import TXN_OPS, refuse_parts, refuse_txn_shape
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.credentials import Credentials
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
@@ -36,7 +34,9 @@ from raftkv.protocol.txn_messages import CoordinateOp, decode_coordinate_body, d
 from raftkv.protocol.users import ADMIN, CHANNEL, READ, WRITE, Permissions, User, UsersOp
 from raftkv.protocol.watch_messages import WatchOp
 from raftkv.sim.process import DaemonProcess
+from tests import wire as op
 from tests.daemons.access.rig import KEY, Request, SecureRig, daemon_of, packed, read, relayed, txn
+from tests.wire import KEY as KEY_FIELD
 
 K = b"k/1"
 TXID = bytes(16)

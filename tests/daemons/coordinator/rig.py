@@ -17,7 +17,7 @@ from raftkv.daemons.group_calls import GroupCalls
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Busy, OutcomeUnknown, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import Hello, ReadOp, Verb

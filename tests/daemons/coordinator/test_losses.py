@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.machines.commands import REGISTER, TXN_DECIDE, TXN_PREPARE
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, BadRequest
 from raftkv.protocol.levels import VOTES_LEVEL
@@ -14,6 +13,7 @@ from raftkv.sim.invariants import GroupInvariants
 from raftkv.sim.process import DaemonProcess
 from raftkv.storage.memory import MemoryBacking
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, Part, TxnClient, TxnRig, both_levels, check_outcome
+from tests.wire import REGISTER, TXN_DECIDE, TXN_PREPARE
 
 OTHERS_GID = 77
 

@@ -16,7 +16,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.client.txn_status import TxnStatus
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Aborted, Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import Hello, Verb

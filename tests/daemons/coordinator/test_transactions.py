@@ -14,8 +14,9 @@ import pytest
 from raftkv.daemons.coordinator import open_transactions
 from raftkv.daemons.shardkv import lock_waits
 from raftkv.machines.group.locks import LOCK_MS
+from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import ABSENT_MARK, TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE, make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import (
     Aborted,
     BadRequest,
@@ -35,6 +36,7 @@ from raftkv.protocol.txn_messages import CoordinateOp, State
 from raftkv.sim.cluster import COORDINATORS_GID, shards_of
 from tests.acceptance.rigs import Raw, Task
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels, check_outcome
+from tests.wire import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE
 
 pytestmark = pytest.mark.long
 

@@ -16,13 +16,11 @@ from raftkv.daemons.coordinator.open_transactions import PREPARE_TIMEOUT_S, Open
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.daemons.shardkv import decisions
 from raftkv.machines import coordinator, sweeps
-from raftkv.machines.commands import BEGIN, DECIDE
 from raftkv.machines.group import participants
 from raftkv.machines.group.participants import VOTED
 from raftkv.machines.machine import decode_commands
 from raftkv.machines.rows import KIND_OUTCOME
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import TXN_DECIDE, TXN_PREPARE, TXN_VOTE
 from raftkv.protocol.errors import Aborted, Conflict, Expired
 from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
 from raftkv.protocol.limits import ID_BYTES
@@ -33,6 +31,7 @@ from raftkv.sim.cluster import COORDINATORS_GID, Group, shards_of
 from raftkv.sim.process import DaemonProcess
 from tests.acceptance.rigs import Raw
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, Part, TxnClient, TxnRig, both_levels, check_outcome
+from tests.wire import BEGIN, DECIDE, TXN_DECIDE, TXN_PREPARE, TXN_VOTE
 
 FOREVER_S = 1e6
 

@@ -35,7 +35,7 @@ from raftkv.daemons.redis.worker.lua.interpreter import Interpreter
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.records import Found, Item
-from raftkv.machines.txn_commands import TXN_PREPARE, make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.levels import GATEWAY_LEVEL
 from raftkv.protocol.transport.holdings import Holdings
@@ -43,6 +43,7 @@ from raftkv.raft.messages import RequestVote
 from tests.daemons.rig import Rig
 from tests.system.resp import packed
 from tests.virtual import now, run_virtual
+from tests.wire import TXN_PREPARE
 
 
 class FakeRole:

@@ -24,12 +24,12 @@ from raftkv.daemons.redis.worker.jobs import Execution
 from raftkv.machines.collections import operations as op
 from raftkv.machines.records import Found, Item, item_to_wire
 from raftkv.machines.results import CONFLICT
-from raftkv.machines.txn_commands import TXN_COMMIT
 from raftkv.protocol.errors import TooLarge
 from tests.daemons.redis.rig import RedisRig, admitted, decoded, on_a_leader
 from tests.machines.collections.group import KEY, MANY, OTHER, SHARD, Kv
 from tests.machines.collections.stored import READ_ALL
 from tests.virtual import run_virtual
+from tests.wire import TXN_COMMIT
 
 NAMES = {"A": KEY.decode(), "B": OTHER.decode()}
 

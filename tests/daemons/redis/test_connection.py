@@ -7,11 +7,11 @@ import socket
 import pytest
 
 from raftkv.daemons.redis.connection import RedisConnection
-from raftkv.machines.commands import PUT
 from raftkv.protocol.limits import WRITE_HIGH_WATER_BYTES
 from tests.daemons.redis.rig import FakeTransport, RedisRig, many, on_a_leader
 from tests.protocol.transport.test_connection import noticed_after_s
 from tests.system.resp import packed
+from tests.wire import PUT
 
 
 def test_the_replies_of_a_run_leave_in_one_write() -> None:

@@ -11,9 +11,9 @@ import pytest
 from raftkv.client.rpc.deadlines import CancelScope
 from raftkv.daemons.redis.execution import local
 from raftkv.daemons.replica.writes import ENTRIES_IN_FLIGHT_MAX
-from raftkv.machines.commands import PUT
 from tests.daemons.redis.rig import RedisRig, many, on_a_leader
 from tests.system.resp import packed
+from tests.wire import PUT
 
 
 def test_a_write_is_answered_when_a_majority_has_it() -> None:

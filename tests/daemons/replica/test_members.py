@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.members import Members
-from raftkv.machines.controller import ADDRESSES_MAX
+from raftkv.machines.shard_map import ADDRESSES_MAX
 from raftkv.protocol.errors import BadRequest, Busy
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.member_messages import MemberOp, MembersBody

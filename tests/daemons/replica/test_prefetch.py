@@ -15,9 +15,9 @@ from raftkv.client.kv import RaftKV
 from raftkv.daemons.replica import applying, prefetch
 from raftkv.machines.group.header_reads import rows_of_commands
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.txn_commands import TXN_COMMIT, TXN_LOCK
 from raftkv.sim.process import SimEngine
 from tests.daemons.coordinator.rig import TxnRig
+from tests.wire import TXN_COMMIT, TXN_LOCK
 
 KEYS = [b"large:%d" % number for number in range(600)]
 MISS_S = 0.002

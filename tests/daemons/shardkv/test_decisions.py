@@ -8,8 +8,8 @@ from typing import Any
 
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.machines.records import Found
-from raftkv.machines.txn_commands import TXN_DECIDE
 from tests.virtual import run_virtual
+from tests.wire import TXN_DECIDE
 
 SHARD = 0
 

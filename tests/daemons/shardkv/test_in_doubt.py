@@ -5,9 +5,9 @@ import random
 from types import SimpleNamespace
 
 from raftkv.daemons.shardkv import in_doubt
-from raftkv.machines.txn_commands import TXN_DECIDE, TXN_VOTE
 from raftkv.protocol.txn_messages import CoordinateOp
 from tests.machines.group.test_participants import ONE, S1, S2, TWO, A, B, group, part
+from tests.wire import TXN_DECIDE, TXN_VOTE
 
 
 def test_doubt_is_never_sent_for_a_vote(monkeypatch):

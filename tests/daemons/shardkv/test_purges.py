@@ -7,10 +7,11 @@ from typing import Any
 
 from raftkv.daemons.shardkv import purges
 from raftkv.daemons.shardkv.purges import Purges
-from raftkv.machines.kv import PUT, PUT_EXPIRING, KvMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.raft.entry import EntryKind
 from tests.daemons.rig import CLIENT, Rig
 from tests.virtual import run_virtual
+from tests.wire import PUT, PUT_EXPIRING
 
 
 async def start_leader() -> tuple[Rig, KvMachine, Purges]:

@@ -11,10 +11,10 @@ import pytest
 
 from raftkv.daemons.shardkv import reaper
 from raftkv.machines.collections import operations as op
-from raftkv.machines.commands import DELETE, OPERATE
 from raftkv.machines.rows import KIND_OWNER, KIND_PAGE, prefix_end
 from tests.daemons.rig import CLIENT, Rig
 from tests.virtual import now, run_virtual
+from tests.wire import DELETE, OPERATE
 
 
 class Leader:

@@ -11,11 +11,11 @@ import pytest
 
 from raftkv.client.direct import WRITE_ATTEMPT_S
 from raftkv.daemons.shardkv.slice_queue import REST_S, WAITING_MAX, WINDOW_MAX, SliceQueue
-from raftkv.machines.commands import DELETE_SLICE
 from raftkv.protocol.errors import Busy, NotLeader
 from raftkv.protocol.limits import SLICE_KEYS_MAX
 from tests.machines.group.test_ranges import KEYS, Filled, stop_at
 from tests.virtual import run_virtual
+from tests.wire import DELETE_SLICE
 
 
 class Leader:

@@ -10,13 +10,13 @@ import pytest
 from raftkv.client.watch.cursors import decode_token
 from raftkv.client.watch.stream import GONE_REASON
 from raftkv.daemons.shardkv import polls, watches
-from raftkv.machines.commands import TXN_DECIDE, TXN_PREPARE
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Busy, NotLeader, RaftKVError, Unavailable
 from raftkv.protocol.messages import FOLLOWER_OK, Verb
 from raftkv.protocol.watch_messages import CONFIRMED, EXACT, GONE, WatchOp
 from tests.acceptance.rigs import Raw
 from tests.client.watch.rig import KEYS, LOG_BYTES, WatchRig, watches_of
+from tests.wire import TXN_DECIDE, TXN_PREPARE
 
 KEY = KEYS[0]
 

@@ -11,15 +11,15 @@ from raftkv.machines import moves
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import Operation, encode_operations
-from raftkv.machines.commands import OPERATE, PURGE, REAP
 from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
 from raftkv.machines.rows import KIND_CHANGE_LIST
-from raftkv.machines.txn_commands import TXN_COMMIT, TXN_DECIDE, TXN_PREPARE, make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from tests.machines.group.test_moves import KEYS, SHARD, Group
 from tests.machines.support import Client
+from tests.wire import OPERATE, PURGE, REAP, TXN_COMMIT, TXN_DECIDE, TXN_PREPARE
 
 KEY, OTHER, THIRD = KEYS[:3]
 MANY = [b"element-%04d" % number for number in range(1_000)]

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines.commands import FOUND, JOIN, LOCATE, REGISTER
 from raftkv.machines.control.directory import LISTINGS_MAX
 from raftkv.machines.controller import COORDINATORS_MAX, ShardMapMachine
 from raftkv.machines.results import BAD_REQUEST, GROUP_EXISTS, OK
 from tests.machines.support import Controllers, addresses_of
+from tests.wire import FOUND, JOIN, LOCATE, REGISTER
 
 STORES = [[0, b"A" * 16], [1, b"B" * 16], [2, b"C" * 16]]
 OTHERS = [[0, b"D" * 16], [1, b"E" * 16], [2, b"F" * 16]]

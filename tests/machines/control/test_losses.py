@@ -6,9 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines.commands import LOSE
-from raftkv.machines.controller import REGISTER
-from raftkv.machines.kv import CONFIG_LOST, PUT, KvMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.revisions import revision_after
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
@@ -16,6 +14,7 @@ from raftkv.protocol import errors
 from raftkv.protocol.losses import Loss, Losses
 from tests.machines.group.test_moves import KEYS, SHARD, Group, owned_by
 from tests.machines.support import Client, Controllers, check_config, config_command, past_owners, read_key
+from tests.wire import CONFIG_LOST, LOSE, PUT, REGISTER
 
 LOST_MS = 5_000
 

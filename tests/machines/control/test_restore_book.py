@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.machines import commands as op
 from raftkv.machines.results import BAD_REQUEST, OK
+from tests import wire as op
 from tests.machines.support import Controllers
 
 FLOOR_MS = 1 << 31

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines.commands import CLEAR, DELETE_IF, PUT, TXN_COMMIT, TXN_LOCK, TXN_PREPARE
 from raftkv.machines.group import clearing
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from tests.machines.group.test_moves import KEYS, LIST_LOST, SHARD, Group
 from tests.machines.support import Client
+from tests.wire import CLEAR, DELETE_IF, PUT, TXN_COMMIT, TXN_LOCK, TXN_PREPARE
 
 TXID = make_txid(0, b"12345678")
 

@@ -8,10 +8,10 @@ import msgpack
 import pytest
 
 from raftkv.machines.collections import operations as op
-from raftkv.machines.commands import APPEND, CAS, CLEAR, DELETE, EXPIRE_IF, INCR, PUT, REAP
 from raftkv.machines.group.collection_rows import REAPED_PAGES_MAX
 from raftkv.protocol import errors
 from tests.machines.collections.group import KEY, MANY, OTHER, SHARD, Kv
+from tests.wire import APPEND, CAS, CLEAR, DELETE, EXPIRE_IF, INCR, PUT, REAP
 
 PUSH_MANY = [op.LIST_PUSH, 0, *MANY]
 ENDINGS: dict[str, Callable[[Kv], object]] = {

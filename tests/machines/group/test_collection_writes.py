@@ -14,13 +14,24 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.editor import ABSENT, Editor, digest_of
 from raftkv.machines.collections.operations import OPERATIONS, Operation, decode_operations, encode_operations
 from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, WORK_BYTES_MAX, Budget
-from raftkv.machines.commands import CLEAR, DELETE, OPERATE, PURGE, PUT, PUT_EXPIRING, REAP
 from raftkv.machines.group.receipts import REPLY_MS
 from raftkv.machines.results import BUSY, CONFLICT, LOCKED, TOO_LARGE
-from raftkv.machines.txn_commands import TXN_COMMIT, TXN_DECIDE, TXN_PREPARE, TXN_VOTE
 from raftkv.protocol import errors
 from raftkv.protocol.limits import TXN_KEYS_MAX, VALUE_BYTES_MAX
 from tests.machines.collections.group import KEY, MANY, OTHER, SHARD, THIRD, Kv, write_of
+from tests.wire import (
+    CLEAR,
+    DELETE,
+    OPERATE,
+    PURGE,
+    PUT,
+    PUT_EXPIRING,
+    REAP,
+    TXN_COMMIT,
+    TXN_DECIDE,
+    TXN_PREPARE,
+    TXN_VOTE,
+)
 
 BAD_REQUEST = errors.BadRequest.code
 POP = [op.LIST_POP, op.LEFT, 1]

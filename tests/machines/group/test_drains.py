@@ -8,9 +8,10 @@ from typing import Any
 import pytest
 
 from raftkv.machines import commands
-from raftkv.machines.kv import DELETE, PUT, KvMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
 from tests.machines.support import Client, Controllers, Replica, config_command, kv_replica, one_group
+from tests.wire import DELETE, PUT
 
 KEY = b"key"
 UNAVAILABLE, LAST_GROUP, DRAIN_OVER, WRONG_GROUP = 10, 26, 30, 2

@@ -10,24 +10,30 @@ import pytest
 
 from raftkv.machines import moves
 from raftkv.machines.group import keyspace
-from raftkv.machines.group.expiry import HELD_MS, PURGE
+from raftkv.machines.group.expiry import HELD_MS
 from raftkv.machines.group.locks import LOCK_MS
-from raftkv.machines.kv import APPEND, CAS, DELETE, EXPIRE_IF, PUT, PUT_EXPIRING, KvMachine
+from raftkv.machines.kv import KvMachine
+from raftkv.machines.revisions import ABSENT_MARK, EXPIRED_MARK
 from raftkv.machines.rows import KIND_EXPIRY, TIME_KEY, meta_key
-from raftkv.machines.txn_commands import (
-    ABSENT_MARK,
-    EXPIRED_MARK,
-    TXN_COMMIT,
-    TXN_DECIDE,
-    TXN_LOCK,
-    TXN_PREPARE,
-    make_txid,
-)
+from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.limits import NUMBER_MAX
 from tests.machines.group.test_moves import KEYS, SHARD, Group
 from tests.machines.support import Client, kv_replica, read_key
 from tests.machines.support import Replica as AnyReplica
+from tests.wire import (
+    APPEND,
+    CAS,
+    DELETE,
+    EXPIRE_IF,
+    PURGE,
+    PUT,
+    PUT_EXPIRING,
+    TXN_COMMIT,
+    TXN_DECIDE,
+    TXN_LOCK,
+    TXN_PREPARE,
+)
 
 Replica = AnyReplica[KvMachine]
 KEY, OTHER, THIRD = KEYS[:3]

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines import commands as op
 from raftkv.machines.collections.events import EVENTS
 from raftkv.machines.collections.operations import SET, SET_ADD, encode_operations
 from raftkv.machines.group.clearing import FEW_KEYS_MAX
@@ -29,9 +28,10 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.revisions import revision_after
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.levels import FENCES_LEVEL, PRESENT
 from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, PUT, TTL
+from tests import wire as op
 from tests.machines.support import ADDRESSES, Client, Replica, config_command, one_group
 
 GROUPS = dict.fromkeys((1, 2), tuple(ADDRESSES))

@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv.machines import commands as op
 from raftkv.machines.collections.operations import LIST_PUSH, encode_operations
 from raftkv.machines.group import clearing
 from raftkv.machines.group.keyspace import Keyspace
@@ -23,9 +22,10 @@ from raftkv.machines.group.kv_writes import Writes
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import DATA_PREFIX, KIND_VALUE, Incarnation, prefix_end, shard_prefix
 from raftkv.machines.shard_map import ShardMap
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.levels import PRESENT
 from raftkv.storage.engine import Overlay
+from tests import wire as op
 from tests.machines import support
 from tests.machines.support import ADDRESSES, Client, config_command, kv_replica, one_group
 

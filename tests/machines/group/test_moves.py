@@ -6,11 +6,10 @@ import random
 from typing import Any
 
 import pytest
-
-from raftkv.machines import moves as op
-from raftkv.machines.group import exports, recent_changes
-from raftkv.machines.kv import APPEND, DELETE, PUT, KvMachine
 from raftkv.machines.moves import shape_problem
+
+from raftkv.machines.group import exports, recent_changes
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
 from raftkv.machines.rows import unpack_meta
 from raftkv.machines.shard_map import ShardMap
@@ -18,7 +17,9 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
 from raftkv.storage.engine import Reach
+from tests import wire as op
 from tests.machines.support import ADDRESSES, Client, Replica, config_command, map_time_command, past_owners
+from tests.wire import APPEND, DELETE, PUT
 
 SHARD = 3
 KEYS = [key for key in (b"key-%d" % number for number in range(400)) if shard_of(key, 10) == SHARD]

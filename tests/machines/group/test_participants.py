@@ -10,21 +10,14 @@ from raftkv.machines import sweeps, txn_commands
 from raftkv.machines.group import participants
 from raftkv.machines.group.locks import LOCK_MS, Outcome
 from raftkv.machines.group.participants import COMMITTED, NO, NOT_HERE, OUTCOME_LIFETIME_MS, YES
-from raftkv.machines.kv import PUT, KvMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import raise_if_refused
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import (
-    TXN_BEAT,
-    TXN_COMMIT,
-    TXN_DECIDE,
-    TXN_LOCK,
-    TXN_PREPARE,
-    TXN_RESOLVE,
-    make_txid,
-)
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Busy, Locked, WrongGroup
 from tests.machines.support import Client, Replica, addresses_of, kv_replica, map_time_command, outcome_in, read_key
+from tests.wire import PUT, TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE, TXN_RESOLVE
 
 NOW_MS = 10_000_000
 SHARDS = 10

@@ -2,15 +2,15 @@
 
 import pytest
 
-from raftkv.machines import commands as op
 from raftkv.machines import txn_commands
 from raftkv.machines.group import range_checks
 from raftkv.machines.group.history import position_after
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, TXN_RANGES_MAX
 from raftkv.protocol.messages import CheckRangeBody
+from tests import wire as op
 from tests.machines.group.test_moves import SHARD
 from tests.machines.group.test_ranges import KEYS, TXID, Filled
 

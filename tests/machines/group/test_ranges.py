@@ -6,17 +6,17 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines import commands as op
 from raftkv.machines.collections.operations import LIST_PUSH, encode_operations
 from raftkv.machines.group import keyspace, range_reads, slices
 from raftkv.machines.group.history import KEY, KIND, REVISION, position_after
 from raftkv.machines.records import RangePage
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, RangeBody, ReadOp, decode_read_body
 from raftkv.protocol.watch_messages import DELETE
 from raftkv.storage.engine import Reach
+from tests import wire as op
 from tests.machines.group import test_moves
 from tests.machines.group.test_moves import SHARD, Group
 from tests.machines.support import Client

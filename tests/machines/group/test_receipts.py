@@ -7,7 +7,6 @@ from itertools import pairwise
 import pytest
 
 from raftkv.machines.collections import operations as op
-from raftkv.machines.commands import PUT
 from raftkv.machines.group.drains import holds_data
 from raftkv.machines.group.expiry import HELD_MS
 from raftkv.machines.group.receipts import RECEIPT_MS, Requeued
@@ -15,6 +14,7 @@ from raftkv.machines.results import LOCKED
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 from raftkv.storage.engine import Overlay
 from tests.machines.collections.group import KEY, OTHER, Kv, write_of
+from tests.wire import PUT
 
 A, B = (number.to_bytes(16) for number in (1, 2))
 

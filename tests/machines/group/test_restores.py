@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines import commands as op
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import BAD_REQUEST, EXPIRED, OK, UNAVAILABLE, WRONG_GROUP
 from raftkv.machines.revisions import revision_after
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import WrongGroup
+from tests import wire as op
 from tests.machines.control.test_restore_book import BACKUP, FLOOR_MS, Restoring
 from tests.machines.streams import spoil
 from tests.machines.support import Client, Replica, config_command, kv_replica, one_group, read_key

@@ -6,13 +6,13 @@ import random
 
 import pytest
 
-from raftkv.machines.kv import PUT, PUT_EXPIRING, SET
 from raftkv.machines.rows import KIND_SESSION
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import TXN_PREPARE, make_txid
+from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.levels import PRESENT
 from tests.machines.support import Client, kv_replica, one_group
+from tests.wire import PUT, PUT_EXPIRING, SET, TXN_PREPARE
 
 KEY = b"k"
 SHARD = shard_of(KEY, 10)

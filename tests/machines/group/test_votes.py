@@ -11,22 +11,14 @@ from raftkv.machines.group.locks import Outcome
 from raftkv.machines.group.participants import COMMITTED, FORGOTTEN, NO, NOT_HERE, OUTCOME_LIFETIME_MS, VOTED, YES
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import ABORTED, BAD_REQUEST, CONFLICT, EXPIRED, OK, WRONG_GROUP
+from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.machines.shard_map import ShardMap
-from raftkv.machines.txn_commands import (
-    ABSENT_MARK,
-    TXN_ABORT,
-    TXN_COMMIT,
-    TXN_DECIDE,
-    TXN_PROBE,
-    TXN_RESOLVE,
-    TXN_SWEEP,
-    TXN_VOTE,
-)
 from raftkv.protocol.errors import Locked
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.raft.entry import EntryKind
 from tests.machines.group.test_participants import NOW_MS, ONE, S1, S2, SHARDS, TWO, A, B, part, prepare, value
 from tests.machines.support import Replica, addresses_of, kv_replica, map_time_command, outcome_in
+from tests.wire import TXN_ABORT, TXN_COMMIT, TXN_DECIDE, TXN_PROBE, TXN_RESOLVE, TXN_SWEEP, TXN_VOTE
 
 Group = Replica[KvMachine]
 

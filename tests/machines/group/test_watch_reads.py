@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from raftkv.client.watch.cursors import Cursor
-from raftkv.machines import commands as op
 from raftkv.machines.group.history import CHUNK_RECORDS_MAX
 from raftkv.machines.group.watch_reads import EXAMINED_MAX, LISTED_MAX, Batch
 from raftkv.machines.slots import shard_of
@@ -15,6 +14,7 @@ from raftkv.protocol.limits import FRAME_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX,
 from raftkv.protocol.messages import KEYS_ONLY, encode_reply
 from raftkv.protocol.watch_messages import CURRENT, DELETE, EXACT, GONE, PARTIAL, RESUMES, PollBody, WatchOp
 from raftkv.storage.engine import Reach
+from tests import wire as op
 from tests.machines.group.test_history import Group, commit, put
 
 TAGS = [next(tag for tag in (b"{%d}" % n for n in range(99)) if shard_of(tag, 2) == shard) for shard in (0, 1)]

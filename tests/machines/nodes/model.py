@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 
 import msgpack
 
-from raftkv.machines.commands import PLACE, REGISTER
 from raftkv.machines.nodes import operations
 from raftkv.machines.nodes.facts import ClusterFacts
 from raftkv.machines.nodes.observer import Observer
@@ -27,6 +26,7 @@ from raftkv.protocol.node_messages import (
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, AssignmentState, GroupId, GroupState, Node
 from raftkv.raft.membership import Membership, Seat
 from tests.machines.support import Controllers
+from tests.wire import PLACE, REGISTER
 
 LEVEL = 3
 DELAY_S = 40

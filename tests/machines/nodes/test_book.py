@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgpack
 import pytest
 
-from raftkv.machines.commands import FOUND, JOIN, LOCATE, LOSE, PLACE, REGISTER
 from raftkv.machines.results import BAD_REQUEST, BUSY, GROUP_EXISTS
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.levels import DELETED_GROUPS_LEVEL
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, Group, GroupId, GroupState
 from tests.machines.nodes.model import Model
+from tests.wire import FOUND, JOIN, LOCATE, LOSE, PLACE, REGISTER
 
 
 def lose(model, role, gid):

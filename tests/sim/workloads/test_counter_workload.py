@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from raftkv.client import kv
-from raftkv.machines.commands import INCR
 from raftkv.machines.leveled import Leveled
 from raftkv.machines.results import Result
 from raftkv.sim.run import run_seed
 from raftkv.sim.scenario import load
 from raftkv.sim.workloads.counter_workload import CounterHistory, Observation
+from tests.wire import INCR
 
 Seen = list[tuple[int, int, int]]
 """(value, call time, return time) of each operation."""

@@ -13,23 +13,24 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, final
 
-import msgpack
-
 from raftkv.client.rpc.deadlines import Deadline
 from raftkv.daemons.redis.execution.edits import FetchPage
 from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.view import NOT_KEPT, REPLY_BYTES_MAX, View, Write, has_changed, state_of
 from raftkv.daemons.redis.wire.errors import timed_out
 from raftkv.daemons.redis.wire.parser import Request
-from raftkv.machines.commands import APPEND_IF, DELETE, DELETE_IF, EXPIRE_IF, OPERATE, PUT, PUT_EXPIRING, SET
-from raftkv.machines.header import CLIENT_ID, NUMBER
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import AppendIf, Delete, DeleteIf, ExpireIf, KeyWrite, Operate, Put, PutExpiring, Set
+from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.machines.records import Found, item_to_wire
 from raftkv.machines.results import CODE, OK, VERSION_MISMATCH
+from raftkv.machines.rules import refuse
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txn_commands import PART_READS, PART_WRITES, TXN_COMMIT, make_txid, refuse_txn_shape
+from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Busy, Conflict, NotLeader, RaftKVError, Unavailable, from_result
 from raftkv.protocol.limits import ID_BYTES, KEY_BYTES_MAX
+from raftkv.protocol.parts import Part, part_of
 
 if TYPE_CHECKING:
     from raftkv.daemons.replica.replica import Replica
@@ -51,8 +52,6 @@ LOAD_BYTES: Final = 4 * 1024 * 1024
 LOADS_MAX: Final = 4
 """How often a large load restarts because a key was written. After that it is done in one iteration, if it is small."""
 
-_SESSION_COMMANDS: Final = frozenset((PUT, PUT_EXPIRING, DELETE, DELETE_IF, APPEND_IF, EXPIRE_IF))
-
 
 class TooMuchToLoad(Exception):
     """The keys can't be loaded in one event-loop iteration."""
@@ -72,12 +71,11 @@ class LocalStore:
         self._machine = role.machine
         self.samples: KeySamples = role.machine.shards.samples
         self._now_s = asyncio.get_running_loop().time
-        self._pack = msgpack.Packer(autoreset=True).pack
         self._client_id = rng.getrandbits(8 * ID_BYTES).to_bytes(ID_BYTES, "big")
         self._seq = 0
         self._on_committed = self._committed  # bound once, not for each batch
         self.fetch_page: FetchPage = self._fetch_page
-        self.resolve: Callable[[Batch, list[Any], RaftKVError], None] | None = None
+        self.resolve: Callable[[Batch, TxnCommit, RaftKVError], None] | None = None
         """Gets a batch on collections, and its TXN_COMMIT, after an error that leaves the outcome unknown."""
 
     # ---- what is served here
@@ -287,22 +285,20 @@ class LocalStore:
             deliver(token, Unavailable("writes to a migrating shard are throttled"))  # forwarded, and queued there
             return True
         write = view.single_write()
-        if write is not None and (write.item is not None or DELETE_IF not in self._machine.above):
+        if write is not None and (write.item is not None or DeleteIf not in self._machine.above):
             self.write(shard_of(write.key, shards), write, deliver, token)
             return True
         changes = view.changes
         if not changes:
             return False
-        parts: dict[int, list[Any]] = {}
+        parts: dict[int, Part] = {}
         for key, found in view.conditions.items():
-            shard = shard_of(key, shards)
-            parts.setdefault(shard, [shard, [], []])[PART_READS].append([key, found.version])
+            part_of(parts, shard_of(key, shards)).reads.append((key, found.version))
         for key, item in changes.items():
-            shard = shard_of(key, shards)
-            parts.setdefault(shard, [shard, [], []])[PART_WRITES].append([key, item_to_wire(item)])
+            part_of(parts, shard_of(key, shards)).writes.append((key, item_to_wire(item)))
         txid = make_txid(self._role.map_time_ms, self._rng.getrandbits(64).to_bytes(8))
-        command = [TXN_COMMIT, txid, [parts[shard] for shard in sorted(parts)]]
-        refusal = refuse_txn_shape(command, self._machine.shard_count, self._machine.level)
+        command = TxnCommit(txid, [parts[shard] for shard in sorted(parts)])
+        refusal = refuse(command, self._machine.shard_count, self._machine.level)
         if refusal is not None:
             deliver(token, refusal)
         else:
@@ -310,7 +306,7 @@ class LocalStore:
             self.submit(command, partial(self._commit_ended, command, deliver), token)
         return True
 
-    def _commit_ended(self, command: list[Any], deliver: Deliver, token: Any, result: Any) -> None:
+    def _commit_ended(self, command: TxnCommit, deliver: Deliver, token: Any, result: Any) -> None:
         self._role.count_commit(result)
         is_unknown = isinstance(result, RaftKVError) and not result.definite
         if is_unknown and isinstance(token, Batch) and token.uses_collections and self.resolve is not None:
@@ -321,27 +317,30 @@ class LocalStore:
     def write(self, shard: int, write: Write, deliver: Deliver, token: Any) -> None:
         """Submit the cheapest log command for `write` that the cluster version allows."""
         key, item, version, edit, too_new = write.key, write.item, write.if_version, write.edit, self._machine.above
-        if item is not None and version is None and SET not in too_new:
-            self.submit([SET, shard, key, item.value, item.ttl_ms, item.expires_ms], deliver, token)
+        if item is not None and version is None and (not too_new or Set not in too_new):
+            self.submit(Set(shard, key, item.value, item.ttl_ms, item.expires_ms), deliver, token)
             return
-        fields: list[Any]
-        if item is None:
-            op, fields = (DELETE, []) if version is None else (DELETE_IF, [version])
-        elif edit is not None and APPEND_IF not in too_new:
-            op, fields = (APPEND_IF, [edit, version]) if isinstance(edit, bytes) else (EXPIRE_IF, [version, edit])
-        elif item.ttl_ms or item.expires_ms:
-            op, fields = PUT_EXPIRING, [item.value, version, item.ttl_ms, item.expires_ms]
-        else:
-            op, fields = PUT, [item.value, version]
         self._seq = seq = self._seq + 1
-        self.submit([op, shard, self._client_id, seq, seq, self._role.map_time_ms, key, *fields], deliver, token)
+        header = shard, self._client_id, seq, seq, self._role.map_time_ms
+        command: KeyWrite
+        if item is None:
+            command = Delete(*header, key) if version is None else DeleteIf(*header, key, version)
+        elif isinstance(edit, bytes) and AppendIf not in too_new:
+            command = AppendIf(*header, key, edit, version)
+        elif isinstance(edit, int) and ExpireIf not in too_new:
+            command = ExpireIf(*header, key, version, edit)
+        elif item.ttl_ms or item.expires_ms:
+            command = PutExpiring(*header, key, item.value, version, item.ttl_ms, item.expires_ms)
+        else:
+            command = Put(*header, key, item.value, version)
+        self.submit(command, deliver, token)
 
-    def submit(self, command: list[Any], deliver: Deliver, token: Any) -> None:
+    def submit(self, command: Command, deliver: Deliver, token: Any) -> None:
         replica = self._role.replica
         if replica is None:
             deliver(token, NotLeader(None))
         else:
-            replica.submit(self._pack(command), command, deliver, token)
+            replica.submit(command.encode(), deliver, token)
 
     async def watch_log(self) -> None:
         """Refuse the commands that wait for a stalled log, until cancelled.
@@ -354,10 +353,11 @@ class LocalStore:
             if replica is not None and replica.writes.stuck_ms >= STALLED_MS:
                 replica.writes.take_back(self._is_ours)
 
-    def _is_ours(self, command: list[Any]) -> bool:
+    def _is_ours(self, command: Command) -> bool:
         """Whether a Redis client may have sent this. Native ones look the same, but are safely retried."""
-        op = command[NUMBER]
-        return op in (SET, TXN_COMMIT, OPERATE) or (op in _SESSION_COMMANDS and command[CLIENT_ID] == self._client_id)
+        if isinstance(command, (Set, TxnCommit, Operate)):
+            return True
+        return isinstance(command, KeyWrite) and command.client_id == self._client_id
 
 
 def error_in(result: Any) -> RaftKVError | None:

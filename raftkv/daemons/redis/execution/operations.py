@@ -17,6 +17,7 @@ from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.wire.errors import timed_out
 from raftkv.machines.collections.operations import ACKNOWLEDGE, NUMBER, REQUEUE
+from raftkv.machines.commands.keys import Operate
 from raftkv.machines.results import RETURNED
 from raftkv.protocol.error_texts import REQUIRES_CLUSTER_VERSION
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, TooLarge
@@ -59,7 +60,7 @@ class OperationStore:
         else:
             local.submit(command, self._logged, (batch, jobs, command))
 
-    def _logged(self, token: tuple[Batch, list[OperationJob], list[Any]], result: Any) -> None:
+    def _logged(self, token: tuple[Batch, list[OperationJob], Operate], result: Any) -> None:
         batch, jobs, command = token
         error = error_in(result)
         if error is not None and not error.definite:
@@ -75,7 +76,7 @@ class OperationStore:
             self._forward(batch, jobs)
 
     def _retried(
-        self, batch: Batch, jobs: list[OperationJob], command: list[Any], unknown: RaftKVError, result: Any
+        self, batch: Batch, jobs: list[OperationJob], command: Operate, unknown: RaftKVError, result: Any
     ) -> None:
         self._collections.end(command)
         self._finish((batch, jobs), decode_replies(result, len(jobs)) if isinstance(result, bytes) else unknown)

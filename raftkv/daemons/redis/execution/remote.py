@@ -31,8 +31,8 @@ from raftkv.daemons.redis.wire.replies import OK, WRONG_TYPE, Refusal
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections.pages import WORK_BYTES_MAX
+from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.machines.records import Found, Item, item_to_wire
-from raftkv.machines.txn_commands import PARTS, TXID
 from raftkv.protocol.errors import (
     Aborted,
     BadRequest,
@@ -95,16 +95,14 @@ class RemoteStore:
         """Load, run and commit a batch."""
         self.start(self._transact(batch), batch.timeout, batch.done, batch)
 
-    def resolve(self, batch: Batch, command: list[Any], unknown: RaftKVError) -> None:
+    def resolve(self, batch: Batch, commit: TxnCommit, unknown: RaftKVError) -> None:
         """End a batch whose TXN_COMMIT has an unknown outcome at this replica, by resending it."""
 
         def ended(_: None, error: Exception | None) -> None:
             batch.done(batch, error if error is None or isinstance(error, (Conflict, Aborted)) else unknown)
 
         async def resend() -> None:
-            await Commit(self._kv._cluster, command[TXID], command[PARTS], self._kv._cluster.timeout_s).run(
-                was_sent=True
-            )
+            await Commit(self._kv._cluster, commit.txid, commit.parts, self._kv._cluster.timeout_s).run(was_sent=True)
 
         self.start(resend(), batch.timeout, ended, None)
 

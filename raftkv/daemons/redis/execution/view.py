@@ -20,7 +20,7 @@ from raftkv.machines.collections.editor import ABSENT, DAMAGED, Editor
 from raftkv.machines.collections.operations import NUMBER, OPERATIONS, STRING, Operation
 from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, SENT_BYTES_MAX, WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found, Item
-from raftkv.machines.txn_commands import ABSENT_MARK
+from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.protocol.error_texts import IS_DAMAGED
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX

@@ -1,0 +1,151 @@
+"""Writes to one key or one prefix, outside transactions. `group/kv_writes.py` executes them.
+
+`if_version` is the version that the key must have, 0 if it must be absent, or None for no condition. An expiry is
+either a time to live, `ttl_ms`, or a time on the shard's clock, `expires_ms`; the other field is 0.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated
+
+from msgspec import Meta
+
+from raftkv.machines.commands.base import Command, SessionCommand
+from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
+from raftkv.protocol.fields import Key, Need, Number, Value, size_limit
+from raftkv.protocol.limits import KEY_BYTES_MAX, SLICE_KEYS_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX
+from raftkv.protocol.users import USER, WRITE
+
+Prefix = Annotated[bytes, size_limit("the prefix", KEY_BYTES_MAX)]
+
+
+class ShardWrite(SessionCommand):
+    """A command that a client sends in a WRITE request."""
+
+    permission = USER
+
+    @property
+    def subject(self) -> bytes:
+        """The key or prefix that the command writes."""
+        raise NotImplementedError
+
+    def needs(self) -> Iterable[Need]:
+        return [(WRITE, self.subject)]
+
+
+class KeyWrite(ShardWrite):
+    key: Key
+
+    @property
+    def subject(self) -> bytes:
+        return self.key
+
+
+class Put(KeyWrite, tag=1):
+    value: Value
+    if_version: Number | None
+
+
+class Append(KeyWrite, tag=2):
+    """Append to the key's value, which keeps its expiry."""
+
+    suffix: Value
+
+
+class Delete(KeyWrite, tag=3):
+    pass
+
+
+class Cas(KeyWrite, tag=4):
+    """Replace the value if it is as expected."""
+
+    expected: Value
+    new: Annotated[bytes, size_limit("the new value", VALUE_BYTES_MAX)]
+
+
+class PutExpiring(KeyWrite, tag=5):
+    value: Value
+    if_version: Number | None
+    ttl_ms: Number
+    expires_ms: Number
+
+
+class AppendIf(KeyWrite, tag=6):
+    """Append conditionally. A conditional `Put` would have the same effect, but would log the whole value."""
+
+    since = 1
+
+    suffix: Value
+    if_version: Number | None
+
+
+class ExpireIf(KeyWrite, tag=7):
+    """Set the key's time to live, or remove it if `ttl_ms` is 0."""
+
+    since = 1
+
+    if_version: Number | None
+    ttl_ms: Number
+
+
+class Set(Command, tag=8):
+    """A put without a session, from the leader's own Redis gateway, which never retries it. Both times may be 0."""
+
+    since = 1
+
+    shard: int
+    key: Key
+    value: Value
+    ttl_ms: Number
+    expires_ms: Number
+
+
+class DeleteIf(KeyWrite, tag=9):
+    since = 1
+
+    if_version: Number
+
+
+class Incr(KeyWrite, tag=11):
+    """Add to the integer in a key, which keeps its expiry."""
+
+    since = 2
+
+    by: Annotated[int, Meta(ge=COUNTER_MIN, le=COUNTER_MAX)]
+
+
+class Operate(KeyWrite, tag=12):
+    """Apply operations to a collection. They are encoded as `collections/operations.py` describes."""
+
+    since = 2
+
+    operations: Annotated[bytes, size_limit("the command", TXN_BYTES_MAX)]
+
+
+class PrefixWrite(ShardWrite):
+    shard: Number
+    prefix: Key
+
+    @property
+    def subject(self) -> bytes:
+        return self.prefix
+
+
+class Clear(PrefixWrite, tag=10):
+    """Delete the shard's keys with `prefix`, except those with the longer prefix `spared`, unless that is empty."""
+
+    since = 1
+
+    prefix: Prefix
+    spared: Prefix
+
+
+class DeleteSlice(PrefixWrite, tag=13):
+    """Delete the shard's keys with `prefix`, from `low` up to but excluding `high`. Examine at most `rows_max`."""
+
+    since = 3
+
+    low: Key
+    high: Key | None
+    rows_max: Annotated[int, Meta(ge=1, le=SLICE_KEYS_MAX)]

@@ -1,0 +1,123 @@
+"""A shard group's other commands: configurations, garbage collection, the last leave, and restores."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final, NamedTuple
+
+from msgspec import Meta
+
+from raftkv.machines.collections.operations import HASH, STREAM
+from raftkv.machines.commands.base import Command
+from raftkv.protocol.fields import Gid, Id, Key, Number, Positive, ShardNumber, Value
+from raftkv.protocol.limits import VALUE_BYTES_MAX
+
+FLOOR_MS_MAX: Final = 1 << 48
+"""The latest cluster time at which a restored cluster may open. Its versions stay below the bits that mark versions."""
+_GENERATION_BYTES: Final = 8
+
+FloorMs = Annotated[int, Meta(ge=1, le=FLOOR_MS_MAX)]
+
+
+class ApplyConfig(Command, tag=32):
+    """Apply the next configuration of the shard map."""
+
+    label = "config"
+
+    encoded_map: bytes
+
+
+class ApplyConfigWithLoss(Command, tag=47):
+    """Apply the next configuration, which declares groups lost. `protocol.losses.Loss` describes the other fields."""
+
+    label = "config_lost"
+    since = 1
+
+    encoded_map: bytes
+    map_time_ms: Number
+    gids: list[Gid]
+    shards: list[ShardNumber]
+    kept: list[tuple[ShardNumber, Gid]]
+
+
+class Purge(Command, tag=45):
+    """Examine up to `rows_max` keys that are due, and delete those that have expired."""
+
+    shard: Number
+    rows_max: Number
+
+
+class Reap(Command, tag=62):
+    """Delete some pages of a collection that no longer exists. `group/collection_rows.py` describes the owner ID."""
+
+    since = 2
+
+    shard: Number
+    owner: Id
+
+
+# ---- the last leave (`group/last_leave.py`)
+
+
+class StopServing(Command, tag=43):
+    """Close the shards, if they are empty and the group is at configuration `config_num`."""
+
+    leave_num: Positive
+    config_num: Positive
+
+
+class ServeAgain(Command, tag=44):
+    """Reopen the shards, because the group stays."""
+
+    leave_num: Positive
+
+
+# ---- restores (`group/restores.py`)
+
+
+class RestoreCommand(Command):
+    """A command that a client sends in a RESTORE request. `restore` is the number of the restore."""
+
+    since = 1
+
+    restore: Positive
+
+
+class RestoreClose(RestoreCommand, tag=54):
+    """Close the shards, if they are empty. The restored cluster opens at cluster time `floor_ms`."""
+
+    config_num: Positive
+    floor_ms: FloorMs
+
+
+class RestoreFill(RestoreCommand, tag=55):
+    """Store keys and values, each with its remaining time to live in ms, or 0."""
+
+    pairs: Sequence[tuple[Key, Value, Number]]
+
+
+class Piece(NamedTuple):
+    """A collection's `records.Root`, and some of its pages with their numbers."""
+
+    key: Key
+    value: Annotated[bytes, Meta(min_length=_GENERATION_BYTES + 1, max_length=VALUE_BYTES_MAX)]
+    left_ms: Number
+    kind: Annotated[int, Meta(ge=HASH, le=STREAM)]
+    pages: list[tuple[Positive, bytes]]
+
+
+class RestorePieces(RestoreCommand, tag=63):
+    """Store collections. A large one comes in several pieces, in any order."""
+
+    since = 2
+
+    pieces: list[Piece]
+
+
+class RestoreOpen(Command, tag=56):
+    """Serve the shards again: with the restored keys if the restore `is_complete`, and otherwise empty."""
+
+    since = 1
+
+    restore: Positive
+    is_complete: bool

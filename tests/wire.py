@@ -1,0 +1,86 @@
+"""The numbers of the log commands, for tests that write commands as the arrays that logs and requests hold.
+
+They are not derived from `raftkv.machines.commands`, so such tests also check the format. Old releases import this too.
+"""
+
+PUT = 1
+APPEND = 2
+DELETE = 3
+CAS = 4
+PUT_EXPIRING = 5
+APPEND_IF = 6
+EXPIRE_IF = 7
+SET = 8
+DELETE_IF = 9
+CLEAR = 10
+INCR = 11
+OPERATE = 12
+DELETE_SLICE = 13
+CONFIG = 32
+MAP_TIME = 33
+IMPORT_START = 34
+IMPORT_CHUNK = 35
+IMPORT_ASK = 36
+IMPORT_INSTALL = 37
+IMPORT_DROP = 38
+IMPORT_RELEASED = 39
+EXPORT_LIST = 40
+EXPORT_ASK = 41
+EXPORT_RELEASE = 42
+STOP_SERVING = 43
+SERVE_AGAIN = 44
+PURGE = 45
+LOCATED = 46
+CONFIG_LOST = 47
+TXN_COMMIT = 48
+TXN_PREPARE = 49
+TXN_DECIDE = 50
+TXN_RESOLVE = 51
+TXN_LOCK = 52
+TXN_BEAT = 53
+RESTORE_CLOSE = 54
+RESTORE_FILL = 55
+RESTORE_OPEN = 56
+TXN_VOTE = 57
+TXN_PROBE = 58
+TXN_ABORT = 59
+TXN_SWEEP = 60
+USERS = 61
+REAP = 62
+RESTORE_PIECES = 63
+INIT = 64
+JOIN = 65
+LEAVE = 66
+MOVE = 67
+GIVE_UP = 68
+DRAIN = 69
+LIFT = 70
+LEAVE_DRAINED = 71
+REGISTER = 72
+FOUND = 73
+LOCATE = 74
+LOSE = 75
+RESTORE_BEGIN = 76
+RESTORE_MARK = 77
+RESTORE_END = 78
+BACKED_UP = 79
+INIT_CLOSED = 96
+SECRET = 97
+ALLOW = 98
+DENY = 99
+REMOVE_USER = 100
+ADD_USER = 101
+AUTH = 102
+PLACE = 103
+BEGIN = 80
+DECIDE = 81
+FENCE = 82
+SETTLE = 83
+END = 84
+TAKE_OVER = 85
+UNFENCE = 86
+
+NUMBER, SHARD, CLIENT_ID, SEQ, FIRST_UNACKED, FIRST_SENT, KEY = range(7)
+"""The positions in a client's write."""
+COMMAND_SHARD = -1
+"""The shard in the header of a command for the controllers."""
