@@ -12,7 +12,6 @@ from raftkv.backup import restoring
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.restoring import Mark, Restoring
 from raftkv.backup.throttle import Throttle
-from raftkv.machines import commands
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import Operation, encode_operations
@@ -29,6 +28,18 @@ from tests.backup.sources import READ_ALL, Source, filling
 from tests.machines.streams import spoil
 from tests.machines.support import ADDRESSES, Client, Replica, config_command, kv_replica
 from tests.virtual import run_virtual
+from tests.wire import (
+    EXPORT_ASK,
+    EXPORT_LIST,
+    OPERATE,
+    PURGE,
+    PUT,
+    REAP,
+    RESTORE_CLOSE,
+    RESTORE_OPEN,
+    RESTORE_PIECES,
+    TXN_VOTE,
+)
 
 FLOOR_MS = 1 << 31
 MAP = ShardMap(1, (1, 2, 1, 2, 1), dict.fromkeys((1, 2), tuple(ADDRESSES)))
@@ -53,7 +64,7 @@ class Target(BackupClient):
 
     def fill(self, source: Source) -> int:
         """Begin or resume a restore, and return its number of keys."""
-        self.everywhere(commands.RESTORE_CLOSE, 1, 1, FLOOR_MS)
+        self.everywhere(RESTORE_CLOSE, 1, 1, FLOOR_MS)
         restore = Restoring(self, MAP, NO_RESTORE._replace(number=1, mark=self.mark))
         pairs = source.contents().pairs(start=restore.mark[:2])
         run_virtual(restore.fill(pairs, Throttle(), lambda mark: setattr(self, "mark", mark.encode())))
@@ -61,7 +72,7 @@ class Target(BackupClient):
 
     def restore(self, source: Source) -> int:
         keys = self.fill(source)
-        self.everywhere(commands.RESTORE_OPEN, 1, True)
+        self.everywhere(RESTORE_OPEN, 1, True)
         return keys
 
     def of(self, key: bytes) -> Replica[KvMachine]:
@@ -69,7 +80,7 @@ class Target(BackupClient):
 
     def operate(self, key: bytes, *operations: Operation, stamp_ms: int = FLOOR_MS) -> None:
         client = Client(self.of(key).index, shards=MAP.shards, stamp_ms=stamp_ms)
-        assert self.of(key).run_one(client.command(commands.OPERATE, key, encode_operations(list(operations))))[0] == OK
+        assert self.of(key).run_one(client.command(OPERATE, key, encode_operations(list(operations))))[0] == OK
 
     def rows(self, kinds: bytes = b"") -> dict[bytes, bytes]:
         rows = [row for replica in self.groups.values() for row in replica.engine.scan(DATA_PREFIX, b"t")]
@@ -104,7 +115,7 @@ def restored(source: Source, key: bytes) -> tuple[Any, ...]:
 
 def mixed() -> tuple[Source, list[bytes]]:
     source, keys = Source(), [b"string", b"empty stream"]
-    source.replica.run(source.client.command(commands.PUT, keys[0], b"v", None))
+    source.replica.run(source.client.command(PUT, keys[0], b"v", None))
     source.operate(keys[1], *filling(op.STREAM, 0))
     for kind in READ_ALL:
         for count, ttl_ms in ((3, 0), (2, 5_000), (40, 0), (41, 7_000)):
@@ -123,7 +134,7 @@ def vote(source: Source, key: bytes, operations: list[Operation], replies: list[
     parts = [[shard, [], [[key, [encode_operations(operations), digest_of(replies)]]]]]
     voters = [shard] if commits else list(range(source.SHARDS))
     txid = make_txid(0, source.replica.index.to_bytes(8))
-    assert source.replica.run_one([commands.TXN_VOTE, txid, 1, 1, voters, parts]) == [OK, 1]
+    assert source.replica.run_one([TXN_VOTE, txid, 1, 1, voters, parts]) == [OK, 1]
 
 
 def take(number: int) -> Operation:
@@ -151,10 +162,10 @@ def test_restored_collections_can_change_and_expire_and_are_reaped() -> None:
     for replica in target.groups.values():
         machine = replica.machine
         replica.tick(6_000)
-        replica.run(*([commands.PURGE, number, 100] for number in machine.shards.serving))
+        replica.run(*([PURGE, number, 100] for number in machine.shards.serving))
         for number in machine.shards.paged:
             orphans, _ = machine.collections.orphans(replica.engine, machine.shards.serving[number], b"", 100)
-            replica.run(*([commands.REAP, number, owner] for owner in orphans))
+            replica.run(*([REAP, number, owner] for owner in orphans))
     assert target.rows(b"k" + KIND_PAGE + KIND_OWNER) == {}
 
 
@@ -182,7 +193,7 @@ def test_a_cancelled_restore_leaves_no_pages() -> None:
     target = Target()
     target.fill(mixed()[0])
     assert target.rows(KIND_PAGE)
-    target.everywhere(commands.RESTORE_OPEN, 1, False)
+    target.everywhere(RESTORE_OPEN, 1, False)
     assert target.rows() == {}
 
 
@@ -236,7 +247,7 @@ def test_a_member_returns_with_its_score_unless_the_key_has_another_type() -> No
     source = Source()
     source.operate(QUEUE, [op.SORTED_ADD, 0, 1.5, b"job"], [op.SORTED_TAKE, op.LEFT, bytes(16)])
     assert restored(source, QUEUE)[:3] == (op.SORTED_SET, 0, [b"job", 1.5])
-    source.replica.run(source.client.command(commands.PUT, QUEUE, b"string", None))
+    source.replica.run(source.client.command(PUT, QUEUE, b"string", None))
     assert restored(source, QUEUE) == (op.STRING, 0, b"string")
     assert source.contents().requeued() == [Requeued(QUEUE, True, True)]
 
@@ -251,8 +262,8 @@ def test_a_frozen_shard_keeps_its_clock() -> None:
     owners = tuple(2 if number == shard else 1 for number in range(source.SHARDS))
     replica = source.replica
     replica.run(config_command(ShardMap(2, owners, MAP.groups)))
-    replica.run([commands.EXPORT_LIST, shard, 2, 2, 1])
-    replica.run([commands.EXPORT_ASK, shard, 2, 2, 1, replica.index, replica.index])
+    replica.run([EXPORT_LIST, shard, 2, 2, 1])
+    replica.run([EXPORT_ASK, shard, 2, 2, 1, replica.index, replica.index])
     assert not replica.machine.serves(shard)
     replica.tick(60_000)
     assert restored(source, QUEUE) == (op.LIST, 4_000, [*JOBS, b"new"])
@@ -261,22 +272,22 @@ def test_a_frozen_shard_keeps_its_clock() -> None:
 def test_a_prepared_expiry_needs_no_stored_time() -> None:
     """A restore sets the clocks back by its duration. Nothing expires, so the group doesn't store its time."""
     source = Source()
-    source.replica.run([commands.RESTORE_CLOSE, 1, 1, 1])
+    source.replica.run([RESTORE_CLOSE, 1, 1, 1])
     source.replica.tick(60_000)
-    source.replica.run([commands.RESTORE_OPEN, 1, False])
+    source.replica.run([RESTORE_OPEN, 1, False])
     vote(source, QUEUE, [[op.LIST_PUSH, 0, b"job"], [op.EXPIRE, 900]], [1, 1])
     assert restored(source, QUEUE) == (op.LIST, 900, [b"job"])
 
 
 def test_malformed_pieces_are_refused() -> None:
     target, rng = Target(), random.Random(1)
-    target.everywhere(commands.RESTORE_CLOSE, 1, 1, FLOOR_MS)
+    target.everywhere(RESTORE_CLOSE, 1, 1, FLOOR_MS)
     root = (1).to_bytes(8) + b"root"
     good = [QUEUE, root, 0, op.LIST, [[1, b"page"]]]
     for at, field in ((1, b""), (2, -1), (3, op.STRING), (3, 6), (4, None), (4, [[-1, b""]]), (4, [[1, "text"]])):
         piece = [*good[:at], field, *good[at + 1 :]]
-        assert target.of(QUEUE).run_one([commands.RESTORE_PIECES, 1, [good, piece]])[0] == BAD_REQUEST
-    assert target.of(QUEUE).run_one([commands.RESTORE_PIECES, 2, [good]])[0] == BAD_REQUEST
+        assert target.of(QUEUE).run_one([RESTORE_PIECES, 1, [good, piece]])[0] == BAD_REQUEST
+    assert target.of(QUEUE).run_one([RESTORE_PIECES, 2, [good]])[0] == BAD_REQUEST
     assert target.rows() == {}
-    results = target.of(QUEUE).run(*([commands.RESTORE_PIECES, 1, [spoil(rng, good)]] for _ in range(300)))
+    results = target.of(QUEUE).run(*([RESTORE_PIECES, 1, [spoil(rng, good)]] for _ in range(300)))
     assert {result[0] for result in results} <= {OK, BAD_REQUEST}

@@ -11,8 +11,10 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 
+import msgpack
 import pytest
 
 import raftkv
@@ -20,7 +22,6 @@ from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.leveled import UnknownCommand
-from raftkv.machines.machine import decode_commands
 from raftkv.raft.entry import Entry
 from tests.compatibility.logs import Log, path_of, replay, write_logs
 from tests.compatibility.old_release import COMMITS, ROOT
@@ -76,8 +77,9 @@ def replay_traced(log: Log) -> set[tuple]:
     finally:
         sys.settrace(None)
     for level, encoded in log.entries:
-        commands = decode_commands(Entry.decode(encoded).data)
-        covered |= {(log.role, level, repr(command[:1])) for command in commands if isinstance(command, list)}
+        with suppress(ValueError, TypeError):  # the data is not an array
+            commands = msgpack.unpackb(Entry.decode(encoded).data)
+            covered |= {(log.role, level, repr(command[:1])) for command in commands if isinstance(command, list)}
     return covered
 
 

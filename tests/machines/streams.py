@@ -16,8 +16,6 @@ from typing import Any
 
 import msgpack
 
-from raftkv.machines import coordinator as coord
-from raftkv.machines import txn_commands
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
@@ -31,10 +29,14 @@ from tests.wire import (
     APPEND,
     CAS,
     DELETE,
+    DELETE_SLICE,
+    INCR,
     INIT,
     JOIN,
     LEAVE,
     MOVE,
+    OPERATE,
+    PURGE,
     PUT,
     PUT_EXPIRING,
     REGISTER,
@@ -48,8 +50,6 @@ from tests.wire import (
 
 KINDS = [EntryKind.COMMANDS, EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.TICK]
 """Those of release 0.1.0, so that the streams are the same there."""
-INCR, OPERATE, DELETE_SLICE, PURGE = 11, 12, 13, 45
-"""Not imported, because this module also runs with the code of earlier releases."""
 SHARDS = 10
 LIFETIME_MS = 5_000
 """The lifetime of sessions. It is short, so that many of them expire in a stream."""
@@ -173,19 +173,16 @@ def txn_command(rng: random.Random, keys: list[bytes], now_ms: int) -> list[Any]
 
 
 def vote_command(rng: random.Random, keys: list[bytes], now_ms: int) -> list[Any]:
-    """Return a command of level 2. Its content follows from its txid, so that votes are repeated.
-
-    Earlier releases import this module, and lack these commands' names.
-    """
+    """Return a command of level 2. Its content follows from its txid, so that votes are repeated."""
     txid, leader = txid_of(rng, now_ms), [rng.choice([1, 1, 2]), rng.choice([2, 3, 3, 4])]
     key = random.Random(txid).choice(keys)
     shard = shard_of(key, SHARDS)
     shards = [shard, (shard + 1) % SHARDS]
-    vote = [txn_commands.TXN_VOTE, txid, *leader, shards, [[shard, [], [[key, txid]]]]]
+    vote = [op.TXN_VOTE, txid, *leader, shards, [[shard, [], [[key, txid]]]]]
     others = [
-        [txn_commands.TXN_PROBE, txid, *leader, shards],
-        [txn_commands.TXN_ABORT, txid, shards],
-        [txn_commands.TXN_SWEEP, rng.randrange(8_000), rng.choice([[], shards])],
+        [op.TXN_PROBE, txid, *leader, shards],
+        [op.TXN_ABORT, txid, shards],
+        [op.TXN_SWEEP, rng.randrange(8_000), rng.choice([[], shards])],
         [TXN_DECIDE, txid, True, shards],
         [TXN_DECIDE, txid, True, shards],
     ]
@@ -223,7 +220,7 @@ def range_command(rng: random.Random, senders: list[Sender], keys: list[bytes], 
         operations = ops.encode_operations([rng.choice([backlog, [ops.LIST_TRIM, 0, 2]])])
         return rng.choice(senders).next(OPERATE, shard_of(b"backlog", SHARDS), now_ms, b"backlog", operations)
     txid, parts = make_txid(now_ms, rng.randbytes(8)), [[shard, [], [[key, b"v"]], [[b"absent", b"absent", None, 0]]]]
-    return rng.choice([[TXN_COMMIT, txid, parts], [txn_commands.TXN_VOTE, txid, 1, 4, [shard, shard + 1], parts]])
+    return rng.choice([[TXN_COMMIT, txid, parts], [op.TXN_VOTE, txid, 1, 4, [shard, shard + 1], parts]])
 
 
 def coordinator_entries(seed: int, entries: int) -> Iterator[Entry]:
@@ -239,13 +236,13 @@ def coordinator_entries(seed: int, entries: int) -> Iterator[Entry]:
             shards = rng.sample(range(SHARDS), rng.randrange(1, 4))
             command: Any = rng.choice(
                 [
-                    [coord.BEGIN, txid, rng.choice([b"d", b"e"]) * 16, shards],
-                    [coord.DECIDE, txid, rng.random() < 0.5],
-                    [coord.FENCE, txid, rng.choice([shards, []])],
-                    [coord.SETTLE, txid, rng.random() < 0.5],
-                    [coord.END, [txid, txid_of(rng, now_ms)]],
-                    [coord.MAP_TIME, now_ms],
-                    [coord.TAKE_OVER],
+                    [op.BEGIN, txid, rng.choice([b"d", b"e"]) * 16, shards],
+                    [op.DECIDE, txid, rng.random() < 0.5],
+                    [op.FENCE, txid, rng.choice([shards, []])],
+                    [op.SETTLE, txid, rng.random() < 0.5],
+                    [op.END, [txid, txid_of(rng, now_ms)]],
+                    [op.MAP_TIME, now_ms],
+                    [op.TAKE_OVER],
                 ]
             )
             commands.append(spoil(rng, command) if rng.random() < 0.1 else command)
@@ -399,6 +396,10 @@ def state_digest(seed: int, level: int = 0, entries: int = 150) -> str:
 
 def known_commands(machine: Any, entry: Entry) -> list[Any]:
     """Return the commands of the entry without those of later releases, at which a machine above level 0 stops."""
+    if hasattr(machine, "codec"):  # releases up to 0.4.0 have none
+        return [
+            each for each in machine.codec.decode_entry(entry.data) if getattr(each, "unknown_number", None) is None
+        ]
     return [command for command in machine.decode(entry.data) if not _stops(machine, command)]
 
 

@@ -88,6 +88,11 @@ class DictEngine:
         self.close()
 
 
+def encode(commands: Any) -> bytes:
+    """Encode a command or a list of commands. Each may be an array or an instance of its class."""
+    return msgpack.packb(commands, default=lambda command: msgpack.unpackb(command.encode()))
+
+
 M = TypeVar("M", bound=SessionedMachine | CoordinatorMachine)
 
 
@@ -101,7 +106,8 @@ class Replica(Generic[M]):
         self.stamp_ms = 0
         machine.load(self.engine)
 
-    def apply(self, entry: Entry, commands: Sequence[list[Any]] | None = None) -> list[list[Any]]:
+    def apply(self, entry: Entry, commands: Sequence[Any] | None = None) -> list[list[Any]]:
+        """Apply the entry. `commands`, if given, must come from the machine's codec."""
         view = Overlay(self.engine)
         results = self.machine.apply(view, entry, commands)
         self.engine.write(view.changes, view.range_deletes)
@@ -109,7 +115,7 @@ class Replica(Generic[M]):
 
     def entry(self, commands: Sequence[Any], kind: int = EntryKind.COMMANDS) -> Entry:
         self.index += 1
-        return Entry.make(1, self.index, kind, self.stamp_ms, msgpack.packb(commands))
+        return Entry.make(1, self.index, kind, self.stamp_ms, encode(commands))
 
     def run(self, *commands: Any) -> list[list[Any]]:
         """Apply the commands as one entry, from their encoded form."""
@@ -118,6 +124,14 @@ class Replica(Generic[M]):
     def run_one(self, command: Any) -> list[Any]:
         (result,) = self.run(command)
         return result
+
+    def decode(self, command: Any) -> Any:
+        """Return the command as the machine gets it."""
+        return self.machine.codec.decode(encode(command))
+
+    def validate(self, command: Any, expected: type) -> None:
+        """Check the command as a leader does for a request that carries commands of class `expected`."""
+        self.machine.validate(self.decode(command), expected)
 
     def tick(self, advance_ms: int) -> None:
         self.stamp_ms += advance_ms

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.machines.commands.controller import ControlCommand
 from raftkv.machines.control.balance import moves
 from raftkv.machines.controller import COORDINATORS_MAX, ShardMapMachine
 from raftkv.machines.machine import Machine
@@ -313,9 +314,9 @@ def test_refusals_that_depend_on_the_state_are_not_made_before_the_log() -> None
         controllers.client.command(LEAVE, [9], shard=-1),
         controllers.client.command(MOVE, 99, 9, shard=-1),
     ):
-        controllers.machine.validate(command)
+        controllers.validate(command, ControlCommand)
     with pytest.raises(errors.BadRequest):
-        controllers.machine.validate(controllers.client.command(JOIN, [], shard=-1))
+        controllers.validate(controllers.client.command(JOIN, [], shard=-1), ControlCommand)
 
 
 def test_a_header_with_a_shard_is_refused() -> None:
@@ -414,7 +415,7 @@ def test_a_bad_init_founds_nothing(arguments: list[Any]) -> None:
 
 def test_clients_may_not_init() -> None:
     with pytest.raises(errors.BadRequest):
-        Controllers(init=False).machine.validate([INIT, CLUSTER_ID, 10])
+        Controllers(init=False).validate([INIT, CLUSTER_ID, 10], ControlCommand)
 
 
 def test_unknown_configurations() -> None:
@@ -456,4 +457,4 @@ def test_a_retry_is_answered_from_the_session_until_it_expires() -> None:
 
 def test_the_machine_is_what_the_runtime_expects() -> None:
     machine: Machine = ShardMapMachine()
-    assert machine.decode(b"\x90") == []
+    assert machine.codec.decode_entry(b"\x90") == []

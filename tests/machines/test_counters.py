@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.redis.commands.strings import parse_int
+from raftkv.machines.commands.keys import Incr, ShardWrite
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN, REPORTED_BYTES_MAX
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import BAD_COUNTER, BAD_REQUEST, CONFLICT, LOCKED, TOO_LARGE, WRONG_GROUP
@@ -206,7 +207,7 @@ def test_a_retry_gets_the_recorded_reply_after_a_shard_move(group: Counters, dur
 @pytest.mark.parametrize("level", range(INCR_LEVEL))
 def test_a_group_below_level_2_refuses_it_and_records_nothing(group: Counters, level: int) -> None:
     group.machine.set_level(level)
-    assert INCR in group.machine.above, "so the leader keeps it out of the log"
+    assert Incr in group.machine.above, "so the leader keeps it out of the log"
     command, rows = group.client.command(INCR, KEY, 1), dict(group.engine.rows)
     code, reason = group.run_one(command)
     assert code == BAD_REQUEST and "INCR requires cluster version 2" in reason
@@ -223,7 +224,7 @@ def test_a_group_below_level_2_refuses_it_and_records_nothing(group: Counters, l
 def test_a_malformed_command_changes_nothing(group: Counters, args: list[Any]) -> None:
     command, rows = group.client.command(INCR, *args, shard=SHARD), dict(group.engine.rows)
     with pytest.raises(errors.BadRequest):
-        group.machine.validate(command)
+        group.validate(command, ShardWrite)
     assert group.run_one(command)[0] == BAD_REQUEST
     assert group.engine.rows == rows
 

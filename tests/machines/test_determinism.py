@@ -80,7 +80,7 @@ def test_reloaded_replicas_stay_equal(role: str, seed: int) -> None:
     for entry in stream(seed, 250):
         results = steady.apply(entry)
         for number, replica in enumerate(replicas):
-            commands = replica.machine.decode(entry.data) if number else None
+            commands = replica.machine.codec.decode_entry(entry.data) if number else None
             assert replica.apply(entry, commands) == results
             if rng.random() < 0.1:
                 reload(replica, make)

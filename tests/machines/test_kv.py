@@ -7,9 +7,10 @@ from typing import Any
 import msgpack
 import pytest
 
+from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.group.kv_writes import CAS_CURRENT_BYTES_MAX
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import Machine, decode_command
+from raftkv.machines.machine import Machine
 from raftkv.machines.rows import meta_key, pack_meta, unpack_meta
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
@@ -145,7 +146,7 @@ def test_sizes() -> None:
     assert replica.run_one(client.command(CAS, b"k", b"", too_long)) == [7, "the new value", VALUE_BYTES_MAX]
     for command in (client.command(PUT, b"k", too_long, None), client.command(DELETE, long_key + b"k")):
         with pytest.raises(errors.TooLarge):
-            replica.machine.validate(command)
+            replica.validate(command, ShardWrite)
     before = dict(replica.engine.rows)
     refusal = [7, "the value with the suffix", VALUE_BYTES_MAX]
     assert replica.run_one(client.command(APPEND, long_key, b"x")) == refusal
@@ -246,7 +247,7 @@ def test_a_key_of_another_shard_is_refused_before_the_log_and_in_it() -> None:
     replica, client = kv_replica(), Client(1)
     command = client.command(PUT, b"k", b"v", None, shard=(shard_of(b"k", SHARDS) + 1) % SHARDS)
     with pytest.raises(errors.BadRequest, match="does not belong to this shard"):
-        replica.machine.validate(command)
+        replica.validate(command, ShardWrite)
     assert replica.run_one(command) == [8, "the key does not belong to this shard"]
 
 
@@ -341,7 +342,7 @@ def test_clients_may_not_send_the_systems_commands() -> None:
     replica = kv_replica()
     for command in ([MAP_TIME, 500], config_command(one_group(1, num=2))):
         with pytest.raises(errors.BadRequest):
-            replica.machine.validate(command)
+            replica.validate(command, ShardWrite)
 
 
 def test_entries_without_commands_have_no_results() -> None:
@@ -352,22 +353,23 @@ def test_entries_without_commands_have_no_results() -> None:
     assert replica.engine.rows == rows
 
 
-def test_commands_travel_as_the_clients_bytes() -> None:
+def test_an_entry_is_the_concatenation_of_the_clients_bytes() -> None:
     client = Client(1)
     commands = [client.command(PUT, b"%d" % number, b"v", None, first_unacked=1) for number in range(20)]
     encoded = [msgpack.packb(command) for command in commands]
-    assert [decode_command(command) for command in encoded] == commands
     replica = kv_replica()
+    decoded = [replica.machine.codec.decode_untrusted(command) for command in encoded]
+    assert [command.to_array() for command in decoded] == commands
     data = msgpack.Packer().pack_array_header(len(encoded)) + b"".join(encoded)
-    assert replica.machine.decode(data) == commands
+    assert replica.machine.codec.decode_entry(data) == decoded
     results = replica.apply(Entry.make(1, 9, EntryKind.COMMANDS, 5, data))
     assert results == replica.run(*commands), "and applying them again answers from the sessions"
-    assert replica.machine.decode(msgpack.packb([])) == []
+    assert replica.machine.codec.decode_entry(msgpack.packb([])) == []
 
 
 def test_the_machine_is_what_the_runtime_expects() -> None:
     machine: Machine = KvMachine(1)
-    assert machine.decode(b"\x90") == []
+    assert machine.codec.decode_entry(b"\x90") == []
     assert CONFIG == 32
     assert MAP_TIME == 33
 

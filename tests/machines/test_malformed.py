@@ -9,12 +9,12 @@ import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from raftkv.machines.txn_commands import refuse_txn_shape
 
-from raftkv.machines import coordinator as coord
+from raftkv.machines.codec import GROUP_COMMANDS
+from raftkv.machines.commands.base import Command
 from raftkv.machines.coordinator import CoordinatorMachine
-from raftkv.machines.machine import decode_command
 from raftkv.machines.revisions import ABSENT_MARK
+from raftkv.machines.rules import refuse
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
@@ -25,9 +25,13 @@ from tests.machines.streams import junk, known_commands, spoil
 from tests.machines.support import Client, Controllers, Replica, kv_replica
 from tests.wire import (
     APPEND,
+    BEGIN,
     CAS,
     CONFIG,
+    DECIDE,
     DELETE,
+    END,
+    FENCE,
     JOIN,
     LEAVE,
     MAP_TIME,
@@ -37,6 +41,8 @@ from tests.wire import (
     PUT_EXPIRING,
     REGISTER,
     SET,
+    SETTLE,
+    TAKE_OVER,
     TXN_ABORT,
     TXN_BEAT,
     TXN_COMMIT,
@@ -107,14 +113,14 @@ def good_vote_commands() -> list[list[Any]]:
 
 def good_coordinator_commands() -> list[list[Any]]:
     return [
-        [coord.BEGIN, TXID, b"d" * 16, [1, 2]],
-        [coord.DECIDE, TXID, True],
-        [coord.FENCE, TXID, [1, 2]],
-        [coord.FENCE, TXID, []],
-        [coord.SETTLE, TXID, False],
-        [coord.END, [TXID]],
-        [coord.MAP_TIME, 77],
-        [coord.TAKE_OVER],
+        [BEGIN, TXID, b"d" * 16, [1, 2]],
+        [DECIDE, TXID, True],
+        [FENCE, TXID, [1, 2]],
+        [FENCE, TXID, []],
+        [SETTLE, TXID, False],
+        [END, [TXID]],
+        [MAP_TIME, 77],
+        [TAKE_OVER],
     ]
 
 
@@ -135,7 +141,7 @@ def check_refusal(replica: Replica[Any], command: Any) -> None:
     """
     rows = dict(replica.engine.rows)
     try:
-        replica.machine.validate(command)
+        replica.validate(command, Command)
         refusal = None
     except errors.RaftKVError as error:
         assert isinstance(error, (errors.BadRequest, errors.TooLarge))
@@ -145,7 +151,7 @@ def check_refusal(replica: Replica[Any], command: Any) -> None:
     assert type(result[0]) is int
     if refusal is None:
         assert result[0] != 8 or "did not assign shard" in result[1], (command, result)
-    elif refusal[1] != "clients may not send this command":
+    else:
         assert result == refusal
         assert replica.engine.rows == rows
 
@@ -177,15 +183,15 @@ def test_spoiled_commands_of_coordinators(seed: int) -> None:
 
 
 @pytest.mark.parametrize("command", good_txn_commands())
-def test_good_transactions_pass_the_shape(command: list[Any]) -> None:
-    """What is refused beside them is refused for what is spoiled."""
-    assert all(refuse_txn_shape(command, 10, level) is None for level in range(PRESENT.highest + 1))
+def test_well_formed_transactions_are_accepted(command: list[Any]) -> None:
+    """So their spoiled variants are refused only because of the change."""
+    assert all(refuse(REPLICA.decode(command), 10, level) is None for level in range(PRESENT.highest + 1))
     assert kv_replica().run_one(command)[0] in (0, 5)
 
 
 @pytest.mark.parametrize("command", good_vote_commands())
 def test_commands_of_votes_need_level_2(command: list[Any]) -> None:
-    assert refuse_txn_shape(command, 10, VOTES_LEVEL) is None
+    assert refuse(REPLICA.decode(command), 10, VOTES_LEVEL) is None
     replica = kv_replica()
     rows = dict(replica.engine.rows)
     for level in range(VOTES_LEVEL):
@@ -243,8 +249,10 @@ def test_junk(seed: int) -> None:
 @given(st.binary(max_size=80))
 def test_any_bytes_as_a_clients_command(encoded: bytes) -> None:
     try:
-        command = decode_command(encoded)
-    except errors.BadRequest:
+        command = msgpack.unpackb(encoded)
+    except (ValueError, TypeError):
+        with pytest.raises(errors.BadRequest):
+            validate(encoded)
         return
     for replica in (REPLICA, CONTROLLERS):
         check_refusal(replica, command)
@@ -259,6 +267,10 @@ def test_any_bytes_as_an_entry(data: bytes) -> None:
 
 REPLICA = kv_replica()
 CONTROLLERS = Controllers()
+
+
+def validate(encoded: bytes) -> Command:
+    return REPLICA.machine.validate(GROUP_COMMANDS.decode_untrusted(encoded), Command)
 
 
 def test_neighbours_in_an_entry_are_not_hurt() -> None:
@@ -291,7 +303,7 @@ def test_neighbours_in_an_entry_are_not_hurt() -> None:
 )
 def test_bytes_that_are_no_command(encoded: bytes) -> None:
     with pytest.raises(errors.BadRequest):
-        REPLICA.machine.validate(decode_command(encoded))
+        validate(encoded)
 
 
 def test_deep_nesting_can_not_spoil_an_entry() -> None:
@@ -299,7 +311,7 @@ def test_deep_nesting_can_not_spoil_an_entry() -> None:
     for depth in range(500, 1100, 7):
         encoded = b"\x91" * depth + b"\x01"
         with pytest.raises(errors.BadRequest):
-            REPLICA.machine.validate(decode_command(encoded))
+            validate(encoded)
 
 
 def test_what_passes_decodes_inside_an_entry() -> None:
@@ -309,7 +321,8 @@ def test_what_passes_decodes_inside_an_entry() -> None:
         command = spoil(rng, rng.choice(good_kv_commands(client)))
         encoded = msgpack.packb(command)
         try:
-            REPLICA.machine.validate(decode_command(encoded))
+            decoded = validate(encoded)
         except errors.RaftKVError:
             continue
-        assert REPLICA.machine.decode(b"\x91" + encoded) == [command]
+        assert GROUP_COMMANDS.decode_entry(b"\x91" + encoded) == [decoded]
+        assert msgpack.unpackb(decoded.encode()) == command or decoded.clock_ms == 0, "only that is omitted"

@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, Protocol
 
 from raftkv.daemons.coordinator.voting import verdict
-from raftkv.machines import coordinator as coord
 from raftkv.machines.coordinator import CoordinatorMachine, Record, TxnState
 from raftkv.machines.group.participants import COMMITTED, FORGOTTEN, NO, NOT_HERE, VOTED, YES
 from raftkv.machines.results import ABORTED, CONFLICT, EXPIRED, OK, WRONG_GROUP, Result
@@ -21,7 +20,21 @@ from raftkv.machines.txids import txid_ms
 from raftkv.protocol.levels import VOTES_LEVEL
 from tests.machines.support import DictEngine, Replica, outcome_in
 from tests.machines.transaction_groups import COORDINATORS, GIDS, SHARDS, Groups, Network
-from tests.wire import TXN_ABORT, TXN_DECIDE, TXN_PREPARE, TXN_PROBE, TXN_RESOLVE, TXN_SWEEP, TXN_VOTE
+from tests.wire import (
+    BEGIN,
+    DECIDE,
+    END,
+    FENCE,
+    SETTLE,
+    TAKE_OVER,
+    TXN_ABORT,
+    TXN_DECIDE,
+    TXN_PREPARE,
+    TXN_PROBE,
+    TXN_RESOLVE,
+    TXN_SWEEP,
+    TXN_VOTE,
+)
 
 States = Mapping[int, int]
 
@@ -71,7 +84,7 @@ class Broadcast:
             self._leader.network.send(partial(self._answered, shards, result), (self._head[0], gid, self._leader.term))
 
     def _run(self, group: Replica[Any], shards: list[int]) -> Result | None:
-        if self._head[0] in group.machine.above:
+        if group.machine.codec.kinds[self._head[0]] in group.machine.above:
             return None
         return group.run_one([*self._head, [self._fields[shard] for shard in shards]])
 
@@ -239,7 +252,7 @@ class Leader:
         self._proposals: deque[tuple[list[Any], Callable[[Result], None]]] = deque()
         self._safe_ms = 0
         self._round: Broadcast | None = None
-        log.run_one([coord.TAKE_OVER])
+        log.run_one([TAKE_OVER])
         for txid, record in sorted(log.machine.open.items()):
             self._drive(self._admit(txid, record.shards), [OK, record.state])
         for gid in GIDS:
@@ -284,7 +297,7 @@ class Leader:
         if txn is None:
             txn = self._admit(txid, shards)
             if not self._settle_if_lost(txn):
-                self._propose([coord.FENCE, txid, shards], partial(self._drive, txn))
+                self._propose([FENCE, txid, shards], partial(self._drive, txn))
         self._wait(txn)
 
     def recover(self, txid: bytes, shards: list[int]) -> None:
@@ -299,7 +312,7 @@ class Leader:
                 self.tell(Open(txid, shards), result[1] == TxnState.COMMITTED, lambda _: None)
 
         if not self._is_for_shards_to_say(txid):
-            self._propose([coord.FENCE, txid, []], tell)
+            self._propose([FENCE, txid, []], tell)
         elif txid not in self.logged:
             self._settle(self._admit(txid, range(SHARDS)), is_stray=True)
 
@@ -341,7 +354,7 @@ class Leader:
 
     def _begin(self, txn: Open, parts: list[Any]) -> None:
         """Ask for the votes while BEGIN is logged. The log's order puts the decision after it."""
-        begin = [coord.BEGIN, txn.txid, txn.txid, txn.shards]
+        begin = [BEGIN, txn.txid, txn.txid, txn.shards]
         if self.record(txn.txid) is not None or self.log.machine.is_expired(txn.txid):
             self._propose(begin, partial(self._drive, txn))
             return
@@ -353,7 +366,7 @@ class Leader:
         def decide(commit: bool) -> None:
             requests.cancel()
             txn.time_out = None
-            self._propose([coord.DECIDE, txn.txid, commit], partial(self._drive, txn))
+            self._propose([DECIDE, txn.txid, commit], partial(self._drive, txn))
 
         self._propose(begin, lambda _: None)
         requests = VoteRequests(self, [TXN_PREPARE, txn.txid, COORDINATORS, self.term], parts, on_vote)
@@ -385,10 +398,10 @@ class Leader:
             self.decided(txn, result[1] == TxnState.COMMITTED)
             self._end(txn)
 
-        self._propose([coord.SETTLE, txn.txid, YES in states.values()], settled)
+        self._propose([SETTLE, txn.txid, YES in states.values()], settled)
 
     def _end(self, txn: Open) -> None:
-        self._propose([coord.END, [txn.txid]], lambda _: self.close(txn))
+        self._propose([END, [txn.txid]], lambda _: self.close(txn))
 
     def tell(self, txn: Open, commit: bool, then: Callable[[States], None]) -> None:
         StateRequests(self, [TXN_DECIDE, txn.txid, commit], txn.shards, then, is_logged=True)

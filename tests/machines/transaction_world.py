@@ -22,7 +22,6 @@ from typing import Any, Literal
 
 import msgpack
 
-from raftkv.machines import coordinator as coord
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.results import ABORTED, CONFLICT, EXPIRED, OK, WRONG_GROUP
@@ -35,7 +34,7 @@ from raftkv.sim.check.transactions import check_transactions
 from tests.machines.support import Replica, map_time_command
 from tests.machines.transaction_groups import COORDINATORS, GIDS, KEYS, SHARDS, Groups, Lists, Network
 from tests.machines.transaction_leader import Leader
-from tests.wire import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK
+from tests.wire import MAP_TIME, TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK
 
 Rule = Literal["logged", "votes", "upgrade"]
 """The commit rule of a world: that of level 1, that of level 2, or first one and then the other."""
@@ -148,7 +147,7 @@ class World:
     def _set_time(self, gids: list[int]) -> None:
         for gid in gids:
             if gid == COORDINATORS:
-                self.coordinators.run_one([coord.MAP_TIME, self.map_time_ms])
+                self.coordinators.run_one([MAP_TIME, self.map_time_ms])
             else:
                 self.groups.by_gid[gid].run_one(map_time_command(self.map_time_ms))
 

@@ -7,7 +7,6 @@ from typing import Any
 
 import msgpack
 
-from raftkv.machines import moves
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import Operation, encode_operations
@@ -19,7 +18,7 @@ from raftkv.machines.txids import make_txid
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from tests.machines.group.test_moves import KEYS, SHARD, Group
 from tests.machines.support import Client
-from tests.wire import OPERATE, PURGE, REAP, TXN_COMMIT, TXN_DECIDE, TXN_PREPARE
+from tests.wire import IMPORT_INSTALL, OPERATE, PURGE, REAP, TXN_COMMIT, TXN_DECIDE, TXN_PREPARE
 
 KEY, OTHER, THIRD = KEYS[:3]
 MANY = [b"element-%04d" % number for number in range(1_000)]
@@ -120,7 +119,7 @@ class Kv:
         new.chunk(gid, 0, rows, None)
         new.request_handoff(gid)
         counters = [shard.revision, shard.last_delete_revision, shard.min_timestamp_ms, 0, shard.clock_ms]
-        assert new.run_one([moves.IMPORT_INSTALL, SHARD, gid, 1, 70, 2, [], *counters])[:2] == [0, True]
+        assert new.run_one([IMPORT_INSTALL, SHARD, gid, 1, 70, 2, [], *counters])[:2] == [0, True]
         self.group = new
 
 

@@ -7,22 +7,22 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines import commands
+from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
 from tests.machines.support import Client, Controllers, Replica, config_command, kv_replica, one_group
-from tests.wire import DELETE, PUT
+from tests.wire import DELETE, PUT, SERVE_AGAIN, STOP_SERVING
 
 KEY = b"key"
 UNAVAILABLE, LAST_GROUP, DRAIN_OVER, WRONG_GROUP = 10, 26, 30, 2
 
 
 def drain(group: Replica[KvMachine], num: int, config_num: int = 1) -> list[Any]:
-    return group.run_one([commands.STOP_SERVING, num, config_num])
+    return group.run_one([STOP_SERVING, num, config_num])
 
 
 def lift(group: Replica[KvMachine], num: int) -> list[Any]:
-    return group.run_one([commands.SERVE_AGAIN, num])
+    return group.run_one([SERVE_AGAIN, num])
 
 
 # ---- the group
@@ -75,9 +75,9 @@ def test_a_group_with_migrating_shards_cannot_be_drained() -> None:
 
 @pytest.mark.parametrize("numbers", [[], [1], [0, 1], [1, None], [1, 1, 1], [2**64 - 1, 1]])
 def test_malformed_drains_are_rejected(numbers: list[Any]) -> None:
-    assert kv_replica().run_one([commands.STOP_SERVING, *numbers])[0] == 8
-    with pytest.raises(Exception, match="clients may not"):
-        kv_replica().machine.validate([commands.STOP_SERVING, 1, 1])
+    assert kv_replica().run_one([STOP_SERVING, *numbers])[0] == 8
+    with pytest.raises(Exception, match="may not be sent"):
+        kv_replica().validate([STOP_SERVING, 1, 1], ShardWrite)
 
 
 # ---- the controllers and the group, with delayed, duplicated and lost messages

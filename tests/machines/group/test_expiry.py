@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines import moves
+from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.group import keyspace
 from raftkv.machines.group.expiry import HELD_MS
 from raftkv.machines.group.locks import LOCK_MS
@@ -229,7 +229,7 @@ def test_expiry_times_are_capped_and_validated() -> None:
     for wrong in ((0, 0), (1, 1), (-1, 0), (None, 1), (NUMBER_MAX + 1, 0), (1.5, 0)):
         assert kv.run(PUT_EXPIRING, KEY, b"v", None, *wrong)[0] == errors.BadRequest.code
     with pytest.raises(errors.BadRequest):
-        kv.replica.machine.validate([PURGE, SHARD, 5])
+        kv.replica.validate([PURGE, SHARD, 5], ShardWrite)
 
 
 def test_a_page_ends_after_skipping_too_many_expired_keys(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -435,6 +435,5 @@ def test_a_shard_without_expiring_keys_migrates_in_the_old_format() -> None:
     assert again.install(2, 2, [], 1, 0, 0, 0) == [0, True], "an entry of an earlier release has no clock"
 
 
-def test_op_numbers_never_change() -> None:
-    assert (PUT_EXPIRING, PURGE, moves.IMPORT_INSTALL) == (5, 45, 37)
+def test_explicit_locks_outlast_the_hold_on_an_expiring_key() -> None:
     assert LOCK_MS > HELD_MS

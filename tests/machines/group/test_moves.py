@@ -6,12 +6,13 @@ import random
 from typing import Any
 
 import pytest
-from raftkv.machines.moves import shape_problem
 
+from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.group import exports, recent_changes
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
 from raftkv.machines.rows import unpack_meta
+from raftkv.machines.rules import refuse
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
@@ -100,7 +101,7 @@ def test_only_the_current_owner_gets_a_change_list_and_only_from_the_holder() ->
     importing.take(3, 4)
     assert importing.start_list(4, 3) == [BUSY, "shard 3 is still migrating to group 2"]
     with pytest.raises(errors.BadRequest):
-        group.machine.validate([op.EXPORT_LIST, SHARD, 2, 2, 1])
+        group.validate([op.EXPORT_LIST, SHARD, 2, 2, 1], ShardWrite)
 
 
 def test_the_same_attempt_gets_the_same_change_list_and_an_older_one_none() -> None:
@@ -507,12 +508,18 @@ def test_configurations_are_not_decoded_again_for_each_shard(monkeypatch: pytest
 
 
 def test_malformed_migration_commands_are_detected() -> None:
-    for command in sorted(op.MOVE_OPS):
-        assert shape_problem([command]) == "wrong number of items in the command"
-    assert shape_problem([op.IMPORT_RELEASED, -1, 1]) == "invalid value for the shard"
-    assert shape_problem([op.IMPORT_CHUNK, 3, 1, 1, 7, 0, [[b"d1", b""]], None, 1]) == "invalid value for the rows"
-    assert shape_problem([op.IMPORT_CHUNK, 3, 1, 1, 7, 0, [[b"", b""]], None, 1]) is not None
-    assert shape_problem([op.IMPORT_CHUNK, 3, 1, 1, 7, 0, [[b"k", b""]], None, 1]) is None
+    group = Group(1, 1)
+
+    def problem(*command: Any) -> str | None:
+        refusal = refuse(group.decode(command), 10, 0)
+        return refusal and refusal[1]
+
+    for number in range(op.IMPORT_START, op.EXPORT_RELEASE + 1):
+        assert problem(number).endswith("fields, found 0")
+    assert "field `shard`" in problem(op.IMPORT_RELEASED, -1, 1)
+    assert "change list" in problem(op.IMPORT_CHUNK, 3, 1, 1, 7, 0, [[b"d1", b""]], None, 1)
+    assert "field `rows`" in problem(op.IMPORT_CHUNK, 3, 1, 1, 7, 0, [[b"", b""]], None, 1)
+    assert problem(op.IMPORT_CHUNK, 3, 1, 1, 7, 0, [[b"k", b""]], None, 1) is None
 
 
 def discard_all(num: int, map_time_ms: int) -> list[Any]:

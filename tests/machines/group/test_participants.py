@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.machines import sweeps, txn_commands
+from raftkv.machines import rules, sweeps
 from raftkv.machines.group import participants
 from raftkv.machines.group.locks import LOCK_MS, Outcome
 from raftkv.machines.group.participants import COMMITTED, NO, NOT_HERE, OUTCOME_LIFETIME_MS, YES
@@ -316,7 +316,7 @@ def test_explicit_locks_are_limited_from_cluster_version_1_on(monkeypatch: pytes
 
 
 def test_a_read_and_written_key_counts_once_from_cluster_version_1_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(txn_commands, "TXN_KEYS_MAX", 2)
+    monkeypatch.setattr(rules, "TXN_KEYS_MAX", 2)
     commands = [[TXN_COMMIT, txid_of(n), [part(ONE, b"v", 0), part(TWO, b"v", 0)]] for n in (1, 2)]
     replica = group()
     assert replica.run_one(commands[0])[0] == TOO_LARGE

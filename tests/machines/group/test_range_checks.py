@@ -2,14 +2,15 @@
 
 import pytest
 
-from raftkv.machines import txn_commands
 from raftkv.machines.group import range_checks
 from raftkv.machines.group.history import position_after
+from raftkv.machines.rules import refuse_parts
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, TXN_RANGES_MAX
 from raftkv.protocol.messages import CheckRangeBody
+from raftkv.protocol.parts import Part, ScannedRange
 from tests import wire as op
 from tests.machines.group.test_moves import SHARD
 from tests.machines.group.test_ranges import KEYS, TXID, Filled
@@ -165,7 +166,7 @@ def test_malformed_ranges_are_refused(group, finish, ranges, error):
 @pytest.mark.parametrize("excess", [0, 1])
 def test_limits_of_ranges_are_exact(excess):
     def refusal(ranges):
-        return txn_commands.refuse_parts([[SHARD, [], [], ranges]], 0, RANGES_LEVEL)
+        return refuse_parts([Part(SHARD, [], [], [ScannedRange(*each) for each in ranges])], 0, RANGES_LEVEL)
 
     refusals = [
         refusal([[*RANGE, 0]] * (TXN_RANGES_MAX + excess)),

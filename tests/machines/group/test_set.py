@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.rows import KIND_SESSION
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
@@ -46,8 +47,8 @@ def test_set_is_refused_at_cluster_version_0_and_from_clients() -> None:
     command = [SET, SHARD, KEY, b"v", 0, 0]
     assert replica.run_one(command)[0] == errors.BadRequest.code
     replica.machine.set_level(PRESENT.highest)
-    with pytest.raises(errors.BadRequest, match="clients may not send"):
-        replica.machine.validate(command)
+    with pytest.raises(errors.BadRequest, match="may not be sent"):
+        replica.validate(command, ShardWrite)
     assert replica.run_one(command) == [0, 1]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgpack
 import pytest
 
+from raftkv.machines.commands.controller import ControlCommand
 from raftkv.machines.results import BAD_REQUEST, BUSY, GROUP_EXISTS
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.levels import DELETED_GROUPS_LEVEL
@@ -41,8 +42,8 @@ def test_a_stale_decision_has_no_effect(revisions_behind, configs_behind):
 
 def test_clients_cannot_send_a_decision_and_a_malformed_one_is_refused():
     controllers = Model().controllers
-    with pytest.raises(BadRequest, match="clients may not send"):
-        controllers.machine.validate([PLACE, 1, 0, msgpack.packb(Change("forged"))])
+    with pytest.raises(BadRequest, match="may not be sent"):
+        controllers.validate([PLACE, 1, 0, msgpack.packb(Change("forged"))], ControlCommand)
     assert controllers.run_one([PLACE, 1, 0, msgpack.packb([7])])[0] == BAD_REQUEST
 
 
