@@ -4,26 +4,29 @@ from __future__ import annotations
 
 import ast
 import importlib
-import inspect
 import pkgutil
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
-from raftkv.machines import commands
-from raftkv.machines.commands import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS, CommandSpec
+import raftkv
+from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import Set
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.formats import FORMATS, LIMITS, NOT_REPLICATED, Since
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.levels import PRESENT
 from tests.machines.streams import state_digest
-from tests.wire import SET
 
-MACHINES = Path(commands.__file__).parent
-TABLES = {"GROUP": GROUP_COMMANDS, "CONTROLLER": CONTROLLER_COMMANDS, "COORDINATOR": COORDINATOR_COMMANDS}
+SOURCE = Path(raftkv.__file__).parent
+CODECS = {"GROUP": GROUP_COMMANDS, "CONTROLLER": CONTROLLER_COMMANDS, "COORDINATOR": COORDINATOR_COMMANDS}
+LIMIT = ("_MAX", "_MIN", "_MS")
 
 COMMANDS = """\
 0 GROUP 1 PUT … key value if_version
@@ -45,15 +48,15 @@ COMMANDS = """\
 0 GROUP 34 IMPORT_START shard config_num attempt source_gid list_id
 0 GROUP 35 IMPORT_CHUNK shard config_num attempt list_id chunk rows cursor source_index
 0 GROUP 36 IMPORT_ASK shard config_num attempt list_id
-0 GROUP 37 IMPORT_INSTALL? shard config_num attempt list_id chunk rows revision last_delete_revision stamp_floor_ms \
-map_time_ms clock_ms
+0 GROUP 37 IMPORT_INSTALL? shard config_num attempt list_id chunk rows revision last_delete_revision \
+min_timestamp_ms map_time_ms clock_ms
 0 GROUP 38 IMPORT_DROP shard config_num attempt list_id
 0 GROUP 39 IMPORT_RELEASED shard config_num
 0 GROUP 40 EXPORT_LIST shard to_gid config_num attempt
 0 GROUP 41 EXPORT_ASK shard to_gid config_num attempt list_id base_index
 0 GROUP 42 EXPORT_RELEASE shard to_gid config_num
-0 GROUP 43 STOP_SERVING drain config_num
-0 GROUP 44 SERVE_AGAIN drain
+0 GROUP 43 STOP_SERVING leave_num config_num
+0 GROUP 44 SERVE_AGAIN leave_num
 0 GROUP 45 PURGE shard rows_max
 1 GROUP 46 LOCATED controllers groups
 1 GROUP 47 CONFIG_LOST encoded_map map_time_ms gids shards kept
@@ -66,11 +69,11 @@ map_time_ms clock_ms
 1 GROUP 54 RESTORE_CLOSE restore config_num floor_ms
 1 GROUP 55 RESTORE_FILL restore pairs
 1 GROUP 56 RESTORE_OPEN restore is_complete
-2 GROUP 57 TXN_VOTE txid coordinator term shards parts
+2 GROUP 57 TXN_VOTE txid coordinator term voters parts
 2 GROUP 58 TXN_PROBE txid coordinator term shards
 2 GROUP 59 TXN_ABORT txid shards
 2 GROUP 60 TXN_SWEEP safe_ms shards
-2 GROUP 61 USERS since num mode revoked_num rows names
+2 GROUP 61 USERS base_num num mode revoked_num rows names
 2 GROUP 63 RESTORE_PIECES restore pieces
 0 CONTROLLER 64 INIT cluster_id shards
 0 CONTROLLER 65 JOIN … groups
@@ -78,11 +81,11 @@ map_time_ms clock_ms
 0 CONTROLLER 67 MOVE … moved_shard gid
 0 CONTROLLER 68 GIVE_UP … gids
 0 CONTROLLER 69 DRAIN … gids config_num
-0 CONTROLLER 70 LIFT … drain
-0 CONTROLLER 71 LEAVE_DRAINED … gids drain
+0 CONTROLLER 70 LIFT … leave_num
+0 CONTROLLER 71 LEAVE_DRAINED … gids leave_num
 0 CONTROLLER 72 REGISTER … gid addresses
 1 CONTROLLER 73 FOUND … role gid stores
-1 CONTROLLER 74 LOCATE … role gid index seats
+1 CONTROLLER 74 LOCATE … role gid index members
 1 CONTROLLER 75 LOSE … role gids config_num shards kept
 1 CONTROLLER 76 RESTORE_BEGIN … backup_id floor_ms
 1 CONTROLLER 77 RESTORE_MARK … restore mark
@@ -98,7 +101,7 @@ map_time_ms clock_ms
 3 CONTROLLER 103 PLACE revision config_num change
 0 COORDINATOR 33 MAP_TIME map_time_ms
 1 COORDINATOR 46 LOCATED controllers groups
-2 COORDINATOR 61 USERS since num mode revoked_num rows names
+2 COORDINATOR 61 USERS base_num num mode revoked_num rows names
 0 COORDINATOR 80 BEGIN txid digest shards
 0 COORDINATOR 81 DECIDE txid commit
 0 COORDINATOR 82 FENCE txid shards
@@ -107,8 +110,8 @@ map_time_ms clock_ms
 0 COORDINATOR 85 TAKE_OVER
 2 COORDINATOR 86 UNFENCE txid
 """
-"""Level, machine, number, name (a ? for each field at the end that may be missing) and fields; … are a client's first.
-The lines of a released level never change."""
+"""Cluster version, machine, number, name (a ? for each optional last field) and fields; … is the session header.
+Once a cluster version is released, its lines never change, except that a field may be renamed."""
 
 STATES = {
     0: "ce67b97687b38ddada3101079d7ed4804070232d1684a5be46637bcce6c9abb3",
@@ -142,21 +145,26 @@ daemons.node.directory.NodeFile version id address cluster_id shards revision st
 """The records of level 3 that are stored by position, with their fields or values."""
 
 
-def row(machine: str, command: CommandSpec) -> str:
-    fields = " ".join(command.fields).replace("shard client_id seq first_unacked first_sent_ms", "…")
-    return f"{command.level} {machine} {command.number} {command.name}{'?' * command.optional} {fields}".rstrip()
+def row(machine: str, kind: type[Command]) -> str:
+    fields = msgspec.structs.fields(kind)
+    names = " ".join(field.name for field in fields).replace("shard client_id seq first_unacked first_sent_ms", "…")
+    optional = "?" * sum(not field.required for field in fields)
+    return f"{kind.since} {machine} {kind.number()} {kind.display_name().upper()}{optional} {names}".rstrip()
 
 
-def test_commands_are_what_they_were() -> None:
-    found = [row(machine, command) for machine, table in TABLES.items() for command in table.values()]
+def test_commands_keep_their_numbers_names_and_fields() -> None:
+    found = [row(machine, kind) for machine, codec in CODECS.items() for kind in codec.kinds.values()]
     assert sorted(found) == sorted(COMMANDS.splitlines())
-    assert all(0 <= command.level <= PRESENT.highest for table in TABLES.values() for command in table.values())
+    assert all(0 <= kind.since <= PRESENT.highest for codec in CODECS.values() for kind in codec.kinds.values())
 
 
-def test_every_command_number_is_in_a_table() -> None:
-    """Constants of commands.py are numbers of commands; whoever adds one has to say its fields, sender and level."""
-    named = {(name, value) for name, value in vars(commands).items() if name.isupper() and type(value) is int}
-    assert named == {(command.name, number) for table in TABLES.values() for number, command in table.items()}
+def test_every_declared_command_is_in_a_codec() -> None:
+    """A codec takes its commands from a list of modules, which a new module could be missing from."""
+    declared = set()
+    for module in pkgutil.iter_modules([str(SOURCE / "machines/commands")], "raftkv.machines.commands."):
+        classes = [each for each in vars(importlib.import_module(module.name)).values() if isinstance(each, type)]
+        declared |= {kind for kind in classes if issubclass(kind, Command) and kind.__struct_config__.tag is not None}
+    assert declared == {kind for codec in CODECS.values() for kind in codec.kinds.values()}
 
 
 @pytest.mark.parametrize("level", range(PRESENT.highest + 1))
@@ -184,16 +192,17 @@ def test_formats_and_limits_are_what_they_were(since: Since) -> None:
 
 
 def limits_in_use() -> Iterator[str]:
-    """Numbers that machines take from protocol.limits, or define as a bound or a time."""
-    for path in sorted(MACHINES.rglob("*.py")):
+    """Yield the bounds and durations that the machines and their commands' field types define or import."""
+    for path in [*SOURCE.glob("machines/**/*.py"), SOURCE / "protocol/fields.py", SOURCE / "protocol/parts.py"]:
         for node in ast.parse(path.read_text(encoding="utf-8")).body:
-            if isinstance(node, ast.ImportFrom) and node.module == "raftkv.protocol.limits":
-                yield from (f"protocol.limits.{alias.name}" for alias in node.names)
+            if isinstance(node, ast.ImportFrom) and node.module.startswith("raftkv.protocol."):
+                module, names = node.module.removeprefix("raftkv."), [alias.name for alias in node.names]
+                yield from (f"{module}.{name}" for name in names if module == "protocol.limits" or name.endswith(LIMIT))
             target = node.target if isinstance(node, ast.AnnAssign) else None
             if isinstance(node, ast.Assign):
                 (target,) = node.targets  # type: ignore[assignment]
-            if isinstance(target, ast.Name) and target.id.endswith(("_MAX", "_MIN", "_MS")):
-                yield ".".join(["machines", *path.relative_to(MACHINES).with_suffix("").parts, target.id])
+            if isinstance(target, ast.Name) and target.id.endswith(LIMIT):
+                yield ".".join([*path.relative_to(SOURCE).with_suffix("").parts, target.id])
 
 
 def test_no_limit_is_without_a_level() -> None:
@@ -219,34 +228,11 @@ def test_no_format_is_without_a_level() -> None:
     assert theirs - listed == set()
 
 
-def handlers() -> Iterator[tuple[CommandSpec, int, Callable[..., Any]]]:
-    """Each command, how many fields its header has, and the handler."""
-    groups, controllers, coordinators = KvMachine(1), ShardMapMachine(), CoordinatorMachine()
-    tables = (
-        (GROUP_COMMANDS, 5, groups.writes.handlers),
-        (GROUP_COMMANDS, 0, groups._system),
-        (GROUP_COMMANDS, 0, {SET: groups.writes.execute_set}),
-        (CONTROLLER_COMMANDS, 0, controllers._system),
-        (CONTROLLER_COMMANDS, 5, controllers._others),
-        (CONTROLLER_COMMANDS, 5, controllers._changes),
-        (COORDINATOR_COMMANDS, 0, coordinators._handlers),
-    )
-    for table, header, found in tables:
-        for number, handler in found.items():
-            yield table[number], header, handler
-
-
-def test_every_command_has_a_handler_that_names_its_fields() -> None:
-    """Fields go by position: a handler that named them in another order would take one for the other."""
-    shorter = {"shard": "number", "shards": "numbers"}  # where `shard` is the shard itself
-    voting = {"shards": "voters"}  # where most of them are at other groups
-    found = list(handlers())
-    assert sum(len(table) for table in TABLES.values()) == len(found)
-    for spec, header, handler in found:
-        _, *parameters = inspect.signature(handler).parameters
-        fields = list(spec.fields[header:])
-        if parameters == ["shard", "command"]:  # a write to one key is passed on whole, and unpacked where it ends
-            assert f"_, _, _, _, _, _, {', '.join(fields)} = command" in inspect.getsource(handler), spec.name
-        else:
-            spellings = [[names.get(field, field) for field in fields] for names in ({}, shorter, voting)]
-            assert parameters in spellings, spec.name
+def test_every_command_has_exactly_one_handler() -> None:
+    group, controllers, coordinators = KvMachine(1), ShardMapMachine(), CoordinatorMachine()
+    for machine, handled in (
+        (group, [*group._system, *group.writes.handlers, Set]),  # `_answer` executes a Set itself
+        (controllers, [*controllers._system, *controllers._others, *controllers._changes]),
+        (coordinators, [*coordinators._handlers]),
+    ):
+        assert Counter(handled) == Counter(machine.codec.kinds.values())
