@@ -7,19 +7,22 @@ from typing import Any
 import pytest
 
 from raftkv.backup.contents import Contents
+from raftkv.machines.commands.coordinator import TakeOver
+from raftkv.machines.commands.transactions import TxnCommit, TxnDecide, TxnLock
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.group.locks import ShardLocks, outcome_key, unpack_outcome
 from raftkv.machines.group.participants import NOT_HERE, Participants
 from raftkv.machines.group.shards import Shard
 from raftkv.machines.rows import KIND_PREPARED, prefix_end
 from raftkv.machines.txids import txid_ms
+from raftkv.protocol.parts import Part
 
 
 def reads_not_rechecked(patch: pytest.MonkeyPatch) -> None:
     conflicts = Participants._conflicts
 
-    def locks_only(self: Participants, view: Any, txid: bytes, parts: list[Any]) -> list[bytes]:
-        return conflicts(self, view, txid, [[shard, [], writes] for shard, _, writes in parts])
+    def locks_only(self: Participants, view: Any, txid: bytes, parts: list[Part]) -> list[bytes]:
+        return conflicts(self, view, txid, [Part(part.shard, [], part.writes) for part in parts])
 
     patch.setattr(Participants, "_conflicts", locks_only)
 
@@ -39,11 +42,11 @@ def no_tombstone(patch: pytest.MonkeyPatch) -> None:
 def no_outcome_of_one_group(patch: pytest.MonkeyPatch) -> None:
     commit = Participants._commit
 
-    def forget(self: Participants, view: Any, txid: bytes, parts: list[Any]) -> Any:
-        result = commit(self, view, txid, parts)
-        for number, _, _ in parts:
-            if number in self._shards.serving:
-                view.delete(outcome_key(self._shards.serving[number], txid))
+    def forget(self: Participants, view: Any, command: TxnCommit) -> Any:
+        result = commit(self, view, command)
+        for part in command.parts:
+            if part.shard in self._shards.serving:
+                view.delete(outcome_key(self._shards.serving[part.shard], command.txid))
         return result
 
     patch.setattr(Participants, "_commit", forget)
@@ -60,9 +63,10 @@ def locks_stay_behind(patch: pytest.MonkeyPatch) -> None:
 def decision_acknowledged_without_the_shard(patch: pytest.MonkeyPatch) -> None:
     decide = Participants._decide
 
-    def ack_all(self: Participants, view: Any, txid: bytes, commit: bool, numbers: list[int]) -> Any:
-        ok, states = decide(self, view, txid, commit, numbers)
-        return [ok, [[number, int(commit) if state == NOT_HERE else state, rev] for number, state, rev in states]]
+    def ack_all(self: Participants, view: Any, decision: TxnDecide) -> Any:
+        ok, states = decide(self, view, decision)
+        wanted = int(decision.commit)
+        return [ok, [[number, wanted if state == NOT_HERE else state, rev] for number, state, rev in states]]
 
     patch.setattr(Participants, "_decide", ack_all)
 
@@ -71,12 +75,12 @@ def prepared_holder_wounded(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ShardLocks, "of_prepared", lambda self, key, txid: None)
     lock = Participants._lock
 
-    def wound(self: Participants, view: Any, txid: bytes, age: bytes, number: int, keys: list[bytes]) -> Any:
-        shard = self._shards.serving.get(number)
+    def wound(self: Participants, view: Any, request: TxnLock) -> Any:
+        shard = self._shards.serving.get(request.shard)
         if shard is not None:
-            for younger in [other for other in shard.locks.prepared if other > age]:
+            for younger in [other for other in shard.locks.prepared if other > request.age]:
                 self._finish(view, shard, younger, None)
-        return lock(self, view, txid, age, number, keys)
+        return lock(self, view, request)
 
     patch.setattr(Participants, "_lock", wound)
 
@@ -84,11 +88,11 @@ def prepared_holder_wounded(patch: pytest.MonkeyPatch) -> None:
 def new_leader_aborts_fences(patch: pytest.MonkeyPatch) -> None:
     take_over = CoordinatorMachine._take_over
 
-    def abort_all(self: CoordinatorMachine, view: Any) -> Any:
+    def abort_all(self: CoordinatorMachine, view: Any, command: TakeOver) -> Any:
         for txid, known in sorted(self.open.items()):
             if known.state == TxnState.FENCED:
                 self._keep(view, txid, known._replace(state=TxnState.ABORTED))
-        return take_over(self, view)
+        return take_over(self, view, command)
 
     patch.setattr(CoordinatorMachine, "_take_over", abort_all)
 

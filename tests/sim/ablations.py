@@ -244,9 +244,9 @@ def ownership_not_checked_at_apply(patch: pytest.MonkeyPatch) -> None:
 
     def execute(self: KvMachine, view: Any, command: Any) -> Any:
         shards = self.shards
-        if command[1] not in shards.here:
+        if command.shard not in shards.here:
             meta = ShardMeta(ShardState.SERVING, Incarnation(self.config_num, 0), 0, 0, 0)
-            shards.arrive(view, command[1], ShardEvent.FIRST_ASSIGNED, meta)
+            shards.arrive(view, command.shard, ShardEvent.FIRST_ASSIGNED, meta)
         return execute_once(self, view, command)
 
     execute_once = KvMachine._answer

@@ -19,6 +19,7 @@ from raftkv.daemons.replica.halts import Halts
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.shardkv import decisions
+from raftkv.machines.commands.maintenance import RestoreOpen
 from raftkv.machines.control.restore_book import RestoreBook
 from raftkv.machines.group.restores import Refill
 from raftkv.machines.shard_states import ShardState
@@ -120,11 +121,13 @@ def copy_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
 def cancelled_restore_stays(patch: pytest.MonkeyPatch) -> None:
     """A group serves what it has got, however the restore has ended."""
     open_shards = Refill.open
-    patch.setattr(Refill, "open", lambda self, view, restore, is_complete: open_shards(self, view, restore, True))
+    patch.setattr(
+        Refill, "open", lambda self, view, command: open_shards(self, view, RestoreOpen(command.restore, True))
+    )
 
 
 def groups_open_at_the_first_mark(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(RestoreBook, "mark", lambda self, view, restore, mark: self.end(view, restore, True, 0))
+    patch.setattr(RestoreBook, "mark", lambda self, view, command: self.end(view, command.restore, True, 0))
 
 
 def half_moved_shard_counts(patch: pytest.MonkeyPatch) -> None:

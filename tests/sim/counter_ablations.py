@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from raftkv.client.kv import RaftKV
+from raftkv.machines.commands.keys import Incr, ShardWrite
 from raftkv.machines.group.kv_writes import Writes
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import Result
 from raftkv.protocol.errors import OutcomeUnknown
 from raftkv.sim.scenario import load
 from tests.sim.ablations import Ablation
-from tests.wire import INCR, SHARD
 
 _WHOLE = load("counters")
 COUNTERS = replace(
@@ -28,13 +28,13 @@ COUNTERS = replace(
 """A short form of the scenario that begins at level 2, so that every `incr` is an INCR."""
 
 
-def bypass_session(patch: pytest.MonkeyPatch, number: int = INCR) -> None:
-    """The command with this number bypasses the client's session."""
+def bypass_session(patch: pytest.MonkeyPatch, kind: type[ShardWrite] = Incr) -> None:
+    """Commands of this class bypass the client's session."""
     answer = KvMachine._answer
 
     def answer_without_session(self: KvMachine, view: Any, command: Any) -> Result:
-        shard = self._serving.get(command[SHARD])
-        if command[0] == number and shard is not None:
+        shard = self._serving.get(command.shard)
+        if type(command) is kind and shard is not None:
             return self.writes.execute(view, shard, command)
         return answer(self, view, command)
 
@@ -46,7 +46,7 @@ def locks_ignored(patch: pytest.MonkeyPatch) -> None:
     write = Writes.execute
 
     def write_despite_locks(self: Writes, view: Any, shard: Any, command: Any) -> Result:
-        return self._incr(view, shard, command) if command[0] == INCR else write(self, view, shard, command)
+        return self._incr(view, shard, command) if type(command) is Incr else write(self, view, shard, command)
 
     patch.setattr(Writes, "execute", write_despite_locks)
 

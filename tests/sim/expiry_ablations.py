@@ -5,7 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
+from raftkv.machines.commands.maintenance import Purge
+from raftkv.machines.commands.migration import ImportInstall
 from raftkv.machines.group.imports import Imports
 from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.results import OK, Result
@@ -18,9 +21,8 @@ def clock_not_moved(patch: pytest.MonkeyPatch) -> None:
     """At its new owner a shard goes by that group's time."""
     install = Imports.install
 
-    def install_without(self: Imports, view: Any, *fields: Any) -> Result:
-        *before, counters = fields
-        return install(self, view, *(*before, counters._replace(clock_ms=0)))
+    def install_without(self: Imports, view: Any, command: ImportInstall) -> Result:
+        return install(self, view, replace(command, clock_ms=0))
 
     patch.setattr(Imports, "install", install_without)
 
@@ -28,7 +30,8 @@ def clock_not_moved(patch: pytest.MonkeyPatch) -> None:
 def purged_by_the_first_expiry(patch: pytest.MonkeyPatch) -> None:
     """A purge removes what it is to look at, whatever was written since."""
 
-    def purge(self: Keyspace, view: Any, number: int, rows_max: int) -> Result:
+    def purge(self: Keyspace, view: Any, command: Purge) -> Result:
+        number = command.shard
         shard = self._shards.serving.get(number)
         if shard is None or number not in self._shards.due:
             return [OK, 0]

@@ -9,7 +9,8 @@ import pytest
 from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.daemons.replica.replica import Replica
-from raftkv.machines.leveled import Leveled
+from raftkv.machines.leveled import Leveled, UnknownCommand
+from raftkv.machines.results import Result
 from raftkv.raft.level import Level
 from raftkv.sim.scenario import load
 from tests.sim.ablations import Ablation
@@ -31,10 +32,16 @@ def level_as_a_command(patch: pytest.MonkeyPatch) -> None:
 
     Nothing keeps it out then: the directory looks like one of its own, and hellos say nothing of levels.
     """
-    level_reached = Applier._level_reached
+    level_reached, refuse_logged = Applier._level_reached, Leveled._refuse_logged
 
     def known_or_passed_over(self: Applier, level: Level) -> Level | None:
         return level_reached(self, level) if level.number <= self._store.release.highest else None
+
+    def never_stop(self: Leveled, command: Any, shards: int) -> Result | None:
+        try:
+            return refuse_logged(self, command, shards)
+        except UnknownCommand:
+            return command.refusal
 
     def nothing(*_: Any) -> None:
         """No rule."""
@@ -42,7 +49,7 @@ def level_as_a_command(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Applier, "_level_reached", known_or_passed_over)
     patch.setattr(Replica, "_level_appended", nothing)
     patch.setattr(IdentityCheck, "_check_cluster_version", nothing)
-    patch.setattr(Leveled, "stop_if_unknown", nothing)
+    patch.setattr(Leveled, "_refuse_logged", never_stop)
 
 
 LEVEL_ABLATIONS = {

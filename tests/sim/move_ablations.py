@@ -8,10 +8,14 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.move_pages import Copier, Pass, _Proposed
 from raftkv.daemons.shardkv.moves import Moves
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.migration import ExportRelease, ImportChunk, ImportInstall
+from raftkv.machines.commands.replicated import AdvanceClusterTime
 from raftkv.machines.group import exports
 from raftkv.machines.group.exports import Exports
 from raftkv.machines.group.imports import Imports, _write
@@ -24,9 +28,7 @@ from raftkv.machines.shard_states import ShardEvent, ShardState, next_state
 from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.move_messages import ShardBody, ShardOp
 from raftkv.sim.scenario import Scenario
-from tests import wire as op
 from tests.sim.ablations import NOT_LINEARIZABLE, Ablation, scenario
-from tests.wire import MAP_TIME
 
 # ---- what moves
 
@@ -54,9 +56,8 @@ def revision_counter_not_moved(patch: pytest.MonkeyPatch) -> None:
     """The new owner counts from nought; what was copied keeps the versions that it had."""
     install = Imports.install
 
-    def install_without(self: Imports, view: Any, *fields: Any) -> Result:
-        *before, counters = fields
-        return install(self, view, *(*before, counters._replace(revision=0)))
+    def install_without(self: Imports, view: Any, command: ImportInstall) -> Result:
+        return install(self, view, replace(command, revision=0))
 
     patch.setattr(Imports, "install", install_without)
 
@@ -77,13 +78,13 @@ def delta_from_a_later_base(patch: pytest.MonkeyPatch) -> None:
     pages_of_one_row(patch)
     chunk = Imports.chunk
 
-    def chunk_forgetting(self: Imports, view: Any, number: int, *fields: Any) -> Result:
-        known = self.progress.get(number)
+    def chunk_forgetting(self: Imports, view: Any, page: ImportChunk) -> Result:
+        known = self.progress.get(page.shard)
         if known is not None:
-            self.progress[number] = known._replace(next_since=0)
-        result = chunk(self, view, number, *fields)
+            self.progress[page.shard] = known._replace(next_since=0)
+        result = chunk(self, view, page)
         if known is not None and not result[1]:
-            self.progress[number] = known
+            self.progress[page.shard] = known
         return result
 
     patch.setattr(Imports, "chunk", chunk_forgetting)
@@ -110,11 +111,11 @@ def pages_lost(patch: pytest.MonkeyPatch) -> None:
     small_pages(patch)
     submit = Replica.submit
 
-    def lossy(self: Replica, raw: bytes, command: list[Any], deliver: Any, token: Any) -> None:
-        if _is_unlucky(self, command):
+    def lossy(self: Replica, raw: bytes, deliver: Any, token: Any, decoded: Command | None = None) -> None:
+        if _is_unlucky(self, raw):
             deliver(token, Busy("the page is lost"))
         else:
-            submit(self, raw, command, deliver, token)
+            submit(self, raw, deliver, token, decoded)
 
     patch.setattr(Replica, "submit", lossy)
 
@@ -124,27 +125,28 @@ def pages_reordered(patch: pytest.MonkeyPatch) -> None:
     pages_of_one_row(patch)
     submit = Replica.submit
 
-    def late(self: Replica, raw: bytes, command: list[Any], deliver: Any, token: Any) -> None:
-        if _is_unlucky(self, command):
-            asyncio.get_running_loop().call_later(0.02, submit, self, raw, command, deliver, token)
+    def late(self: Replica, raw: bytes, deliver: Any, token: Any, decoded: Command | None = None) -> None:
+        if _is_unlucky(self, raw):
+            asyncio.get_running_loop().call_later(0.02, submit, self, raw, deliver, token, decoded)
         else:
-            submit(self, raw, command, deliver, token)
+            submit(self, raw, deliver, token, decoded)
 
     patch.setattr(Replica, "submit", late)
 
 
-def _is_unlucky(replica: Replica, command: list[Any]) -> bool:
-    return command[0] == op.IMPORT_CHUNK and (replica.now_ms() + command[5]) % 5 == 0
+def _is_unlucky(replica: Replica, raw: bytes) -> bool:
+    command = replica.machine.codec.decode(raw)
+    return isinstance(command, ImportChunk) and (replica.now_ms() + command.chunk) % 5 == 0
 
 
 def _page_numbers_ignored(patch: pytest.MonkeyPatch) -> None:
     chunk = Imports.chunk
 
-    def any_chunk(self: Imports, view: Any, number: int, *fields: Any) -> Result:
-        config_num, attempt, list_id, given, *page = fields
-        known = self.progress.get(number)
-        expected = given if known is None or known.handoff_requested else known.chunks
-        return chunk(self, view, number, config_num, attempt, list_id, expected, *page)
+    def any_chunk(self: Imports, view: Any, page: ImportChunk) -> Result:
+        known = self.progress.get(page.shard)
+        return chunk(
+            self, view, page if known is None or known.handoff_requested else replace(page, chunk=known.chunks)
+        )
 
     patch.setattr(Imports, "chunk", any_chunk)
 
@@ -160,10 +162,9 @@ def reordered_page_accepted(patch: pytest.MonkeyPatch) -> None:
     _page_numbers_ignored(patch)
     install = Imports.install
 
-    def any_install(self: Imports, view: Any, number: int, *fields: Any) -> Result:
-        config_num, attempt, list_id, given, *page = fields
-        known = self.progress.get(number)
-        return install(self, view, number, config_num, attempt, list_id, known.chunks if known else given, *page)
+    def any_install(self: Imports, view: Any, command: ImportInstall) -> Result:
+        known = self.progress.get(command.shard)
+        return install(self, view, replace(command, chunk=known.chunks) if known else command)
 
     patch.setattr(Imports, "install", any_install)
 
@@ -188,7 +189,7 @@ def old_owner_serves_on(patch: pytest.MonkeyPatch) -> None:
     execute, scan = KvMachine._answer, Reads.scan
 
     def execute_any(self: KvMachine, view: Any, command: Any) -> Result:
-        with _served(self.shards, command[1], ShardState.EXPORTING):
+        with _served(self.shards, command.shard, ShardState.EXPORTING):
             return execute(self, view, command)
 
     def scan_any(self: Reads, engine: Any, shard: int, *args: Any) -> Any:
@@ -273,10 +274,10 @@ def installs_logged_twice(patch: pytest.MonkeyPatch) -> None:
     """Each install is logged again a little later. Elections cause that too rarely to test it."""
     submit = Replica.submit
 
-    def twice(self: Replica, raw: bytes, command: list[Any], deliver: Any, token: Any) -> None:
-        submit(self, raw, command, deliver, token)
-        if command[0] == op.IMPORT_INSTALL:
-            asyncio.get_running_loop().call_later(0.2, submit, self, raw, command, lambda *_: None, None)
+    def twice(self: Replica, raw: bytes, deliver: Any, token: Any, decoded: Command | None = None) -> None:
+        submit(self, raw, deliver, token, decoded)
+        if isinstance(self.machine.codec.decode(raw), ImportInstall):
+            asyncio.get_running_loop().call_later(0.2, submit, self, raw, lambda *_: None, None)
 
     patch.setattr(Replica, "submit", twice)
 
@@ -288,14 +289,14 @@ def install_not_idempotent(patch: pytest.MonkeyPatch) -> None:
     installs_logged_twice(patch)
     install = KvMachine._install
 
-    def install_again(self: KvMachine, view: Any, *fields: Any) -> Result:
-        result = install(self, view, *fields)
-        number, config_num, attempt, _, _, rows, revision, last_delete, floor_ms, *_ = fields
-        shard = self._serving.get(number)
-        if result[1] or shard is None or shard.incarnation != (config_num, attempt):
+    def install_again(self: KvMachine, view: Any, command: ImportInstall) -> Result:
+        result = install(self, view, command)
+        shard = self._serving.get(command.shard)
+        if result[1] or shard is None or shard.incarnation != (command.config_num, command.attempt):
             return result
-        _write(view, shard, rows)
-        shard.revision, shard.last_delete_revision, shard.min_timestamp_ms = revision, last_delete, floor_ms
+        _write(view, shard, command.rows)
+        shard.revision, shard.last_delete_revision = command.revision, command.last_delete_revision
+        shard.min_timestamp_ms = command.min_timestamp_ms
         self.shards.mark_dirty(shard)
         _forget_cached_sessions(self)
         return [OK, True]
@@ -322,10 +323,11 @@ def late_release_obeyed(patch: pytest.MonkeyPatch) -> None:
     has come back, and is served again. The table of states would refuse that too; so it goes as if given up."""
     release = Exports.release
 
-    def release_any(self: Exports, view: Any, number: int, to_gid: int, config_num: int) -> Result:
+    def release_any(self: Exports, view: Any, command: ExportRelease) -> Result:
+        number = command.shard
         shard = self._shards.here.get(number)
         if shard is None or shard.state is ShardState.IMPORTING:
-            return release(self, view, number, to_gid, config_num)
+            return release(self, view, command)
         if self.change_lists.pop(number, None) is not None:
             del self._by_prefix[shard.prefix]
             view.delete(export_key(number))
@@ -348,7 +350,7 @@ def deleted_later(patch: pytest.MonkeyPatch, *, prefix_bytes: int | None = None)
 
     Not a rule: as it is, they go in the entry with which the shard leaves, when no other incarnation can be here. In a
     program that deletes later the incarnation is what makes it safe, and this one is built so that it could."""
-    execute, applied = KvMachine._execute_system, Moves.applied
+    advance, applied = KvMachine._advance_cluster_time, Moves.applied
 
     def leave(self: Shards, view: Any, shard: Shard, event: ShardEvent) -> None:
         assert next_state(shard.state, event) is ShardState.ABSENT
@@ -359,14 +361,13 @@ def deleted_later(patch: pytest.MonkeyPatch, *, prefix_bytes: int | None = None)
         del self.here[shard.number]
         self.changes += 1
 
-    def execute_and_delete(self: KvMachine, view: Any, command: Any) -> Result:
-        if command[0] == MAP_TIME:
-            for key in [key for key, _ in view.scan(TO_DELETE, prefix_end(TO_DELETE))]:
-                prefix = key[len(TO_DELETE) :][:prefix_bytes]
-                view.delete_range(prefix, prefix_end(prefix))
-                view.delete(key)
-                _forget_cached_sessions(self)
-        return execute(self, view, command)
+    def advance_and_delete(self: KvMachine, view: Any, command: AdvanceClusterTime) -> Result:
+        for key in [key for key, _ in view.scan(TO_DELETE, prefix_end(TO_DELETE))]:
+            prefix = key[len(TO_DELETE) :][:prefix_bytes]
+            view.delete_range(prefix, prefix_end(prefix))
+            view.delete(key)
+            _forget_cached_sessions(self)
+        return advance(self, view, command)
 
     def applied_and_deletes(self: Moves) -> None:
         applied(self)
@@ -379,14 +380,14 @@ def deleted_later(patch: pytest.MonkeyPatch, *, prefix_bytes: int | None = None)
     async def delete(self: Moves) -> None:
         try:
             await asyncio.sleep(DELETED_AFTER_S)
-            await self._propose(MAP_TIME, 0)
+            await self._propose(AdvanceClusterTime(0))
         except RaftKVError:
             pass
         finally:
             self.deleting = False  # type: ignore[attr-defined]
 
     patch.setattr(Shards, "leave", leave)
-    patch.setattr(KvMachine, "_execute_system", execute_and_delete)
+    patch.setattr(KvMachine, "_advance_cluster_time", advance_and_delete)
     patch.setattr(Moves, "applied", applied_and_deletes)
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.machines.group import kv_writes, range_reads
 from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.group.range_reads import RangeReads
@@ -15,7 +16,6 @@ from raftkv.machines.records import RangePage
 from raftkv.sim.scenario import load
 from tests.sim.ablations import Ablation
 from tests.sim.counter_ablations import bypass_session
-from tests.wire import DELETE_SLICE
 
 _WHOLE = load("prefixes")
 PREFIXES = replace(
@@ -74,7 +74,7 @@ def slice_missing_from_change_list(patch: pytest.MonkeyPatch) -> None:
 PREFIX_ABLATIONS = {
     "group scan omits a migrated shard": Ablation(migrated_shards_not_reported, PREFIXES, EXACT),
     "group scan ignores prepared writes": Ablation(prepared_writes_skipped, PREFIXES, EXACT),
-    "a retried slice applies again": Ablation(lambda patch: bypass_session(patch, DELETE_SLICE), LOST_REPLIES, EXACT),
+    "a retried slice applies again": Ablation(lambda patch: bypass_session(patch, DeleteSlice), LOST_REPLIES, EXACT),
     "slice doesn't report locked keys": Ablation(locked_keys_not_reported, PREFIXES, EXACT),
     "slice missing from the change list": Ablation(slice_missing_from_change_list, PREFIXES, EXACT),
 }

@@ -16,6 +16,7 @@ from raftkv.daemons.redis.commands.collections import pops
 from raftkv.daemons.redis.execution.operations import OperationStore
 from raftkv.machines.collections.editor import Editor
 from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE, decode_operations
+from raftkv.machines.commands.keys import Operate
 from raftkv.machines.group import keyspace
 from raftkv.machines.group.collection_rows import CollectionRows
 from raftkv.machines.group.collection_writes import CollectionWrites
@@ -23,10 +24,10 @@ from raftkv.machines.group.exports import Exports
 from raftkv.machines.group.receipts import Receipts
 from raftkv.machines.rows import KIND_PAGE, KIND_RECEIPT
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
+from raftkv.protocol.parts import Write
 from raftkv.sim.queues import users
 from raftkv.sim.scenario import BackupPlan, Scenario, load
 from tests.sim.ablations import Ablation
-from tests.wire import KEY
 
 _WHOLE = load("queues")
 
@@ -91,8 +92,8 @@ def local_outcomes_unknown(patch: pytest.MonkeyPatch) -> None:
 
 
 def new_seq_on_retry(patch: pytest.MonkeyPatch) -> None:
-    async def send_anew(self: Collections, command: list[Any]) -> bytes:
-        return msgpack.packb(await self.operate(command[KEY], decode_operations(command[-1])))
+    async def send_anew(self: Collections, command: Operate) -> bytes:
+        return msgpack.packb(await self.operate(command.key, decode_operations(command.operations)))
 
     local_outcomes_unknown(patch)
     patch.setattr(Collections, "retry", send_anew)
@@ -202,7 +203,7 @@ def backup_drops_commits(patch: pytest.MonkeyPatch) -> None:
     """Of a committed transaction that a shard has only prepared, a backup lacks the writes to queues."""
     settle = ShardAtRest._settle
 
-    def without_queues(self: ShardAtRest, commits: list[list[list[Any]]]) -> None:
+    def without_queues(self: ShardAtRest, commits: list[list[Write]]) -> None:
         settle(self, [[write for write in writes if write[0] not in users.QUEUES] for writes in commits])
 
     patch.setattr(ShardAtRest, "_settle", without_queues)

@@ -13,6 +13,7 @@ from raftkv.client.txn.scanned import Scanned, ScannedRanges
 from raftkv.daemons.coordinator.broadcasts import Groups
 from raftkv.daemons.coordinator.commit_gate import CommitGate
 from raftkv.daemons.shardkv.pins import Pins
+from raftkv.machines.commands.transactions import TxnCommand, TxnDecide, TxnVote
 from raftkv.machines.group import range_checks
 from raftkv.machines.group.keyspace import key_of
 from raftkv.machines.group.locks import ShardLocks
@@ -21,7 +22,6 @@ from raftkv.protocol.messages import Verb
 from raftkv.protocol.pin_messages import PinOp
 from raftkv.sim.scenario import BackupPlan, load
 from tests.sim.ablations import Ablation, Patch
-from tests.wire import TXN_DECIDE, TXN_VOTE
 
 _WHOLE = load("ranges")
 RANGES = replace(
@@ -109,14 +109,14 @@ def late_call_aborts(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Transaction, "_fail", fail)
 
 
-def late_at_group_1(number: int) -> Patch:
+def late_at_group_1(kind: type[TxnCommand]) -> Patch:
     """Return a patch that delays one of the coordinators' commands, so that the groups see it at different times."""
 
     def delay(patch: pytest.MonkeyPatch) -> None:
         send = Groups.send
 
         def late(self, gid, command, deliver):
-            if gid != 1 or command[0] != number:
+            if gid != 1 or type(command) is not kind:
                 return send(self, gid, command, deliver)
 
             async def later() -> None:
@@ -127,7 +127,7 @@ def late_at_group_1(number: int) -> Patch:
 
         patch.setattr(Groups, "send", late)
 
-    delay.__name__ = f"command {number} late at group 1"
+    delay.__name__ = f"{kind.__name__} late at group 1"
     return delay
 
 
@@ -155,7 +155,7 @@ def commits_not_drained(patch: pytest.MonkeyPatch) -> None:
         return True
 
     patch.setattr(CommitGate, "drained", drained)
-    late_at_group_1(TXN_DECIDE)(patch)
+    late_at_group_1(TxnDecide)(patch)
 
 
 def prepared_transaction_pinned(patch: pytest.MonkeyPatch) -> None:
@@ -173,9 +173,9 @@ def ablation(rule: Patch, beside: Patch | None = None) -> Ablation:
 
 RANGE_ABLATIONS = {
     "empty shards of a range don't vote": ablation(empty_shards_not_asked),
-    "prepared range doesn't block writes": ablation(range_not_locked, late_at_group_1(TXN_VOTE)),
-    "vote ignores prepared inserts": ablation(vote_ignores_prepared_inserts, late_at_group_1(TXN_DECIDE)),
-    "read-only check ignores prepared inserts": ablation(check_ignores_prepared_inserts, late_at_group_1(TXN_DECIDE)),
+    "prepared range doesn't block writes": ablation(range_not_locked, late_at_group_1(TxnVote)),
+    "vote ignores prepared inserts": ablation(vote_ignores_prepared_inserts, late_at_group_1(TxnDecide)),
+    "read-only check ignores prepared inserts": ablation(check_ignores_prepared_inserts, late_at_group_1(TxnDecide)),
     "range validated by the read set": ablation(read_set_instead_of_count),
     "read-only check ignores the history": ablation(history_not_searched),
     "cut not confirmed": ablation(cut_not_confirmed, holds_lapse),

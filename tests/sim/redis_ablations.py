@@ -15,19 +15,20 @@ from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.execution.view import Write
 from raftkv.daemons.redis.pubsub.subscriptions import Subscriptions
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import Set
 from raftkv.sim.scenario import load
 from tests.sim.ablations import NOT_LINEARIZABLE, Ablation
 from tests.sim.txn_ablations import WRONG
-from tests.wire import SET
 
 
 def set_sent_again(patch: pytest.MonkeyPatch) -> None:
     """Now and then a SET is sent to the log once more, though no session knows that it was there before."""
     submit = LocalStore.submit
 
-    def doubtful(self: LocalStore, command: list[Any], deliver: Any, token: Any) -> None:
+    def doubtful(self: LocalStore, command: Command, deliver: Any, token: Any) -> None:
         submit(self, command, deliver, token)
-        if command[0] == SET and self._rng.random() < 0.1:
+        if type(command) is Set and self._rng.random() < 0.1:
             asyncio.get_running_loop().call_later(0.5, submit, self, command, lambda *_: None, None)
 
     patch.setattr(LocalStore, "submit", doubtful)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from functools import partial
 from typing import Any
 
 import pytest
@@ -23,6 +24,8 @@ from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.open_transactions import OpenTransactions
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines import coordinator
+from raftkv.machines.commands.coordinator import Decide, Settle
+from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.group import participants
 from raftkv.machines.group.locks import unpack_outcome
@@ -41,19 +44,18 @@ from tests.machines.transaction_rules import (
     prepared_holder_wounded,
 )
 from tests.sim.ablations import Ablation, scenario
-from tests.wire import TXN_DECIDE
 
 
 def acknowledged_before_the_decision_is_logged(patch: pytest.MonkeyPatch) -> None:
     log_decision = Leader.log_decision
 
-    async def answered_first(self: Leader, command: int, txid: bytes, commit: bool) -> TxnState:
-        txn = self.logged.by_txid.get(txid)
-        if txn is not None and command == coordinator.DECIDE:
+    async def answered_first(self: Leader, decision: Decide | Settle) -> TxnState:
+        txn = self.logged.by_txid.get(decision.txid)
+        if txn is not None and isinstance(decision, Decide):
             for waiter in txn.waiters:
-                open_transactions.answer(waiter, TxnState.COMMITTED if commit else TxnState.ABORTED, None)
+                open_transactions.answer(waiter, TxnState.COMMITTED if decision.commit else TxnState.ABORTED, None)
             txn.waiters = []
-        return await log_decision(self, command, txid, commit)
+        return await log_decision(self, decision)
 
     patch.setattr(Leader, "log_decision", answered_first)
 
@@ -139,7 +141,7 @@ def first_shard_hears_early(patch: pytest.MonkeyPatch) -> None:
     def slowly(self: Ballot, commit: bool) -> None:
         if commit:
             txid = self._txn.txid
-            StateRequests(self._groups, [TXN_DECIDE, txid, True], txid, lambda _: None).send(self._txn.shards[:1])
+            StateRequests(self._groups, partial(TxnDecide, txid, True), txid, lambda _: None).send(self._txn.shards[:1])
         asyncio.get_running_loop().call_later(5.0 if commit else 0.0, tell, self, commit)
 
     patch.setattr(Ballot, "_tell", slowly)

@@ -7,12 +7,13 @@ from dataclasses import replace
 import pytest
 
 from raftkv.client import kv
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import Incr
 from raftkv.machines.leveled import Leveled
 from raftkv.machines.results import Result
 from raftkv.sim.run import run_seed
 from raftkv.sim.scenario import load
 from raftkv.sim.workloads.counter_workload import CounterHistory, Observation
-from tests.wire import INCR
 
 Seen = list[tuple[int, int, int]]
 """(value, call time, return time) of each operation."""
@@ -50,14 +51,14 @@ def test_increments_apply_once_while_groups_are_behind_the_controllers(monkeypat
     """In a real upgrade this state lasts only a moment. Here the clients send INCR from the start."""
     too_early, refused = Leveled.too_early, []
 
-    def note_refusal(self: Leveled, number: int) -> Result:
-        refused.append(number)
-        return too_early(self, number)
+    def note_refusal(self: Leveled, kind: type[Command]) -> Result:
+        refused.append(kind)
+        return too_early(self, kind)
 
     monkeypatch.setattr(Leveled, "too_early", note_refusal)
     monkeypatch.setattr(kv, "INCR_LEVEL", 0)
     scenario = load("counters").with_seconds(6)
     report = run_seed(2, replace(scenario, faults_min=0, cluster=replace(scenario.cluster, level_share=1.0)))
     assert report.passed, report.violations
-    assert INCR in refused
+    assert Incr in refused
     assert report.probes["increment before INCR"] > 0
