@@ -5,6 +5,7 @@ The real `setup.py` builds a miniature package with stand-ins for mypyc and the 
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import shutil
@@ -69,6 +70,9 @@ FAULTS = {
     "unloadable": "second.cpython",
 }
 """Each with the reason that the user is given."""
+OFFERED = {"mypy": "2.5.0", "msgspec": "0.23.0"}
+DECLARED = [Requirement(text) for text in (*PROJECT["dependencies"], *PROJECT["optional-dependencies"]["dev"])]
+TO_COMPILE = {each for each in DECLARED if each.name in OFFERED}
 NOTICE = r"raftkv: compiling .* minutes .* RAFTKV_COMPILE=0\.\n"
 
 
@@ -124,11 +128,14 @@ class Project:
         assert done.returncode == 0, done.stderr
         return done.stdout.splitlines()[-1]
 
-    def offer_mypy(self) -> None:
-        (self.root / "wheels").mkdir()
-        with zipfile.ZipFile(self.root / "wheels/mypy-2.5.0-py3-none-any.whl", "w") as wheel:
-            wheel.writestr("mypy-2.5.0.dist-info/METADATA", "Metadata-Version: 2.1\nName: mypy\nVersion: 2.5.0\n")
-            wheel.writestr("mypy-2.5.0.dist-info/WHEEL", "Wheel-Version: 1.0\n")
+    def offer(self, name: str) -> None:
+        """Put a wheel of a build requirement into `wheels`."""
+        release = f"{name}-{OFFERED[name]}"
+        (self.root / "wheels").mkdir(exist_ok=True)
+        with zipfile.ZipFile(self.root / f"wheels/{release}-py3-none-any.whl", "w") as wheel:
+            metadata = f"Metadata-Version: 2.1\nName: {name}\nVersion: {OFFERED[name]}\n"
+            wheel.writestr(f"{release}.dist-info/METADATA", metadata)
+            wheel.writestr(f"{release}.dist-info/WHEEL", "Wheel-Version: 1.0\n")
 
 
 @pytest.fixture
@@ -181,27 +188,28 @@ def test_nothing_of_an_earlier_build_is_packed(project: Project) -> None:
 
 
 @pytest.mark.release
-def test_mypy_is_required_only_if_it_can_be_installed_and_used(project: Project) -> None:
-    mypy = str([text for text in PROJECT["optional-dependencies"]["dev"] if text.startswith("mypy")])
-    assert "<" in mypy
+def test_mypy_and_msgspec_are_required_only_if_both_can_be_installed_and_used(project: Project) -> None:
+    assert len(TO_COMPILE) == 2 and all("<" in str(each) for each in TO_COMPILE)
 
-    def required(fault: str = "", **variables: str) -> list[str]:
+    def required(fault: str = "", **variables: str) -> set[Requirement]:
         found = project.build_requirements(fault=fault, PIP_NO_INDEX="1", PIP_FIND_LINKS="wheels", **variables)
-        return sorted(re.findall(r"[<>=]+[\d.]+", found))
+        return set(map(Requirement, ast.literal_eval(found)))
 
-    bounds = sorted(re.findall(r"[<>=]+[\d.]+", mypy))
-    assert required() == []
-    assert required(RAFTKV_COMPILE="1") == bounds
-    project.offer_mypy()
-    assert required() == bounds
-    assert required("broken compiler") == []
-    assert required(RAFTKV_COMPILE="0") == []
+    assert required() == set()
+    assert required(RAFTKV_COMPILE="1") == TO_COMPILE
+    project.offer("mypy")
+    assert required() == set()
+    project.offer("msgspec")
+    assert required() == TO_COMPILE
+    assert required("broken compiler") == set()
+    assert required(RAFTKV_COMPILE="0") == set()
 
 
 @pytest.mark.release
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_mypy_is_looked_for_where_the_command_line_of_pip_says(project: Project) -> None:
-    project.offer_mypy()
+    project.offer("mypy")
+    project.offer("msgspec")
     assert "mypy" in project.build_requirements("--no-index", "--find-links", "wheels")
     assert project.build_requirements("--no-index", "--find-links=tools") == "[]"
 

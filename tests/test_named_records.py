@@ -16,9 +16,9 @@ PATHS = (
     *(f"daemons/{name}" for name in ("access/checks", "access/operations", "client_connection", "relay")),
     *(f"daemons/{name}/**/*" for name in ("coordinator", "redis/execution", "replica", "shardkv")),
     *(f"machines/{name}" for name in ("coordinator", "group/*", "kv", "machine", "records", "results", "sessions")),
-    *("machines/shapes", "machines/txn_commands", "raft/*", "storage/engine", "storage/wal"),
+    *("raft/*", "storage/engine", "storage/wal"),
 )
-RECORD = re.compile(r"\b(answer|body|command|fields|frame|item|message|operation|pair|part|record|reply|result|row)$")
+RECORD = re.compile(r"\b(answer|body|fields|frame|item|message|operation|pair|part|record|reply|result|row)$")
 SEQUENCE = re.compile(r"\b(args|self.request|history)$")
 """Redis arguments and the membership history may be indexed anywhere; other sequences only at their ends."""
 
@@ -41,7 +41,7 @@ def bare_indexes(source: str) -> list[str]:
     return found
 
 
-@pytest.mark.parametrize("expression", ["writing[3]", "result[0]", "self.command[-1]", "pending[0][0]"])
+@pytest.mark.parametrize("expression", ["writing[3]", "result[0]", "self.frame[-1]", "pending[0][0]"])
 def test_a_bare_index_is_found(expression: str) -> None:
     assert bare_indexes(f"{expression}, keys[0], entries[-1], result[CODE], args[2]") == [expression]
 

@@ -43,8 +43,9 @@ def digest(seed: int) -> str:
     for _ in range(200):
         since = table.num
         controllers.run_one(controllers.client.command(*random_change(rng), shard=-1))
+        update = table.changes_since(since)  # up to release 0.4.0, the fields of the command
         for copy in copies:
-            assert copy.run_one([USERS, *table.changes_since(since)])[0] == 0
+            assert copy.run_one(update if hasattr(update, "encode") else [USERS, *update])[0] == 0
         running.update(repr([sorted(replica.engine.rows.items()) for replica in (controllers, *copies)]).encode())
     assert table.num > 30
     return running.hexdigest()

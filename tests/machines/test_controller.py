@@ -216,33 +216,23 @@ def refused(controllers: Controllers, op: int, *args: Any) -> list[Any]:
         (JOIN, ([[7, ADDRESS], [7, ADDRESS]],), [8, "a gid is specified twice"]),
         (JOIN, ([],), [8, "no group is specified"]),
         (JOIN, ([[7, []]],), [8, "group 7 has no addresses"]),
-        (JOIN, ([[7, "h:1"]],), [8, "group 7 has no addresses"]),
         (JOIN, ([[7, ["h:1", "h:1"]]],), [8, "group 7 has a duplicate address"]),
         (JOIN, ([[7, [f"h:{port}" for port in range(1, 18)]]],), [8, "group 7 has more than 16 addresses"]),
         (JOIN, ([[0, ADDRESS]],), [8, "a gid must be in 1 … 2147483647"]),
         (JOIN, ([[-3, ADDRESS]],), [8, "a gid must be in 1 … 2147483647"]),
         (JOIN, ([[2**31, ADDRESS]],), [8, "a gid must be in 1 … 2147483647"]),
-        (JOIN, ([["7", ADDRESS]],), [8, "a gid is not a number"]),
-        (JOIN, ([[True, ADDRESS]],), [8, "a gid is not a number"]),
-        (JOIN, ([[7]],), [8, "the groups are not an array of [gid, addresses]"]),
-        (JOIN, (7,), [8, "the groups are not an array of [gid, addresses]"]),
         (LEAVE, ([9],), [18, 9]),
         (LEAVE, ([1, 9],), [18, 9]),
         (LEAVE, ([0],), [18, 0]),
         (LEAVE, ([-1],), [18, -1]),
         (LEAVE, ([1, 1],), [8, "a gid is specified twice"]),
         (LEAVE, ([],), [8, "no group is specified"]),
-        (LEAVE, (["1"],), [8, "a gid is not a number"]),
-        (LEAVE, (1,), [8, "no group is specified"]),
         (MOVE, (99, 1), [20, 99, 10]),
         (MOVE, (10, 1), [20, 10, 10]),
         (MOVE, (-1, 1), [20, -1, 10]),
         (MOVE, (3, 9), [18, 9]),
         (MOVE, (3, 0), [18, 0]),
-        (MOVE, ("3", 1), [8, "the shard or the gid is not a number"]),
-        (MOVE, (3, None), [8, "the shard or the gid is not a number"]),
         (REGISTER, (0, ADDRESS), [8, "a gid must be in 1 … 2147483647"]),
-        (REGISTER, ("1", ADDRESS), [8, "a gid is not a number"]),
         (REGISTER, (1, []), [8, "group 1 has no addresses"]),
         (REGISTER, (1, ["nowhere"]), [8, "an address of group 1 is not HOST:PORT"]),
     ],
@@ -252,6 +242,32 @@ def test_refusals(op: int, args: tuple[Any, ...], result: list[Any]) -> None:
     controllers.join(1, 2)
     assert refused(controllers, op, *args) == result
     assert controllers.join(3) == [0, 2], "and the machine goes on"
+
+
+@pytest.mark.parametrize(
+    ("op", "args", "field"),
+    [
+        (JOIN, ([[7, "h:1"]],), "groups"),
+        (JOIN, ([["7", ADDRESS]],), "groups"),
+        (JOIN, ([[True, ADDRESS]],), "groups"),
+        (JOIN, ([[7]],), "groups"),
+        (JOIN, (7,), "groups"),
+        (LEAVE, (["1"],), "gids"),
+        (LEAVE, (1,), "gids"),
+        (MOVE, ("3", 1), "moved_shard"),
+        (MOVE, (3, None), "gid"),
+        (REGISTER, ("1", ADDRESS), "gid"),
+        (JOIN, ([[7, ["h:1", b"h:1"]]],), "groups"),
+        (JOIN, ([[7, ["h:1", None]]],), "groups"),
+        (JOIN, ([[7, ["h:1", 7]]],), "groups"),
+    ],
+)
+def test_a_field_of_the_wrong_type_is_refused_by_name(op: int, args: tuple[Any, ...], field: str) -> None:
+    controllers = Controllers()
+    controllers.join(1, 2)
+    code, reason = refused(controllers, op, *args)
+    assert code == 8 and f"field `{field}`" in reason
+    assert controllers.join(3) == [0, 2]
 
 
 # ---- where coordinators are
@@ -283,9 +299,9 @@ def test_there_are_only_so_many_groups_of_coordinators() -> None:
 @pytest.mark.parametrize(
     "address",
     ["", "h", "h:", ":1", "h:0", "h:65536", "h:1x", "h:-1", "h 1:1", "h:1 ", "h\n:1", "a:b:1", "[::1]", "ä:1",
-     "h:\u0661", "h,i:1", "h:999999999", "x" * 254 + ":1", b"h:1", None, 7],
+     "h:\u0661", "h,i:1", "h:999999999", "x" * 254 + ":1"],
 )  # fmt: skip
-def test_malformed_addresses(address: object) -> None:
+def test_malformed_addresses(address: str) -> None:
     controllers = Controllers()
     assert refused(controllers, JOIN, [[7, ["h:1", address]]]) == [8, "an address of group 7 is not HOST:PORT"]
 

@@ -187,7 +187,7 @@ def test_prefix_end(prefix: bytes, key: bytes) -> None:
 @pytest.mark.parametrize("ranges", [(), (KeyRange(b"p", b"", None),)])
 def test_prepared_rows_share_their_voters_and_keep_their_format(ranges: tuple[KeyRange, ...]) -> None:
     for voters in ([1, 2], list(range(5_000)), [1, 3]):
-        prepared = Prepared(9, 1, 7, [b"r"], [[b"w", None]], voters, ranges)
+        prepared = Prepared(9, 1, 7, [b"r"], [(b"w", None)], voters, ranges)
         fields = [9, 1, 7, [b"r"], [[b"w", None]], voters, *([[each.to_wire() for each in ranges]] if ranges else [])]
         assert pack_prepared(prepared)[1:] == pack_prepared(prepared)[1:] == msgpack.packb(fields)
         first, second = (unpack_prepared(pack_prepared(prepared)) for _ in range(2))

@@ -186,8 +186,9 @@ def test_names_are_compared_bytewise_in_any_script() -> None:
     for name in names:
         table.change(SECRET, name, A, False)
     assert sorted(reloaded(table).users) == sorted(names)
-    for name in ("", "🔑" * 16 + "x", "a\nb", "a\x00", "a\x85", b"bytes"):
+    for name in ("", "🔑" * 16 + "x", "a\nb", "a\x00", "a\x85"):
         table.refuses("a user name", SECRET, name, A, False)
+    table.refuses("field `name`", SECRET, b"bytes", A, False)
 
 
 def test_the_rows() -> None:
@@ -228,7 +229,7 @@ def test_a_full_table_fits_into_one_entry_and_loads() -> None:
     table.refuses("limited to 8388608 bytes", ALLOW, "last", READ, b"p" * 65)
     table.change(ALLOW, "last", READ, b"p" * 64)
     assert users.size_bytes == limits.USER_TABLE_BYTES_MAX
-    frame = encode_frame([USERS, *users.changes_since(0)])
+    frame = encode_frame(users.changes_since(0).to_array())
     assert len(frame) + limits.USERS_MAX * (limits.USER_NAME_BYTES_MAX + 32) < limits.FRAME_BYTES_MAX * 0.8
     copy = copy_at()
     assert copy.run(*FrameParser().feed(frame)) == [[0, users.num]]
@@ -262,9 +263,10 @@ def test_a_copy_converges_from_any_number(is_group: bool) -> None:
         states[table.users.num] = state(table.users)
         copy = rng.choice(copies)
         fetched.append(table.users.changes_since(rng.choice([copy.machine.users.num, rng.randint(0, table.users.num)])))
-        since, num, *_ = fields = rng.choice(fetched[-5:])
+        update = rng.choice(fetched[-5:])
+        since, num = update.base_num, update.num
         before = copy.machine.users.num
-        assert (copy.run_one([USERS, *fields])[0] == 0) == (since <= before)
+        assert (copy.run_one(update)[0] == 0) == (since <= before)
         assert (
             state(copy.machine.users)
             == state(reloaded(copy))
@@ -272,7 +274,7 @@ def test_a_copy_converges_from_any_number(is_group: bool) -> None:
         )
     assert state(reloaded(table)) == state(table.users)
     for copy in copies:
-        copy.run_one([USERS, *table.users.changes_since(copy.machine.users.num)])
+        copy.run_one(table.users.changes_since(copy.machine.users.num))
         assert user_rows(copy) == user_rows(table)
     assert reloaded(table).removed_num == table.users.removed_num > 0
 
@@ -330,7 +332,7 @@ def test_a_malformed_command_never_raises_and_leaves_a_table_that_can_be_copied(
             table.run_one(table.client.command(REMOVE_USER, "v", shard=-1))
             refusals += table.run_one(table.client.command(number, *fields, shard=-1))[0] != 0
             copy = copy_at()
-            copy.run_one([USERS, *table.users.changes_since(0)])
+            copy.run_one(table.users.changes_since(0))
             assert state(copy.machine.users) == state(reloaded(table))
     for is_group, fields in itertools.product((True, False), variants([0, 2, 2, 1, [["u", [A], {b"p": 1}, 1]], ["u"]])):
         copy = copy_at(is_group=is_group)

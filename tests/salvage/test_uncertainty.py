@@ -2,6 +2,9 @@
 
 import pytest
 
+from raftkv.machines.codec import GROUP_COMMANDS
+from raftkv.machines.commands.base import SessionCommand
+from raftkv.machines.commands.keys import Clear, DeleteSlice, KeyWrite
 from raftkv.machines.group.keyspace import locate
 from raftkv.machines.group.locks import prepared_key
 from raftkv.machines.rows import TIME_KEY
@@ -41,7 +44,7 @@ def test_writes_behind_an_uncertain_range_lock_are_reported(is_vote_applied):
     if is_vote_applied:
         group.vote()
         is_lost = damage(group, lambda shard: prepared_key(shard, OTHER))
-        group.machine.lose_votes([[op.TXN_VOTE, OTHER, 9, 1, [SHARD, 0], [group.part]]])
+        group.machine.lose_votes([group.decode([op.TXN_VOTE, OTHER, 9, 1, [SHARD, 0], [group.part]])])
     else:
         group.put(NEW)
         is_lost = damage(group, lambda shard: locate(shard, NEW))
@@ -62,7 +65,6 @@ def test_uncertain_slice_neither_keeps_nor_silently_deletes_a_key(lost, rows_max
     assert found <= expected and all(map(is_lost, expected - found)) and KEYS[0] in found
 
 
-def test_every_write_names_its_keys_in_fields_that_the_replay_knows():
-    for spec in op.GROUP_COMMANDS.values():
-        if "client_id" in spec.fields:
-            assert "key" in spec.fields or spec.number in (op.CLEAR, op.DELETE_SLICE), spec.name
+def test_the_replay_knows_the_keys_of_every_session_command():
+    for kind in GROUP_COMMANDS.kinds.values():
+        assert not issubclass(kind, SessionCommand) or issubclass(kind, KeyWrite | Clear | DeleteSlice), kind

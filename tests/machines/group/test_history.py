@@ -122,7 +122,8 @@ def test_each_write_records_its_result_once() -> None:
         assert group.recorded(command, command) == expected, command
         assert group.recorded(command) == [], "a retry"
         applied.add(command[0])
-    assert applied == group.machine.writes.handlers.keys(), "a new write command needs a line in this test"
+    writes = {kind.number() for kind in group.machine.writes.handlers}
+    assert applied == writes, "a new write command needs a line in this test"
 
 
 def test_writes_of_one_key_in_one_entry_are_not_merged() -> None:

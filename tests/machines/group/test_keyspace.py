@@ -16,6 +16,7 @@ import pytest
 
 import raftkv
 from raftkv.machines.collections.operations import LIST_PUSH, encode_operations
+from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.group import clearing
 from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.group.kv_writes import Writes
@@ -105,7 +106,7 @@ def value_row_writers(patch: pytest.MonkeyPatch) -> set[str]:
     def run(*commands: list[Any]) -> None:
         for command in commands:
             assert replica.run_one(command)[0] == 0, command
-            applied.add(command[0])
+            applied.add(type(replica.decode(command)))
 
     for restore, is_complete in ((1, False), (2, True)):
         run([op.RESTORE_CLOSE, restore, 1, 5], [op.RESTORE_FILL, restore, [[b"r", b"v", 0], [b"s", b"v", 50]]])
@@ -169,7 +170,7 @@ def test_only_the_keyspace_writes_value_rows(monkeypatch: pytest.MonkeyPatch) ->
 def test_the_runtime_check_finds_a_planted_write(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     execute = Writes.execute
 
-    def planted(self: Writes, view: Overlay, shard: Any, command: list[Any]) -> Any:
+    def planted(self: Writes, view: Overlay, shard: Any, command: ShardWrite) -> Any:
         row_key = shard.prefix + b"kz"
         arguments = {"put": [bytes(9)], "delete": [], "delete_range": [prefix_end(row_key)]}
         getattr(view, method)(row_key, *arguments[method])

@@ -209,7 +209,7 @@ def test_a_swept_session_is_recorded_as_deleted() -> None:
     group.run_one(map_time_command(3_500_000))
     (_, list_id) = group.start_list(2, 2)
     group.run_one(map_time_command(3_600_001))
-    assert changes_of(group, list_id, list_id) == [[b"c" + client.client_id, None]]
+    assert changes_of(group, list_id, list_id) == [(b"c" + client.client_id, None)]
 
 
 def test_a_pull_returns_all_rows_in_pages_except_the_change_list(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -80,7 +80,10 @@ def test_insert_is_a_conflict_even_if_the_transaction_then_read_it(group, finish
 
 def test_prepared_or_locked_insert_is_a_conflict(group, finish):
     group.prepare([], [NEW])
-    assert group.machine.participants.commit_blocked_by([op.TXN_COMMIT, OTHER, [group.part]]) == (SHARD, TXID)
+    assert group.machine.participants.commit_blocked_by(group.decode([op.TXN_COMMIT, OTHER, [group.part]])) == (
+        SHARD,
+        TXID,
+    )
     assert finish(group) == conflict(NEW)
     with pytest.raises(errors.Locked):
         group.check()
