@@ -54,8 +54,12 @@ def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, 
         _require(logins, login, operation, fields)
         if operation is _QUEUE and logins.is_enforced(login):
             return request_id if _may_queue(client, request_id, permissions, fields) else None
+    details = operation.details if login.users_num < 0 else None  # otherwise the daemon that forwards it audits it
     if isinstance(fields, Invalid):  # a relay must not pass on what it hasn't checked
-        raise from_result(fields.refusal)
+        error = from_result(fields.refusal)
+        if details is not None:
+            _audit(logins, login, operation.name, {}, error)
+        raise error
     if (
         isinstance(fields, SetAuthMode)
         and fields.mode == Mode.ON
@@ -65,8 +69,8 @@ def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, 
         raise BadRequest(  # the caller would be locked out
             "only an admin can turn authentication on; set RAFTKV_USER and RAFTKV_PASSWORD, or use --cluster-key"
         )
-    if operation.details is not None and login.users_num < 0:  # otherwise the daemon that forwards it audits it
-        return client.watch(request_id, partial(_audit, logins, login, operation.name, operation.details(fields)))
+    if details is not None:
+        return client.watch(request_id, partial(_audit, logins, login, operation.name, details(fields)))
     return request_id
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.daemons.access.audit import WINDOW_S
 from raftkv.protocol.credentials import Password, hash_secret, new_secret
-from raftkv.protocol.errors import Denied, NotAuthenticated
+from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated
 from raftkv.protocol.messages import KIND_REQUEST, Hello, ReadOp, Verb, hello_array
 from raftkv.protocol.users import READ
 from tests.daemons.access.rig import KEY, SecureRig, Wire, daemon_of, packed, read, relayed
@@ -65,6 +65,18 @@ def test_a_change_is_audited_once_with_its_user(rig: SecureRig, is_relayed: bool
     assert essentials(rig.audited()) == [
         {**change, "operation": "secret", "new": "secret", "keeps_old": False},
         {**change, "operation": "allow", "permissions": ["read"], "prefix": "a/"},
+    ]
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_a_malformed_change_is_audited_as_failed(rig: SecureRig, is_relayed: bool) -> None:
+    process = rig.follower(rig.controllers) if is_relayed else rig.leader(rig.controllers)
+    channel, request = rig.open(process, rig.user("root", "admin")), rig.control(ALLOW, "app", "read", b"a/")
+    rig.logged.clear()
+    error = rig.ask(channel, relayed(request) if is_relayed else request)
+    assert type(error) is BadRequest
+    assert essentials(rig.audited()) == [
+        {"event": "change", "user": "root", "operation": "allow", "result": f"failed: {error}"}
     ]
 
 
