@@ -15,11 +15,10 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-import msgpack
-
 from bench.common import KEY_BYTES, cpu_s, key_of, map_of
 from bench.timeline import Latency, Timeline, gc_paused, in_processes, recording
 from raftkv.bench.generator import Schedule, poisson
+from raftkv.machines.commands.keys import Put
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.addresses import parse_address
@@ -29,7 +28,6 @@ from raftkv.protocol.messages import Hello, ReadOp, Verb, decode_reply, encode_h
 from raftkv.protocol.transport.channel import settle
 from raftkv.protocol.transport.connection import Connection
 from tests.system.cluster import Cluster, Process
-from tests.wire import PUT
 
 BUDGET_US = {("put", 64): "≤ 125 (goal 80)", ("put", 256): "≤ 85 (goal 50)", ("get", 64): "≤ 45 (goal 25)"}
 VALUE = b"v" * 100
@@ -103,8 +101,8 @@ class LoadPlan:
                     break
             client.seq += 1
             if is_put := self.operation == "put" or (self.operation == "mixed" and rng.random() < 0.5):
-                command = [PUT, shard, client.client_id, client.seq, client.seq, self.timestamp_ms, key, VALUE, None]
-                request = encode_request(client.seq, Verb.WRITE, [config_num, msgpack.packb(command)])
+                command = Put(shard, client.client_id, client.seq, client.seq, self.timestamp_ms, key, VALUE, None)
+                request = encode_request(client.seq, Verb.WRITE, [config_num, command.encode()])
             else:
                 request = encode_request(client.seq, Verb.READ, [config_num, 0, ReadOp.GET, shard, key])
             try:

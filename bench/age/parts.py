@@ -13,7 +13,6 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-import msgpack
 import uvloop
 
 from bench.age.subjects import ROLES, TIMEOUT_S, Subject, daemons, nodes
@@ -24,13 +23,13 @@ from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.status import leader_address, poll_status
 from raftkv.client.tasks import gather_ordered
+from raftkv.machines.commands.keys import Put
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Verb, decode_reply, encode_request
 from tests.ports import free_port
 from tests.system.cluster import Process
-from tests.wire import PUT
 
 Aged = tuple[Subject, Callable[[int], None]]
 
@@ -173,9 +172,9 @@ def clients(folder: Path, clock_rate: int = CLOCK_RATE) -> Iterator[Aged]:
                     await _write_together(kv, [rng.choice(keys) for keys in locked.values()])
                 return
             client, key = Client(number, 1), rng.choice(of_group[1])
-            command = [PUT, shard_of(key, shard_map.shards), client.client_id, 1, 1, timestamp_ms, key, VALUE, None]
+            command = Put(shard_of(key, shard_map.shards), client.client_id, 1, 1, timestamp_ms, key, VALUE, None)
             await client.connect(leader.address)
-            reply = await client.ask(encode_request(1, Verb.WRITE, [shard_map.num, msgpack.packb(command)]))
+            reply = await client.ask(encode_request(1, Verb.WRITE, [shard_map.num, command.encode()]))
             client.connection.close()
             _, error, _ = decode_reply(reply)
             if error is not None:
