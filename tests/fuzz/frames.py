@@ -1,6 +1,7 @@
 """The native protocol. An input is all that one connection receives, from the handshake on.
 
 It passes through a daemon's real framing, login and permission checks. The handlers only decode and validate.
+The last item of each frame also goes to all command codecs, because no request may carry a leader's own commands.
 """
 
 import asyncio
@@ -11,15 +12,22 @@ from types import SimpleNamespace
 from raftkv.daemons.access.logins import Logins
 from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.service import Service
+from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS
 from raftkv.machines.collections import operations
+from raftkv.machines.commands.base import Invalid
+from raftkv.machines.commands.controller import ControlCommand
+from raftkv.machines.commands.keys import ShardWrite
+from raftkv.machines.commands.maintenance import RestoreCommand
+from raftkv.machines.commands.transactions import TxnCommand, TxnCommit
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import decode_command
-from raftkv.machines.txn_commands import TXN_OPS, refuse_parts, refuse_txn_shape
+from raftkv.machines.rules import refuse, refuse_parts
 from raftkv.machines.users import UserTable
 from raftkv.protocol import messages
 from raftkv.protocol.backup_messages import decode_backup_body
 from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, Challenge, Password, answer_challenge, hash_secret
+from raftkv.protocol.errors import BadRequest, Busy, TooLarge, from_result
+from raftkv.protocol.fields import from_array
 from raftkv.protocol.frames import FrameParser, encode_frame
 from raftkv.protocol.item_count import UNCOUNTED_BYTES_MAX
 from raftkv.protocol.levels import PRESENT
@@ -27,16 +35,17 @@ from raftkv.protocol.member_messages import decode_members_body
 from raftkv.protocol.messages import Hello, ReadOp, Verb, encode_hello, encode_request, hello_array
 from raftkv.protocol.move_messages import decode_shard_body
 from raftkv.protocol.transport.connection import Server, _Accepted
-from raftkv.protocol.txn_messages import decode_coordinate_body, decode_txn_body
+from raftkv.protocol.txn_messages import CoordinateOp, decode_coordinate_body, decode_txn_body
 from raftkv.protocol.users import ADMIN, WRITE, Mode, User, decode_users_body
 from raftkv.protocol.watch_messages import PollBody
-from tests.daemons.access.rig import KEY, read, relayed
-from tests.daemons.access.test_operations import NODES, WITHOUT_CLUSTER, WRITERS, samples
+from tests import wire as op
+from tests.daemons.access.rig import KEY, packed, read, relayed
+from tests.daemons.access.test_operations import NODES, TXID, WITHOUT_CLUSTER, WRITERS, samples
 from tests.protocol.test_raft_codec import GOLDEN, MEMBERSHIP
 
 INSTRUMENTED = (
     *("protocol.", "daemons.access", "daemons.service", "daemons.client_connection", "raft.entry", "raft.membership"),
-    *(f"machines.{name}" for name in ("machine", "shapes", "txn_commands", "controller", "user", "collections.oper")),
+    *(f"machines.{name}" for name in ("machine", "codec", "commands", "rules", "user", "collections.oper")),
 )
 CODEC = lambda data: FrameParser().feed(data), lambda frames: b"".join(map(encode_frame, frames))
 
@@ -60,11 +69,37 @@ ROOT, APP = (encode_hello(Hello(credentials=Password(name, SECRET))) for name in
 NODE = with_proof()
 PEER = with_proof(role="shardkv", purpose="peer", stores=[(0, bytes(16))], peers=[0], membership=MEMBERSHIP)
 PROOFS = [FrameParser().feed(handshake)[1][1] for handshake in (NODE, PEER)]
+OTHER_COMMANDS = (
+    [op.SET, 0, b"k", b"v", 1, 0],
+    [op.CONFIG, b""],
+    [op.CONFIG_LOST, b"", 1, [1], [0], [[1, 2]]],
+    [op.MAP_TIME, 1],
+    [op.LOCATED, ["a:1"], [[1, ["b:1"]]]],
+    [op.USERS, 0, 1, 2, 0, [["app", [bytes(32)], {b"k/": WRITE}, 1]], ["app"]],
+    [op.IMPORT_START, 0, 1, 1, 1, 1],
+    [op.IMPORT_CHUNK, 0, 1, 1, 1, 0, [[b"v", b"row"]], None, 1],
+    [op.IMPORT_INSTALL, 0, 1, 1, 1, 1, [[b"v", None]], 1, 1, 1, 1, 1],
+    [op.EXPORT_ASK, 0, 1, 1, 1, 1, 1],
+    [op.REAP, 0, TXID],
+    [op.RESTORE_CLOSE, 1, 1, 1],
+    [op.RESTORE_PIECES, 1, [[b"k", bytes(9), 0, operations.HASH, [[1, b"page"]]]]],
+    [op.TXN_COMMIT, TXID, [[0, [[b"k", 1]], [[b"k", [b"v", 1, 0]], [b"l", [b"", TXID]]], [[b"k", b"k", None, 1]]]]],
+    [op.INIT, TXID, 1],
+    [op.PLACE, 0, 0, b""],
+    [op.BEGIN, TXID, TXID, [0]],
+    [op.DECIDE, TXID, True],
+    [op.FENCE, TXID, [0]],
+    [op.END, [TXID]],
+    [op.TAKE_OVER],
+)
+"""Commands whose layouts `samples` doesn't have."""
 
 
 def seeds():
     for allowed, request in samples(WITHOUT_CLUSTER).values():
         yield (NODE if allowed == NODES else APP if allowed >= WRITERS else ROOT) + encode_request(1, *request)
+    for command in OTHER_COMMANDS:
+        yield NODE + encode_request(1, Verb.RESTORE, [packed(*command)])
     query = [[operations.LIST_RANGE, 0, -1], [operations.SORTED_ADD, 0, 1.5, bytes(UNCOUNTED_BYTES_MAX)]]
     request = read(ReadOp.QUERY, b"k/1", operations.encode_operations(query))
     yield APP + encode_request(1, *request) + encode_request(2, *relayed(read(ReadOp.GET, b"k/1")))
@@ -78,19 +113,41 @@ def decode_read(body):
         operations.decode_operations(request.operations)
 
 
-def decode_txn(body):
-    command = decode_command(decode_txn_body(body))
-    if command and type(command[0]) is int and command[0] in TXN_OPS:
-        refuse_txn_shape(command, 1, PRESENT.highest)
+def decode_parts(body):
+    request = decode_coordinate_body(body)
+    if request.op == CoordinateOp.COMMIT:
+        refuse_parts(from_array(TxnCommit, [request.txid, request.parts]).parts, 1, PRESENT.highest)
+
+
+def validate(machine, expected, encoded):
+    machine.validate(machine.codec.decode_untrusted(encoded), expected)
+
+
+def check_codecs(encoded):
+    """Decode the bytes with each codec: as a request's command, as a log entry, and as an entry's only command."""
+    for codec in (GROUP_COMMANDS, CONTROLLER_COMMANDS, COORDINATOR_COMMANDS):
+        try:
+            command = codec.decode_untrusted(encoded)
+        except BadRequest:
+            return
+        if type(command) is not Invalid:
+            assert codec.decode_entry(b"\x91" + encoded) == [command]
+            assert codec.decode_entry(b"\x92" + encoded + b"\xc0")[0] == command  # a malformed one forces the slow path
+        for each in (command, *codec.decode_entry(encoded), *codec.decode_entry(b"\x91" + encoded)):
+            assert type(each) is Invalid or codec.decode(each.encode()) == each
+            for shards, level in ((0, 0), (1, PRESENT.highest), (10, PRESENT.highest)):
+                refusal = refuse(each, shards, level)
+                if refusal is not None or type(each) is Invalid:
+                    assert isinstance(from_result(refusal), (BadRequest, TooLarge, Busy))
 
 
 DECODERS = {
-    Verb.WRITE: lambda body: GROUP.validate(decode_command(messages.decode_write_body(body)[1])),
-    Verb.CONTROL: lambda body: CONTROLLERS.validate(decode_command(messages.decode_control_body(body))),
-    Verb.RESTORE: lambda body: decode_command(messages.decode_control_body(body)),
-    Verb.COORDINATE: lambda body: refuse_parts(decode_coordinate_body(body).parts, 1, PRESENT.highest),
+    Verb.WRITE: lambda body: validate(GROUP, ShardWrite, messages.decode_write_body(body)[1]),
+    Verb.CONTROL: lambda body: validate(CONTROLLERS, ControlCommand, messages.decode_control_body(body)),
+    Verb.RESTORE: lambda body: validate(GROUP, RestoreCommand, messages.decode_control_body(body)),
+    Verb.COORDINATE: decode_parts,
     Verb.READ: decode_read,
-    Verb.TXN: decode_txn,
+    Verb.TXN: lambda body: validate(GROUP, TxnCommand, decode_txn_body(body)),
     Verb.CONFIG: messages.decode_config_body,
     Verb.TRANSFER: messages.decode_transfer_body,
     Verb.DRAIN: messages.decode_drain_body,
@@ -147,6 +204,9 @@ def parse(*chunks):
 def run(data):
     cut = sum(data) % (len(data) + 1)
     assert parse(data[:cut], data[cut:]) == parse(data)
+    for frame in FrameParser().feed(data):
+        if frame and type(frame[-1]) is bytes:
+            check_codecs(frame[-1])
     logging.disable()
     try:
         handled = asyncio.run(serve(data))
