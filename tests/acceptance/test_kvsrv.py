@@ -14,6 +14,7 @@ import types
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+import msgpack
 import pytest
 
 from raftkv.protocol.errors import VersionMismatch
@@ -179,9 +180,9 @@ def logged_commands(rig: Rig) -> list[list[Any]]:
     """All in the server's log, which is whole."""
     process = rig.servers[0]
     assert process.daemon is not None and process.daemon.replica is not None
-    raft, machine = process.daemon.replica.raft, process.daemon.replica.machine
+    raft = process.daemon.replica.raft
     entries = raft.entries_from(raft.first_index, 1 << 40)
-    return [command for entry in entries if entry.kind == EntryKind.COMMANDS for command in machine.decode(entry.data)]
+    return [each for entry in entries if entry.kind == EntryKind.COMMANDS for each in msgpack.unpackb(entry.data)]
 
 
 # ---- locks

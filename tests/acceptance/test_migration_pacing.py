@@ -9,10 +9,10 @@ import pytest
 
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.moves import Moves
+from raftkv.machines.commands.migration import ImportChunk
 from raftkv.machines.group import exports
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.move_messages import ShardOp
-from tests import wire as op
 from tests.acceptance.test_shardkv import ShardedRig
 
 MB = 1_000_000
@@ -218,10 +218,10 @@ def test_a_new_leader_proposes_no_page_before_it_has_applied_those_of_the_old_on
     monkeypatch.setattr(exports, "PAGE_ROWS_MAX", 1)
     submit, first_pages = Replica.submit, {}
 
-    def recording(self, raw, command, deliver, token):
-        if command[0] == op.IMPORT_CHUNK:
-            first_pages.setdefault(self.raft.term, command[5])
-        submit(self, raw, command, deliver, token)
+    def recording(self, raw, *others):
+        if isinstance(command := self.machine.codec.decode(raw), ImportChunk):
+            first_pages.setdefault(self.raft.term, command.chunk)
+        submit(self, raw, *others)
 
     monkeypatch.setattr(Replica, "submit", recording)
     with MovingRig(4) as rig:

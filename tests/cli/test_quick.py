@@ -39,7 +39,6 @@ from raftkv.cli.output.results import Done, Found, Missing, Result
 from raftkv.client import writes
 from raftkv.client.kv import RaftKV
 from raftkv.client.settings import CLIENT_KEYS, OUTPUTS
-from raftkv.machines import commands
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol import errors, levels
 from raftkv.protocol.bare_tls import bare_client_context, complete
@@ -53,6 +52,7 @@ from tests.client.served import Held, Served
 from tests.nobody import NOBODY
 from tests.protocol.certificates import HERE, Authority
 from tests.waiting import HANG_S, wait_until
+from tests.wire import INCR
 
 TABLE = programs.command_table("raftkv-kv")
 
@@ -71,7 +71,7 @@ class Cluster(FakeCluster):
         return [[], [], [levels.INCR_LEVEL, ""]]
 
     def _apply(self, op: int, key: bytes, args: list[Any]) -> list[Any]:
-        if op == commands.INCR:
+        if op == INCR:
             return [0, args[0], 1]
         return super()._apply(op, key, args or [b""])
 
@@ -632,7 +632,7 @@ def test_incr_is_not_sent_below_its_level(served: Served, extras: list[Any]) -> 
     with patch.object(served.cluster, "config_extras", lambda: extras):
         kv(served, "incr", "k")
     assert served.cluster.asked(Verb.READ), "it runs a transaction instead"
-    assert commands.INCR not in [asked.command[0] for asked in served.cluster.asked(Verb.WRITE)]
+    assert INCR not in [asked.command[0] for asked in served.cluster.asked(Verb.WRITE)]
 
 
 # ---- Ctrl-C

@@ -6,10 +6,12 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 from itertools import product
 
+import msgpack
 import pytest
 
 import raftkv
 from raftkv.client.batches import BulkWrite
+from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.waiting import HANG_S, wait_until
 
@@ -237,7 +239,8 @@ def test_counts_and_deletions_continue_over_many_slices(kv):
 
 def test_delete_prefix_uses_transactions_in_a_group_that_rejects_slices(blocking, monkeypatch):
     blocking.put_many({f"k{number}": "" for number in range(20)})
-    monkeypatch.setattr("raftkv.client.deleting.DELETE_SLICE", 30)  # no group knows this command
+    unknown_number = 30
+    monkeypatch.setattr(DeleteSlice, "encode", lambda self: msgpack.packb([unknown_number, *self.to_array()[1:]]))
     assert (blocking.delete_prefix("k"), blocking.count()) == (20, 0)
 
 

@@ -14,14 +14,13 @@ from raftkv.client.kv import RaftKV, Value
 from raftkv.client.rpc import replicas
 from raftkv.client.transactions import Transaction
 from raftkv.client.txn_status import TxnStatus
-from raftkv.machines import coordinator as coord
 from raftkv.machines.txids import make_txid, txid_ms
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Aborted, BadRequest, CommitUnknown, Conflict, Expired, Timeout, Unavailable
 from raftkv.protocol.messages import ReadOp, Verb
 from tests.client.fakes import Asked, apply_and_drop, drop, on_verb
 from tests.client.txn_fakes import COORDINATORS, TxnCluster, key_at, put_all, with_txn_cluster
-from tests.wire import TXN_DECIDE, TXN_LOCK
+from tests.wire import BEGIN, TXN_DECIDE, TXN_LOCK
 
 A, B, C = key_at(0), key_at(2), key_at(1)
 
@@ -222,7 +221,7 @@ def test_what_its_body_raises_aborts_it() -> None:
 
             with pytest.raises(Conflict, match="of something else"):
                 await kv.run_transaction(commits_itself)
-            assert len([command for command in cluster.applied if command[0] == coord.BEGIN]) == 0
+            assert len([command for command in cluster.applied if command[0] == BEGIN]) == 0
             assert cluster.value(A) == b"once"
 
             async def gives_up(txn: Transaction) -> str:
@@ -285,7 +284,7 @@ def test_the_status_of_every_kind() -> None:
                         await kv.put(A, b"2")
                 assert await kv.txn_status(lost.txid) is TxnStatus.ABORTED
             begun = make_txid(cluster.map_time_ms, b"rrandom8")
-            cluster.records.run_one([coord.BEGIN, begun, bytes(16), [0]])
+            cluster.records.run_one([BEGIN, begun, bytes(16), [0]])
             assert await kv.txn_status(begun) is TxnStatus.PENDING
             assert await kv.txn_status(make_txid(1_000, b"rrandom8")) is TxnStatus.EXPIRED
             assert await kv.txn_status(make_txid(cluster.map_time_ms, b"nobody's")) is TxnStatus.UNKNOWN

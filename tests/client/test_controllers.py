@@ -9,9 +9,7 @@ import pytest
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.members import MemberChange
-from raftkv.client.rpc.cluster import CONTROLLERS_SHARD
 from raftkv.client.rpc.sessions import WINDOW
-from raftkv.machines import controller
 from raftkv.machines.sessions import SESSION_REPLIES_MAX
 from raftkv.protocol import errors
 from raftkv.protocol.errors import BadRequest, ConnectFailed, OutcomeUnknown, Timeout
@@ -33,9 +31,8 @@ from tests.virtual import about, now
 from tests.wire import GIVE_UP, JOIN, LEAVE, MOVE
 
 
-def test_the_client_agrees_with_the_machines() -> None:
-    """It doesn't import their modules, which take a while."""
-    assert controller.COMMAND_SHARD == CONTROLLERS_SHARD
+def test_a_session_keeps_the_replies_of_a_whole_window() -> None:
+    """The client doesn't import the limit, because its module is slow to import."""
     assert WINDOW < SESSION_REPLIES_MAX
 
 

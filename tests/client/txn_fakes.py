@@ -15,7 +15,6 @@ from typing import Any
 import msgpack
 
 from raftkv.client.kv import RaftKV
-from raftkv.machines import coordinator as coord
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.group.participants import NOT_HERE, YES
 from raftkv.machines.kv import KvMachine
@@ -28,7 +27,7 @@ from raftkv.protocol.txn_messages import CoordinateOp, State, decode_coordinate_
 from raftkv.storage.engine import Overlay
 from tests.client.fakes import Asked, FakeCluster, FakeServer, with_cluster
 from tests.machines.support import Replica, config_command, map_time_command, read_key
-from tests.wire import TXN_DECIDE, TXN_PREPARE
+from tests.wire import BEGIN, DECIDE, END, FENCE, MAP_TIME, SETTLE, TAKE_OVER, TXN_DECIDE, TXN_PREPARE
 
 COORDINATORS = 9
 SHARDS = 4
@@ -76,7 +75,7 @@ class TxnCluster(FakeCluster):
         self.map_time_ms += advance_ms
         for machine in self.machines.values():
             machine.run_one(map_time_command(self.map_time_ms))
-        self.records.run_one([coord.MAP_TIME, self.map_time_ms])
+        self.records.run_one([MAP_TIME, self.map_time_ms])
 
     @property
     def servers(self) -> list[FakeServer]:
@@ -201,18 +200,18 @@ class TxnCluster(FakeCluster):
     def take_over(self) -> None:
         """Another leader: what was undecided is aborted."""
         self.term += 1
-        self.records.run_one([coord.TAKE_OVER])
+        self.records.run_one([TAKE_OVER])
         for txid in list(self.records.machine.open):
             self._tell(txid)
 
     def _commit(self, txid: bytes, parts: list[Any]) -> list[Any]:
         digest = hashlib.md5(msgpack.packb(parts), usedforsecurity=False).digest()
-        (_, state) = self._result(self.records.run_one([coord.BEGIN, txid, digest, [part[0] for part in parts]]))
+        (_, state) = self._result(self.records.run_one([BEGIN, txid, digest, [part[0] for part in parts]]))
         if state == TxnState.BEGUN:
             self._die("begun")
             refusal = self._prepare(txid, parts)
             self._die("prepared")
-            (_, state) = self._result(self.records.run_one([coord.DECIDE, txid, refusal is None]))
+            (_, state) = self._result(self.records.run_one([DECIDE, txid, refusal is None]))
             self._die("decided")
             self._tell(txid)
             if refusal is not None:
@@ -244,16 +243,16 @@ class TxnCluster(FakeCluster):
             assert result[1][0][1] != NOT_HERE
             states.append(result[1][0][1])
         if record.state != TxnState.FENCED:
-            self.records.run_one([coord.END, [txid]])
+            self.records.run_one([END, [txid]])
         return states
 
     def _resolve(self, txid: bytes, shards: list[int]) -> list[Any]:
-        (_, state) = self._result(self.records.run_one([coord.FENCE, txid, shards]))
+        (_, state) = self._result(self.records.run_one([FENCE, txid, shards]))
         if state == TxnState.BEGUN:
             raise errors.Unavailable("it is being committed")
         if state == TxnState.FENCED:
             committed = YES in self._tell(txid)
-            (_, state) = self.records.run_one([coord.SETTLE, txid, committed])
+            (_, state) = self.records.run_one([SETTLE, txid, committed])
             self._tell(txid)
         return [state]
 

@@ -173,7 +173,7 @@ class Rig:
         self.submit_raw([PUT, 0, CLIENT, seq, 1, 1 << 50, key, value, None], seq)
 
     def submit_raw(self, command: list[Any], token: Any) -> None:
-        self.replica.submit(msgpack.packb(command), command, self.answer, token)
+        self.replica.submit(msgpack.packb(command), self.answer, token)
 
     def answer(self, token: Any, result: Any) -> None:
         self.answers.append((token, result))

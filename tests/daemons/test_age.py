@@ -14,7 +14,7 @@ from raftkv.machines.group.past_owners import PastOwners
 from raftkv.machines.rows import prefix_end
 from raftkv.sim.cluster import Group, shards_of
 from tests.acceptance.kv_rig import Rig
-from tests.machines.support import Client
+from tests.machines.support import Client, encode
 from tests.wire import PUT
 
 pytestmark = pytest.mark.long
@@ -99,7 +99,7 @@ def test_sweeps_are_repeated_only_while_they_find_expired_sessions(
             return len(list(daemon.store.engine.scan(prefix, prefix_end(prefix))))
 
         for number in range(300):
-            command = Client(number).command(PUT, b"k", b"v", None, shard=0)
+            command = machine.codec.decode(encode(Client(number).command(PUT, b"k", b"v", None, shard=0)))
             leader.loop.call_soon(submit, daemon.replica, command)
         rig.wait_until(lambda: stored() == 300, "the sessions")
         if expire:

@@ -1,8 +1,8 @@
 """Daemons of release 0.3.0 match these texts in the replies of later releases."""
 
+from raftkv.machines.commands.keys import Operate
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.error_texts import IS_DAMAGED, REQUIRES_CLUSTER_VERSION, STALE_FORWARDER
-from tests.wire import OPERATE
 
 
 def test_matched_texts_never_change() -> None:
@@ -12,5 +12,5 @@ def test_matched_texts_never_change() -> None:
 
 
 def test_command_above_the_groups_version_is_refused_with_the_matched_text() -> None:
-    _, reason = KvMachine(1).too_early(OPERATE)
+    _, reason = KvMachine(1).too_early(Operate)
     assert REQUIRES_CLUSTER_VERSION in reason

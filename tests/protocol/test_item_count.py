@@ -91,7 +91,7 @@ def test_a_daemon_counts_the_items_of_commands_and_operations_before_it_logs_the
 
 def test_a_command_is_not_decoded_if_its_request_has_further_items(rig):
     channel = rig.open(rig.leader(rig.group), rig.user("plain"))
-    with patch("raftkv.daemons.client_connection.decode_command") as decode:
+    with patch("raftkv.machines.codec.Codec.decode_untrusted") as decode:
         for verb, body in (rig.write(OPERATE, b"k", b""), txn(TXN_COMMIT, rig.txid(), [])):
             assert isinstance(rig.ask(channel, (verb, [*body, [0]])), RaftKVError)
     assert not decode.called

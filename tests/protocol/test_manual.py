@@ -8,11 +8,11 @@ from binascii import crc_hqx
 from typing import Any
 
 import msgpack
-from raftkv.machines.shapes import refuse_shape
 
 from raftkv.client import direct, settings
 from raftkv.client.rpc import retry, routing
-from raftkv.machines.commands import GROUP_COMMANDS
+from raftkv.machines.codec import GROUP_COMMANDS
+from raftkv.machines.rules import refuse
 from raftkv.machines.sessions import SESSION_LIFETIME_MS, SESSION_REPLIES_MAX
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import SLOTS, shard_of, slot_of
@@ -101,7 +101,7 @@ def test_the_shard_map() -> None:
 
 def test_the_fields_of_put() -> None:
     number, *fields = block("Put").strip("[]\n").replace("timestamp_ms", "first_sent_ms").split(", ")
-    assert (int(number), tuple(fields)) == (PUT, GROUP_COMMANDS[PUT].fields)
+    assert (int(number), tuple(fields)) == (PUT, GROUP_COMMANDS.kinds[PUT].__struct_fields__)
 
 
 def test_the_test_vectors() -> None:
@@ -159,6 +159,6 @@ def test_the_limits_and_other_numbers() -> None:
 def test_the_example_bytes() -> None:
     sent, received = (bytes.fromhex(re.sub("#.*", "", part)) for part in block("Example").split("\n\n"))
     command = [PUT, 7, bytes(range(16)), 1, 1, 35007, b"foo", b"bar", None]
-    assert refuse_shape(command, shards=10, level=0) is None
+    assert refuse(GROUP_COMMANDS.decode(msgpack.packb(command)), shards=10, level=0) is None
     assert sent == messages.encode_request(2, Verb.WRITE, [1, msgpack.packb(command)])
     assert received == messages.encode_reply(2, [0, 1])

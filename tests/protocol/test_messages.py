@@ -257,7 +257,7 @@ def test_bad_bodies(decode: Callable[[list[Any]], Any], body: list[Any]) -> None
 
 def test_the_answer_to_a_config_of_any_release() -> None:
     lost = [[70, [3], [1, 2], [[4, 1]]], [[3, 9]], [[1, 60]]]
-    losses = Losses(Loss(70, [3], [1, 2], [[4, 1]]), {3: 9}, {1: 60})
+    losses = Losses(Loss(70, [3], [1, 2], [(4, 1)]), {3: 9}, {1: 60})
     whole = [b"map", 5, 2, [[1, ["t:1", "t:2"]], [7, []]], [3, "0.9.0"], ["c:1"], [[4, ["g:1"]]], lost]
     whole += [[2, b"backup", b"mark", 99, 1, "a later field"], [8, 2, "a later field"], "a later field"]
     groups: dict[int, tuple[str, ...]] = {1: ("t:1", "t:2"), 7: ()}

@@ -73,9 +73,9 @@ def test_short_and_long_bodies() -> None:
 def test_replies() -> None:
     assert decode_list_reply([0, 70]) == 70
     rows: list[Any] = [[b"kx", b"row"], [b"ky", None]]
-    assert decode_page_reply([80, rows, b"ky"]) == ShardPage(80, rows, b"ky", None)
-    assert decode_page_reply([80, [], None, [4, 3, 2, 1]]) == ShardPage(80, [], None, [4, 3, 2, 1])
-    assert decode_page_reply([80, [], None, [4, 3, 2, 1], 5, "more"]) == ShardPage(80, [], None, [4, 3, 2, 1], 5)
+    assert decode_page_reply([80, rows, b"ky"]) == ShardPage(80, list(map(tuple, rows)), b"ky", None)
+    assert decode_page_reply([80, [], None, [4, 3, 2, 1]]) == ShardPage(80, [], None, (4, 3, 2, 1))
+    assert decode_page_reply([80, [], None, [4, 3, 2, 1], 5, "more"]) == ShardPage(80, [], None, (4, 3, 2, 1), 5)
 
 
 @pytest.mark.parametrize(

@@ -13,12 +13,12 @@ from raftkv.client.transactions import Transaction
 from raftkv.daemons.shardkv import advisory_locks
 from raftkv.daemons.shardkv.advisory_locks import CHECK_S, HOLD_S_MAX
 from raftkv.daemons.shardkv.transactions import Transactions
-from raftkv.machines.machine import decode_command
+from raftkv.machines.codec import GROUP_COMMANDS
+from raftkv.machines.commands.transactions import TxnLock, WithParts
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Locked
 from tests.acceptance.kv_rig import Clerk
 from tests.client.contention import ContentionRig, increment
-from tests.wire import TXN_COMMIT, TXN_LOCK, TXN_PREPARE, TXN_VOTE
 
 pytestmark = pytest.mark.long
 
@@ -36,9 +36,9 @@ def logged(monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
     handle = Transactions.handle
 
     def spy(self: Transactions, client: Any, request_id: int, raw: bytes) -> None:
-        command = decode_command(raw)
-        if command[0] in (TXN_COMMIT, TXN_PREPARE, TXN_VOTE, TXN_LOCK):
-            txids.add(command[1])
+        command = GROUP_COMMANDS.decode(raw)
+        if isinstance(command, WithParts | TxnLock):
+            txids.add(command.txid)
         handle(self, client, request_id, raw)
 
     monkeypatch.setattr(Transactions, "handle", spy)

@@ -13,7 +13,7 @@ from raftkv.client.collections import Collections
 from raftkv.client.scan import has_tag, key_range
 from raftkv.client.txn import scanned
 from raftkv.client.txn.scanned import Scanned, ScannedRanges
-from raftkv.machines import txn_commands
+from raftkv.machines import rules
 from raftkv.machines.collections.operations import LIST_PUSH
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.slots import shard_of
@@ -82,7 +82,7 @@ def run():
 
 
 def lower(monkeypatch, name, value):
-    for module in (transactions, scanned, txn_commands):
+    for module in (transactions, scanned, rules):
         if hasattr(module, name):
             monkeypatch.setattr(module, name, value)
 

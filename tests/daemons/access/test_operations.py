@@ -9,7 +9,6 @@ from typing import Any, cast
 
 import msgpack
 import pytest
-from raftkv.machines.txn_commands import TXN_OPS, refuse_parts, refuse_txn_shape
 
 from raftkv.daemons.access import checks
 from raftkv.daemons.access.logins import Login
@@ -17,12 +16,14 @@ from raftkv.daemons.access.operations import COMMAND_AT, OPERATIONS, WHOLE_VERB
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.machines.collections.operations import encode_operations
-from raftkv.machines.commands import CONTROLLER_COMMANDS, GROUP_COMMANDS, Sender
+from raftkv.machines.commands.keys import ShardWrite
+from raftkv.machines.commands.transactions import TxnCommand, TxnCommit
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.machine import decode_command
+from raftkv.machines.rules import refuse_parts
 from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.credentials import Credentials
-from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
+from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, RaftKVError
+from raftkv.protocol.fields import from_array
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.member_messages import MemberOp
@@ -160,13 +161,13 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (ADMINS, (Verb.USERS, [UsersOp.LIST])),
         *[(BACKUPS, (Verb.BACKUP, [each, 0])) for each in BackupOp],
         (BACKUPS, control(op.BACKED_UP, 1)),
-        (ADMINS, control(op.RESTORE_BEGIN, b"", 1)),
+        (ADMINS, (Verb.CONTROL, [packed(op.RESTORE_BEGIN, -1, TXID, 1, 2, 0, TXID, 1)])),  # fails: first_unacked > seq
         (ADMINS, control(op.RESTORE_MARK, 9, b"")),
         (ADMINS, control(op.RESTORE_END, 9, False)),
         (ADMINS, (Verb.RESTORE, [packed(op.RESTORE_FILL, 9, [[K, b"v", 0]])])),
         (NODES, control(op.REGISTER, 0, [])),
-        (NODES, control(op.FOUND, "shardkv", 0, [])),
-        (NODES, control(op.LOCATE, "shardkv", 0, 1, [])),
+        (NODES, control(op.FOUND, "shardkv", 9, [])),
+        (NODES, control(op.LOCATE, "shardkv", 9, 1, [])),
         (NODES, (Verb.USERS, [UsersOp.FETCH, 0])),
         (NODES, (Verb.USERS, [UsersOp.FORWARDS])),
         (NODES, (Verb.SHARD, [1, 0, 9, 9, 1])),
@@ -179,18 +180,34 @@ def row_of(verb: int, body: list[Any]) -> tuple[int, int]:
     if (verb, WHOLE_VERB) in OPERATIONS:
         return verb, WHOLE_VERB
     if verb in COMMAND_AT:
-        return verb, decode_command(body[COMMAND_AT[verb]])[0]
+        return verb, msgpack.unpackb(body[COMMAND_AT[verb]])[0]
     return verb, body[{Verb.READ: 2, Verb.PIN: 1}.get(verb, 0)]
 
 
-def test_every_operation_has_a_row() -> None:
-    def accepted(table: Any) -> set[int]:
-        return {n for n, spec in table.items() if spec.sender != Sender.LEADER and "client_id" in spec.fields}
+COMMANDS = {
+    Verb.WRITE: "PUT APPEND DELETE CAS PUT_EXPIRING APPEND_IF EXPIRE_IF DELETE_IF CLEAR INCR OPERATE DELETE_SLICE",
+    Verb.TXN: "TXN_COMMIT TXN_PREPARE TXN_DECIDE TXN_RESOLVE TXN_LOCK TXN_BEAT TXN_VOTE TXN_PROBE TXN_ABORT TXN_SWEEP",
+    Verb.CONTROL: "JOIN LEAVE MOVE GIVE_UP DRAIN LIFT LEAVE_DRAINED REGISTER FOUND LOCATE LOSE RESTORE_BEGIN "
+    "RESTORE_MARK RESTORE_END BACKED_UP SECRET ALLOW DENY REMOVE_USER ADD_USER AUTH",
+}
+"""The commands that each verb carries. Errors and audit records have these names in lower case."""
 
+
+def test_commands_keep_their_released_names() -> None:
+    for verb, names in COMMANDS.items():
+        assert [OPERATIONS[verb, getattr(op, name)].name for name in names.split()] == names.lower().split()
+
+
+def test_administrative_commands_are_audited() -> None:
+    for verb, names in COMMANDS.items():
+        for name in names.split():
+            is_audited = verb == Verb.CONTROL and name not in ("REGISTER", "FOUND", "LOCATE", "RESTORE_MARK")
+            assert (OPERATIONS[verb, getattr(op, name)].details is not None) == is_audited, name
+
+
+def test_every_operation_has_a_row() -> None:
     numbers: dict[int, Any] = {
-        Verb.WRITE: accepted(GROUP_COMMANDS),
-        Verb.CONTROL: accepted(CONTROLLER_COMMANDS),
-        Verb.TXN: TXN_OPS,
+        **{verb: [getattr(op, name) for name in names.split()] for verb, names in COMMANDS.items()},
         Verb.READ: ReadOp,
         Verb.COORDINATE: CoordinateOp,
         Verb.BACKUP: BackupOp,
@@ -279,13 +296,21 @@ def test_only_a_daemon_may_send_a_commit_decision_or_a_leaders_command(shared: S
     rig = shared.rig
     for request in (
         txn(op.TXN_DECIDE, rig.txid(), True, [0]),
-        txn(op.TXN_DECIDE, rig.txid(), 0, [0]),
         (Verb.WRITE, [1, packed(op.SET, 0, K, b"v", 0, 0)]),
         (Verb.WRITE, [1, packed(op.USERS, 0, 99, 0, 0, [], None)]),
         (Verb.CONTROL, [packed(op.INIT_CLOSED, bytes(16), 1)]),
         relayed(relayed(read(ReadOp.GET, K))),
     ):
         assert type(shared.ask("admin", request, is_relayed=is_relayed)) is Denied, request
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_a_malformed_command_reaches_no_handler(shared: Shared, is_relayed: bool) -> None:
+    rig = shared.rig
+    for request in (txn(op.TXN_DECIDE, rig.txid(), 0, [0]), rig.write(op.PUT, "k/1", b"v", None)):
+        for name, error in (("anonymous", NotAuthenticated), ("plain", BadRequest), ("admin", BadRequest)):
+            assert type(shared.ask(name, request, is_relayed=is_relayed)) is error, (name, request)
+            assert not shared.handled
 
 
 def test_a_transaction_needs_read_for_what_it_reads(shared: Shared) -> None:
@@ -336,19 +361,19 @@ def touched(verb: int, body: list[Any], machine: KvMachine) -> list[tuple[int, b
         fields = decode_read_body(body)._asdict()
         return [(READ, key) for key in fields.get("keys", [fields[f] for f in ("key", "prefix") if f in fields])]
     if verb == Verb.WRITE:
-        command = decode_command(decode_write_body(body)[1])
-        machine.validate(command)
-        return [(WRITE, command[KEY_FIELD])]
+        raw = decode_write_body(body)[1]
+        machine.validate(machine.codec.decode_untrusted(raw), ShardWrite)
+        return [(WRITE, msgpack.unpackb(raw)[KEY_FIELD])]
     if verb == Verb.TXN:
-        command = decode_command(decode_txn_body(body))
-        if not command or type(command[0]) is not int or command[0] not in TXN_OPS or refuse_txn_shape(command, 1, 2):
-            return []
+        raw = decode_txn_body(body)
+        machine.validate(machine.codec.decode_untrusted(raw), TxnCommand)
+        command = msgpack.unpackb(raw)
         if command[0] == op.TXN_LOCK:
             return [(WRITE, key) for key in command[4]]
         parts = command[-1] if command[0] in (op.TXN_COMMIT, op.TXN_PREPARE, op.TXN_VOTE) else []
     elif verb == Verb.COORDINATE:
         parts = decode_coordinate_body(body).parts
-        parts = [] if refuse_parts(parts, 1, 2) else parts
+        parts = [] if refuse_parts(from_array(TxnCommit, [TXID, parts]).parts, 1, 2) else parts
     return [
         (need, key) for _, *both in parts for need, pairs in zip((READ, WRITE), both, strict=True) for key, _ in pairs
     ]
@@ -376,6 +401,7 @@ def outcome(grants: dict[bytes, int], verb: int, body: list[Any]) -> bool | type
 @pytest.mark.parametrize("seed", range(4))
 def test_the_check_sees_every_key_that_a_handler_touches(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng, machine, grants = random.Random(seed), KvMachine(1), {b"k/": WRITE, b"r/": READ}
+    machine.set_level(2)
     rows = list(samples(WITHOUT_CLUSTER).values())
     requests = [request for allowed, request in rows for _ in range(4 if allowed in (READERS, WRITERS) else 1)]
     passed = refused = 0

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.controller import RegisterCoordinators
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, BadRequest
 from raftkv.protocol.levels import VOTES_LEVEL
@@ -13,7 +15,7 @@ from raftkv.sim.invariants import GroupInvariants
 from raftkv.sim.process import DaemonProcess
 from raftkv.storage.memory import MemoryBacking
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, Part, TxnClient, TxnRig, both_levels, check_outcome
-from tests.wire import REGISTER, TXN_DECIDE, TXN_PREPARE
+from tests.wire import TXN_DECIDE, TXN_PREPARE
 
 OTHERS_GID = 77
 
@@ -128,8 +130,8 @@ def prepare(rig: TxnRig, client: TxnClient) -> tuple[bytes, list[Part]]:
 def test_other_coordinators_resolve_the_transactions_of_lost_ones(is_committed: bool) -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
-        register = client.clerk.controllers._change("registration", REGISTER, gid=OTHERS_GID, addresses=["nowhere:1"])
-        client.do(register)
+        register = RegisterCoordinators(*NO_SESSION, OTHERS_GID, ["nowhere:1"])
+        client.do(client.clerk.controllers._change("registration", register))
         txid, parts = prepare(rig, client)
         if is_committed:
             shard = parts[0][0]

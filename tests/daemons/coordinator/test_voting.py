@@ -7,6 +7,7 @@ import gc
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import msgpack
 import pytest
 
 from raftkv.daemons import map_follower
@@ -18,7 +19,6 @@ from raftkv.daemons.shardkv import decisions
 from raftkv.machines import coordinator, sweeps
 from raftkv.machines.group import participants
 from raftkv.machines.group.participants import VOTED
-from raftkv.machines.machine import decode_commands
 from raftkv.machines.rows import KIND_OUTCOME
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Conflict, Expired
@@ -118,7 +118,7 @@ class Rounds:
                 seen += 1
                 entry = raft.entries_from(seen, 1)[0]
                 if entry.kind == EntryKind.COMMANDS:
-                    in_flight[seen] = (decode_commands(entry.data), self._rig.now)
+                    in_flight[seen] = (msgpack.unpackb(entry.data), self._rig.now)
             for index in [index for index in in_flight if index <= raft.commit_index]:
                 self.done.append(Round(group, *in_flight.pop(index), self._rig.now))
 

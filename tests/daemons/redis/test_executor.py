@@ -249,7 +249,7 @@ def test_a_job_that_keeps_losing_conflicts_takes_locks(job: str) -> None:
 
 def test_a_local_job_that_keeps_losing_conflicts_takes_locks_through_the_sdk() -> None:
     async def script(rig: RedisRig) -> None:
-        rig.rig.replica.submit = lambda raw, command, deliver, token: deliver(token, Conflict([b"k"]))  # type: ignore[method-assign]
+        rig.rig.replica.submit = lambda raw, deliver, token: deliver(token, Conflict([b"k"]))  # type: ignore[method-assign]
         client, began_s = rig.send("INCR k"), now()
         await rig.rig.until(lambda: rig.remote.waiting)
         assert now() - began_s == pytest.approx(OPTIMISTIC_S, abs=2 * RETRY_PAUSE_S)

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from raftkv.daemons.redis.wire.errors import is_transient
 from raftkv.machines.results import raise_if_refused
-from raftkv.machines.txn_commands import refuse_parts
+from raftkv.machines.rules import refuse_parts
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import ID_BYTES
+from raftkv.protocol.parts import Part
 from tests.daemons.redis.rig import RedisRig, on_a_leader
 
 
@@ -25,7 +24,7 @@ def test_a_node_without_a_shard_map_is_loading(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_a_group_that_is_not_upgraded_yet_refuses_operations_transiently() -> None:
-    parts: list[Any] = [[0, [], [[b"q", [b"operations", bytes(ID_BYTES)]]]]]
+    parts = [Part(0, [], [(b"q", [b"operations", bytes(ID_BYTES)])])]
     assert refuse_parts(parts, 1, COLLECTIONS_LEVEL) is None
     with pytest.raises(RaftKVError, match="require cluster version 2") as refused:
         raise_if_refused(refuse_parts(parts, 1, COLLECTIONS_LEVEL - 1))

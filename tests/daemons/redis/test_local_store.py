@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import msgpack
 import pytest
 
 from raftkv.client.rpc.deadlines import CancelScope
@@ -131,16 +130,16 @@ def test_several_keys_are_written_by_one_entry(command: str) -> None:
     on_a_leader(script)
 
 
-def test_the_commands_are_what_the_followers_decode() -> None:
+def test_the_leader_applies_the_commands_that_followers_decode() -> None:
     async def script(rig: RedisRig) -> None:
-        seen: list[Any] = []
-        submit = rig.rig.replica.submit
+        replica, seen = rig.rig.replica, []
+        add = replica.writes.add
 
         def watched(raw: bytes, command: Any, deliver: Any, token: Any) -> None:
-            seen.append((msgpack.unpackb(raw), command))
-            submit(raw, command, deliver, token)
+            seen.append((replica.machine.codec.decode(raw), command))
+            add(raw, command, deliver, token)
 
-        rig.rig.replica.submit = watched  # type: ignore[method-assign]
+        replica.writes.add = watched  # type: ignore[method-assign]
         connection, _ = rig.connect()
         connection.data_received(many("SET a 1", "DEL a", "MSET a 1 b 2", "INCR a"))
         for _ in range(4):

@@ -62,7 +62,7 @@ def test_a_refused_write_is_not_forwarded_after_a_later_one_has_applied() -> Non
     async def script(rig: RedisRig) -> None:
         locked = Locked(b"t" * 16).to_result()
         results = iter([locked, locked, [0, 9]])
-        rig.rig.replica.submit = lambda raw, command, deliver, token: deliver(token, next(results))  # type: ignore[method-assign]
+        rig.rig.replica.submit = lambda raw, deliver, token: deliver(token, next(results))  # type: ignore[method-assign]
         transport = rig.send("SET k 1", "SET other 2", "SET k 3")
         assert rig.remote.answer(5) == [b"SET", b"other", b"2"]
         lines = transport.sent.split(b"\r\n")
@@ -108,7 +108,7 @@ def test_a_pipeline_keeps_its_order_while_a_shard_is_throttled() -> None:
 
 def test_a_full_log_is_reported_as_busy() -> None:
     async def script(rig: RedisRig) -> None:
-        def busy(raw: bytes, command: Any, deliver: Any, token: Any) -> None:
+        def busy(raw: bytes, deliver: Any, token: Any) -> None:
             deliver(token, Busy("too many commands wait for the log"))
 
         rig.rig.replica.submit = busy  # type: ignore[method-assign]

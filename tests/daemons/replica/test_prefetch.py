@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+import msgpack
 import pytest
 
 from raftkv.client.kv import RaftKV
@@ -108,4 +109,5 @@ def test_ablation(module: object, finding: str, monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.parametrize("command", [[], None, [TXN_COMMIT], [TXN_COMMIT, b"", [[[], 1]]], [TXN_LOCK, 1], [[]]])
 def test_malformed_commands_have_no_rows(command: Any) -> None:
-    assert rows_of_commands(KvMachine(1).shards, [command]) == []
+    machine = KvMachine(1)
+    assert rows_of_commands(machine.shards, machine.codec.decode_entry(msgpack.packb([command]))) == []

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import msgpack
 import pytest
 
 from raftkv.daemons.replica import reads, writes
 from raftkv.daemons.replica.writes import array_header
-from raftkv.machines.machine import decode_commands
 from raftkv.machines.records import Found
 from raftkv.protocol.errors import Busy, NotLeader, OutcomeUnknown, ShuttingDown
 from raftkv.raft.entry import Entry, EntryKind
@@ -23,7 +23,7 @@ from tests.virtual import run_virtual
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, 255, 65_535])
 def test_array_header_is_that_of_msgpack(count: int) -> None:
-    assert decode_commands(array_header(count) + b"\x90" * count) == [[]] * count
+    assert msgpack.unpackb(array_header(count) + b"\x90" * count) == [[]] * count
 
 
 def test_all_commands_of_a_turn_share_one_entry_and_get_their_own_answers() -> None:

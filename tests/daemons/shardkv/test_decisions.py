@@ -7,9 +7,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from raftkv.daemons.shardkv.decisions import Decisions
+from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.records import Found
 from tests.virtual import run_virtual
-from tests.wire import TXN_DECIDE
 
 SHARD = 0
 
@@ -32,7 +32,7 @@ class Leader:
 
     def commit(self, *txids: bytes) -> None:
         for txid in txids:
-            self.decisions.hold([TXN_DECIDE, txid, True, [SHARD]], partial(self.submitted.append, txid))
+            self.decisions.hold(TxnDecide(txid, True, [SHARD]), partial(self.submitted.append, txid))
 
     def hands_over(self, key: bytes) -> bool:
         return self.decisions.handed_over(SHARD, key) is not None
@@ -56,7 +56,7 @@ def test_a_key_is_not_handed_over_while_an_earlier_commit_of_its_shard_is_in_fli
         leader.decisions.flush()
         leader.commit(b"b", b"c")
         assert not leader.hands_over(b"c")
-        leader.decisions.answered([TXN_DECIDE, b"a", True, [SHARD]])
+        leader.decisions.answered(TxnDecide(b"a", True, [SHARD]))
         assert leader.hands_over(b"c")
 
     run_virtual(run())

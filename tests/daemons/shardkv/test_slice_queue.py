@@ -11,11 +11,12 @@ import pytest
 
 from raftkv.client.direct import WRITE_ATTEMPT_S
 from raftkv.daemons.shardkv.slice_queue import REST_S, WAITING_MAX, WINDOW_MAX, SliceQueue
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.protocol.errors import Busy, NotLeader
 from raftkv.protocol.limits import SLICE_KEYS_MAX
 from tests.machines.group.test_ranges import KEYS, Filled, stop_at
 from tests.virtual import run_virtual
-from tests.wire import DELETE_SLICE
 
 
 class Leader:
@@ -28,9 +29,9 @@ class Leader:
         self.client = Mock(closed=False)
         self.queue = SliceQueue(Mock(shards=Mock(serving={})), Mock(), Mock(require_replica=lambda: self))
         for number in range(count):
-            self.queue.add(self.client, number, [DELETE_SLICE, 0, b"", b"", None, keys])
+            self.queue.add(self.client, number, DeleteSlice(*NO_SESSION, b"", b"", None, keys))
 
-    def submit(self, raw: bytes, command: list[Any], deliver: Any, token: Any) -> None:
+    def submit(self, raw: bytes, deliver: Any, token: Any) -> None:
         self.logged.append((deliver, token))
 
     async def answer(self, result: Any, wait_s: float = 2 * REST_S) -> None:
@@ -43,7 +44,7 @@ def test_one_full_slice_or_several_small_ones_are_in_the_log() -> None:
     async def run() -> None:
         assert len(Leader(9, SLICE_KEYS_MAX // 4).logged) == 4
         leader = Leader(1 + WAITING_MAX)
-        leader.queue.add(leader.client, 99, [1])
+        leader.queue.add(leader.client, 99, DeleteSlice(*NO_SESSION, b"", b"", None, 1))
         request_id, refusal = leader.client.refuse.call_args.args
         assert (request_id, type(refusal)) == (99, Busy)
         for result in ([0], NotLeader(None)):
@@ -108,9 +109,8 @@ def test_logged_slice_ends_where_the_leaders_engine_stops(monkeypatch: pytest.Mo
         group, replica = Filled(KEYS), Mock()
         stop_at(group, KEYS[3], monkeypatch)
         queue = SliceQueue(group.machine, Mock(engine=group.engine), Mock(require_replica=lambda: replica))
-        queue.add(Mock(closed=False), 1, group.slice())
-        raw, command, _, _ = replica.submit.call_args.args
-        assert msgpack.unpackb(raw) == command
-        assert group.run_one(command)[1] == [3, [], KEYS[3]]
+        queue.add(Mock(closed=False), 1, group.machine.codec.decode(msgpack.packb(group.slice())))
+        raw, _, _ = replica.submit.call_args.args
+        assert group.run_one(msgpack.unpackb(raw))[1] == [3, [], KEYS[3]]
 
     run_virtual(run())
