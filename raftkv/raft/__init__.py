@@ -1,12 +1,12 @@
 """The Raft consensus core: pure, no I/O, no clock, no global randomness.
 
 `core.Raft` is the entry point. Events are method calls that carry the current time, and `take_actions()` returns the
-actions for the driver to execute (`actions.py`). Each message specifies the disk write that must precede it. The core
+actions for the runtime to execute (`actions.py`). Each message specifies the disk write that must precede it. The core
 uses no sockets, files or asyncio, so a run is reproducible from its seed.
 
 The write path: `propose` (replication.py) appends an entry to the log (log.py). `take_actions` returns it in a Send for
 every follower whose window is open (progress.py), and in a Persist for the leader's own disk. Followers validate the
-entry (following.py) and acknowledge it once it is durable. The leader's copy counts once the driver has called
+entry (following.py) and acknowledge it once it is durable. The leader's copy counts once the runtime has called
 `persisted`. When the entry is durable on a quorum (quorum.py), the commit index advances and the next `take_actions`
 returns a Commit.
 

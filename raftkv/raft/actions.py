@@ -1,14 +1,14 @@
-"""The actions that the core returns to its driver, the surrounding code that does the I/O.
+"""The actions that the core returns to the runtime, which does all I/O (`daemons/replica/`).
 
-The driver must follow this contract:
+The runtime must follow this contract:
 
-* `Persist` actions are written to the WAL in `seq` order. When one is durable, the driver calls `Raft.persisted(seq)`
+* `Persist` actions are written to the WAL in `seq` order. When one is durable, the runtime calls `Raft.persisted(seq)`
   (a later seq implies the earlier ones).
 * A `Send` is sent only when `persisted` has reached its `after` (0: immediately). So a term and a vote are on disk
   before any message of that term, and a follower's entries before it acknowledges them. A leader sends AppendEntries in
   parallel with its own fsync. Its own copy counts for the quorum only after `persisted`.
 * `Commit` entries are applied in order, and reported with `Raft.applied(index)`.
-* From `SnapshotComplete` until `snapshot_installed` or `snapshot_failed` no Persist is emitted, because the driver
+* From `SnapshotComplete` until `snapshot_installed` or `snapshot_failed` no Persist is emitted, because the runtime
   replaces the engine and restarts the WAL. It writes `Raft.hard_state` together with the new log start.
 """
 
@@ -24,7 +24,7 @@ from raftkv.raft.messages import InstallSnapshot, Message
 
 @dataclass(frozen=True, slots=True)
 class HardState:
-    """The state that survives a restart (Figure 2): the current term, and whom this replica has voted for in it."""
+    """The state that survives a restart (Figure 2): the current term and this replica's vote in it."""
 
     term: int = 0
     vote: int | None = None
@@ -32,9 +32,9 @@ class HardState:
 
 @dataclass(slots=True)
 class Persist:
-    """Write `entries`, and the term and vote if `hard_state` has them, durably to the write-ahead log (WAL).
+    """Write `entries` and `hard_state` (if not None) durably to the write-ahead log (WAL).
 
-    The first entry replaces all that the WAL holds from that index on.
+    The WAL is first truncated at the index of the first entry.
     """
 
     seq: int
@@ -44,7 +44,7 @@ class Persist:
 
 @dataclass(slots=True)
 class Send:
-    """Send a message to replica `to`, but only once what Persist number `after` writes is durable (0: at once)."""
+    """Send `message` to replica `to` once the Persist with sequence number `after` is durable (0: immediately)."""
 
     to: int
     message: Message
@@ -53,16 +53,16 @@ class Send:
 
 @dataclass(slots=True)
 class Commit:
-    """These entries are committed: apply them to the state machine, in order."""
+    """Apply these committed entries to the state machine, in order."""
 
     entries: tuple[Entry, ...]
 
 
 @dataclass(slots=True)
 class ReadReady:
-    """Answer reads `first_id` … `last_id` (inclusive): the state machine has applied entry `index`, as they need.
+    """Serve reads `first_id` … `last_id` (inclusive): the state machine has applied their read index, `index`.
 
-    Any state from `index` on is new enough for them.
+    They may be served from any later state, too.
     """
 
     first_id: int
@@ -72,9 +72,9 @@ class ReadReady:
 
 @dataclass(slots=True)
 class ReadFailed:
-    """Reads `first_id` … `last_id` (inclusive) have failed: tell those who wait for them.
+    """Fail reads `first_id` … `last_id` (inclusive).
 
-    There is no leader, it has changed, or reads that a follower had forwarded took longer than an election timeout.
+    There is no leader, the leader has changed, or forwarded reads took longer than an election timeout.
     """
 
     first_id: int
@@ -83,23 +83,23 @@ class ReadFailed:
 
 @dataclass(slots=True)
 class RoleChanged:
-    """This replica's role or term has changed, or the leader that it knows.
+    """This replica's role, term or known leader has changed.
 
-    When leadership is lost, the shell fails whatever still waits for the result of a proposal.
+    When leadership is lost, the runtime fails all pending proposals.
     """
 
     role: str
-    """'leader', 'follower', 'candidate', 'precandidate' (in a pre-vote) or 'learner' (a member without a vote)."""
+    """'leader', 'follower', 'candidate', 'precandidate' (in a pre-vote) or 'learner' (a non-voting member)."""
     term: int
     leader: int | None
 
 
 @dataclass(slots=True)
 class MembershipChanged:
-    """Another `membership` is in force: the list of the replicas that belong to the group.
+    """The group's current membership is now `membership`.
 
-    It came with log entry `index`, or with a snapshot of the state after that entry. Or it is the previous one again,
-    because a later one was cut off the log.
+    It comes from log entry `index`, or from a snapshot at that index. After a truncation of the log, it is the previous
+    membership again.
     """
 
     membership: Membership
@@ -108,10 +108,10 @@ class MembershipChanged:
 
 @dataclass(slots=True)
 class LevelAppended:
-    """An entry was added to the log that raises the group's level: the commands and formats that it may use.
+    """An entry that raises the group's cluster version was appended to the log.
 
-    The Persist that writes the entry comes after this action. First the shell marks its data directory, so that
-    programs that don't know the level refuse to open it. A shell that doesn't know the level itself ends the process.
+    This action precedes the entry's Persist. The runtime first marks its data directory, so that releases without this
+    version refuse to open it. If the runtime itself doesn't support the version, the process exits.
     """
 
     level: Level
@@ -119,17 +119,14 @@ class LevelAppended:
 
 @dataclass(slots=True)
 class SnapshotWanted:
-    """Make a snapshot for follower `to`, or reuse one, and answer with `Raft.snapshot_offered`."""
+    """Create or reuse a snapshot for follower `to`, then call `Raft.snapshot_offered`."""
 
     to: int
 
 
 @dataclass(slots=True)
 class SnapshotChunkWanted:
-    """Read the bytes of a snapshot that follower `to` needs next: `length` bytes at `offset`.
-
-    Answer with `Raft.snapshot_chunk`.
-    """
+    """Read `length` bytes at `offset` of a snapshot for follower `to`, then call `Raft.snapshot_chunk`."""
 
     to: int
     snapshot_id: bytes
@@ -139,10 +136,10 @@ class SnapshotChunkWanted:
 
 @dataclass(slots=True)
 class EntriesWanted:
-    """Read entries for follower `to` from the disk, because they are no longer in the core's memory.
+    """Read entries for follower `to` from disk, because they are no longer in memory.
 
-    The answer is `Raft.entries_read` with the entries from `first_index` on: as many as can be read at once, but none
-    after `last_index`. If the log isn't there any more, it is `Raft.entries_unavailable`.
+    The runtime calls `Raft.entries_read` with one batch that starts at `first_index` and ends at or before
+    `last_index`. If the entries have been deleted, it calls `Raft.entries_unavailable`.
     """
 
     to: int
@@ -152,9 +149,9 @@ class EntriesWanted:
 
 @dataclass(slots=True)
 class SnapshotChunkReceived:
-    """On a follower: store this chunk of a snapshot that the leader sends, then call `Raft.snapshot_stored`.
+    """On a follower: store this chunk of the leader's snapshot, then call `Raft.snapshot_stored`.
 
-    The first chunk (offset 0) starts the reception anew; chunks come in order of offset.
+    Chunks come in order of offset. A chunk at offset 0 starts a new snapshot.
     """
 
     message: InstallSnapshot
@@ -162,10 +159,10 @@ class SnapshotChunkReceived:
 
 @dataclass(slots=True)
 class SnapshotComplete:
-    """On a follower: all bytes of a snapshot are stored. Install it, in place of this replica's state.
+    """On a follower: install the snapshot, all of whose chunks are stored.
 
-    The shell verifies it, makes it durable, puts it in the engine's place, and restarts the WAL at (`index`,
-    `index_term`) with this membership. Then it calls `Raft.snapshot_installed`, or `snapshot_failed`.
+    The runtime verifies it, makes it durable, replaces the engine with it, and restarts the WAL at (`index`,
+    `index_term`) with `membership`. It then calls `Raft.snapshot_installed` or `snapshot_failed`.
     """
 
     snapshot_id: bytes
@@ -176,7 +173,7 @@ class SnapshotComplete:
 
 @dataclass(slots=True)
 class SnapshotReleased:
-    """Follower `to` needs `snapshot_id` no more: the shell may remove its checkpoint."""
+    """Follower `to` no longer needs `snapshot_id`: the runtime may delete its checkpoint."""
 
     to: int
     snapshot_id: bytes
@@ -186,8 +183,8 @@ class SnapshotReleased:
 class PeerRegressed:
     """The log of `peer` has lost entries that it had acknowledged.
 
-    Its data directory was replaced by an older one, or its disk lies. Its acknowledgements no longer count, and the
-    replica must be replaced.
+    Its data directory was replaced by an older one, or its disk lost synced writes. Its acknowledgements no longer
+    count, and it must be replaced.
     """
 
     peer: int
@@ -197,9 +194,9 @@ class PeerRegressed:
 
 @dataclass(slots=True)
 class TransferEnded:
-    """The leader has given up handing leadership to `target`, and takes proposals again.
+    """The leader has cancelled the leadership transfer to `target`, and accepts proposals again.
 
-    An election timeout has passed, or the target has no vote. A transfer that succeeds shows as RoleChanged.
+    An election timeout has passed, or the target is no longer a voter. A successful transfer emits RoleChanged.
     """
 
     target: int
@@ -207,7 +204,7 @@ class TransferEnded:
 
 @dataclass(slots=True)
 class DoubtEnded:
-    """A doubtful log durably has all committed entries that it may have lost. The driver clears its flag on disk."""
+    """A doubtful log durably has all committed entries that it may have lost. The runtime clears its flag on disk."""
 
 
 Action = (

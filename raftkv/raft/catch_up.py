@@ -1,7 +1,7 @@
 """Follower catch-up after a snapshot, using log entries that the leader no longer has in memory.
 
 A snapshot of gigabytes takes minutes, and the leader's memory can't hold all entries written meanwhile. Without them
-the follower would need one snapshot after another. So the driver retains the log on disk (`Raft.log_needed_from`) and
+the follower would need one snapshot after another. So the runtime retains the log on disk (`Raft.log_needed_from`) and
 reads it back in batches. The follower receives these entries in ordinary AppendEntries until it reaches the in-memory
 log.
 
@@ -20,12 +20,12 @@ from raftkv.raft.progress import SNAPSHOT, Progress
 from raftkv.raft.state import Node
 
 SILENT_TIMEOUTS_MAX = 300
-"""The log is kept for a follower until it has been silent for so many election timeouts (the longest ones): by default
-5 minutes, in which a machine can restart. Copying a large snapshot once more would take longer."""
+"""The leader retains the log for a silent follower for this many maximum election timeouts. The default of 5 minutes
+lets a machine restart, and resending a large snapshot would take longer."""
 
 
 class CatchUp:
-    """On the leader: what followers that were sent a snapshot still need of the log, and how they get it."""
+    """On the leader: tracks and fetches the entries that followers need after a snapshot."""
 
     __slots__ = ("node",)
 
@@ -33,7 +33,7 @@ class CatchUp:
         self.node = node
 
     def needed_from(self) -> int | None:
-        """The first entry that the shell has to keep on disk; None if no follower needs that."""
+        """The first index that the runtime must keep on disk; None if no follower is catching up."""
         streams = self.node.snapshots.streams
         return min(
             (
@@ -44,55 +44,54 @@ class CatchUp:
             default=None,
         )
 
-    def stretch(self, p: Progress) -> Log | None:
-        """Return the stretch of the log, read from disk, in which the follower's next entry is.
+    def batch_for(self, p: Progress) -> Log | None:
+        """Return the batch of entries, read from disk, that contains the follower's next entry.
 
-        Return None if it has to be read first, or if the follower needs a snapshot. The one or the other is then asked
-        for.
+        If there is none, request it (or a snapshot, if the follower isn't catching up) and return None.
         """
         if not p.catching_up:
             self.node.snapshots.want(p)
             return None
-        older = p.older
-        if older is not None and older.start_index < p.next <= older.last_index:
-            return older
+        disk_batch = p.disk_batch
+        if disk_batch is not None and disk_batch.start_index < p.next <= disk_batch.last_index:
+            return disk_batch
         self._ask(p)
         return None
 
     def match_point(self, p: Progress) -> tuple[int, int]:
-        """Return (index, term) of an entry for a heartbeat to a follower whose next entry isn't in memory.
+        """Return (prev_index, prev_term) for a heartbeat to a follower whose next entry isn't in memory.
 
-        That is the entry before the next one if its term is known. Otherwise it is (0, 0), where all logs begin.
+        If the term of the previous entry is unknown, request it and return (0, 0), where all logs match.
         """
-        term = p.older.term_at(p.next - 1) if p.older is not None else None
+        term = p.disk_batch.term_at(p.next - 1) if p.disk_batch is not None else None
         if term is not None:
             return p.next - 1, term
         self._ask(p)
         return 0, 0
 
     def _ask(self, p: Progress) -> None:
-        """Ask the shell for the follower's next entries, and for the one before them if its term isn't known."""
+        """Request the follower's next entries from disk, and the previous one if its term is unknown."""
         if p.asked is None:
-            is_known = p.older is not None and p.older.last_index == p.next - 1
+            is_known = p.disk_batch is not None and p.disk_batch.last_index == p.next - 1
             p.asked = p.next if is_known else p.next - 1
             self.node.out.append(EntriesWanted(p.replica, p.asked, self.node.log.start_index))
 
     def read(self, to: int, entries: Sequence[Entry]) -> None:
-        """Take the entries that the shell has read for a follower. Answers that come late or twice change nothing."""
+        """Store the entries that the runtime has read for a follower. Late and duplicate results are ignored."""
         node = self.node
         first, last = entries[0], entries[-1]
         p = node.progress.get(to)
         if p is None or p.asked != first.index:
             return
         if node.log.term_at(last.index) not in (None, last.term):
-            self.unavailable(to, first.index)  # the disk has another log than memory
+            self.unavailable(to, first.index)  # the entries on disk conflict with the in-memory log
             return
         p.asked = None
-        before = p.older
+        before = p.disk_batch
         if before is not None and before.last_index == first.index - 1:
-            p.older = Log(before.last_index, before.last_term, 0, entries)
+            p.disk_batch = Log(before.last_index, before.last_term, 0, entries)
         else:
-            p.older = Log(first.index, first.term, 0, entries[1:])
+            p.disk_batch = Log(first.index, first.term, 0, entries[1:])
         node.replication.dirty = True
 
     def unavailable(self, to: int, first_index: int) -> None:
@@ -101,16 +100,13 @@ class CatchUp:
             self.node.snapshots.want(p)
 
     def heartbeat(self, p: Progress) -> None:
-        """Forget what was read for a follower, and needs no more to be kept for it, once it has reached the others.
-
-        That also happens when it has been silent for too long.
-        """
+        """Stop retaining entries for a follower that has caught up, or has been silent for too long."""
         node = self.node
         if not p.catching_up or p.state is SNAPSHOT:
             return
         is_in_memory = p.match >= node.log.start_index
         if is_in_memory:
-            p.older = None
+            p.disk_batch = None
         silent_ms = node.now_ms - p.last_heard_ms
         if (is_in_memory and node.changes.has_caught_up(p)) or (
             silent_ms >= SILENT_TIMEOUTS_MAX * node.config.election_timeout_ms_max

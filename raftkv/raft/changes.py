@@ -25,9 +25,9 @@ _MEMBERSHIP: Final = 1
 
 @dataclass(frozen=True, slots=True)
 class AddLearner:
-    """A change of membership: a new replica joins as a learner, which gets the log but has no vote.
+    """Add a replica as a learner, which receives the log but isn't a voter.
 
-    `store` is the random id of its data directory, and `seat` where it lives. `plan` says what is to follow.
+    `store` is its store ID, `seat` has its replica ID and address, and `plan` describes the remaining steps.
     """
 
     replica: int
@@ -38,24 +38,21 @@ class AddLearner:
 
 @dataclass(frozen=True, slots=True)
 class Promote:
-    """A change of membership: a learner that has caught up with the leader's log becomes a voter."""
+    """Promote a learner that has caught up with the leader's log to a voter."""
 
     replica: int
 
 
 @dataclass(frozen=True, slots=True)
 class Remove:
-    """A change of membership: a voter or learner leaves the group.
-
-    A leader that is removed steps down once its removal is committed.
-    """
+    """Remove a voter or learner. A removed leader steps down once its removal is committed."""
 
     replica: int
 
 
 @dataclass(frozen=True, slots=True)
 class RecordSeats:
-    """A change of membership that only records where every member lives. Voters and learners stay the same."""
+    """Record every member's replica ID and address. Voters and learners stay the same."""
 
     seats: tuple[Seat, ...]
 
@@ -64,17 +61,17 @@ Change = AddLearner | Promote | Remove | RecordSeats
 
 
 class Changes:
-    """Keeps track of who belongs to the group, as the log's entries say, and on the leader proposes changes."""
+    """Tracks the memberships in the log. On the leader, it also proposes changes."""
 
     __slots__ = ("history", "leaving", "node")
 
     def __init__(self, node: Node, start_membership: Membership) -> None:
         self.node = node
         self.history: list[tuple[int, Membership]] = [(node.log.start_index, start_membership)]
-        """The memberships from the log's start on, as (index of the entry that has set it, membership), oldest first.
-        The first one is in force at the start."""
+        """(entry index, membership) of each membership in the log, oldest first. The first one applies at the start of
+        the log."""
         self.leaving = False
-        """This leader is no longer a voter, and that is committed: it steps down in the next `flush`."""
+        """Whether this leader's removal is committed. It then steps down in the next `flush`."""
         for entry in node.log.entries:
             if entry.kind == EntryKind.MEMBERSHIP:
                 self.history.append((entry.index, Membership.decode(entry.data)))
@@ -86,11 +83,11 @@ class Changes:
 
     @property
     def committed_membership(self) -> Membership:
-        """The newest membership that is committed. Unlike the one in force, it can't be taken back any more."""
+        """The newest committed membership. Unlike the current one, it can't be rolled back."""
         commit_index = self.node.commit_index
         return next(membership for index, membership in reversed(self.history) if index <= commit_index)
 
-    # ---- the leader's part
+    # ---- leader
 
     def propose(self, change: Change) -> Entry:
         node = self.node
@@ -106,7 +103,7 @@ class Changes:
         return node.replication.append(int(EntryKind.MEMBERSHIP), membership.encode(), None)
 
     def may_change(self) -> bool:
-        """Whether this leader has committed an entry of its own term: before that it may not change the membership."""
+        """Whether this leader has committed an entry of its own term, which a membership change requires."""
         return self.node.replication.has_committed_in_term
 
     def _changed(self, change: Change) -> Membership:
@@ -138,13 +135,13 @@ class Changes:
                 lag = node.log.last_index - p.match
                 raise ChangeRefused(f"learner {replica} has not caught up: it is {lag} entries behind")
             learners = tuple(other for other in old.learners if other != replica)
-            return _ended(replace(old, voters=tuple(sorted((*old.voters, replica))), learners=learners))
+            return _without_finished_plan(replace(old, voters=tuple(sorted((*old.voters, replica))), learners=learners))
         if replica not in old.members:
             raise ChangeRefused(f"replica {replica} is not a member")
         voters = tuple(other for other in old.voters if other != replica)
         if not voters:
             raise ChangeRefused("the last voter can't be removed")
-        return _ended(
+        return _without_finished_plan(
             replace(
                 old,
                 voters=voters,
@@ -155,22 +152,19 @@ class Changes:
         )
 
     def has_caught_up(self, p: Progress) -> bool:
-        """Whether a learner has so much of the log that it may get a vote."""
+        """Whether a member's log is close enough to the leader's for promotion."""
         lag = self.node.log.last_index - p.match
         return p.state is REPLICATE and lag <= self.node.config.promote_lag_entries_max and not p.regressed
 
     def committed(self) -> None:
-        """On the leader, when the commit index has moved: check whether its own removal is committed now.
-
-        If it is, the next `flush` lets this leader step down.
-        """
+        """On the leader, after the commit index has advanced: set `leaving` if its own removal is committed."""
         if not self.node.is_voter and self.newest_index <= self.node.commit_index:
             self.leaving = True
 
     def flush(self) -> None:
-        """Let a leader that was removed step down.
+        """Step down if this leader was removed.
 
-        First it tells the others the commit index, and orders the most up-to-date of them to campaign.
+        It first sends the commit index to the followers, and TimeoutNow to the most up-to-date voter.
         """
         if not self.leaving:
             return
@@ -182,51 +176,51 @@ class Changes:
         node.replication.flush()
         best = max(node.election.counted, key=lambda p: (p.match, -p.replica), default=None)
         if best is not None:
-            node.transfer.order(best.replica)
+            node.transfer.send_timeout_now(best.replica)
         node.become_follower(node.term, None)
 
-    # ---- every replica's part
+    # ---- all replicas
 
     def appended(self, entry: Entry) -> None:
         self.history.append((entry.index, Membership.decode(entry.data)))
-        self._in_force()
+        self._activate_newest()
 
     def truncated(self, index: int) -> None:
-        """The log was cut off from `index` on. If one of those entries had changed the membership, take that back."""
+        """Roll back the membership changes at `index` and later, whose entries were truncated."""
         if self.newest_index < index:
             return
         while self.newest_index >= index:
             self.history.pop()
-        self._in_force()
+        self._activate_newest()
 
     def compacted(self, index: int) -> None:
         while len(self.history) > 1 and self.history[1][_INDEX] <= index:
             del self.history[0]
 
     def reset(self, index: int, membership: Membership) -> None:
-        """Start again with the `membership` of an installed snapshot, which holds the state after entry `index`."""
+        """Restart the history with the `membership` of a snapshot that was installed at `index`."""
         self.history = [(index, membership)]
-        self._in_force()
+        self._activate_newest()
 
     def start_membership(self) -> Membership:
-        """The membership in force just before the first entry that the log still has."""
+        """The membership that applies just before the first retained entry."""
         return self.history[0][_MEMBERSHIP]
 
-    def _in_force(self) -> None:
+    def _activate_newest(self) -> None:
         node = self.node
         index, membership = self.history[-1]
         node.membership = membership
         node.out.append(MembershipChanged(membership, index))
         if node.role == LEADER:
-            self._serve(membership)
+            self._update_progress(membership)
             return
-        assert node.role in (FOLLOWER, LEARNER), node.role  # a campaign ends before an entry is taken
+        assert node.role in (FOLLOWER, LEARNER), node.role  # a candidate steps down before it accepts entries
         if node.role != (FOLLOWER if node.is_voter else LEARNER):
             node.set_role(FOLLOWER, node.leader)
             node.election.restart_timer()
 
-    def _serve(self, membership: Membership) -> None:
-        """On the leader: begin to send entries to new members, and stop for those that have left."""
+    def _update_progress(self, membership: Membership) -> None:
+        """On the leader: start replicating to new members, and stop for removed ones."""
         node = self.node
         for member in membership.members:
             if member != node.replica and member not in node.progress:
@@ -240,10 +234,10 @@ class Changes:
         node.replication.dirty = True
 
 
-def _ended(membership: Membership) -> Membership:
-    """Return the membership without its plan, if that is over: whoever was to join has a vote, and the other is gone.
+def _without_finished_plan(membership: Membership) -> Membership:
+    """Return the membership without its plan, if the plan is complete or cancelled.
 
-    It is over, too, when the one that was to join has been removed.
+    It is complete when the new member is a voter and the old one is removed. Removing the new member cancels it.
     """
     plan = membership.plan
     if plan is None:

@@ -20,29 +20,29 @@ class RaftConfig:
     election_timeout_ms_max: int = 1000
     heartbeat_ms: int = 100
     write_timeout_ms: int = 10_000
-    """A replica whose disk takes longer than this for a write doesn't campaign, and doesn't lead if another one can."""
+    """If a disk write takes longer, the replica doesn't campaign, and steps down if another one can lead."""
 
     inflight_messages_max: int = 64
-    """How many AppendEntries may be under way to one follower: sent, and not acknowledged yet."""
+    """The maximum number of unacknowledged AppendEntries to one follower."""
     inflight_bytes_max: int = 2 * MIB
     append_bytes_max: int = 128 * KIB
-    """How many bytes of entries one AppendEntries may carry; a larger entry travels alone. With larger messages clients
-    would wait while a follower catches up."""
+    """The maximum size of the entries in one AppendEntries; a larger entry is sent alone. Larger messages would delay
+    clients while a follower catches up."""
 
     uncommitted_bytes_max: int = 64 * MIB
-    """How many bytes of entries may wait for their commit. Beyond it proposals raise `Busy`, so that a leader that is
-    cut off from its quorum doesn't fill its memory."""
+    """The maximum size of uncommitted entries. Further proposals raise `Busy`, so that a partitioned leader doesn't run
+    out of memory."""
     reserve_bytes: int = 4 * MIB
-    """How far proposals marked as `reserved` may exceed `uncommitted_bytes_max`. They are the shell's own and not
-    clients' commands: ticks, for instance, by which locks time out although no commands come."""
+    """How far `reserved` proposals may exceed `uncommitted_bytes_max`. They come from the runtime, not from clients:
+    for example ticks, which let locks expire in an idle group."""
 
     snapshot_chunk_bytes: int = 256 * KIB
     snapshot_inflight_chunks: int = 2
     pin_log_bytes_max: int = 64 * MIB
-    """Entries that a lagging follower still needs are kept in memory as long as the log there isn't larger than this
-    (`Raft.snapshot_pins`). A follower that lacks dropped entries gets a snapshot."""
+    """The leader keeps entries in memory for a lagging follower only while the in-memory log is at most this large
+    (`Raft.snapshot_pins`). A follower that needs dropped entries gets a snapshot."""
     promote_lag_entries_max: int = 64
-    """A learner may become a voter when its log lacks at most so many of the leader's entries."""
+    """A learner may be promoted when it is at most this many entries behind the leader."""
 
     pre_vote: bool = True
     check_quorum: bool = True
@@ -56,10 +56,9 @@ class RaftConfig:
 
     @property
     def lease_ms(self) -> int:
-        """How long a leader may answer reads without asking the others, once a quorum has confirmed that it leads.
+        """How long a leader may serve reads without a quorum round, from the start of the last confirmed one.
 
-        The time counts from when it began to ask them. This lease (thesis §6.4.1) is shorter than the time for which
-        followers refuse to vote for another replica. The difference is the margin for clocks that run at different
-        rates.
+        The lease (thesis §6.4.1) is shorter than the time for which followers refuse to vote for another replica. The
+        difference is the margin for clock drift.
         """
         return min(self.election_timeout_ms_min * 3 // 4, LEASE_MS_MAX)

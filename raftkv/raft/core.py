@@ -3,11 +3,9 @@
 `Raft` implements no rule itself. It dispatches each event to the responsible component. `take_actions` collects the
 resulting actions in the only order that satisfies the durability contract in `actions.py`:
 
-    membership · level · reads · appends to followers → Persist → acknowledgement → Commit → snapshot install
+    membership · cluster version · reads · appends to followers → Persist → acknowledgement → Commit → snapshot install
 
-The code calls the interval between two `take_actions` calls a turn.
-
-The core never does I/O, blocks or reads a clock. Time is the driver's monotonic `now_ms`, which never decreases.
+The core never does I/O, blocks or reads a clock. Time is the runtime's monotonic `now_ms`, which never decreases.
 """
 
 from __future__ import annotations
@@ -50,10 +48,7 @@ from raftkv.raft.transfer import Transfer
 
 
 class Raft:
-    """One replica of a Raft group, without any I/O.
-
-    The code around it, its shell, does that. What it has to do stands in `actions.py`.
-    """
+    """One replica of a Raft group. It does no I/O: the runtime executes its actions (`actions.py`)."""
 
     __slots__ = ("_doubt", "_following", "_handlers", "node")
 
@@ -72,12 +67,12 @@ class Raft:
         stamp_ms: int,
         is_doubtful: bool = False,
     ) -> None:
-        """Continue with what the shell has read from its disk.
+        """Restore a replica from the state that the runtime has read from disk.
 
-        `entries` are the log, without a gap. Just before them comes entry (`start_index`, `start_term`), where
-        `start_membership` was in force. `applied_index` ≥ `start_index` is the last entry that the state machine has
-        applied, and `stamp_ms` the greatest replicated time (the group's own clock) known at the log's start.
-        `is_doubtful` means that the log may have lost acknowledged entries at its end.
+        `entries` are the consecutive log entries after (`start_index`, `start_term`), where `start_membership` applied.
+        `applied_index` ≥ `start_index` is the state machine's last applied entry, and `stamp_ms` the greatest group
+        time known at the start of the log. `is_doubtful` means that the log may have lost acknowledged entries at its
+        end.
         """
         log = Log(start_index, start_term, stamp_ms, entries)
         assert hard_state.term >= log.last_term, (hard_state, log.last_term)
@@ -111,10 +106,10 @@ class Raft:
     # ---- events
 
     def tick(self, now_ms: int, is_late: bool = False) -> None:
-        """Do what is due at `now_ms`, for instance send heartbeats or begin an election.
+        """Run the timers that are due at `now_ms`, such as heartbeats and the election timeout.
 
-        The shell calls this at or after `next_deadline_ms`. `is_late` means that the replica was blocked until now, so
-        that messages may be unread.
+        The runtime calls this at or after `next_deadline_ms`. `is_late` means that the replica was blocked until now,
+        so messages may be unread.
         """
         node = self._at(now_ms)
         node.election.is_late = is_late
@@ -128,7 +123,7 @@ class Raft:
 
     @property
     def next_deadline_ms(self) -> int:
-        """The time at which `tick` next has something to do. Ask again after each event, which may make it earlier."""
+        """When `tick` is next due. Any event may make it earlier, so read it again after each one."""
         node = self.node
         reads_ms = node.reads.next_deadline_ms()
         if node.role != LEADER:
@@ -159,25 +154,25 @@ class Raft:
         return [Send(node.leader, reply, node.after())]
 
     def step(self, message: Message, now_ms: int) -> None:
-        """Handle a message from another replica. The shell has made sure that `source` is who it says.
+        """Handle a message from another replica. The runtime has verified its `source`.
 
-        Raise SafetyViolation if it contradicts committed history: the process must then end.
+        Raise SafetyViolation if it contradicts committed entries. The process must then exit.
         """
         node = self._at(now_ms)
         if message.source == node.replica:
             return
         term = message.term
         if term < node.term:
-            # A refused pre-vote counts whatever the voter's term; all else from older terms is void.
+            # A rejected pre-vote counts regardless of the voter's term. All other messages of older terms are stale.
             if not (isinstance(message, VoteReply) and message.pre):
-                self._refuse_old(message)
+                self._reject_stale(message)
                 return
         elif term > node.term:
             if node.election.adopts_term_of(message):
                 from_leader = isinstance(message, AppendEntries | InstallSnapshot)
                 node.become_follower(term, message.source if from_leader else None)
             elif isinstance(message, RequestVote) and not message.pre:
-                return  # a live leader was heard: the request is ignored, its term too
+                return  # leader stickiness: ignore both the request and its term
         self._handlers[type(message)](message)
 
     def propose(
@@ -189,28 +184,28 @@ class Raft:
         reserved: bool = False,
         memo: object | None = None,
     ) -> Entry:
-        """Append an entry to the leader's log. It is committed later, or lost if this replica loses its leadership.
+        """Append an entry to the leader's log. It may be lost if leadership changes before it is committed.
 
-        `reserved` proposals may use `RaftConfig.reserve_bytes`, too. `memo` stays with the entry (see `Entry`). Raise
-        NotLeader, Busy or Transferring.
+        `reserved` proposals may also use `RaftConfig.reserve_bytes`. For `memo`, see `Entry`. Raise NotLeader, Busy or
+        Transferring.
         """
         assert kind != EntryKind.MEMBERSHIP, "use propose_membership for membership entries"
         return self._at(now_ms).replication.propose(int(kind), data, memo, reserved=reserved)
 
     def propose_membership(self, change: Change, now_ms: int) -> Entry:
-        """Append a change of membership to the leader's log. Raise NotLeader, Transferring or ChangeRefused."""
+        """Append a membership change to the leader's log. Raise NotLeader, Transferring or ChangeRefused."""
         return self._at(now_ms).changes.propose(change)
 
     def admit(self, store: bytes, place: int, address: str, now_ms: int) -> Entry:
-        """Begin to take in a new member, which replaces the one in its place, if there is one. As `Plans.admit`."""
+        """Start adding a store as replica ID `place`, or replacing the member with that ID. See `Plans.admit`."""
         return self._at(now_ms).plans.admit(store, place, address)
 
     def dismiss(self, place: int, now_ms: int) -> Entry:
-        """Remove the member in a place, or end its replacement. As `Plans.dismiss`."""
+        """Remove replica ID `place`, or cancel its replacement. See `Plans.dismiss`."""
         return self._at(now_ms).plans.dismiss(place)
 
     def persisted(self, seq: int) -> None:
-        """The shell calls this when what Persist `seq` and all before it have written is durable."""
+        """Report that Persist `seq` and all earlier ones are durable."""
         node = self.node
         assert seq < node.next_seq, (seq, node.next_seq)
         if seq <= node.persisted_seq:
@@ -224,7 +219,7 @@ class Raft:
             node.election.persisted()
 
     def applied(self, index: int) -> None:
-        """The shell calls this when the state machine has applied all entries up to `index`. Reads may wait for it."""
+        """Report that the state machine has applied all entries up to `index`. This may release waiting reads."""
         node = self.node
         if index <= node.applied_index:
             return
@@ -233,15 +228,15 @@ class Raft:
         node.reads.applied()
 
     def read(self, now_ms: int, *, forward: bool = False) -> int:
-        """Register a linearizable read, and return its id, which a ReadReady or a ReadFailed will name.
+        """Register a linearizable read and return its ID. A ReadReady or ReadFailed reports the result.
 
-        A replica that doesn't lead asks the leader if `forward` is set. Otherwise, or if it knows no leader, it raises
-        NotLeader.
+        With `forward`, a follower asks its leader for the read index. Without it, or if no leader is known, a follower
+        raises NotLeader.
         """
         return self._at(now_ms).reads.read(forward=forward)
 
     def transfer(self, target: int | None, now_ms: int) -> None:
-        """Hand leadership to `target` (None: the most up-to-date voter). Raise NotLeader or ChangeRefused."""
+        """Transfer leadership to `target` (None: the most up-to-date voter). Raise NotLeader or ChangeRefused."""
         self._at(now_ms).transfer.start(target)
 
     def set_damaged(self, is_damaged: bool) -> None:
@@ -250,23 +245,20 @@ class Raft:
         self.node.election.restart_timer()
 
     def compact(self, index: int) -> None:
-        """Forget entries up to `index`, all of which the state machine has applied and flushed."""
+        """Drop entries up to `index` from memory. The state machine has applied and flushed them."""
         node = self.node
         assert index <= node.applied_index, (index, node.applied_index)
         node.log.compact(index)
         node.changes.compacted(index)
 
     def peer_unreachable(self, peer: int) -> None:
-        """The shell calls this when the connection to `peer` is lost, and with it the messages that were under way.
-
-        Their entries will be sent again.
-        """
+        """Report that the connection to `peer` is lost. The entries that were in flight will be resent."""
         self.node.replication.peer_unreachable(peer)
 
     def peer_reachable(self, peer: int) -> None:
         self.node.replication.peer_reachable(peer)
 
-    # ---- snapshots: the leader's shell
+    # ---- snapshots: calls from the leader's runtime
 
     def snapshot_offered(
         self,
@@ -278,40 +270,40 @@ class Raft:
         total_bytes: int,
         now_ms: int,
     ) -> None:
-        """The shell's answer to SnapshotWanted: a snapshot for follower `to`, of the state after entry `index`.
+        """Complete a SnapshotWanted with a snapshot for follower `to` of the state after entry `index`.
 
-        The shell keeps it until a SnapshotReleased names `snapshot_id`.
+        The runtime keeps the snapshot until its SnapshotReleased.
         """
         self._at(now_ms).snapshots.offered(to, snapshot_id, index, index_term, membership, total_bytes)
 
     def snapshot_chunk(self, to: int, snapshot_id: bytes, offset: int, chunk: bytes, now_ms: int) -> None:
-        """The shell's answer to SnapshotChunkWanted: bytes of the snapshot from `offset` on, for follower `to`."""
+        """Complete a SnapshotChunkWanted for follower `to` with the snapshot's bytes at `offset`."""
         self._at(now_ms).snapshots.chunk(to, snapshot_id, offset, chunk)
 
     def snapshot_unavailable(self, to: int, now_ms: int, snapshot_id: bytes | None = None) -> None:
-        """The shell's answer if it can't make the snapshot wanted, or can't read a chunk of `snapshot_id`.
+        """Report that the runtime can't create a snapshot, or can't read a chunk of `snapshot_id`.
 
-        The core asks for another snapshot later.
+        The core requests another snapshot later.
         """
         self._at(now_ms).snapshots.unavailable(to, snapshot_id)
 
     def entries_read(self, to: int, entries: Sequence[Entry], now_ms: int) -> None:
-        """The shell's answer to EntriesWanted: the entries from `first_index` on, one at least, without a gap."""
+        """Complete an EntriesWanted with one or more consecutive entries, starting at its `first_index`."""
         self._at(now_ms).catch_up.read(to, entries)
 
     def entries_unavailable(self, to: int, first_index: int, now_ms: int) -> None:
-        """The shell's answer to EntriesWanted if it can't read the entry. The follower then gets a snapshot."""
+        """Report that the entries of an EntriesWanted can't be read. The follower then gets a snapshot."""
         self._at(now_ms).catch_up.unavailable(to, first_index)
 
-    # ---- snapshots: the follower's shell
+    # ---- snapshots: calls from the follower's runtime
 
     def snapshot_stored(self, snapshot_id: bytes, next_offset: int, now_ms: int) -> None:
         self._at(now_ms).snapshots.stored(snapshot_id, next_offset)
 
     def snapshot_installed(self, snapshot_id: bytes, now_ms: int, *, stamp_ms: int = 0) -> None:
-        """The shell calls this when it has replaced its state by the snapshot that was received.
+        """Report that the runtime has replaced its state with the received snapshot.
 
-        `stamp_ms` is the stamp of the last entry whose effect the snapshot contains.
+        `stamp_ms` is the timestamp of the snapshot's last entry.
         """
         self._at(now_ms).snapshots.installed(snapshot_id, stamp_ms)
 
@@ -321,7 +313,7 @@ class Raft:
     # ---- results
 
     def take_actions(self) -> list[Action]:
-        """Return the actions that the events since the last call have caused, and forget them."""
+        """Return and clear the actions that have accumulated since the last call."""
         node = self.node
         if node.reads.queued is not None:
             node.reads.flush()
@@ -330,7 +322,7 @@ class Raft:
         if node.role == LEADER:
             node.replication.flush()
         if node.snapshots.reception is not None:
-            node.snapshots.drop_if_needless()
+            node.snapshots.drop_if_obsolete()
         log = node.log
         if not node.installing and (node.hard_state_dirty or log.queued_index < log.last_index):
             self._persist()
@@ -365,12 +357,12 @@ class Raft:
             node.now_ms = now_ms
         return node
 
-    def _refuse_old(self, message: Message) -> None:
-        """Answer a message of an older term with the present one, if its sender could get stuck without an answer."""
+    def _reject_stale(self, message: Message) -> None:
+        """Reply to a message of an older term with the current term, if its sender could otherwise get stuck."""
         if isinstance(message, AppendEntries | InstallSnapshot):
-            self._following.refuse_old(message.source)
+            self._following.reject_stale(message.source)
         elif isinstance(message, RequestVote):
-            self.node.election.refuse_old(message)
+            self.node.election.reject_stale(message)
         elif isinstance(message, ReadIndexRequest):
             self.node.reads.refuse(message)
 
@@ -394,7 +386,7 @@ class Raft:
 
     @property
     def hard_state(self) -> HardState:
-        """The present term and vote. The shell writes them to the WAL when it installs a snapshot."""
+        """The current term and vote. The runtime writes them to the WAL when it installs a snapshot."""
         return HardState(self.node.term, self.node.vote)
 
     @property
@@ -432,28 +424,28 @@ class Raft:
 
     @property
     def start_membership(self) -> Membership:
-        """The membership in force just before the first entry that the log still has."""
+        """The membership that applies just before the first retained entry."""
         return self.node.changes.start_membership()
 
     @property
     def membership(self) -> Membership:
-        """The membership in force: the newest in the log."""
+        """The current membership: the newest in the log."""
         return self.node.membership
 
     @property
     def membership_index(self) -> int:
-        """The index of the entry that has set the membership in force."""
+        """The index of the entry that set the current membership."""
         return self.node.changes.newest_index
 
     @property
     def committed_membership(self) -> Membership:
-        """The newest membership that is committed, and so can't be taken back any more."""
+        """The newest committed membership, which can't be rolled back."""
         return self.node.changes.committed_membership
 
     def has_members_of(self, index: int) -> bool:
-        """Whether the members are still those of the membership that entry `index` has set.
+        """Whether the current members are those of the membership that entry `index` set.
 
-        False, too, if that is so long ago that the log doesn't tell.
+        Also False if that membership is no longer in the history.
         """
         for begin, membership in self.node.changes.history:
             if begin == index:
@@ -462,7 +454,7 @@ class Raft:
 
     @property
     def plan_waits_for(self) -> str:
-        """On the leader: what the change of members that is under way waits for; empty if for nothing."""
+        """On the leader: why the membership change in progress is waiting; empty if it isn't."""
         return self.node.plans.waits_for
 
     @property
@@ -471,39 +463,39 @@ class Raft:
 
     @property
     def stamp_ms(self) -> int:
-        """The stamp of the log's last entry: when its leader made it, by the group's own clock."""
+        """The timestamp of the log's last entry: the group time of its proposal."""
         return self.node.log.last_stamp_ms
 
     def stamp_now(self, now_ms: int) -> int:
-        """The present time on the group's own clock, which an entry would get as its stamp if it were proposed now.
+        """The current group time: the timestamp that an entry proposed now would get.
 
-        On a replica that doesn't lead it is the stamp of the log's last entry.
+        On a non-leader, this is the timestamp of the log's last entry.
         """
         return self._at(now_ms).replication.stamp_now()
 
     @property
     def uncommitted_bytes(self) -> int:
-        """Bytes proposed and not committed; 0 on a replica that doesn't lead."""
+        """The size of the uncommitted entries; 0 on a non-leader."""
         return self.node.replication.uncommitted_bytes if self.node.role == LEADER else 0
 
     @property
     def has_committed_in_term(self) -> bool:
-        """Whether this replica leads and has committed an entry of its own term.
+        """Whether this replica is the leader and has committed an entry of its own term.
 
-        Only then is it sure that its commit index is up to date.
+        Until then, its commit index may be stale.
         """
         return self.node.role == LEADER and self.node.replication.has_committed_in_term
 
     @property
     def write_age_ms(self) -> int:
-        """For how long the write under way has kept the disk busy; 0 if there is none."""
+        """How long the current disk write has been in progress; 0 if there is none."""
         return self.node.write_age_ms()
 
     @property
     def disk_hangs(self) -> bool:
-        """Whether a write takes longer than `write_timeout_ms`.
+        """Whether the current disk write has exceeded `write_timeout_ms`.
 
-        Then this replica doesn't campaign, and doesn't lead if another one can.
+        The replica then doesn't campaign, and steps down if another one can lead.
         """
         return self.node.disk_hangs
 
@@ -512,40 +504,37 @@ class Raft:
         return self.node.transfer.target
 
     def lease_valid(self, now_ms: int) -> bool:
-        """Whether this replica leads and may answer reads without asking the others, by its lease (thesis §6.4.1)."""
+        """Whether this replica is the leader and holds a read lease (thesis §6.4.1)."""
         return self._at(now_ms).reads.lease_valid()
 
     def term_at(self, index: int) -> int | None:
         return self.node.log.term_at(index)
 
     def entries_from(self, index: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Return entries of the log from `index` on: as many as fit into `max_bytes`, but at least one."""
+        """Return the entries from `index` on that fit into `max_bytes`, but at least one."""
         return self.node.log.slice_bytes(index, max_bytes)
 
     def peer_progress(self) -> dict[int, tuple[int, int, str, int]]:
-        """On the leader, how far each other member has got: {replica: (match, next, state, last_heard_ms)}.
-
-        The fields are those of `Progress`. Empty on a follower.
-        """
+        """The `Progress` of each other member: {replica: (match, next, state, last_heard_ms)}. Empty on a follower."""
         return {p.replica: (p.match, p.next, p.state.value, p.last_heard_ms) for p in self.node.progress.values()}
 
     def peers_behind_ms(self) -> dict[int, int]:
-        """For how long each other member has lacked a committed entry, by replica; empty on a follower."""
+        """How long each other member has lacked a committed entry, by member ID. Empty on a follower."""
         return {p.replica: p.behind_ms(self.node.now_ms) for p in self.node.progress.values()}
 
     def log_needed_from(self) -> int | None:
-        """The first entry that the shell has to keep on disk, for followers that catch up after a snapshot.
+        """The first index that the runtime should keep on disk for followers that catch up after a snapshot.
 
-        None if there are no such followers. These entries may leave the core's memory by `compact`. As the disk isn't
-        endless, the shell may also drop them. A follower that needs them then gets another snapshot.
+        None if there are no such followers. `compact` may drop these entries from memory. The runtime may also delete
+        them to limit disk usage; a follower that needs them then gets another snapshot.
         """
         return self.node.catch_up.needed_from()
 
     def snapshot_pins(self) -> int:
         """The lowest index that some follower still needs in memory; `last_index + 1` if none does.
 
-        The shell compacts only below it. So that the log can't grow for ever, followers that don't answer are left out,
-        and a log larger than `pin_log_bytes_max` isn't kept in memory for anybody.
+        The runtime compacts only below it. To bound the log, unresponsive followers are ignored, and nothing is pinned
+        once the log exceeds `pin_log_bytes_max`.
         """
         node = self.node
         lowest = node.log.last_index + 1

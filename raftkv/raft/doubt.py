@@ -16,7 +16,7 @@ from raftkv.raft.state import LEADER, Node
 
 
 class Doubt:
-    """Both sides of the LogEndRequest. A doubt also ends when the replica wins an election (`election.py`)."""
+    """Both sides of the LogEndRequest. The doubt also ends when the replica wins an election (`election.py`)."""
 
     __slots__ = ("ask_ms", "context", "end_index", "node", "term")
 

@@ -17,14 +17,14 @@ from raftkv.raft.state import CANDIDATE, FOLLOWER, LEADER, NEVER_MS, PRECANDIDAT
 
 
 class Election:
-    """The election timer, the votes of the campaign under way, and the leader's checks whether it must step down."""
+    """The election timer, the votes of the current campaign, and the leader's step-down checks."""
 
     __slots__ = (
         "contact_ms",
         "counted",
         "deadline_ms",
+        "deferred_contact_ms",
         "doubtful",
-        "excused_ms",
         "is_late",
         "node",
         "own_counts",
@@ -41,21 +41,20 @@ class Election:
         self.doubtful: set[int] = set()
         """The voters in `votes` whose logs are doubtful."""
         self.own_vote_seq = 0
-        """The number of the Persist that writes the candidate's vote for itself, which counts only once it is durable;
-        0 if nothing has to be waited for."""
+        """The `seq` of the Persist with the candidate's vote for itself, which counts only once it is durable; 0 if
+        none is pending."""
         self.counted: list[Progress] = []
-        """On the leader: the progress of every other voter whose acknowledgements count. Those of a voter that has lost
-        entries don't."""
+        """On the leader: the progress of the other voters that count for a quorum: those that haven't lost entries."""
         self.own_counts = False
         self.silent: list[int] = []
-        """On the leader: a -1 for each other voter that isn't in `counted`. `quorum_of` takes it as that voter's value,
-        so that it never helps to reach a majority."""
+        """On the leader: a -1 for each other voter that isn't in `counted`. `quorum_of` uses it as that voter's value,
+        so the voter never contributes to a majority."""
         self.contact_ms = -NEVER_MS
-        """When this follower last heard its leader."""
+        """When this follower last heard from its leader."""
         self.is_late = False
         """Whether the current tick is late; see `Raft.tick`."""
-        self.excused_ms = -NEVER_MS
-        # Before a restart this replica may have acknowledged a round on which its leader's lease still rests.
+        self.deferred_contact_ms = -NEVER_MS
+        # The leader's lease may depend on a round that this replica acknowledged before it restarted.
         may_have_acknowledged = node.config.lease_reads or node.term > 0
         self.sticky_until_ms = node.now_ms + node.config.election_timeout_ms_min if may_have_acknowledged else 0
         self.timeout_ms = 0
@@ -65,7 +64,7 @@ class Election:
     # ---- time
 
     def restart_timer(self) -> None:
-        """Begin a new election timeout of random length, which makes split votes rare (Raft §5.2)."""
+        """Start a new randomized election timeout, which makes split votes rare (Raft §5.2)."""
         config = self.node.config
         spread = config.election_timeout_ms_max - config.election_timeout_ms_min
         self.timeout_ms = config.election_timeout_ms_min + int(self.node.rng.random() * (spread + 1))
@@ -78,39 +77,39 @@ class Election:
         self.deadline_ms = self.node.now_ms + self.timeout_ms
 
     def tick(self) -> None:
-        """Campaign if no leader was heard for a whole election timeout."""
+        """Campaign after an election timeout without leader contact."""
         if self.node.now_ms < self.deadline_ms:
             return
-        if self._excuses_silence(self.contact_ms):
+        if self._defers_timeout(self.contact_ms):
             self.deadline_ms = self.node.now_ms + self.node.config.heartbeat_ms
         elif self.may_campaign():
             self.campaign(pre=self.node.config.pre_vote, transfer=False)
         else:
             self.restart_timer()
 
-    def _excuses_silence(self, heard_ms: int) -> bool:
-        """Whether to read pending messages before acting on the silence since `heard_ms`: once, after a late tick."""
-        if not self.is_late or heard_ms == self.excused_ms:
+    def _defers_timeout(self, heard_ms: int) -> bool:
+        """Whether to defer a timeout and read pending messages first: after a late tick, once per `heard_ms`."""
+        if not self.is_late or heard_ms == self.deferred_contact_ms:
             return False
-        self.excused_ms = heard_ms
+        self.deferred_contact_ms = heard_ms
         return True
 
     def may_campaign(self) -> bool:
-        """Whether this replica may stand for election: it has a vote, no snapshot to install, and no hanging disk."""
+        """Whether this replica is a voter, isn't installing a snapshot, and has no stalled disk."""
         node = self.node
         return node.is_voter and not node.installing and not node.disk_hangs
 
     def check_quorum(self) -> None:
-        """On the leader: step down when no quorum was heard for an election timeout (thesis §6.2)."""
+        """On the leader: step down after an election timeout without contact from a quorum (thesis §6.2)."""
         node = self.node
         if not node.config.check_quorum:
             return
         heard_ms = self.quorum_of([p.last_heard_ms for p in self.counted], node.now_ms)
-        if node.now_ms - heard_ms >= node.config.election_timeout_ms_max and not self._excuses_silence(heard_ms):
+        if node.now_ms - heard_ms >= node.config.election_timeout_ms_max and not self._defers_timeout(heard_ms):
             node.become_follower(node.term, None)
 
     def check_disk(self) -> None:
-        """On the leader: step down when its own disk hangs, if the other voters are enough to elect one of them."""
+        """On the leader: step down if its disk is stalled and the other voters can elect a successor."""
         node = self.node
         if not node.disk_hangs:
             return
@@ -119,7 +118,7 @@ class Election:
             node.become_follower(node.term, None)
 
     def recount(self) -> None:
-        """On the leader: find out whose acknowledgements count, after members have changed or one has lost entries."""
+        """On the leader: recompute which voters count, after a membership change or a follower's loss of entries."""
         node = self.node
         progress = node.progress
         voters = node.membership.voters
@@ -128,9 +127,9 @@ class Election:
         self.silent = [-1] * (len(voters) - len(self.counted) - self.own_counts)
 
     def quorum_of(self, values: list[int], own: int) -> int:
-        """Return the greatest value that a majority of the voters has reached, such as the last index on disk.
+        """Return the greatest value that a majority of the voters has reached, such as the last durable index.
 
-        `values` has one for each voter in `counted`, in any order, and `own` is that of this replica.
+        `values` has one item per voter in `counted`, in any order. `own` is this replica's value.
         """
         if self.own_counts:
             values.append(own)
@@ -141,10 +140,10 @@ class Election:
     # ---- campaigning
 
     def campaign(self, *, pre: bool, transfer: bool) -> None:
-        """Ask the other voters for their votes in the next term.
+        """Request votes for the next term from the other voters.
 
-        With `pre` this is a pre-vote, which only finds out whether they would vote for this replica. With `transfer`
-        the leader has ordered the campaign, and they vote although they still hear that leader.
+        With `pre` this is a pre-vote, which only asks whether they would grant them. With `transfer` the campaign
+        follows a TimeoutNow, and voters ignore leader stickiness.
         """
         node = self.node
         self.votes = {}
@@ -169,7 +168,7 @@ class Election:
         self._count()
 
     def persisted(self) -> None:
-        """Count the candidate's own vote if it is on disk by now."""
+        """Count the candidate's own vote once it is durable."""
         node = self.node
         if node.role == CANDIDATE and 0 < self.own_vote_seq <= node.persisted_seq:
             self.own_vote_seq = 0
@@ -177,7 +176,7 @@ class Election:
             self._count()
 
     def on_reply(self, message: VoteReply) -> None:
-        """Count a vote if it answers the campaign under way, and not an earlier one or its pre-vote."""
+        """Count a vote for the current campaign. Ignore replies to earlier campaigns and to its pre-vote."""
         node = self.node
         if node.role == PRECANDIDATE and message.pre:
             if message.granted and message.term != node.term + 1:
@@ -201,7 +200,7 @@ class Election:
             node.become_follower(node.term, None)
 
     def become_leader(self) -> None:
-        """Begin to lead, with a no-op entry (Raft §8). Entries of earlier terms get committed together with it."""
+        """Become the leader and append a no-op (Raft §8). Entries of earlier terms are committed with it."""
         node = self.node
         assert node.role == CANDIDATE and node.is_voter
         node.end_doubt()  # the election has shown that no committed entry is missing
@@ -219,10 +218,10 @@ class Election:
     # ---- voting
 
     def is_sticky(self) -> bool:
-        """Whether this replica disregards candidates, because it leads or has just heard a leader (Raft §6).
+        """Whether this replica ignores candidates, because it is the leader or recently heard from one (Raft §6).
 
-        "Just" means within the shortest election timeout. This stickiness protects the leader from replicas that were
-        cut off for a while, and then campaign.
+        Recently means within the minimum election timeout. Stickiness keeps a replica that returns from a partition
+        from disrupting the leader.
         """
         node = self.node
         if not (node.config.check_quorum or node.config.pre_vote):
@@ -232,9 +231,9 @@ class Election:
         return node.leader is not None and node.now_ms - self.contact_ms < node.config.election_timeout_ms_min
 
     def on_request(self, message: RequestVote) -> None:
-        """Grant or refuse a candidate's request for a vote in this replica's term, or for a pre-vote in any term.
+        """Grant or reject a vote in this replica's term, or a pre-vote in any term.
 
-        A pre-vote gets no answer while this replica leads or has just heard a leader.
+        A pre-vote gets no reply while `is_sticky` holds.
         """
         node = self.node
         up_to_date = node.log.is_up_to_date(message.last_index, message.last_term)
@@ -245,7 +244,7 @@ class Election:
                 message.term == node.term and node.leader is None and node.vote in (None, message.source)
             )
             if free and up_to_date:
-                # Echoes the request's term, which is not ours: nothing has to be on disk for it.
+                # The reply echoes the request's term. This replica doesn't adopt it, so there is nothing to persist.
                 node.send(message.source, VoteReply(message.term, node.replica, True, True, node.is_doubtful))
             else:
                 node.send(message.source, VoteReply(node.term, node.replica, False, True))
@@ -257,15 +256,15 @@ class Election:
             self.restart_timer()
         node.send(message.source, VoteReply(node.term, node.replica, granted, False, node.is_doubtful))
 
-    def refuse_old(self, message: RequestVote) -> None:
-        """Refuse a vote in an older term, so that the candidate learns the newer one (thesis §4.2.3)."""
+    def reject_stale(self, message: RequestVote) -> None:
+        """Reject a vote request of an older term, so that the candidate learns the current one (thesis §4.2.3)."""
         reply = VoteReply(self.node.term, self.node.replica, False, message.pre)
         self.node.out.append(Send(message.source, reply, self.node.after()))
 
     def adopts_term_of(self, message: Message) -> bool:
-        """Whether this replica enters the higher term of a message, as Raft's rule for all servers says (Figure 2).
+        """Whether this replica adopts the higher term of a message (Figure 2, rules for all servers).
 
-        It doesn't for a pre-vote, whose term hasn't begun, nor for a candidate that it disregards (see `is_sticky`).
+        The exceptions are pre-votes, whose term hasn't started, and candidates that it ignores (see `is_sticky`).
         """
         if isinstance(message, RequestVote):
             return not message.pre and (message.transfer or not self.is_sticky())
@@ -274,9 +273,9 @@ class Election:
         return True
 
     def timeout_now(self) -> None:
-        """Campaign at once, without a pre-vote, because the leader has ordered it (thesis §3.10).
+        """Campaign immediately, without a pre-vote, at the leader's request (thesis §3.10).
 
-        The other voters answer, although they still hear that leader.
+        The other voters ignore leader stickiness for this campaign.
         """
         if self.may_campaign() and self.node.role in (FOLLOWER, PRECANDIDATE, CANDIDATE):
             self.campaign(pre=False, transfer=True)

@@ -20,30 +20,28 @@ VIEW_BYTES_MIN: Final = 16 * 1024
 
 
 class EntryKind(IntEnum):
-    """What kind of data a log entry carries."""
+    """The kind of data in a log entry."""
 
     COMMANDS = 0
     """A msgpack array of client commands, for the state machine."""
     NOOP = 1
-    """The empty entry with which a leader opens its term (Raft §8)."""
+    """The empty entry with which a leader starts its term (Raft §8)."""
     MEMBERSHIP = 2
-    """An encoded `Membership`, which is in force as soon as the entry is appended (Raft §6)."""
+    """An encoded `Membership`, which takes effect as soon as the entry is appended (Raft §6)."""
     TICK = 3
-    """No data. Only the entry's stamp matters: it moves the group's clock on when no commands come, so that locks, for
-    instance, time out."""
+    """No data. Its timestamp advances group time while no commands arrive, for example so that locks expire."""
     LEVEL = 4
-    """An encoded `Level`. Later entries may use the commands, limits and formats of that level."""
+    """An encoded cluster version (`Level`). Later entries may use its commands, limits and formats."""
     HALT = 5
-    """An encoded `Halt`. Until another one ends it, no entry changes the state machine."""
+    """An encoded write barrier (`Halt`). While one is set, no entry changes the state machine."""
 
 
 @dataclass(slots=True, eq=False)
 class Entry:
-    """One log entry. Nothing in it may be changed, except for `memo`.
+    """One log entry. Immutable by convention, except for `memo`.
 
-    `stamp_ms` says when its leader made it, in replicated time: the group's own clock. In `memo` the leader's shell
-    keeps what it has already decoded from the data, until the entry is applied. It is never encoded and takes no part
-    in equality.
+    `stamp_ms` is the group time at which the leader created it. In `memo` the leader's runtime caches the decoded data
+    until the entry is applied. The memo is neither encoded nor compared.
     """
 
     term: int

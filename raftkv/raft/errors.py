@@ -13,7 +13,7 @@ from __future__ import annotations
 
 
 class RaftRefusal(Exception):
-    """A request that the core refused; it has had no effect."""
+    """The core rejected a request, which had no effect."""
 
 
 class NotLeader(RaftRefusal):
@@ -41,8 +41,8 @@ class ChangeRefused(RaftRefusal):
 
 
 class ChangeTooEarly(ChangeRefused):
-    """The change has to wait until the leader is sure of its office, or until an earlier change is committed."""
+    """The leader was elected too recently, or the previous change isn't committed yet."""
 
 
 class SafetyViolation(Exception):
-    """Something contradicts entries that were committed: there is a bug, or a disk has lied. The process must end."""
+    """Committed entries are contradicted, because of a bug or a faulty disk. The process must exit."""

@@ -17,7 +17,7 @@ from raftkv.raft.state import FOLLOWER, LEADER, LEARNER, Node
 
 
 class Following:
-    """On a follower: takes in the leader's entries, and acknowledges those of several messages together."""
+    """On a follower: appends the leader's entries, and acknowledges them in batches."""
 
     __slots__ = ("ack_index", "ack_round", "ack_term", "ack_to", "node", "promised_index", "round_echoed")
 
@@ -26,16 +26,16 @@ class Following:
         self.ack_to: int | None = None
         """The leader that gets a reply at the next `flush`; None if none is due."""
         self.ack_term = 0
-        """The term in which `ack_to` leads. What is noted about acknowledgements (`ack_index`, `ack_round`,
-        `round_echoed`, `promised_index`) belongs to that term, too."""
+        """The term of leader `ack_to`. `ack_index`, `ack_round`, `round_echoed` and `promised_index` are valid only in
+        this term."""
         self.ack_index = 0
         """The last index up to which this log is known to match the leader's."""
         self.ack_round = 0
-        """The newest quorum round that the leader has sent. Echoing it confirms that this replica still follows."""
+        """The leader's newest quorum round. Echoing it confirms that this replica still follows that leader."""
         self.round_echoed = 0
         self.promised_index = 0
-        """Up to this index an acknowledgement was handed to the shell already. It leaves once the entries are on
-        disk."""
+        """The highest index whose acknowledgement is already emitted. The runtime sends it once the entries are
+        durable."""
 
     def on_append(self, message: AppendEntries) -> None:
         node = self.node
@@ -62,7 +62,7 @@ class Following:
             self._reject(message)
             return
         if entries:
-            self._take(entries)
+            self._append_missing(entries)
             matched = entries[-1].index
         else:
             matched = prev_index
@@ -81,9 +81,9 @@ class Following:
                 self.ack_round = message.round
 
     def follow(self, leader: int) -> None:
-        """Accept `leader` as this term's leader, and put off the next election.
+        """Accept the sender of a leader-only message as this term's leader, and reset the election timer.
 
-        It has sent a message that only the leader can send. Raise SafetyViolation if this replica leads the same term.
+        Raise SafetyViolation if this replica leads the same term.
         """
         node = self.node
         if node.leader != leader or node.role not in (FOLLOWER, LEARNER):
@@ -93,9 +93,9 @@ class Following:
         node.election.heard_leader()
 
     def _beyond_commit(self, prev_index: int, prev_term: int, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
-        """Leave out the entries that this replica has committed already, and return the others.
+        """Return the entries after this replica's commit index.
 
-        Raise SafetyViolation if one that was left out differs from this log.
+        Raise SafetyViolation if the skipped prefix conflicts with this log.
         """
         node = self.node
         log = node.log
@@ -112,8 +112,8 @@ class Following:
                 )
         return entries[len(known) :]
 
-    def _take(self, entries: tuple[Entry, ...]) -> None:
-        """Append the entries that the log lacks. Cut the log only where one of them conflicts with it (Figure 2)."""
+    def _append_missing(self, entries: tuple[Entry, ...]) -> None:
+        """Append the entries that the log lacks. Truncate the log only at a conflicting entry (Figure 2)."""
         node = self.node
         log = node.log
         first = entries[0].index
@@ -143,13 +143,13 @@ class Following:
                 node.out.append(LevelAppended(Level.decode(entry.data)))
 
     def _reject(self, message: AppendEntries) -> None:
-        """Refuse entries because this log lacks the one before them, and say up to where the logs may still match.
+        """Reject entries that fail the consistency check, with a hint of where the logs may still match.
 
-        The answer is never below the commit index, because up to there the logs do match.
+        The hint is never below the commit index, because the logs match up to there.
         """
         node = self.node
         log = node.log
-        hint = log.last_not_beyond(message.prev_index, message.prev_term)
+        hint = log.last_possible_match(message.prev_index, message.prev_term)
         if hint < node.commit_index:
             hint = node.commit_index
         term = log.term_at(hint)
@@ -170,8 +170,8 @@ class Following:
         )
         self.round_echoed = max(self.round_echoed, message.round)
 
-    def refuse_old(self, source: int) -> None:
-        """Tell a leader of an older term about the newer one, so that it steps down (thesis §4.2.3)."""
+    def reject_stale(self, source: int) -> None:
+        """Send the current term to a leader of an older term, so that it steps down (thesis §4.2.3)."""
         node = self.node
         log = node.log
         node.send(
@@ -180,10 +180,10 @@ class Following:
         )
 
     def flush(self) -> None:
-        """Acknowledge all entries that have come since the last call. The message leaves once they are on disk.
+        """Acknowledge all entries received since the last call. The reply is sent once they are durable.
 
-        If there is a new quorum round, by which the leader finds out who still follows it, another acknowledgement
-        leaves at once. It echoes the round, and covers only what is on disk already.
+        A new quorum round is echoed immediately in a separate reply, which covers only the entries that are already
+        durable.
         """
         node = self.node
         to = self.ack_to

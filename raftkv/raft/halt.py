@@ -16,15 +16,15 @@ NUMBER_MAX = 1 << 62
 
 @dataclass(frozen=True, slots=True)
 class Halt:
-    """In an entry, what is wanted: that halt `number` begins, or ends. As a state, the last halt, and if it lasts."""
+    """In an entry: a request to set or release barrier `number`. As a state: the last barrier, and if it is set."""
 
     number: int = 0
     is_on: bool = False
 
     def then(self, wanted: Halt) -> Halt:
-        """Return the state after an entry that wants `wanted`.
+        """Return the state after an entry that requests `wanted`.
 
-        No number halts a group twice, however often or late its entry comes. While one halt lasts no other can begin.
+        A barrier is set at most once, even if its entry is duplicated or late. While one is set, no other can be.
         """
         if self.is_on:
             return Halt(self.number) if wanted == Halt(self.number) else self
@@ -37,7 +37,7 @@ class Halt:
 
     @classmethod
     def decode(cls, encoded: bytes) -> Halt:
-        """Decode what `encode` has returned. Raise ValueError on anything else."""
+        """Decode the output of `encode`. Raise ValueError on anything else."""
         try:
             number, is_on = msgpack.unpackb(encoded)
         except (ValueError, TypeError, msgpack.UnpackException) as error:

@@ -17,7 +17,7 @@ from raftkv.raft.state import CANDIDATE, FOLLOWER, LEADER, LEARNER, PRECANDIDATE
 
 
 class InvariantViolation(AssertionError):
-    """The invariant `name` doesn't hold. Tests that switch a safety rule off expect the name that belongs to it."""
+    """The invariant `name` doesn't hold. Ablation tests disable a safety rule and expect a specific name."""
 
     def __init__(self, name: str, detail: str) -> None:
         super().__init__(f"{name}: {detail}")
@@ -29,7 +29,7 @@ def violated(name: str, detail: object) -> NoReturn:
 
 
 class ReplicaChecker:
-    """Checks the state of one replica, and what each step has changed in it. After its restart make a new one."""
+    """Checks one replica's state, and each step's changes to it. A restarted replica needs a new checker."""
 
     def __init__(self, raft: Raft) -> None:
         self.term = raft.term
@@ -44,12 +44,12 @@ class ReplicaChecker:
         object means the same entry."""
         self.entries_start = raft.start_index
         self.truncated = 0
-        """In how many steps the replica has cut entries off its log."""
+        """The number of steps in which the replica truncated its log."""
 
     def check(self, raft: Raft) -> list[Entry]:
-        """Check the replica's state, and what has changed in it since the last call. Raise InvariantViolation.
+        """Check the replica's state, and its changes since the last call. Raise InvariantViolation.
 
-        Return the entries that are new in its log.
+        Return the newly appended entries.
         """
         self._check_state(raft)
         self._check_delta(raft)
@@ -112,10 +112,10 @@ class ReplicaChecker:
                 violated("OneProbeAtATime", (p.replica, len(p.inflight)))
             if (p.state is SNAPSHOT) != (p.replica in node.snapshots.streams):
                 violated("StreamOfState", (p.replica, p.state))
-            if p.state is SNAPSHOT and not (p.catching_up and p.older is None and p.asked is None):
+            if p.state is SNAPSHOT and not (p.catching_up and p.disk_batch is None and p.asked is None):
                 violated("CatchUpAfterSnapshot", (p.replica, p.catching_up, p.asked))
-            if p.older is not None and (not p.catching_up or p.older.last_index > node.commit_index):
-                violated("OnlyCommittedReadBack", (p.replica, p.older.last_index, node.commit_index))
+            if p.disk_batch is not None and (not p.catching_up or p.disk_batch.last_index > node.commit_index):
+                violated("OnlyCommittedReadBack", (p.replica, p.disk_batch.last_index, node.commit_index))
         waiting = log.entries[node.commit_index - log.start_index :]
         if len(waiting) < 64 and node.replication.uncommitted_bytes != sum(e.size_bytes for e in waiting):
             violated("UncommittedBytes", node.replication.uncommitted_bytes)
@@ -166,7 +166,7 @@ class ReplicaChecker:
 
 
 class ClusterChecker:
-    """Checks what must hold between all replicas over a whole run (Raft, Figure 3)."""
+    """Checks the invariants across all replicas over a whole run (Raft, Figure 3)."""
 
     def __init__(self) -> None:
         self.leaders: dict[int, int] = {}
@@ -181,9 +181,9 @@ class ClusterChecker:
         self._seen_commit[replica] = applied_index
 
     def check(self, raft: Raft, new: list[Entry], is_durable: Callable[[int, int, int], bool] | None = None) -> None:
-        """Check the cluster after a step of `raft`, whose log got the `new` entries.
+        """Check the cluster after a step of `raft`, which appended the `new` entries.
 
-        `is_durable(replica, index, term)` tells whether a replica's disk holds that entry, or a state that contains it.
+        `is_durable(replica, index, term)` returns whether a replica's disk has that entry, or a state that includes it.
         """
         if raft.role == LEADER:
             self._check_leader(raft)

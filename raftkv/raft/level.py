@@ -13,9 +13,9 @@ import msgpack
 
 @dataclass(frozen=True, slots=True)
 class Level:
-    """The level `number` of a group, which says what commands, limits and formats it may use.
+    """Cluster version `number`: the commands, limits and formats that a group may use.
 
-    All programs from `release` on know it.
+    `release` is the first release that supports it.
     """
 
     number: int
@@ -31,10 +31,7 @@ class Level:
 
     @classmethod
     def decode(cls, encoded: bytes) -> Level:
-        """Decode what `encode` has returned. Raise ValueError on anything else.
-
-        But what a later release appends is ignored.
-        """
+        """Decode the output of `encode`, ignoring fields that later releases append. Raise ValueError if invalid."""
         try:
             number, release, *_ = msgpack.unpackb(encoded)
         except (ValueError, TypeError, msgpack.UnpackException) as error:

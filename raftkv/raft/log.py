@@ -43,9 +43,9 @@ class Log:
     )
 
     def __init__(self, start_index: int, start_term: int, stamp_ms: int, entries: Sequence[Entry]) -> None:
-        """Begin with the `entries` that are on disk already. They follow on the start without a gap.
+        """Initialize the log with durable, consecutive `entries` that directly follow the start.
 
-        The start (`start_index`, `start_term`) is the last entry that isn't kept, and `stamp_ms` is its stamp.
+        The start (`start_index`, `start_term`) is the last entry that isn't retained; `stamp_ms` is its timestamp.
         """
         self.start_index = start_index
         self.start_term = start_term
@@ -56,7 +56,7 @@ class Log:
         self.last_term = start_term
         self.last_stamp_ms = stamp_ms
         self.pending: deque[list[int]] = deque()
-        """For each Persist under way: [its `seq`, the last index that is durable when it has ended]."""
+        """For each in-flight Persist: [its `seq`, the last index that it makes durable]."""
         self.extend(entries)
         self.queued_index = self.stable_index = self.last_index
 
@@ -78,12 +78,12 @@ class Log:
         return self.entries[index - self.start_index - 1]
 
     def slice(self, first: int, last: int) -> tuple[Entry, ...]:
-        """Entries `first` … `last`, both included."""
+        """Entries `first` … `last`, inclusive."""
         assert self.start_index < first and last <= self.last_index, (first, last)
         return tuple(self.entries[first - self.start_index - 1 : last - self.start_index])
 
     def slice_bytes(self, first: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from `first` on, as many as fit into `bytes_max`, one at least (if there is one)."""
+        """The entries from `first` on that fit into `bytes_max`, but at least one if any exists."""
         assert self.start_index < first, (first, self.start_index)
         begin = end = first - self.start_index - 1
         entries = self.entries
@@ -102,11 +102,11 @@ class Log:
         """
         return last_term > self.last_term or (last_term == self.last_term and last_index >= self.last_index)
 
-    def last_not_beyond(self, index: int, term: int) -> int:
-        """Return the last index at which this log may match another one, which has an entry (`index`, `term`).
+    def last_possible_match(self, index: int, term: int) -> int:
+        """Return the last index at which this log may match a log that has entry (`index`, `term`).
 
-        That is the last index, up to `index`, whose entry is of `term` or an earlier one, because terms never fall
-        along a log (Raft §5.3, end). Return `start_index - 1` if even the start is of a later term.
+        Terms never decrease along a log, so this is the last index ≤ `index` whose term is ≤ `term` (Raft §5.3, end).
+        Return `start_index - 1` if even the start has a later term.
         """
         if index < self.start_index:
             return index
@@ -138,7 +138,7 @@ class Log:
         assert len(self.entries) == self.last_index - self.start_index, "entries are not consecutive"
 
     def truncate(self, index: int) -> None:
-        """Cut off the entry at `index` and all after it."""
+        """Delete the entry at `index` and all later ones."""
         assert self.start_index < index <= self.last_index, (index, self.start_index, self.last_index)
         offset = index - self.start_index - 1
         self.bytes -= sum([len(entry.encoded) for entry in self.entries[offset:]])
@@ -164,9 +164,9 @@ class Log:
         self._set_end()
 
     def reset(self, index: int, term: int, stamp_ms: int) -> None:
-        """Replace the log by an empty one that begins after `index`, the last entry in a snapshot that was installed.
+        """Replace the log with an empty one that starts at `index`, the last entry of an installed snapshot.
 
-        The shell has restarted the WAL in the same way.
+        The runtime has restarted the WAL in the same way.
         """
         self.entries.clear()
         self.bytes = 0
@@ -186,7 +186,7 @@ class Log:
     # ---- durability
 
     def queue(self, seq: int) -> tuple[Entry, ...]:
-        """Return the entries that Persist `seq` is to write: all that no earlier Persist has."""
+        """Return the entries for Persist `seq`: all that no earlier Persist includes."""
         if self.queued_index == self.last_index:
             return ()
         entries = tuple(self.entries[self.queued_index - self.start_index :])
@@ -195,7 +195,7 @@ class Log:
         return entries
 
     def persisted(self, seq: int) -> None:
-        """Note that the entries of Persist `seq`, and of all before it, are on disk now."""
+        """Record that the entries of Persist `seq` and all earlier ones are durable."""
         pending = self.pending
         while pending and pending[0][_SEQ] <= seq:
             index = pending.popleft()[_INDEX]

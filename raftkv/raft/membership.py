@@ -14,12 +14,12 @@ from typing import NamedTuple
 import msgpack
 
 FIRST_GIVEN = 1 << 16
-"""The first number that a group gives to a store. All founders' ids are lower."""
+"""The first member ID for an added store. Initial members have lower ones."""
 NOBODY = -1
 
 
 class Seat(NamedTuple):
-    """Where member `replica` lives: at `address`, in `place`, the number that operators write as the 2 of 1/2."""
+    """A member's ID (`replica`), its replica ID (`place`, the 2 in 1/2) and its address."""
 
     replica: int
     place: int
@@ -27,7 +27,7 @@ class Seat(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """A change of members that takes several entries: `joins` is to get a vote, and `leaves` (or `NOBODY`) to go."""
+    """A multi-step membership change: `joins` becomes a voter, and `leaves` (unless `NOBODY`) is removed."""
 
     joins: int
     leaves: int
@@ -35,14 +35,14 @@ class Plan(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Who belongs to a group: the numbers of its replicas with a vote (`voters`) and without one (`learners`).
+    """The member IDs of a group's `voters` and non-voting `learners`.
 
-    - `stores` has (replica, 16-byte id of its data directory) where that is known.
-    - `seats` says where the members live, as far as the log has it.
-    - `given` is the last number that was given to a store, or `FIRST_GIVEN` - 1.
-    - `plan` is the change of members that is under way.
+    - `stores` has (member ID, 16-byte store ID) where the store ID is known.
+    - `seats` has the replica IDs and addresses recorded so far.
+    - `given` is the last member ID assigned to a store, or `FIRST_GIVEN` - 1.
+    - `plan` is the membership change in progress.
 
-    All are in ascending order.
+    All tuples of members are sorted.
     """
 
     voters: tuple[int, ...]
@@ -72,32 +72,32 @@ class Membership:
         return None
 
     def replica_of(self, store: bytes) -> int | None:
-        """Return the number of the member that has this store; None if no member has it."""
+        """Return the member ID of this store; None if it isn't a member."""
         return next((member for member, known in self.stores if known == store), None)
 
     def seat_of(self, replica: int) -> Seat | None:
         return next((seat for seat in self.seats if seat.replica == replica), None)
 
     def place_of(self, replica: int) -> int:
-        """Return the place of a member. A founder that the log has no seat of has its number as its place."""
+        """Return a member's replica ID. For an initial member without a `Seat`, that is its member ID."""
         seat = self.seat_of(replica)
         return replica if seat is None else seat.place
 
     def at(self, place: int) -> tuple[int, ...]:
-        """Return the members in a place. While one replaces another, both are in it, the older one first."""
+        """Return the members with replica ID `place`. During a replacement there are two, the older one first."""
         return tuple(member for member in self.members if self.place_of(member) == place)
 
     def is_removed(self, replica: int) -> bool:
-        """Whether the replica once was a member, and isn't any more. If this is committed, it holds for ever.
+        """Whether `replica` is a former member. Once this membership is committed, that is permanent.
 
-        A replica with a higher number than any that was given here was admitted later.
+        A member ID above `given` was admitted by a later membership.
         """
         return replica <= self.given and replica not in self.voters and replica not in self.learners
 
     def encode(self) -> bytes:
-        """A msgpack array: [voters, learners, [[replica, store id], …]].
+        """A msgpack array: [voters, learners, [[replica, store ID], …]].
 
-        From level 1 on, which has more than that to say, [[replica, place, address], …], `given` and `plan` follow.
+        From cluster version 1 on, [[replica, place, address], …], `given` and `plan` follow if any is set.
         """
         fields: list[object] = [self.voters, self.learners, self.stores]
         if self.seats or self.plan is not None or self.given >= FIRST_GIVEN:
@@ -107,7 +107,7 @@ class Membership:
 
     @classmethod
     def decode(cls, encoded: bytes) -> Membership:
-        """Decode what `encode` has returned. Raise ValueError on anything else."""
+        """Decode the output of `encode`. Raise ValueError on anything else."""
         try:
             voters, learners, stores, *more = msgpack.unpackb(encoded)
             seats, given, plan = more or ((), FIRST_GIVEN - 1, None)

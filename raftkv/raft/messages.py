@@ -21,7 +21,7 @@ from raftkv.raft.membership import Membership
 class RequestVote:
     """A request for a vote (Raft §5.2), or with `pre` for a pre-vote (thesis §9.6).
 
-    With `transfer` the leader has ordered the campaign, and voters answer although they still hear that leader.
+    With `transfer` the campaign follows a TimeoutNow, and voters ignore leader stickiness.
     """
 
     term: int
@@ -34,9 +34,9 @@ class RequestVote:
 
 @dataclass(slots=True)
 class VoteReply:
-    """The answer to RequestVote. If a pre-vote is granted, `term` is that of the request, else the voter's own.
+    """The reply to RequestVote. `term` is the request's term for a granted pre-vote, and otherwise the voter's.
 
-    A `doubtful` voter may have lost entries that it had acknowledged, so its comparison of the logs proves nothing.
+    A `doubtful` voter may have lost acknowledged entries, so its log comparison proves nothing.
     """
 
     term: int
@@ -58,16 +58,16 @@ class AppendEntries:
     commit: int
     round: int
     frame: bytes | None = field(default=None, repr=False, compare=False)
-    """The encoded message, which the transport keeps here because the same message may go to several peers."""
+    """The encoded message. The transport caches it here, because one message may go to several peers."""
 
 
 @dataclass(slots=True)
 class AppendReply:
-    """The answer to AppendEntries. With `ok` the follower's log matches the leader's through `match_index`, durably.
+    """The reply to AppendEntries. With `ok` the follower's log durably matches the leader's through `match_index`.
 
-    Otherwise `match_index` is the prev_index that was refused, so that the leader can tell an old answer from a new
-    one. (`hint_index`, `hint_term`) is then the follower's guess where the logs may still match: the last index at or
-    below prev_index whose term does not exceed prev_term (fast back-up, Raft §5.3).
+    Otherwise `match_index` is the rejected prev_index, by which the leader detects stale replies. (`hint_index`,
+    `hint_term`) is then the last entry at which the logs may still match: the last one at or below prev_index whose
+    term does not exceed prev_term (fast backtracking, Raft §5.3).
 
     `last_index` is the last index of the follower's log, and `commit` its commit index.
     """
@@ -87,8 +87,8 @@ class AppendReply:
 class InstallSnapshot:
     """One chunk of snapshot `snapshot_id` (Raft §7).
 
-    The snapshot is one stream of `total_bytes` bytes, in which `chunk` starts at `offset`. It holds the state after the
-    entry (`index`, `index_term`), when `membership` was in force. `crc` is the crc32 of the chunk.
+    The snapshot is a stream of `total_bytes` bytes, in which `chunk` starts at `offset`. It holds the state and the
+    `membership` as of entry (`index`, `index_term`). `crc` is the CRC-32 of the chunk.
     """
 
     term: int
@@ -105,11 +105,10 @@ class InstallSnapshot:
 
 @dataclass(slots=True)
 class SnapshotReply:
-    """The answer to InstallSnapshot. It asks for the snapshot's bytes from `next_offset` on.
+    """The reply to InstallSnapshot. It requests the snapshot's bytes from `next_offset` on.
 
-    With `done` the state is installed, or wasn't needed, and the follower's log matches the leader's through
-    `match_index`. With `failed` this snapshot can't be received (bad checksum, no space), and the leader starts again
-    with a new one.
+    With `done` the snapshot is installed or wasn't needed, and the follower's log matches the leader's through
+    `match_index`. With `failed` the follower can't use it (bad checksum, no space), and the leader sends a new one.
     """
 
     term: int
@@ -123,7 +122,7 @@ class SnapshotReply:
 
 @dataclass(slots=True)
 class TimeoutNow:
-    """The leader orders a replica to campaign at once, without a pre-vote (leadership transfer, thesis §3.10)."""
+    """The leader tells a voter to campaign immediately, without a pre-vote (leadership transfer, thesis §3.10)."""
 
     term: int
     source: int
@@ -131,9 +130,9 @@ class TimeoutNow:
 
 @dataclass(slots=True)
 class ReadIndexRequest:
-    """A follower has reads to answer, and asks the leader up to which entry it must have applied the log for them.
+    """A follower asks the leader for a read index: the entry that it must apply before it serves its reads.
 
-    `context` identifies the request, and comes back in the answer.
+    `context` identifies the request, and the reply echoes it.
     """
 
     term: int
@@ -143,10 +142,10 @@ class ReadIndexRequest:
 
 @dataclass(slots=True)
 class ReadIndexReply:
-    """The answer to the ReadIndexRequest with this `context`.
+    """The reply to the ReadIndexRequest with this `context`.
 
-    The follower may answer its reads once it has applied entry `index`. If `index` is -1 the reads fail, because the
-    sender doesn't lead any more.
+    The follower may serve its reads once it has applied entry `index`. If `index` is -1 the reads fail, because the
+    sender is no longer the leader.
     """
 
     term: int

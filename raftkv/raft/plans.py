@@ -21,48 +21,48 @@ from raftkv.raft.quorum import quorum_size
 from raftkv.raft.state import LEADER, Node
 
 DEAD_TIMEOUTS = 3
-"""A member that its leader hasn't heard for so many election timeouts (the longest ones) is taken for dead."""
+"""The leader considers a member dead after this many maximum election timeouts without contact."""
 
 
 class Plans:
-    """On the leader: begins the changes that operators ask for, and carries them on."""
+    """On the leader: starts the membership changes that operators request, and advances them."""
 
     __slots__ = ("node", "waits_for")
 
     def __init__(self, node: Node) -> None:
         self.node = node
         self.waits_for = ""
-        """What the plan in the log waits for, in words for people; empty if it waits for nothing."""
+        """A human-readable reason why the current plan is waiting; empty if it isn't."""
 
-    # ---- what operators ask for
+    # ---- operator requests
 
     def admit(self, store: bytes, place: int, address: str) -> Entry:
-        """Begin to take in the store at `address`. If there is a member in its place already, it replaces that one.
+        """Start adding the store at `address` as replica ID `place`, replacing any member with that ID.
 
-        Raise NotLeader, Transferring or ChangeRefused, which says why.
+        Raise NotLeader, Transferring or ChangeRefused.
         """
-        self._require_office()
+        self._require_established_leader()
         membership = self.node.membership
         if membership.plan is not None:
-            raise ChangeRefused(self._under_way(membership.plan))
+            raise ChangeRefused(self._busy_reason(membership.plan))
         leaves = next(iter(membership.at(place)), NOBODY)
         if leaves == NOBODY:
-            silent = [membership.place_of(voter) for voter in membership.voters if not self._answers(voter)]
+            silent = [membership.place_of(voter) for voter in membership.voters if not self._is_responsive(voter)]
             if silent:
                 raise ChangeRefused(
                     f"replica {silent[0]} is not responding, and another member would make a majority harder to "
                     "reach; restart, replace or remove that replica first"
                 )
-        number = membership.given + 1
-        plan = Plan(number, leaves)
-        return self.node.changes.propose(AddLearner(number, store, Seat(number, place, address), plan))
+        member_id = membership.given + 1
+        plan = Plan(member_id, leaves)
+        return self.node.changes.propose(AddLearner(member_id, store, Seat(member_id, place, address), plan))
 
     def dismiss(self, place: int) -> Entry:
-        """Remove the member in a place. If it is being replaced, the one that was to come goes, and the old one stays.
+        """Remove the member with replica ID `place`. During a replacement, remove the new member and keep the old one.
 
-        Raise as `admit` does, and Transferring if this leader itself is to go: it hands over, and the next one does it.
+        Raise the errors of `admit`. A leader doesn't remove itself: it starts a transfer and raises Transferring.
         """
-        self._require_office()
+        self._require_established_leader()
         node = self.node
         membership = node.membership
         present = membership.at(place)
@@ -70,28 +70,28 @@ class Plans:
             raise ChangeRefused(f"there is no replica {place}")
         plan = membership.plan
         if plan is not None and plan.joins not in present:
-            raise ChangeRefused(self._under_way(plan))
+            raise ChangeRefused(self._busy_reason(plan))
         leaves = present[-1]
         voters = [voter for voter in membership.voters if voter != leaves]
         if not voters:
             raise ChangeRefused(f"replica {place} is the last one that has the data")
-        danger = self._danger(voters)
-        if danger is not None:
-            raise ChangeRefused(danger)
+        risk = self._quorum_risk(voters)
+        if risk is not None:
+            raise ChangeRefused(risk)
         if leaves == node.replica:
             node.transfer.start(None)
             assert node.transfer.target is not None
             raise Transferring(node.transfer.target)
         return node.changes.propose(Remove(leaves))
 
-    def _require_office(self) -> None:
+    def _require_established_leader(self) -> None:
         node = self.node
         if node.role != LEADER:
             raise NotLeader(node.leader)
         if node.now_ms - node.replication.base_ms < node.config.election_timeout_ms_max:
             raise ChangeTooEarly("the leader was just elected and doesn't know yet which replicas are responding")
 
-    def _under_way(self, plan: Plan) -> str:
+    def _busy_reason(self, plan: Plan) -> str:
         place = self.node.membership.place_of(plan.joins)
         what = "added" if plan.leaves == NOBODY else "replaced"
         return f"replica {place} is being {what}; wait for that to finish, or cancel it by removing replica {place}"
@@ -99,14 +99,14 @@ class Plans:
     # ---- the steps
 
     def advance(self) -> None:
-        """Take the next step of the plan in the log, if there is one and it is time for it."""
+        """Take the next step of the current plan, if its preconditions hold."""
         node = self.node
         plan = node.membership.plan
         self.waits_for = ""
         if plan is None or node.transfer.target is not None:
             return
         try:
-            self._require_office()
+            self._require_established_leader()
             step = self._next_step(plan)
             if isinstance(step, Change):
                 node.changes.propose(step)
@@ -118,15 +118,15 @@ class Plans:
             self.waits_for = str(refusal)
 
     def _next_step(self, plan: Plan) -> Change | str:
-        """Return the next change, or what it has to wait for."""
+        """Return the next change, or the reason to wait."""
         node = self.node
         membership = node.membership
         joins, leaves = plan
         if joins in membership.voters:
-            if not self._answers(joins):
-                return "the new replica is silent"  # the old one has the data, and stays until the new one is back
+            if not self._is_responsive(joins):
+                return "the new replica is silent"  # keep the old member's data until the new one responds again
             if leaves != node.replica:
-                return self._unless_dangerous(Remove(leaves), [v for v in membership.voters if v != leaves])
+                return self._step_or_reason(Remove(leaves), [v for v in membership.voters if v != leaves])
             node.transfer.start(None)  # the next leader removes this one
             return "the leader hands over first"
         if not node.changes.has_caught_up(node.progress[joins]):
@@ -134,37 +134,37 @@ class Plans:
             if stream is None or not stream.total_bytes:
                 return "the new replica copies the data"
             return f"the new replica copies the data: {stream.acked >> 20} of {stream.total_bytes >> 20} MiB"
-        if not self._answers(joins):
+        if not self._is_responsive(joins):
             return "the new replica is silent"
-        if leaves in membership.members and not self._answers(leaves):
+        if leaves in membership.members and not self._is_responsive(leaves):
             if not self._is_dead(leaves):
                 return "it isn't sure yet whether the old replica is dead"
-            return self._unless_dangerous(Remove(leaves), [v for v in membership.voters if v != leaves])
-        return self._unless_dangerous(Promote(joins), [*membership.voters, joins])
+            return self._step_or_reason(Remove(leaves), [v for v in membership.voters if v != leaves])
+        return self._step_or_reason(Promote(joins), [*membership.voters, joins])
 
-    def _unless_dangerous(self, step: Change, voters: Collection[int]) -> Change | str:
-        return self._danger(voters) or step
+    def _step_or_reason(self, step: Change, voters: Collection[int]) -> Change | str:
+        return self._quorum_risk(voters) or step
 
-    def _danger(self, voters: Collection[int]) -> str | None:
-        """Return why a group with these voters couldn't go on; None if a majority of them answers."""
+    def _quorum_risk(self, voters: Collection[int]) -> str | None:
+        """Return why a group with these voters would be unavailable; None if a majority responds."""
         place_of = self.node.membership.place_of
-        silent = sorted(place_of(voter) for voter in voters if not self._answers(voter))
-        living, quorum = len(voters) - len(silent), quorum_size(len(voters))
-        if living >= quorum:
+        silent = sorted(place_of(voter) for voter in voters if not self._is_responsive(voter))
+        alive, quorum = len(voters) - len(silent), quorum_size(len(voters))
+        if alive >= quorum:
             return None
         return (
-            f"of the {len(voters)} voters that there would be only {living} would answer, and a majority is {quorum}: "
+            f"of the {len(voters)} voters that there would be only {alive} would answer, and a majority is {quorum}: "
             f"start replica {silent[0]} again, or replace it, first"
         )
 
     def unheard(self, now_ms: int) -> list[int]:
-        """Return the members that haven't answered this leader at all, or not for so long that they count as dead."""
+        """Return the members that have lost entries, never replied, or not for `DEAD_TIMEOUTS` minimum timeouts."""
         node = self.node
         oldest_ms = max(node.replication.base_ms, now_ms - DEAD_TIMEOUTS * node.config.election_timeout_ms_min)
         return [p.replica for p in node.progress.values() if p.regressed or p.last_heard_ms <= oldest_ms]
 
-    def _answers(self, replica: int) -> bool:
-        """Whether a member has answered this leader within the longest election timeout, with all that it had."""
+    def _is_responsive(self, replica: int) -> bool:
+        """Whether a member has replied within the maximum election timeout, and has lost no entries."""
         node = self.node
         if replica == node.replica:
             return True

@@ -35,15 +35,16 @@ SENT_BYTES: Final = 1
 
 
 class Progress:
-    """One follower, as the leader sees it.
+    """The leader's view of one follower.
 
-    Up to `match` its log is durable and equal to the leader's. `next` is the next index to send.
+    Its log durably matches the leader's up to `match`. `next` is the next index to send.
     """
 
     __slots__ = (
         "acked_round",
         "asked",
         "catching_up",
+        "disk_batch",
         "goal",
         "goal_ms",
         "inflight",
@@ -52,7 +53,6 @@ class Progress:
         "match",
         "match_round",
         "next",
-        "older",
         "paused",
         "probe_round",
         "regressed",
@@ -67,13 +67,12 @@ class Progress:
         self.match = 0
         self.next = next_index
         self.paused = False
-        """While it isn't known where the logs match (PROBE): the follower gets only heartbeats, and no entries, until
-        it has replied."""
+        """In PROBE: the follower gets only heartbeats until it replies."""
         self.probe_round = 0
-        """The number of the newest quorum round when the last probe was sent. If the follower answers a later round and
-        lacks the probe's entries, the probe was lost."""
+        """The newest quorum round when the last probe was sent. If the follower acknowledges a later round without the
+        probe's entries, the probe was lost."""
         self.inflight: deque[tuple[int, int]] = deque()
-        """(last index, bytes) of each AppendEntries with entries that is not acknowledged."""
+        """(last index, bytes) of each unacknowledged AppendEntries that has entries."""
         self.inflight_bytes = 0
         self.round_sent = 0
         self.acked_round = 0
@@ -81,32 +80,32 @@ class Progress:
         """The newest quorum round when `match` was last raised. Only a reply to a later round can show that the
         follower has lost entries since."""
         self.last_heard_ms = now_ms
-        """When the follower last answered in this term. A new leader takes all followers as just heard."""
+        """When the follower last replied in this term. A new leader initializes it to the current time."""
         self.goal = 0
         self.goal_ms = now_ms
-        """When `goal` was set to the commit index of that moment. As long as the follower lacks that entry, it has been
-        behind at least since then."""
+        """When `goal` was set to the commit index. While the follower lacks that entry, it has been behind at least
+        since then."""
         self.regressed = False
-        """The follower has lost entries that it had acknowledged. It still gets entries, but counts for no quorum."""
+        """Whether the follower has lost acknowledged entries. It still gets entries, but counts for no quorum."""
         self.catching_up = False
-        """The follower has needed a snapshot, and hasn't reached the end of the log since. For so long the log that it
-        needs stays on the leader's disk."""
-        self.older: Log | None = None
-        """For a follower that is catching up: entries that are no longer in memory, and were read from disk."""
+        """Whether the follower needed a snapshot and hasn't caught up since. Meanwhile the leader keeps the entries
+        that it needs on disk."""
+        self.disk_batch: Log | None = None
+        """For a follower that is catching up: entries read from disk, because they are no longer in memory."""
         self.asked: int | None = None
-        """The first entry of those that the shell is reading for this follower; None if it reads none."""
+        """The first index of the pending EntriesWanted for this follower; None if there is none."""
 
     def sent(self, last_index: int, sent_bytes: int) -> None:
-        """Note that entries up to `last_index` were sent. After a probe `next` moves only with the reply."""
+        """Record that entries up to `last_index` were sent. In PROBE, only the reply advances `next`."""
         self.inflight.append((last_index, sent_bytes))
         self.inflight_bytes += sent_bytes
         if self.state is REPLICATE:
             self.next = last_index + 1
 
     def acked(self, index: int, newest_round: int) -> bool:
-        """Note that the follower has acknowledged all entries up to `index`, so that more may be sent to it.
+        """Record that the follower has acknowledged all entries up to `index`, which frees space in the window.
 
-        Return False if it had acknowledged as much before. `newest_round` is the number of the newest quorum round.
+        Return whether `match` advanced. `newest_round` is the newest quorum round.
         """
         if index <= self.match:
             return False
@@ -120,21 +119,18 @@ class Progress:
         return True
 
     def set_goal(self, commit_index: int, now_ms: int) -> None:
-        """If the follower has reached its goal, set it the next one: the present commit index.
-
-        `behind_ms` tells for how long it has missed its goal.
-        """
+        """Set `goal` to the commit index, if the follower has reached the previous goal. See `behind_ms`."""
         if self.match >= self.goal:
             self.goal, self.goal_ms = commit_index, now_ms
 
     def behind_ms(self, now_ms: int) -> int:
-        """For how long the follower has lacked an entry that is committed; 0 if it has reached the goal."""
+        """How long the follower has lacked a committed entry; 0 if it has reached its goal."""
         return 0 if self.match >= self.goal else now_ms - self.goal_ms
 
     def become_probe(self, next_index: int) -> None:
-        """Send only one message at a time, from `next_index` on, until it is known where the logs match.
+        """Send one message at a time, starting at `next_index`, until the leader knows where the logs match.
 
-        Whatever is in flight is given up as lost.
+        In-flight messages are considered lost.
         """
         self.state = PROBE
         self.next = max(next_index, self.match + 1)
@@ -142,10 +138,10 @@ class Progress:
         self._clear_window()
 
     def become_replicate(self, acked_round: int) -> None:
-        """Send entries without waiting for each reply from now on, because it is known where the logs match.
+        """Start pipelining entries, because the leader now knows where the logs match.
 
-        Go on after the entries that the probe has sent. But if the probe was sent before `acked_round`, the quorum
-        round that the follower has answered, and its entries aren't acknowledged, they are lost and get sent again.
+        Continue after the probe's entries. But if the probe was sent before `acked_round`, the quorum round that the
+        follower has echoed, its unacknowledged entries were lost and are resent.
         """
         self.state = REPLICATE
         if acked_round > self.probe_round:
@@ -162,7 +158,7 @@ class Progress:
 
     def end_catch_up(self) -> None:
         self.catching_up = False
-        self.older = self.asked = None
+        self.disk_batch = self.asked = None
 
     def _clear_window(self) -> None:
         self.inflight.clear()

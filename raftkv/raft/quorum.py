@@ -14,8 +14,8 @@ def quorum_size(voters: int) -> int:
 def quorum_value(values: list[int]) -> int:
     """The greatest value that a majority has reached: 5 of [9, 3, 5], because two of the three are at least 5.
 
-    `values` holds one for each voter, and gets sorted. Without voters the result is -1, which is below any index, round
-    or time in use.
+    `values` has one item per voter, and is sorted in place. Without voters the result is -1, which is below any index,
+    round or time in use.
     """
     if not values:
         return -1

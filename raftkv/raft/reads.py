@@ -5,8 +5,8 @@ of one event-loop iteration share a round. A leader delays reads until it has co
 because until then its commit index may be stale. With `RaftConfig.lease_reads`, a recently confirmed round is
 sufficient: it gives the leader a lease.
 
-At most `ROUNDS_MAX` read rounds are in flight. Further reads join the next round, so they can't flood a leader that
-gets no responses.
+Reads start a round only while fewer than `ROUNDS_MAX` are in flight. Otherwise they join the next one, so they can't
+flood a leader that gets no responses.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from raftkv.raft.state import LEADER, NEVER_MS, Node
 
 ROUNDS_MAX: Final = 2
 SENT_ROUNDS_KEPT_MAX: Final = 128
-"""For how many quorum rounds the leader remembers when it sent them. A lease begins with the sending of its round, so
-older rounds can't extend it."""
+"""The number of quorum rounds whose send time the leader keeps. A lease starts when its round is sent, so older rounds
+can't extend it."""
 
 # Positions in the record of a quorum round that was sent
 _ROUND: Final = 0
@@ -32,23 +32,22 @@ _SENT_MS: Final = 1
 
 @dataclass(slots=True)
 class Batch:
-    """Reads that wait together for a quorum to confirm that the leader still leads.
+    """Reads that share one quorum round.
 
-    They are this replica's, with the ids `first` … `last`, and those of followers. If `last` < `first`, none of them is
-    this replica's own.
+    `first` … `last` are the IDs of the local reads; there are none if `last` < `first`.
     """
 
     first: int
     last: int
     remote: list[tuple[int, int]]
-    """(follower, context) of each request that a follower has sent for its reads."""
+    """(follower, context) of each ReadIndexRequest in the batch."""
     round: int = 0
     index: int = 0
     deadline_ms: int = NEVER_MS
 
 
 class Reads:
-    """The reads of this replica that aren't answered yet, and on the leader its lease."""
+    """This replica's pending reads and, on the leader, its lease."""
 
     __slots__ = (
         "batches",
@@ -67,22 +66,21 @@ class Reads:
         self.node = node
         self.next_id = 1
         self.queued: Batch | None = None
-        """Reads that wait for the next quorum round, in which the leader asks whether it still leads. On a follower
-        they wait for the next `flush`, which asks the leader."""
+        """Reads that wait for the next quorum round. On a follower, the next `flush` forwards them to the leader."""
         self.batches: deque[Batch] = deque()
-        """On the leader: reads that wait until a quorum has answered their round, oldest round first."""
+        """On the leader: reads that wait for a quorum to acknowledge their round, oldest first."""
         self.forwarded: dict[int, Batch] = {}
-        """On a follower: reads that wait for the leader's answer, by the context of the request."""
+        """On a follower: reads that wait for a ReadIndexReply, by request context."""
         self.waiting: list[Batch] = []
         """Confirmed reads that wait until the state machine has applied their `index`."""
-        # Contexts must not repeat after a restart: a late answer to an earlier request would be an old index.
+        # Contexts must not repeat after a restart: a late reply to an earlier request would carry a stale index.
         self.context = node.rng.getrandbits(40) << 20
         self.sent_rounds: deque[tuple[int, int]] = deque(maxlen=SENT_ROUNDS_KEPT_MAX)
         self.lease_until_ms = 0
         self.lease_void = False
-        """This leader has sent a TimeoutNow, and may use no lease any more.
+        """Whether this leader has sent a TimeoutNow, which disables leases for the term.
 
-        A lease relies on voters that refuse other candidates, but they do vote for the receiver of a TimeoutNow.
+        A lease relies on voters rejecting other candidates, but they do vote for the target of a TimeoutNow.
         """
 
     # ---- registering
@@ -105,7 +103,7 @@ class Reads:
         return read_id
 
     def on_request(self, message: ReadIndexRequest) -> None:
-        """On the leader: queue the reads of a follower, which asks at which index it may answer them."""
+        """On the leader: queue a follower's request for a read index."""
         node = self.node
         if node.role != LEADER:
             self.refuse(message)
@@ -119,7 +117,7 @@ class Reads:
         node.send(message.source, ReadIndexReply(node.term, node.replica, message.context, -1))
 
     def flush(self) -> None:
-        """Begin a round for the reads that wait for one, if it may begin now; a follower asks the leader instead."""
+        """Start a quorum round for the queued reads, if allowed. A follower forwards them instead."""
         queued = self.queued
         if queued is None:
             return
@@ -148,9 +146,9 @@ class Reads:
         self.lease_void = False
 
     def round_began(self, round_number: int) -> None:
-        """On the leader, when a quorum round begins: let all queued reads wait for its answers.
+        """On the leader: attach all queued reads to the quorum round that has just started.
 
-        They stay queued if the commit index isn't known to be current (Raft §8).
+        They stay queued while the commit index may be stale (Raft §8).
         """
         node = self.node
         self.sent_rounds.append((round_number, node.now_ms))
@@ -163,10 +161,7 @@ class Reads:
             self.round_acked(round_number)
 
     def round_acked(self, round_number: int) -> None:
-        """When a follower has answered a round: confirm the reads of all rounds that a quorum has answered by now.
-
-        This also extends the lease, by which the leader may answer reads at once.
-        """
+        """Confirm the reads of all rounds that a quorum has acknowledged, and extend the lease."""
         node = self.node
         sent = self.sent_rounds
         if not self.batches and not node.config.lease_reads:
@@ -182,9 +177,9 @@ class Reads:
             self._confirmed(self.batches.popleft())
 
     def lease_valid(self) -> bool:
-        """Whether this replica leads and has a lease, by which it may answer reads at once.
+        """Whether this replica is the leader and holds a lease, so that it may serve reads without a quorum round.
 
-        That is safe only if the clocks of the replicas run at nearly the same rate (thesis §6.4.1).
+        This is safe only if clock drift between the replicas is bounded (thesis §6.4.1).
         """
         node = self.node
         return (
@@ -199,7 +194,7 @@ class Reads:
         self.lease_void = True
         self.lease_until_ms = 0
 
-    # ---- answers
+    # ---- results
 
     def on_reply(self, message: ReadIndexReply) -> None:
         batch = self.forwarded.pop(message.context, None)
@@ -230,7 +225,7 @@ class Reads:
             self.node.out.append(ReadFailed(batch.first, batch.last))
 
     def applied(self) -> None:
-        """Answer the reads whose index the state machine has reached by now."""
+        """Release the reads whose index the state machine has applied."""
         if not self.waiting:
             return
         node = self.node
@@ -241,9 +236,9 @@ class Reads:
         self.waiting = [batch for batch in self.waiting if batch.index > applied]
 
     def fail_unconfirmed(self) -> None:
-        """Fail all reads that no quorum has confirmed: another replica leads now, or none.
+        """Fail all unconfirmed reads, because the leader has changed or is unknown.
 
-        Confirmed reads stay: their index is committed, whoever leads.
+        Confirmed reads remain valid, because their index is committed.
         """
         batches = list(self.batches)
         self.batches.clear()
@@ -264,7 +259,7 @@ class Reads:
         return deadline
 
     def tick(self) -> None:
-        """Fail forwarded reads that the leader hasn't answered in time, or whose index isn't applied in time."""
+        """Fail forwarded reads whose reply hasn't arrived, or whose index isn't applied, by their deadline."""
         now_ms = self.node.now_ms
         for context, batch in list(self.forwarded.items()):
             if batch.deadline_ms <= now_ms:

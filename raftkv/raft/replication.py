@@ -21,7 +21,7 @@ LEVEL = int(EntryKind.LEVEL)
 
 
 class Replication:
-    """Proposals, the flow of entries to every follower, and the commit index."""
+    """Proposals, replication to the followers, and the commit index."""
 
     __slots__ = ("base_ms", "base_stamp_ms", "dirty", "heartbeat_ms", "node", "term_start", "uncommitted_bytes")
 
@@ -31,10 +31,10 @@ class Replication:
         """Whether the next `flush` may have something to send."""
         self.heartbeat_ms = NEVER_MS
         self.term_start = 0
-        """Index of the no-op with which this leader opened its term; all entries from there on are of that term."""
+        """The index of this leader's no-op, the first entry of its term."""
         self.uncommitted_bytes = 0
         self.base_ms = 0
-        """When this leader took over, by its own clock. At that time the log's last stamp was `base_stamp_ms`."""
+        """When this leader was elected, by its own clock. The log's last timestamp was then `base_stamp_ms`."""
         self.base_stamp_ms = 0
 
     # ---- leadership
@@ -56,10 +56,7 @@ class Replication:
         return self.node.commit_index >= self.term_start
 
     def begin_round(self) -> int:
-        """Begin a new quorum round, which finds out who still follows this leader, and return its number.
-
-        The next `flush` tells it to every follower.
-        """
+        """Start a quorum round and return its number. The next `flush` sends it to every follower."""
         node = self.node
         node.round += 1
         self.dirty = True
@@ -67,7 +64,7 @@ class Replication:
         return node.round
 
     def tick(self) -> None:
-        """If heartbeats are due, begin a quorum round, and step down if this replica may not lead any more."""
+        """When a heartbeat is due: start a quorum round, and check whether this leader must step down."""
         node = self.node
         if node.now_ms >= self.heartbeat_ms:
             self.heartbeat_ms = node.now_ms + node.config.heartbeat_ms
@@ -112,10 +109,10 @@ class Replication:
         return entry
 
     def stamp_now(self) -> int:
-        """The present time on the group's own clock, with which a new entry is stamped.
+        """The current group time, which is the timestamp for a new entry.
 
-        It is the log's last stamp when this leader took over, plus the time on its clock since then. On a replica that
-        doesn't lead it is the log's last stamp.
+        It is the log's last timestamp at this leader's election, plus the time elapsed on its clock. On a non-leader it
+        is the log's last timestamp.
         """
         last = self.node.log.last_stamp_ms
         if self.node.role != LEADER:
@@ -126,9 +123,9 @@ class Replication:
     # ---- sending
 
     def flush(self) -> None:
-        """Send each follower the entries that it lacks, as many as may be under way to it at a time.
+        """Send each follower the entries that it lacks, as far as its in-flight window allows.
 
-        If these don't tell it of the newest quorum round, a heartbeat does.
+        A follower that hasn't been sent the newest quorum round gets a heartbeat.
         """
         if not self.dirty:
             return
@@ -158,8 +155,7 @@ class Replication:
         """Send a follower one message with entries from `p.next` on.
 
         Return False if they are no longer in memory. They are then read from disk, or the follower gets a snapshot.
-        `built` holds the messages of this `flush` by their first index, so that followers that need the same entries
-        get the same message.
+        `built` caches the messages of this `flush` by first index, so that followers can share them.
         """
         node = self.node
         log = node.log
@@ -168,12 +164,12 @@ class Replication:
             prev_index = p.next - 1
             prev_term = log.term_at(prev_index)
             if prev_term is None:
-                stretch = node.catch_up.stretch(p)
-                if stretch is None:
+                batch = node.catch_up.batch_for(p)
+                if batch is None:
                     return False
-                log = stretch
-                prev_term = stretch.term_at(prev_index)
-                assert prev_term is not None, (prev_index, stretch.start_index)
+                log = batch
+                prev_term = batch.term_at(prev_index)
+                assert prev_term is not None, (prev_index, batch.start_index)
             entries = log.slice_bytes(p.next, node.config.append_bytes_max)
             message = AppendEntries(
                 node.term, node.replica, prev_index, prev_term, entries, node.commit_index, node.round
@@ -189,9 +185,9 @@ class Replication:
         return True
 
     def _send_heartbeat(self, p: Progress, after: int) -> None:
-        """Send a follower an AppendEntries without entries, which shows that this leader is alive.
+        """Send a follower an AppendEntries without entries.
 
-        It commits nothing at the follower beyond the point up to which the logs are known to match.
+        It advances the follower's commit index only as far as the logs are known to match.
         """
         node = self.node
         log = node.log
@@ -242,7 +238,7 @@ class Replication:
                 self.dirty = True
         elif state is SNAPSHOT:
             if index >= node.log.start_index:
-                # It has all that the log begins after: the snapshot is in place there, and the answer to it was lost.
+                # The follower has reached the log's start: it installed the snapshot, and its SnapshotReply was lost.
                 node.snapshots.release(p.replica)
                 p.become_replicate(acked_round)
                 self.dirty = True
@@ -255,16 +251,15 @@ class Replication:
                 node.transfer.progressed(p)
 
     def _on_reject(self, p: Progress, message: AppendReply) -> None:
-        """Try again from an earlier index, because the follower has refused entries that don't follow on its log.
+        """Retry from an earlier index, because the follower's consistency check failed.
 
-        Both sides skip the terms that can't match (Raft §5.3, end). `match_index` is the previous index that was
-        refused, by which the answers to older appends are told apart and ignored. If the reply shows that the follower
-        has lost entries that it had acknowledged, it counts for no quorum any more.
+        Both sides skip the terms that can't match (Raft §5.3, end). `match_index` is the rejected prev_index, which
+        identifies stale replies. A follower that has lost acknowledged entries no longer counts for any quorum.
         """
         node = self.node
         kept = min(message.last_index, message.match_index - 1)  # a lost batch may uncover a longer, older log
         if 0 <= kept < p.match and message.round > p.match_round and not p.regressed:
-            # A reply to a round begun after the acknowledgement came in: no reordering explains it.
+            # This round started after the acknowledgement arrived, so reordering can't explain the rejection.
             node.out.append(PeerRegressed(p.replica, p.match, kept))
             p.regressed = True
             p.match = 0
@@ -273,10 +268,10 @@ class Replication:
             return
         if p.state is PROBE and message.match_index != p.next - 1:
             return
-        guess = max(p.match, node.log.last_not_beyond(message.hint_index, message.hint_term)) + 1
+        guess = max(p.match, node.log.last_possible_match(message.hint_index, message.hint_term)) + 1
         stuck = p.state is PROBE and guess >= p.next
         p.become_probe(guess)
-        p.paused = stuck  # the same probe again only with the next heartbeat
+        p.paused = stuck  # don't repeat the same probe before the next heartbeat
         self.dirty = True
 
     # ---- commit
@@ -290,11 +285,11 @@ class Replication:
             self.commit_to(index)
 
     def may_commit(self, index: int) -> bool:
-        """Whether entry `index` is of this leader's own term: no other may be committed by counting (Figure 8)."""
+        """Whether entry `index` is of the current term. Only those are committed by counting replicas (Figure 8)."""
         return index >= self.term_start
 
     def commit_to(self, index: int) -> None:
-        """Raise the commit index to `index`. Followers do this, too."""
+        """Advance the commit index to `index`. Followers also call this."""
         node = self.node
         begin = node.commit_index
         assert begin < index <= node.log.last_index, (begin, index, node.log.last_index)
@@ -305,7 +300,7 @@ class Replication:
             self.uncommitted_bytes -= sum([len(entry.encoded) for entry in committed])
             node.changes.committed()
 
-    # ---- hints of the transport
+    # ---- connection events
 
     def peer_unreachable(self, peer: int) -> None:
         p = self.node.progress.get(peer)

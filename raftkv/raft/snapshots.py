@@ -4,7 +4,7 @@ A follower gets a snapshot when it needs entries that are no longer in the leade
 stream, with a few chunks in flight at a time. Only the follower's `next_offset` records progress: the leader rewinds to
 it when chunks are lost, duplicated or reordered, and when the follower starts over.
 
-The follower passes the chunks to its driver in order, and leaves its log unchanged until the driver has installed the
+The follower passes the chunks to the runtime in order, and leaves its log unchanged until the runtime has installed the
 whole snapshot. It skips the installation if it already has the snapshot's last entry or has committed that far, so a
 snapshot never discards later entries.
 """
@@ -30,16 +30,15 @@ from raftkv.raft.progress import Progress
 from raftkv.raft.state import FOLLOWER, LEADER, LEARNER, NEVER_MS, Node
 
 IDLE_TIMEOUTS_MAX = 10
-"""The leader stops sending a snapshot when it hasn't heard the follower for so many election timeouts (the longest
-ones)."""
+"""The leader cancels a snapshot after this many maximum election timeouts without contact from the follower."""
 
 
 @dataclass(slots=True)
 class Stream:
     """On the leader: the snapshot that is being sent to follower `to`.
 
-    It has no `snapshot_id` until the shell has offered one. Until then `index` is where the log began when the snapshot
-    was asked for, which is the oldest state that it may hold.
+    Until the runtime offers one, `snapshot_id` is None, and `index` is the oldest acceptable snapshot index: the log's
+    start at the time of the request.
     """
 
     to: int
@@ -52,46 +51,46 @@ class Stream:
     total_bytes: int = 0
     acked: int = 0
     asked: int = 0
-    """The shell has been asked for all chunks below this offset."""
+    """All chunks below this offset were requested from the runtime."""
     rewound_at: int = -1
-    """The offset to which the follower last made the stream go back. More replies with that offset change nothing."""
+    """The offset of the last rewind. Further replies with the same offset are ignored."""
 
 
 @dataclass(slots=True)
 class Reception:
-    """On a follower: the snapshot that is arriving. The shell is writing the bytes from `stored` to `received`."""
+    """On a follower: the incoming snapshot. The runtime is writing the bytes from `stored` to `received`."""
 
     head: InstallSnapshot
     received: int = 0
     stored: int = 0
     storing: int = 0
-    """The number of chunks that the shell is storing."""
+    """The number of chunks that the runtime is storing."""
     stale: int = 0
-    """So many of the shell's next answers are about chunks that came before this snapshot began again."""
+    """The number of pending writes from before this snapshot restarted. Their results are ignored."""
 
 
 class Snapshots:
-    """The snapshots that this replica streams as leader, and the one that it takes in as follower."""
+    """A leader's outgoing snapshots, and a follower's incoming one."""
 
-    __slots__ = ("following", "node", "reception", "streams", "unanswered")
+    __slots__ = ("following", "node", "pending_writes", "reception", "streams")
 
     def __init__(self, node: Node, following: Following) -> None:
         self.node = node
         self.following = following
         self.streams: dict[int, Stream] = {}
         self.reception: Reception | None = None
-        self.unanswered: dict[bytes, int] = {}
-        """How many chunks of each snapshot the shell has got, and not answered yet. It answers them in their order."""
+        self.pending_writes: dict[bytes, int] = {}
+        """The number of pending chunk writes, by snapshot ID. The runtime completes them in order."""
 
     # ---- leader
 
     def leadership_begins(self) -> None:
-        """Drop the snapshot that was arriving: a leader keeps its own log."""
+        """Drop the incoming snapshot: a leader never replaces its log."""
         assert not self.node.installing and not self.streams
         self.reception = None
 
     def want(self, p: Progress) -> None:
-        """Ask the shell for a snapshot to send to a follower whose next entry is no longer in the log."""
+        """Request a snapshot from the runtime for a follower whose next entry is no longer in the log."""
         node = self.node
         p.become_snapshot()
         if p.replica not in self.streams:
@@ -105,10 +104,7 @@ class Snapshots:
     def offered(
         self, to: int, snapshot_id: bytes, index: int, index_term: int, membership: Membership, total_bytes: int
     ) -> None:
-        """Begin to send a follower the snapshot that the shell has made for it.
-
-        If the follower doesn't need it any more, or it is too old, release it at once: the shell may remove it.
-        """
+        """Start sending the runtime's snapshot to a follower, or release it if it is too old or no longer needed."""
         node = self.node
         stream = self.streams.get(to)
         if stream is None or stream.snapshot_id is not None:
@@ -116,7 +112,7 @@ class Snapshots:
             return
         needed_from = node.catch_up.needed_from()
         assert needed_from is not None
-        if index < needed_from:  # the log doesn't go on from it, neither in memory nor on disk
+        if index < needed_from:  # the entries after it are neither in memory nor on disk
             node.out.append(SnapshotReleased(to, snapshot_id))
             self.unavailable(to)
             return
@@ -135,7 +131,7 @@ class Snapshots:
             self._start_over(stream)
 
     def _pump(self, stream: Stream) -> None:
-        """Ask the shell for the next chunks, as many as may be under way to the follower."""
+        """Request the next chunks from the runtime, as far as the in-flight window allows."""
         node = self.node
         assert stream.snapshot_id is not None
         chunk_bytes = node.config.snapshot_chunk_bytes
@@ -183,7 +179,7 @@ class Snapshots:
             self.release(stream.to)
             p.acked(message.match_index, node.round)
             p.become_probe(message.match_index + 1)
-            p.older = Log(stream.index, stream.index_term, 0, ())
+            p.disk_batch = Log(stream.index, stream.index_term, 0, ())
             node.replication.dirty = True
             if p.match > node.commit_index:
                 node.replication.maybe_commit()
@@ -193,7 +189,7 @@ class Snapshots:
             self._resume(stream, message.next_offset)
 
     def _resume(self, stream: Stream, offset: int) -> None:
-        """Go on sending from the offset that the follower has asked for, which may be an earlier one."""
+        """Continue from the offset that the follower has requested, which may be an earlier one."""
         if offset > stream.total_bytes:
             return
         if offset > stream.acked:
@@ -209,7 +205,7 @@ class Snapshots:
         self._pump(stream)
 
     def _start_over(self, stream: Stream) -> None:
-        """Give up a snapshot that can't be read, or that the follower can't use, and ask for another after a pause."""
+        """Release a snapshot that can't be read or that the follower can't use, and request another after a delay."""
         node = self.node
         assert stream.snapshot_id is not None
         node.out.append(SnapshotReleased(stream.to, stream.snapshot_id))
@@ -217,7 +213,7 @@ class Snapshots:
         self.streams[stream.to] = Stream(stream.to, node.now_ms, retry_ms, index=node.log.start_index)
 
     def retry(self, to: int) -> None:
-        """Send again from the offset that the follower has last asked for, now that the connection is back."""
+        """After a reconnection, resend from the follower's last requested offset."""
         stream = self.streams.get(to)
         if stream is not None and stream.snapshot_id is not None:
             self._resend(stream)
@@ -227,7 +223,7 @@ class Snapshots:
         stream.asked = stream.acked
         stream.rewound_at = -1
         if stream.acked == stream.total_bytes:
-            # All is stored there: an empty chunk asks how the installation went.
+            # The follower has stored everything. An empty chunk polls for the result of the installation.
             self.chunk(stream.to, stream.snapshot_id, stream.total_bytes, b"")
         self._pump(stream)
 
@@ -256,7 +252,7 @@ class Snapshots:
         return min(stream.retry_ms for stream in self.streams.values()) if self.streams else NEVER_MS
 
     def release(self, to: int) -> None:
-        """Stop sending a snapshot to a follower, if one is under way, and tell the shell that it may remove it."""
+        """Stop sending a snapshot to follower `to`, if there is one, and let the runtime delete it."""
         stream = self.streams.pop(to, None)
         if stream is not None and stream.snapshot_id is not None:
             self.node.out.append(SnapshotReleased(to, stream.snapshot_id))
@@ -272,7 +268,7 @@ class Snapshots:
         self.following.follow(message.source)
         if node.installing:
             return
-        if self._is_known(message):
+        if self._is_obsolete(message):
             self.reception = None
             self._reply(message, 0, done=True)
             return
@@ -281,7 +277,7 @@ class Snapshots:
             if message.offset != 0:
                 self._reply(message, 0)
                 return
-            reception = Reception(message, stale=self.unanswered.get(message.snapshot_id, 0))
+            reception = Reception(message, stale=self.pending_writes.get(message.snapshot_id, 0))
             self.reception = reception
         elif message.term > reception.head.term:
             reception.head = message
@@ -290,7 +286,7 @@ class Snapshots:
             or message.offset + len(message.chunk) > message.total_bytes
             or crc32(message.chunk) != message.crc
         ):
-            # Out of order, or damaged on the way. While the shell is writing, its answer will tell.
+            # The chunk is out of order or corrupt. If a write is pending, `stored` replies with the offset.
             if not reception.storing:
                 self._reply(message, reception.stored)
             return
@@ -299,14 +295,13 @@ class Snapshots:
             return
         reception.received += len(message.chunk)
         reception.storing += 1
-        self.unanswered[message.snapshot_id] = self.unanswered.get(message.snapshot_id, 0) + 1
+        self.pending_writes[message.snapshot_id] = self.pending_writes.get(message.snapshot_id, 0) + 1
         node.out.append(SnapshotChunkReceived(message))
 
-    def _is_known(self, message: InstallSnapshot) -> bool:
-        """Whether this replica doesn't need the snapshot, because it has committed all that it holds.
+    def _is_obsolete(self, message: InstallSnapshot) -> bool:
+        """Whether the snapshot is unnecessary, because this replica has committed all its entries.
 
-        If the log has the snapshot's last entry, commit the log up to there first: the leader sends only committed
-        state.
+        If the log has the snapshot's last entry, first advance the commit index to it: a snapshot is committed state.
         """
         node = self.node
         if message.index <= node.commit_index:
@@ -317,9 +312,9 @@ class Snapshots:
         return True
 
     def _reply(self, message: InstallSnapshot, next_offset: int, *, done: bool = False, failed: bool = False) -> None:
-        """Tell the leader from which offset on it should send the snapshot, or that this is over (`done` or `failed`).
+        """Send the leader the next offset to send from, or the final result (`done` or `failed`).
 
-        With `done` the answer acknowledges the log up to the commit index, so it waits until that much is on disk.
+        With `done` the reply acknowledges the log up to the commit index, so it waits until that entry is durable.
         """
         node = self.node
         if node.leader is None:
@@ -333,29 +328,29 @@ class Snapshots:
         node.out.append(Send(node.leader, reply, after))
 
     def stored(self, snapshot_id: bytes, next_offset: int) -> None:
-        """Take note that the shell has stored all bytes below `next_offset`, and ask the leader for more."""
-        reception = self._answered(snapshot_id)
+        """Record that the runtime has stored all bytes below `next_offset`, and ask the leader for more."""
+        reception = self._write_completed(snapshot_id)
         if reception is None or self.node.installing:
             return
         reception.stored = next_offset
         reception.storing -= 1
         if not reception.storing:
             reception.received = next_offset
-        if self._is_known(reception.head):
+        if self._is_obsolete(reception.head):
             self.reception = None
             self._reply(reception.head, next_offset, done=True)
         elif next_offset < reception.head.total_bytes:
             self._reply(reception.head, next_offset)
 
-    def _answered(self, snapshot_id: bytes) -> Reception | None:
-        """Take note that the shell has answered a chunk. Return the snapshot that is arriving, if the answer is for it.
+    def _write_completed(self, snapshot_id: bytes) -> Reception | None:
+        """Record that a chunk write has completed. Return the incoming snapshot, if the write belongs to it.
 
-        A late chunk of an earlier snapshot may have taken its place for a while. Then it has begun again, and the
-        answers to its first chunks come when these are no longer there.
+        A late chunk of an earlier snapshot may have displaced this one, which then restarted. Writes from before the
+        restart don't count, because their data is gone.
         """
-        left = self.unanswered.pop(snapshot_id, 1) - 1
+        left = self.pending_writes.pop(snapshot_id, 1) - 1
         if left:
-            self.unanswered[snapshot_id] = left
+            self.pending_writes[snapshot_id] = left
         reception = self.reception
         if reception is None or reception.head.snapshot_id != snapshot_id:
             return None
@@ -364,39 +359,39 @@ class Snapshots:
             return None
         return reception
 
-    def drop_if_needless(self) -> None:
-        """Drop a snapshot that is stored completely, if the log has got all of its entries meanwhile.
+    def drop_if_obsolete(self) -> None:
+        """Drop a fully stored snapshot if the log has received all its entries meanwhile.
 
-        These may come in the turn of the last chunk, or while this replica campaigns. Installing the snapshot would
-        throw away later entries, which may have been acknowledged.
+        They may arrive in the same event-loop iteration as the last chunk, or during a campaign. Installing the
+        snapshot would discard later entries, which may have been acknowledged.
         """
         reception = self.reception
         if reception is None or self.node.installing or reception.stored < reception.head.total_bytes:
             return
-        if self._is_known(reception.head):
+        if self._is_obsolete(reception.head):
             self.reception = None
             self._reply(reception.head, reception.stored, done=True)
 
     def flush(self) -> None:
-        """Have the shell install the snapshot, if it is stored completely.
+        """Emit SnapshotComplete if the snapshot is fully stored.
 
-        This comes last in a turn, when every entry taken before has been handed to the WAL.
+        This runs last in `take_actions`, after the Persist of all earlier entries.
         """
         reception = self.reception
         node = self.node
         if reception is None or node.installing or reception.storing:
             return
         if node.role not in (FOLLOWER, LEARNER):
-            return  # it may yet lead, and a leader keeps its own log
+            return  # a candidate may still win, and a leader never replaces its log
         head = reception.head
         if reception.stored == head.total_bytes:
             node.installing = True
             node.out.append(SnapshotComplete(head.snapshot_id, head.index, head.index_term, head.membership))
 
     def installed(self, snapshot_id: bytes, stamp_ms: int) -> None:
-        """After the shell has installed a snapshot: begin an empty log behind its last entry, and tell the leader.
+        """Restart the log after the installed snapshot's last entry, and reply to the leader.
 
-        The shell has done the same with the WAL.
+        The runtime has restarted the WAL in the same way.
         """
         node = self.node
         reception = self.reception
@@ -409,13 +404,13 @@ class Snapshots:
         node.commit_index = node.applied_index = node.emitted_index = head.index
         node.changes.reset(head.index, head.membership)
         node.reads.applied()
-        node.election.restart_timer()  # the shell may have heard no leader while it installed
+        node.election.restart_timer()  # the runtime may have read no heartbeats during the installation
         self._reply(head, head.total_bytes, done=True)
 
     def failed(self, snapshot_id: bytes) -> None:
-        """Give up a snapshot that the shell can't store or install, and tell the leader. Log and state stay."""
+        """Drop a snapshot that the runtime can't store or install, and tell the leader. Log and state are unchanged."""
         node = self.node
-        reception = self.reception if node.installing else self._answered(snapshot_id)
+        reception = self.reception if node.installing else self._write_completed(snapshot_id)
         if reception is None or reception.head.snapshot_id != snapshot_id:
             return
         node.installing = False

@@ -34,11 +34,11 @@ LEADER: Final = "leader"
 LEARNER: Final = "learner"
 
 NEVER_MS: Final = 1 << 62
-"""A deadline that never comes."""
+"""An infinite deadline."""
 
 
 class Node:
-    """The shared state of one replica. Times are in ms of the shell's monotonic clock; `now_ms` is the latest one."""
+    """The shared state of one replica. Times are in ms of the runtime's monotonic clock; `now_ms` is the latest."""
 
     __slots__ = (
         "applied_index",
@@ -108,44 +108,43 @@ class Node:
         self.commit_index = applied_index
         self.applied_index = applied_index
         self.emitted_index = applied_index
-        """The last entry that the shell was told to apply, in a Commit."""
+        """The last index that was emitted in a Commit."""
         self.progress: dict[int, Progress] = {}
-        """On the leader: the Progress of every other member, by replica."""
+        """On the leader: the Progress of every other member, by member ID."""
         self.round = 0
-        """The number of the newest quorum round, in which the leader finds out who still follows it. It never falls, so
-        no round of a later term has the same number."""
+        """The number of the newest quorum round (see `messages.py`). It never decreases, so later terms don't reuse a
+        number."""
         self.installing = False
-        """Whether the shell is installing a snapshot. Meanwhile log and commit index stand still, and no Persist is
-        emitted.
+        """Whether the runtime is installing a snapshot, which freezes the log and the commit index.
 
-        The engine and the log are replaced together, and a term or vote written meanwhile could be lost with the old
-        log. Messages that depend on one are emitted, and wait for the first Persist afterwards.
+        No Persist is emitted meanwhile: the engine and the log are replaced together, so a new term or vote could be
+        lost with the old log. Messages that depend on one wait for the first Persist after the installation.
         """
         self.is_doubtful = False
         """Whether the log may have lost entries that this replica acknowledged before its restart."""
         self.is_damaged = False
-        """Whether the driver has found a damaged file. The replica then leads only if no other can."""
+        """Whether the runtime has found a damaged file. The replica then leads only if no other can."""
         self.out: list[Action] = []
         self.next_seq = 1
         self.persisted_seq = 0
         self.hard_state_dirty = False
         self.hard_state_seq = 0
         self.written_ms = now_ms
-        """When the disk began the write that is under way: at its Persist, or when the write before it had ended."""
+        """When the current disk write started: at its Persist, or when the previous write completed."""
 
     # ---- durability
 
     def after(self) -> int:
-        """The number of the Persist that a message has to wait for, because it writes the current term and vote.
+        """The `seq` of the Persist that writes the current term and vote, or 0 if they are durable.
 
-        0 if they are durable.
+        Messages must wait for it.
         """
         if self.hard_state_dirty:
             return self.next_seq
         return self.hard_state_seq if self.hard_state_seq > self.persisted_seq else 0
 
     def write_age_ms(self) -> int:
-        """For how long the disk has been writing the oldest Persist that isn't durable; 0 if all are durable."""
+        """How long the disk has been writing the oldest pending Persist; 0 if there is none."""
         return self.now_ms - self.written_ms if self.persisted_seq < self.next_seq - 1 else 0
 
     @property
@@ -153,7 +152,7 @@ class Node:
         return self.write_age_ms() >= self.config.write_timeout_ms
 
     def send(self, to: int, message: Message) -> None:
-        """Hand the shell a message, which it sends once the current term and vote are on disk."""
+        """Emit a message, which the runtime sends once the current term and vote are durable."""
         self.out.append(Send(to, message, self.after()))
 
     def set_hard_state(self, term: int, vote: int | None) -> None:
@@ -174,7 +173,7 @@ class Node:
         return self.replica in self.membership.voters
 
     def set_role(self, role: str, leader: int | None) -> None:
-        """Enter a role in the current term, and emit RoleChanged. A follower without a vote is a learner."""
+        """Enter a role in the current term, and emit RoleChanged. A non-voting follower is a learner."""
         if role == FOLLOWER and not self.is_voter:
             role = LEARNER
         self.role = role
@@ -182,9 +181,9 @@ class Node:
         self.out.append(RoleChanged(role, self.term, leader))
 
     def become_follower(self, term: int, leader: int | None) -> None:
-        """Become a follower in `term`, or a learner if this replica has no vote.
+        """Become a follower in `term`, or a learner if this replica isn't a voter.
 
-        What belongs to another role or an older term ends: unconfirmed reads, snapshots for followers, a transfer.
+        Cancel the work of the previous role or term: unconfirmed reads, outgoing snapshots, a leadership transfer.
         """
         assert term >= self.term, (term, self.term)
         old_role, old_term, old_leader = self.role, self.term, self.leader

@@ -21,7 +21,7 @@ RETIRE_BACKOFF_MS_MAX: Final = 60_000
 
 
 class Transfer:
-    """A transfer of leadership. `target` is the next leader, or None when no transfer is under way."""
+    """Leadership transfer. `target` is the next leader, or None if no transfer is in progress."""
 
     __slots__ = ("deadline_ms", "node", "retire_backoff_ms", "retire_ms", "target")
 
@@ -53,24 +53,24 @@ class Transfer:
         self.progressed(chosen)
 
     def _best(self) -> Progress | None:
-        """Return the best next leader: the other voter whose log matches furthest. None if there is none.
+        """Return the other voter with the highest match index; None if there is none.
 
-        Of equals it is the last one heard, then the lowest number.
+        Ties go to the most recent reply, then to the lowest member ID.
         """
         candidates = self.node.election.counted
         return max(candidates, key=lambda p: (p.match, p.last_heard_ms, -p.replica), default=None)
 
     def progressed(self, p: Progress) -> None:
-        """Order the next leader to campaign, if `p` shows that it has the whole log."""
+        """Send TimeoutNow to the target `p` if it has the whole log."""
         if p.match == self.node.log.last_index:
-            self.order(p.replica)
+            self.send_timeout_now(p.replica)
 
-    def order(self, target: int) -> None:
+    def send_timeout_now(self, target: int) -> None:
         self.node.reads.void_lease()
         self.node.send(target, TimeoutNow(self.node.term, self.node.replica))
 
     def heartbeat(self) -> None:
-        """Repeat the order to campaign with every heartbeat, because it may have been lost."""
+        """Resend TimeoutNow, which may have been lost. On a damaged leader, start a transfer."""
         p = self.node.progress.get(self.target) if self.target is not None else None
         if p is not None:
             self.progressed(p)
@@ -81,29 +81,29 @@ class Transfer:
         """Transfer leadership to a random voter that responds and keeps up, if there is one."""
         node = self.node
         recent_ms = node.config.election_timeout_ms_min
-        able = [
+        targets = [
             p.replica
             for p in node.election.counted
             if p.match >= node.replication.term_start
             and max(node.now_ms - p.last_heard_ms, p.behind_ms(node.now_ms)) < recent_ms
         ]
-        if able:
+        if targets:
             self.retire_backoff_ms = min(2 * self.retire_backoff_ms, RETIRE_BACKOFF_MS_MAX)
             self.retire_ms = node.now_ms + self.retire_backoff_ms
-            self.start(able[int(node.rng.random() * len(able))])
+            self.start(targets[int(node.rng.random() * len(targets))])
 
     def tick(self) -> None:
         if self.target is not None and self.node.now_ms >= self.deadline_ms:
-            self.give_up()
+            self.cancel()
 
-    def give_up(self) -> None:
+    def cancel(self) -> None:
         assert self.target is not None
         self.node.out.append(TransferEnded(self.target))
         self.clear()
 
     def membership_changed(self) -> None:
         if self.target is not None and self.target not in self.node.membership.voters:
-            self.give_up()
+            self.cancel()
 
     def clear(self) -> None:
         self.target = None
@@ -113,6 +113,6 @@ class Transfer:
         self.clear()
 
     def on_timeout_now(self, message: TimeoutNow) -> None:
-        """On the target: campaign, if it has a vote and knows no leader but the sender."""
+        """On the target: campaign, if it is a voter and knows no leader but the sender."""
         if self.node.role == FOLLOWER and self.node.leader in (None, message.source):
             self.node.election.timeout_now()

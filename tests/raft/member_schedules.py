@@ -1,7 +1,7 @@
-"""Random schedules in which machines are lost for ever, and operators replace, add and remove members meanwhile.
+"""Random schedules in which machines are permanently lost while operators replace, add and remove members.
 
-One machine is lost at a time, and the next one only when its member is replaced or gone: more would be a loss that no
-group survives. The operators do nothing else to keep the group alive. That is the task of `raft/plans.py`.
+A machine is lost only after the previous one's member is replaced or removed, because a group may not survive more. The
+operators take no other precautions: `raft/plans.py` has to keep the group available.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ PLACES_MAX = 6
 
 
 class MemberSchedule(Schedule):
-    """A schedule whose changes of members go through the operators' rules."""
+    """A schedule whose membership changes go through the operators' rules."""
 
     def __init__(self, seed: int, raft_class: type[Raft] | None = None, *, steps: int = 40) -> None:
         super().__init__(seed, raft_class, steps=steps)
         del self.weights[self.change]
         self.weights |= {self.replace: 4, self.add: 1, self.remove: 1, self.lose: 2, self.let_in: 6}
 
-    # ---- what operators do
+    # ---- operator actions
 
     def replace(self) -> None:
         leader = self.cluster.leader()
@@ -62,12 +62,12 @@ class MemberSchedule(Schedule):
         server = self.cluster.servers.get(member)
         return server is not None and server.is_lost
 
-    # ---- what machines do
+    # ---- machine failures
 
     def lose(self) -> None:
-        """A machine is gone for good, unless another one is that has not been replaced yet.
+        """Lose a machine permanently, unless an earlier loss isn't repaired yet.
 
-        The others are well at that moment. A member that only seems to be dead may be removed in favour of the new one;
+        The others are up at that moment. A member that only seems to be dead may be removed in favour of the new one;
         if the machine were lost just then, that would be two of three at once.
         """
         servers = self.cluster.servers
@@ -80,7 +80,7 @@ class MemberSchedule(Schedule):
         if any(self.is_lost(member) for m in memberships for member in m.members):
             return
         if len({m.voters for m in memberships}) != 1 or len(memberships[0].voters) < 3:
-            return  # a change is under way, and not all know it
+            return  # some replicas haven't seen the change in progress
         victim = servers[self.rng.choice(memberships[0].voters)]
         if victim.raft is not None:
             victim.crash()
@@ -88,7 +88,7 @@ class MemberSchedule(Schedule):
         self.cluster.probes["machine lost"] += 1
 
     def let_in(self) -> None:
-        """Each store that was admitted for good begins to take part, as a learner with nothing in its log."""
+        """Start each store whose admission is committed, as a learner with an empty log."""
         for raft in self.cluster.live():
             membership = raft.committed_membership
             for member in membership.members:
@@ -100,7 +100,7 @@ class MemberSchedule(Schedule):
                         self.forget(self.cluster.servers[member])
 
     def forget(self, server: Server) -> None:
-        """The new machine dies, too, half-way."""
+        """Lose the new machine during the change."""
         server.crash()
         server.is_lost = True
         self.cluster.probes["newcomer lost"] += 1
@@ -108,7 +108,7 @@ class MemberSchedule(Schedule):
     # ---- the end
 
     def heal(self) -> None:
-        """Operators end what can't be done any more, and replace who is lost. Then everything has to work again."""
+        """Cancel impossible plans and replace lost members. The group must then recover."""
         cluster = self.cluster
         cluster.heal()
         for server in cluster.servers.values():

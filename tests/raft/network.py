@@ -1,9 +1,9 @@
-"""An in-memory cluster of Raft cores on virtual time, from one seed.
+"""An in-memory cluster of Raft cores on virtual time, determined by one seed.
 
-Each `Server` is the shell that a core needs, reduced to what matters: a disk that syncs late and in order, an
-engine that comes back from a crash at any prefix since its last flush, a state machine that folds entries into a
-digest. The `Network` between them drops, delays, duplicates and reorders messages and can be cut one way. A crash
-loses everything not synced. The invariants run after every step.
+Each `Server` is a minimal runtime: a disk that syncs late and in order, an engine that a crash rolls back to any state
+since its last flush, and a state machine that folds entries into a digest. The network drops, delays, duplicates and
+reorders messages, and can be partitioned one way. A crash loses everything that isn't synced. The invariants are
+checked after every step.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Faults:
     delay_ms_max: int = 1
     """Each message takes 1 … this many ms, so that any two may be reordered."""
     slow: float = 0.0
-    """This part of the messages takes up to `slow_ms_max`."""
+    """This fraction of the messages takes up to `slow_ms_max`."""
     slow_ms_max: int = 2000
     sync_ms_max: int = 2
     apply_ms_max: int = 0
@@ -101,7 +101,7 @@ class Disk:
 
 
 class Server:
-    """One replica's shell and its disk; `raft` is None while it is down."""
+    """One replica's runtime and disk; `raft` is None while it is down."""
 
     def __init__(self, cluster: Cluster, replica: int, membership: Membership) -> None:
         self.cluster = cluster
@@ -111,12 +111,12 @@ class Server:
         self.raft: Raft | None = None
         self.incarnation = 0
         self.is_lost = False
-        """Whether its machine is gone for good, with the disk."""
+        """Whether its machine and disk are permanently lost."""
         self.sync_ms_max: int | None = None
-        """Of this disk, if it differs from the others'."""
+        """Overrides the cluster's value for this disk."""
         self.boot()
 
-    # ---- life and death
+    # ---- boot and crash
 
     def boot(self) -> None:
         assert self.raft is None
@@ -186,7 +186,7 @@ class Server:
         disk.is_doubtful = True
 
     def later(self, delay_ms: int, what: Callable[[Raft], object]) -> None:
-        """Do this to the core, unless it has died until then."""
+        """Run `what` on the core after a delay, unless the server has crashed."""
         incarnation = self.incarnation
 
         def run() -> None:
@@ -196,7 +196,7 @@ class Server:
         self.cluster.at(delay_ms, run)
 
     def arm(self, raft: Raft) -> None:
-        """See to it that the core is ticked at its deadline; a deadline that moves away is noticed then."""
+        """Schedule a tick at the core's deadline. A postponed deadline is rescheduled when the tick fires."""
         deadline_ms = raft.next_deadline_ms
         if deadline_ms >= self.armed_ms:
             return
@@ -214,7 +214,7 @@ class Server:
     # ---- steps
 
     def step(self, what: Callable[[Raft], object]) -> None:
-        """One event, everything it causes here and now, and the invariants."""
+        """Process one event, execute the resulting actions, and check the invariants."""
         raft = self.raft
         assert raft is not None
         what(raft)
@@ -275,7 +275,7 @@ class Server:
             self.handle_snapshot(raft, action)
 
     def sync_next(self) -> None:
-        """Group commit: all that is queued goes with one sync."""
+        """Group commit: one sync covers all queued writes."""
         batch = list(self.syncing)
 
         def done(raft: Raft) -> None:
@@ -541,7 +541,7 @@ class Cluster:
         self.cuts.add((source, to))
 
     def partition(self, *sides: Iterable[int]) -> None:
-        """Only servers of one side hear each other; servers not named hear nobody."""
+        """Partition the network into these sides. Unlisted servers are isolated."""
         together = [set(side) for side in sides]
         self.cuts = {
             (a, b)
@@ -611,7 +611,7 @@ class Cluster:
         return leader
 
     def campaign(self, replica: int) -> None:
-        """Have this one ask for votes at once, as a TimeoutNow would."""
+        """Make a replica campaign immediately, as a TimeoutNow would."""
 
         def campaign(raft: Raft) -> None:
             raft.node.now_ms = self.now_ms
@@ -620,12 +620,12 @@ class Cluster:
         self.servers[replica].step(campaign)
 
     def make_leader(self, replica: int) -> None:
-        """Have this one win an election and commit its no-op."""
+        """Make a replica win an election and commit its no-op."""
         self.campaign(replica)
         assert self.run(1000, lambda: self.raft(replica).has_committed_in_term), f"{replica} did not win"
 
     def propose(self, data: bytes, replica: int | None = None) -> Entry | None:
-        """Through the leader; None if there is none or it refuses."""
+        """Propose on the leader; None if there is none or it refuses."""
         target = replica if replica is not None else self.leader()
         if target is None:
             return None
@@ -659,7 +659,7 @@ class Cluster:
         return made[0] if made else None
 
     def converged(self) -> bool:
-        """Everybody up has applied everything, and it is the same."""
+        """Whether all live replicas have applied the whole log and agree."""
         rafts = self.live()
         last = {raft.last_index for raft in rafts}
         return len(last) == 1 and all(raft.applied_index == raft.last_index for raft in rafts)

@@ -1,7 +1,7 @@
-"""Histories laid down step by step, for the rules that chance seldom puts to the test.
+"""Scripted histories for the rules that random schedules rarely exercise.
 
-Each takes the class of Raft to run: with the real one nothing may be violated; with one rule ablated, the scenario
-that was made for it must end in a violation. No timer fires by itself: timeouts are far away.
+Each takes the Raft class to run. The real one must violate nothing; with the scenario's rule disabled, it must end in a
+violation. The election timeouts are too long to fire.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MakeRaft = Callable[..., Raft]
 
 
 def calm(replica: int) -> RaftConfig:
-    """Nobody campaigns unasked; one entry in each append, so that they can be lost one by one."""
+    """No spontaneous elections, and one entry per append, so that entries can be lost individually."""
     return RaftConfig(
         replica,
         election_timeout_ms_min=100_000,
@@ -79,7 +79,7 @@ def figure_8(make: MakeRaft = Raft) -> Cluster:
 
 
 def two_memberships(make: MakeRaft = Raft) -> Cluster:
-    """One leader adds a voter, the next removes one, and their quorums don't meet."""
+    """One leader adds a voter, the next removes one, and their quorums don't overlap."""
     cluster = Cluster(5, voters=(1, 2, 3, 4), config=calm, raft_class=make)
     for server in cluster.servers.values():
         server.crash()

@@ -91,10 +91,10 @@ class Schedule:
             self.outrun: 1 * harm,
         }
         if rng.random() < 0.3:
-            # Leaders that fall while their entries are on a few disks only: Figure 8 country.
+            # Leaders that fall while their entries are on a few disks only: the situation of Figure 8.
             self.weights |= {self.strand_leader: 8, self.reboot: 6, self.boot: 6, self.mend: 1, self.cut_some: 1}
 
-    # ---- what can happen
+    # ---- faults and operations
 
     def any_live(self) -> Server | None:
         live = [server for server in self.cluster.servers.values() if server.raft is not None]
@@ -157,7 +157,7 @@ class Schedule:
             self.cluster.run(self.rng.randint(0, 400))
 
     def outrun(self) -> None:
-        """A follower is cut off until it needs a snapshot. While that is on its way the log moves on, and is cut."""
+        """A follower is cut off until it needs a snapshot. Meanwhile the log grows and is compacted."""
         leader = self.cluster.leader()
         if leader is None:
             return
@@ -171,7 +171,7 @@ class Schedule:
             self.cluster.heal()
 
     def reboot(self) -> None:
-        """A crash, and back at once."""
+        """Crash and restart immediately."""
         server = self.any_live()
         if server is not None:
             server.crash()
@@ -227,7 +227,7 @@ class Schedule:
 
         self.cluster.servers[replica].step(attempt)
 
-    # ---- the course of it
+    # ---- running a schedule
 
     def run(self) -> None:
         self.harm()
@@ -254,7 +254,7 @@ class Schedule:
                 server.boot()
         committed = cluster.checker.commit_index
         for attempt in range(5):
-            # More than one, because a message still under way (a TimeoutNow, say) may yet move the leader.
+            # More than one, because a message in flight (such as a TimeoutNow) may still change the leader.
             # The bound leaves room for an installation that was begun on the slowest of disks.
             assert cluster.run(12_000, self.agreed), f"seed {self.seed}: no leader that commits after healing"
             self.final = b"%d/final/%d" % (self.seed, attempt)

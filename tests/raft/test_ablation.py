@@ -1,7 +1,7 @@
 """Each safety rule, switched off, must be caught: proof that the invariants and the schedules can fail.
 
 One rule at a time is replaced in a subclass here. Random schedules must then violate the named invariant within a
-bounded number of seeds; for rules that chance seldom puts to the test, a scenario made for it must.
+bounded number of seeds; for rules that they rarely exercise, a dedicated scenario must.
 """
 
 from __future__ import annotations
@@ -211,7 +211,7 @@ def first_violation(raft_class: Callable[..., Raft], seeds: range) -> tuple[int,
 
 @pytest.mark.long
 @pytest.mark.parametrize("rule", RANDOM)
-def test_random_schedules_notice_without(rule: str) -> None:
+def test_random_schedules_detect_a_disabled_rule(rule: str) -> None:
     raft_class, expected = RANDOM[rule]
     found = first_violation(raft_class, range(300))
     assert found is not None, f"300 schedules without {rule}, and nothing was noticed"
@@ -219,7 +219,7 @@ def test_random_schedules_notice_without(rule: str) -> None:
 
 
 @pytest.mark.parametrize("rule", DIRECTED)
-def test_a_scenario_notices_without(rule: str) -> None:
+def test_scenario_detects_a_disabled_rule(rule: str) -> None:
     raft_class, scenario, expected = DIRECTED[rule]
     scenario(Raft)  # with the rule nothing is violated
     with pytest.raises(InvariantViolation) as caught:

@@ -30,7 +30,7 @@ def test_reads_are_answered_on_every_replica(replicas: int) -> None:
     assert cluster.reads_done == replicas
 
 
-def test_a_follower_left_behind_catches_up_by_snapshot() -> None:
+def test_lagging_follower_catches_up_by_snapshot() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()
     behind = next(replica for replica in cluster.servers if replica != leader)

@@ -1,4 +1,4 @@
-"""A follower that got a snapshot finds the log that follows on it, however far the log has moved on meanwhile."""
+"""After a snapshot, a follower gets the subsequent entries even if the leader has compacted them."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_entries_that_are_no_longer_in_memory_are_read_back_and_sent() -> None:
     assert raft.peer_progress()[2][:3] == (20, 21, "replicate")
 
 
-def test_it_takes_no_more_than_the_window_at_a_time() -> None:
+def test_entries_from_disk_respect_the_inflight_window() -> None:
     config = RaftConfig(1, inflight_messages_max=2, append_bytes_max=1)
     raft, on_disk = outrun(config)
     drain(raft)
@@ -74,7 +74,7 @@ def test_it_takes_no_more_than_the_window_at_a_time() -> None:
     assert seen == list(range(7, seen[-1] + 1))
 
 
-def test_late_and_repeated_answers_change_nothing() -> None:
+def test_late_and_duplicate_disk_reads_are_ignored() -> None:
     raft, on_disk = outrun()
     raft.entries_read(2, on_disk, 0)
     drain(raft)
@@ -93,7 +93,7 @@ def test_late_and_repeated_answers_change_nothing() -> None:
     assert not sent(drain(raft), AppendEntries)
 
 
-def test_a_log_that_cannot_be_read_back_is_followed_by_another_snapshot() -> None:
+def test_unavailable_entries_trigger_another_snapshot() -> None:
     raft, _ = outrun()
     drain(raft)
     raft.entries_unavailable(2, 7, 0)
@@ -110,7 +110,7 @@ def test_entries_that_contradict_memory_are_never_sent() -> None:
     assert of(actions, SnapshotWanted) and not any(message.entries for message in sent(actions, AppendEntries, 2))
 
 
-def test_heartbeats_name_an_entry_that_every_log_has_while_the_log_is_read() -> None:
+def test_heartbeat_uses_index_zero_while_the_previous_term_is_unknown() -> None:
     raft, on_disk = outrun(RaftConfig(1, promote_lag_entries_max=0))
     drain(raft)
     now_ms = raft.node.now_ms + 100
@@ -133,7 +133,7 @@ def test_heartbeats_name_an_entry_that_every_log_has_while_the_log_is_read() -> 
 
 
 @pytest.mark.long
-def test_nothing_is_kept_for_a_follower_that_is_silent_for_long() -> None:
+def test_log_retention_ends_after_a_long_follower_silence() -> None:
     raft, _ = outrun()
     drain(raft)
     begin_ms = raft.node.now_ms
@@ -149,7 +149,7 @@ def test_nothing_is_kept_for_a_follower_that_is_silent_for_long() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("keeps_log", [True, False])
-def test_one_snapshot_is_enough_for_a_follower_that_is_slower_than_the_log_grows(keeps_log: bool) -> None:
+def test_retained_log_lets_a_slow_follower_catch_up_with_one_snapshot(keeps_log: bool) -> None:
     """Each snapshot takes about as long as forty entries and several cuts of the log."""
 
     def config(replica: int) -> RaftConfig:

@@ -1,4 +1,4 @@
-"""The public face of the core: replicated time, what shells read from it, and the corners of its contract."""
+"""The core's public interface: group time, the state that the runtime reads, and edge cases."""
 
 from __future__ import annotations
 
@@ -44,10 +44,10 @@ from tests.raft.solo import (
     sent,
 )
 
-# ---- replicated time
+# ---- group time
 
 
-def test_stamps_go_on_from_the_logs_last_by_the_leaders_monotonic_clock() -> None:
+def test_group_time_continues_from_the_last_entry_on_the_leaders_clock() -> None:
     last = Entry.make(1, 1, EntryKind.TICK, 5_000_000, b"")
     raft = follower(log=(last,))
     now_ms = leader(raft)
@@ -59,12 +59,12 @@ def test_stamps_go_on_from_the_logs_last_by_the_leaders_monotonic_clock() -> Non
     assert raft.propose(b"y", now_ms).stamp_ms >= entry.stamp_ms, "never backwards"
 
 
-def test_stamps_do_not_run_while_nobody_leads_and_are_the_logs_on_followers() -> None:
+def test_group_time_on_a_follower_is_the_last_entrys_timestamp() -> None:
     raft = follower(log=(Entry.make(1, 1, EntryKind.TICK, 77, b""),))
     assert raft.stamp_now(10_000) == 77
 
 
-def test_stamps_never_fall_below_the_snapshots() -> None:
+def test_group_time_continues_from_an_installed_snapshot() -> None:
     raft = follower(term=1)
     raft.step(InstallSnapshot(1, 2, b"id", 5, 1, Membership((1, 2, 3)), 1, 0, b"x", 2363233923), 0)
     drain(raft)
@@ -76,7 +76,7 @@ def test_stamps_never_fall_below_the_snapshots() -> None:
     assert raft.entries_from(6, 1)[0].stamp_ms >= 123_456
 
 
-def test_a_tick_entry_and_a_memo() -> None:
+def test_propose_keeps_the_entry_kind_and_memo() -> None:
     raft = follower()
     leader(raft)
     memo = object()
@@ -85,15 +85,15 @@ def test_a_tick_entry_and_a_memo() -> None:
     drain(raft)
     ack(raft, 2, entry.index)
     (commit,) = of(drain(raft), Commit)
-    assert commit.entries[-1].memo is memo, "the leader's shell finds what it had decoded"
+    assert commit.entries[-1].memo is memo, "the leader's runtime finds what it had decoded"
     with pytest.raises(AssertionError):
         raft.propose(b"", 0, kind=EntryKind.MEMBERSHIP)
 
 
-# ---- what is read from it
+# ---- read-only state
 
 
-def test_what_a_replica_says_about_itself() -> None:
+def test_properties_report_the_restored_state() -> None:
     raft = follower(2, log=(1, 1, 2), start=(4, 1), applied=5, term=3, vote=1)
     assert (raft.replica, raft.role, raft.term, raft.vote, raft.leader) == (2, "follower", 3, 1, None)
     assert raft.hard_state == HardState(3, 1)
@@ -104,7 +104,7 @@ def test_what_a_replica_says_about_itself() -> None:
     assert raft.snapshot_pins() == 8 and not raft.has_committed_in_term
 
 
-def test_what_a_leader_says_about_its_peers() -> None:
+def test_peer_progress_reports_every_other_member() -> None:
     raft = follower(learners=(4,))
     now_ms = leader(raft, matched=False)
     ack(raft, 2, 1, now_ms + 5)
@@ -115,7 +115,7 @@ def test_what_a_leader_says_about_its_peers() -> None:
     assert raft.has_committed_in_term
 
 
-def test_a_stream_pins_the_log_behind_its_snapshot() -> None:
+def test_outgoing_snapshot_pins_the_entries_after_it() -> None:
     raft = follower(start=(5, 1))
     leader(raft, matched=False)
     ack(raft, 3, raft.last_index)
@@ -129,24 +129,24 @@ def test_a_stream_pins_the_log_behind_its_snapshot() -> None:
     assert raft.snapshot_pins() == 7
 
 
-def test_refusals_tell_what_to_do() -> None:
+def test_request_errors_are_refusals_and_safety_violations_are_not() -> None:
     assert str(NotLeader(None)) == "no leader is known" and "3" in str(NotLeader(3))
     for refusal in (NotLeader(1), Busy(5), Transferring(2), ChangeRefused("no")):
         assert isinstance(refusal, RaftRefusal)
     assert not issubclass(SafetyViolation, RaftRefusal)
 
 
-# ---- corners
+# ---- edge cases
 
 
-def test_two_leaders_of_one_term_stop_the_one_that_notices() -> None:
+def test_second_leader_in_a_term_raises_safety_violation() -> None:
     raft = follower()
     leader(raft)
     with pytest.raises(SafetyViolation):
         raft.step(append(raft.term, 2, (0, 0)), 0)
 
 
-def test_messages_of_strangers_and_of_itself_do_nothing() -> None:
+def test_replies_from_non_members_and_from_itself_are_ignored() -> None:
     raft = follower()
     leader(raft)
     before = raft.peer_progress()
@@ -159,7 +159,7 @@ def test_messages_of_strangers_and_of_itself_do_nothing() -> None:
     assert drain(raft) == [] and raft.peer_progress() == before
 
 
-def test_a_stranger_may_ask_for_a_vote_it_may_have_been_added_since() -> None:
+def test_vote_is_granted_to_a_candidate_outside_the_known_membership() -> None:
     raft = follower()
     from tests.raft.solo import vote_request
 
@@ -167,7 +167,7 @@ def test_a_stranger_may_ask_for_a_vote_it_may_have_been_added_since() -> None:
     assert [reply.granted for reply in sent(drain(raft), VoteReply)] == [True]
 
 
-def test_acknowledgements_of_one_turn_are_one_message() -> None:
+def test_appends_of_one_iteration_share_one_acknowledgement() -> None:
     raft = follower(term=1)
     raft.step(append(1, 2, (0, 0)), 0)
     drain(raft)
@@ -180,7 +180,7 @@ def test_acknowledgements_of_one_turn_are_one_message() -> None:
     assert reply.match_index == 10
 
 
-def test_a_new_round_is_echoed_before_the_disk_is_done() -> None:
+def test_new_round_is_echoed_before_the_fsync() -> None:
     raft = follower(term=1)
     raft.step(append(1, 2, (0, 0), entries(1), round_number=7), 0)
     actions = raft.take_actions()
@@ -191,7 +191,7 @@ def test_a_new_round_is_echoed_before_the_disk_is_done() -> None:
     assert (late.after, late.message.match_index) == (persist.seq, 1)
 
 
-def test_seqs_that_complete_together_or_twice() -> None:
+def test_persisted_covers_earlier_writes_and_ignores_repeats() -> None:
     raft = follower(voters=(1,))
     leader(raft)
     seqs = []
@@ -205,7 +205,7 @@ def test_seqs_that_complete_together_or_twice() -> None:
         raft.persisted(seqs[2] + 1)
 
 
-def test_reports_of_what_is_applied_may_repeat_but_not_run_ahead() -> None:
+def test_applied_may_repeat_but_not_exceed_the_commit_index() -> None:
     raft = follower(voters=(1,))
     leader(raft)
     raft.applied(1)
@@ -213,14 +213,14 @@ def test_reports_of_what_is_applied_may_repeat_but_not_run_ahead() -> None:
         raft.applied(2)
 
 
-def test_a_read_in_a_group_of_one_needs_nobody() -> None:
+def test_single_voter_confirms_a_read_immediately() -> None:
     raft = follower(voters=(1,))
     leader(raft)
     read = raft.read(0)
     assert of(drain(raft), ReadReady) == [ReadReady(read, read, 1)]
 
 
-def test_a_follower_that_loses_its_leader_before_it_could_ask_fails_the_read() -> None:
+def test_queued_read_fails_when_the_follower_loses_its_leader() -> None:
     raft = follower()
     raft.step(append(1, 2, (0, 0)), 0)
     drain(raft)
@@ -229,7 +229,7 @@ def test_a_follower_that_loses_its_leader_before_it_could_ask_fails_the_read() -
     assert of(drain(raft), ReadFailed) == [ReadFailed(read, read)]
 
 
-def test_a_confirmed_index_that_a_follower_cannot_reach_fails_in_the_end() -> None:
+def test_forwarded_read_times_out_if_its_index_is_not_applied() -> None:
     raft = follower()
     raft.step(append(1, 2, (0, 0)), 0)
     read = raft.read(0, forward=True)
@@ -254,7 +254,7 @@ def test_transfer_to_a_replica_that_lost_its_log_is_refused() -> None:
     assert raft.transferring == 2
 
 
-def test_a_transfer_ends_when_its_target_is_removed_by_a_change_under_way() -> None:
+def test_transfer_ends_when_its_target_is_removed() -> None:
     raft = follower(voters=(1, 2, 3, 4))
     leader(raft)
     raft.node.transfer.target = 3  # as if the order of events had been the other way round
@@ -267,7 +267,7 @@ def test_a_transfer_ends_when_its_target_is_removed_by_a_change_under_way() -> N
     assert raft.transferring is None
 
 
-def test_a_campaigner_does_not_give_its_log_away() -> None:
+def test_candidate_defers_snapshot_installation() -> None:
     raft = follower(term=1)
     raft.step(InstallSnapshot(1, 2, b"id", 5, 1, Membership((1, 2, 3)), 1, 0, b"x", 2363233923), 0)
     assert of(drain(raft), SnapshotChunkReceived)
@@ -279,7 +279,7 @@ def test_a_campaigner_does_not_give_its_log_away() -> None:
     assert of(drain(raft), SnapshotComplete), "once it follows again"
 
 
-def test_a_leader_drops_what_was_arriving_before() -> None:
+def test_new_leader_drops_its_incoming_snapshot() -> None:
     raft = follower(term=1)
     raft.step(InstallSnapshot(1, 2, b"id", 5, 1, Membership((1, 2, 3)), 2, 0, b"x", 2363233923), 0)
     drain(raft)
@@ -289,7 +289,7 @@ def test_a_leader_drops_what_was_arriving_before() -> None:
     assert drain(raft) == [] and raft.node.snapshots.reception is None
 
 
-def test_an_offer_that_nobody_waits_for_is_given_back() -> None:
+def test_unrequested_snapshot_is_released() -> None:
     raft = follower()
     leader(raft)
     raft.snapshot_offered(2, b"id", 1, 1, raft.membership, 10, 0)
@@ -322,7 +322,7 @@ def test_a_follower_catching_up_by_snapshot_can_complete_a_quorum() -> None:
     assert raft.commit_index == 6
 
 
-def test_when_the_last_other_voter_is_gone_a_removed_leader_has_nobody_to_order() -> None:
+def test_removed_leader_steps_down_without_a_transfer_target() -> None:
     raft = follower(voters=(1, 2))
     leader(raft)
     entry = raft.propose_membership(Remove(1), 0)
@@ -341,7 +341,7 @@ def test_hints_below_the_commit_index_are_raised_to_it() -> None:
     assert (reply.ok, reply.hint_index, reply.hint_term) == (False, 3, 3)
 
 
-def test_time_never_runs_backwards_inside() -> None:
+def test_earlier_now_ms_is_ignored() -> None:
     raft = follower(config=RaftConfig(1, pre_vote=False))
     raft.step(append(1, 2, (0, 0)), 5000)
     deadline_ms = raft.next_deadline_ms
@@ -349,7 +349,7 @@ def test_time_never_runs_backwards_inside() -> None:
     assert raft.role == "follower" and raft.next_deadline_ms == deadline_ms
 
 
-def test_while_a_disk_is_silent_one_acknowledgement_waits_for_it_not_one_a_heartbeat() -> None:
+def test_heartbeats_queue_no_extra_acknowledgements_behind_a_stalled_disk() -> None:
     raft = follower(term=1)
     raft.step(append(1, 2, (0, 0), entries(1)), 0)
     raft.take_actions()
@@ -360,7 +360,7 @@ def test_while_a_disk_is_silent_one_acknowledgement_waits_for_it_not_one_a_heart
         assert (echo.after, echo.message.match_index, echo.message.round) == (0, 0, round_number)
 
 
-def test_after_an_installation_a_whole_election_timeout_is_waited() -> None:
+def test_snapshot_installation_restarts_the_election_timer() -> None:
     raft = follower(term=1)
     raft.step(InstallSnapshot(1, 2, b"id", 5, 1, Membership((1, 2, 3)), 1, 0, b"x", 2363233923), 0)
     drain(raft)
@@ -371,11 +371,11 @@ def test_after_an_installation_a_whole_election_timeout_is_waited() -> None:
     assert raft.role == "follower" and raft.next_deadline_ms >= 60_500
 
 
-# ---- a disk that hangs
+# ---- stalled disks
 
 
 def test_a_leader_steps_down_when_one_write_takes_longer_than_10_s() -> None:
-    """Writes that are merely slow, one after the other, cost it nothing."""
+    """Consecutive slow writes don't add up to the timeout."""
     raft = follower()
     now_ms = leader(raft)
     timeout_ms = raft.node.config.write_timeout_ms
@@ -410,7 +410,7 @@ def test_a_leader_steps_down_when_one_write_takes_longer_than_10_s() -> None:
     assert raft.role == "precandidate"
 
 
-def test_a_leader_whose_disk_hangs_stays_where_the_others_can_elect_nobody() -> None:
+def test_leader_with_a_stalled_disk_stays_if_the_others_lack_a_quorum() -> None:
     for voters in ((1,), (1, 2, 3)):
         raft = follower(voters=voters)
         now_ms = candidate(raft) if len(voters) == 1 else leader(raft)

@@ -121,7 +121,7 @@ def test_only_a_leader_reports_its_log_end_and_includes_uncommitted_entries():
     assert sent(drain(raft), LogEndReply, 2) == [LogEndReply(raft.term, 1, 7, entry.index)]
 
 
-def test_a_follower_that_is_back_at_a_longer_overwritten_log_has_regressed():
+def test_follower_that_reverts_to_a_longer_stale_log_has_regressed():
     raft = follower(log=[1, 3])
     leader(raft)
     now_ms = time_out(raft)

@@ -1,4 +1,4 @@
-"""Hard scenarios of elections: pre-vote, check-quorum, split votes, and handing leadership over."""
+"""Hard scenarios of elections: pre-vote, check-quorum, split votes, and leadership transfer."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def others(cluster: Cluster, *known: int | None) -> list[int]:
     return [replica for replica in cluster.servers if replica not in known]
 
 
-def test_with_pre_vote_a_node_that_was_cut_off_returns_without_disturbing_anybody() -> None:
+def test_pre_vote_keeps_a_partitioned_node_from_disrupting_the_leader() -> None:
     cluster = Cluster(3)
     leader_id = cluster.elect()
     term = cluster.raft(leader_id).term
@@ -41,7 +41,7 @@ def test_with_pre_vote_a_node_that_was_cut_off_returns_without_disturbing_anybod
     assert (cluster.leader(), cluster.raft(leader_id).term) == (leader_id, term)
 
 
-def test_without_pre_vote_there_is_one_disruption_and_then_calm() -> None:
+def test_term_stabilizes_after_a_partition_without_pre_vote() -> None:
     cluster = Cluster(3, config=lambda replica: RaftConfig(replica, pre_vote=False))
     leader_id = cluster.elect()
     victim = others(cluster, leader_id)[0]
@@ -56,7 +56,7 @@ def test_without_pre_vote_there_is_one_disruption_and_then_calm() -> None:
     assert {raft.term for raft in cluster.live()} == {term}
 
 
-def test_a_node_behind_that_returns_as_the_leader_goes_does_not_hinder_the_election() -> None:
+def test_rejoining_stale_node_does_not_block_an_election() -> None:
     cluster = Cluster(3)
     leader_id = cluster.elect()
     behind, other = others(cluster, leader_id)
@@ -71,7 +71,7 @@ def test_a_node_behind_that_returns_as_the_leader_goes_does_not_hinder_the_elect
     assert cluster.raft(behind).term == cluster.raft(leader_id).term
 
 
-def test_a_granted_pre_vote_echoes_the_requests_term_and_a_refused_one_tells_the_voters() -> None:
+def test_pre_vote_reply_has_the_requests_term_if_granted_and_the_voters_if_not() -> None:
     raft = follower(log=(3,), term=3)
     raft.step(vote_request(5, 2, (1, 3), pre=True), ELECTION_MS_MIN)
     raft.step(vote_request(2, 3, (9, 9), pre=True), ELECTION_MS_MIN)
@@ -88,7 +88,7 @@ def test_a_pre_candidate_learns_the_higher_term_from_a_refusal() -> None:
     assert (raft.role, raft.term) == ("follower", 6)
 
 
-def test_a_stuck_candidate_of_a_higher_term_frees_itself_by_answering_the_old_leader() -> None:
+def test_reply_from_a_higher_term_makes_the_leader_step_down() -> None:
     stuck = follower(3, term=8)
     stuck.step(append(2, 1, (0, 0)), 0)
     (reply,) = sent(drain(stuck), AppendReply, 1)
@@ -99,7 +99,7 @@ def test_a_stuck_candidate_of_a_higher_term_frees_itself_by_answering_the_old_le
     assert (old.role, old.term) == ("follower", 8)
 
 
-def test_a_stuck_candidate_of_a_higher_term_takes_part_again() -> None:
+def test_candidate_with_a_higher_term_rejoins_the_group() -> None:
     cluster = Cluster(3)
     leader_id = cluster.elect()
     stuck = others(cluster, leader_id)[0]
@@ -115,7 +115,7 @@ def test_a_stuck_candidate_of_a_higher_term_takes_part_again() -> None:
     assert cluster.raft(stuck).last_index == cluster.checker.commit_index
 
 
-def test_vote_requests_are_ignored_while_a_leader_lives_save_for_a_transfer() -> None:
+def test_stickiness_ignores_vote_requests_except_for_a_transfer() -> None:
     raft = follower()
     raft.step(append(1, 2, (0, 0)), 0)
     drain(raft)
@@ -129,7 +129,7 @@ def test_vote_requests_are_ignored_while_a_leader_lives_save_for_a_transfer() ->
     assert head.role == "leader"
 
 
-def test_a_leader_cut_off_steps_down_within_two_election_timeouts_and_acknowledges_nothing() -> None:
+def test_partitioned_leader_commits_nothing_and_steps_down_within_two_timeouts() -> None:
     cluster = Cluster(5)
     leader_id = cluster.elect()
     cluster.run(500)
@@ -144,7 +144,7 @@ def test_a_leader_cut_off_steps_down_within_two_election_timeouts_and_acknowledg
     assert not cluster.servers[leader_id].read_floor, "the read has failed, it does not hang"
 
 
-def test_after_a_split_vote_the_next_round_elects() -> None:
+def test_leader_is_elected_after_a_split_vote() -> None:
     cluster = Cluster(4, 3)
     leader_id = cluster.elect()
     cluster.servers[leader_id].crash()
@@ -157,7 +157,7 @@ def test_after_a_split_vote_the_next_round_elects() -> None:
     assert cluster.run(5000, lambda: cluster.leader() not in (None, leader_id))
 
 
-def test_two_rivals_whose_timers_agree_do_not_split_for_ever() -> None:
+def test_leader_is_elected_despite_nearly_equal_timeouts() -> None:
     for seed in range(20):
         cluster = Cluster(3, seed, config=lambda replica: RaftConfig(replica, 500, 505))
         cluster.elect(10_000)
@@ -203,7 +203,7 @@ def test_a_transfer_without_a_target_goes_to_the_most_up_to_date_voter() -> None
 
 
 @pytest.mark.parametrize("target", [1, 4, 9])
-def test_a_transfer_to_the_leader_a_learner_or_a_stranger_is_refused(target: int) -> None:
+def test_transfer_to_the_leader_a_learner_or_a_non_member_is_refused(target: int) -> None:
     raft = follower(learners=(4,))
     leader(raft)
     with pytest.raises(ChangeRefused):
@@ -211,7 +211,7 @@ def test_a_transfer_to_the_leader_a_learner_or_a_stranger_is_refused(target: int
     assert raft.propose(b"x", 0)
 
 
-def test_a_single_voter_and_a_follower_can_hand_over_to_nobody() -> None:
+def test_transfer_is_refused_on_a_single_voter_and_on_a_follower() -> None:
     raft = follower(voters=(1,))
     leader(raft)
     with pytest.raises(ChangeRefused):
@@ -228,7 +228,7 @@ def test_membership_does_not_change_during_a_transfer() -> None:
         raft.propose_membership(Remove(3), 0)
 
 
-def test_during_a_transfer_another_target_is_refused_and_the_same_again_changes_nothing() -> None:
+def test_transfer_is_idempotent_and_refuses_a_second_target() -> None:
     raft = follower()
     now_ms = leader(raft)
     raft.transfer(3, now_ms)
@@ -241,7 +241,7 @@ def test_during_a_transfer_another_target_is_refused_and_the_same_again_changes_
     assert raft.transferring is None, "the first one's time counts"
 
 
-def test_the_target_of_a_transfer_is_caught_up_first_and_given_up_if_that_fails() -> None:
+def test_transfer_waits_for_the_target_to_catch_up_or_times_out() -> None:
     cluster = Cluster(3)
     leader_id = cluster.elect()
     slow, other = others(cluster, leader_id)
@@ -277,7 +277,7 @@ def test_a_non_member_ignores_timeout_now(voters: tuple[int, ...]) -> None:
     assert not sent(drain(raft), RequestVote) and raft.term == 1
 
 
-def test_timeout_now_from_one_that_does_not_lead_is_ignored() -> None:
+def test_timeout_now_from_a_non_leader_is_ignored() -> None:
     raft = follower()
     raft.step(append(1, 2, (0, 0)), 0)
     drain(raft)
@@ -285,7 +285,7 @@ def test_timeout_now_from_one_that_does_not_lead_is_ignored() -> None:
     assert not sent(drain(raft), RequestVote)
 
 
-def test_the_lease_is_dropped_before_the_order_to_campaign_and_stays_so() -> None:
+def test_timeout_now_disables_the_lease_for_the_term() -> None:
     raft = follower(config=RaftConfig(1, lease_reads=True))
     now_ms = leader(raft)
     assert raft.lease_valid(now_ms)
@@ -298,10 +298,10 @@ def test_the_lease_is_dropped_before_the_order_to_campaign_and_stays_so() -> Non
         for source in (2, 3):
             ack(raft, source, raft.last_index, now_ms)
     assert raft.transferring is None and raft.role == "leader"
-    assert not raft.lease_valid(now_ms), "the order may still be under way"
+    assert not raft.lease_valid(now_ms), "the TimeoutNow may still be in flight"
 
 
-def test_leadership_lost_during_a_transfer_ends_it_quietly() -> None:
+def test_stepping_down_clears_a_transfer_without_transfer_ended() -> None:
     raft = follower()
     leader(raft)
     raft.transfer(3, 0)

@@ -1,4 +1,4 @@
-"""The leaves of the core, each on its own: log, quorum arithmetic, progress, membership, entries."""
+"""Unit tests of the core's data structures: log, quorum arithmetic, progress, membership, entries."""
 
 from __future__ import annotations
 
@@ -22,11 +22,9 @@ TERMS = st.lists(st.integers(1, 6), max_size=12).map(sorted)
 
 @pytest.mark.long
 @given(TERMS, st.integers(0, 15), st.integers(0, 7), st.integers(0, 5))
-def test_the_last_entry_not_beyond_a_hint_is_what_a_scan_finds(
-    terms: list[int], index: int, term: int, start: int
-) -> None:
+def test_last_possible_match_agrees_with_a_linear_scan(terms: list[int], index: int, term: int, start: int) -> None:
     log = Log(start, 0, 0, entries(*terms, first=start + 1))
-    found = log.last_not_beyond(index, term)
+    found = log.last_possible_match(index, term)
     if index < start:
         assert found == index
         return
@@ -34,10 +32,10 @@ def test_the_last_entry_not_beyond_a_hint_is_what_a_scan_finds(
     assert found == expected
 
 
-def test_a_start_of_a_higher_term_than_the_hint_is_passed_over() -> None:
+def test_last_possible_match_skips_a_start_with_a_higher_term() -> None:
     log = Log(5, 4, 0, entries(4, 5, first=6))
-    assert log.last_not_beyond(7, 3) == 4
-    assert log.last_not_beyond(7, 4) == 6
+    assert log.last_possible_match(7, 3) == 4
+    assert log.last_possible_match(7, 4) == 6
 
 
 @pytest.mark.long
@@ -53,7 +51,7 @@ def test_a_start_of_a_higher_term_than_the_hint_is_passed_over() -> None:
         max_size=40,
     )
 )
-def test_what_a_log_calls_stable_is_on_disk(steps: list[tuple[str, int]]) -> None:
+def test_entries_up_to_the_stable_index_are_on_disk(steps: list[tuple[str, int]]) -> None:
     """Against a model: a disk that is written in order, and compared entry by entry."""
     log = Log(0, 0, 0, ())
     term = 1
@@ -90,7 +88,7 @@ def test_what_a_log_calls_stable_is_on_disk(steps: list[tuple[str, int]]) -> Non
         )
 
 
-def test_slices_by_bytes_hold_one_entry_at_least() -> None:
+def test_slice_bytes_returns_at_least_one_entry() -> None:
     log = Log(0, 0, 0, entries(1, 1, 1, 1, size=75))  # of 100 bytes each
     assert [entry.index for entry in log.slice_bytes(2, 250)] == [2, 3]
     assert [entry.index for entry in log.slice_bytes(2, 1)] == [2]
@@ -98,7 +96,7 @@ def test_slices_by_bytes_hold_one_entry_at_least() -> None:
     assert log.slice_bytes(5, 100) == ()
 
 
-def test_a_log_can_be_reset_behind_a_snapshot() -> None:
+def test_reset_restarts_the_log_at_the_snapshot() -> None:
     log = Log(0, 0, 7, entries(1, 1))
     log.append(entries(1, first=3)[0])
     log.queue(1)
@@ -109,7 +107,7 @@ def test_a_log_can_be_reset_behind_a_snapshot() -> None:
 
 
 @pytest.mark.parametrize("broken", [lambda log: log.extend(entries(1, first=9)), lambda log: log.truncate(9)])
-def test_a_log_refuses_what_makes_no_sense(broken: object) -> None:
+def test_log_rejects_gaps_and_out_of_range_truncation(broken: object) -> None:
     log = Log(0, 0, 0, entries(1, 1))
     with pytest.raises(AssertionError):
         broken(log)  # type: ignore[operator]
@@ -125,21 +123,21 @@ def test_quorum_sizes(voters: int, size: int) -> None:
 
 @pytest.mark.long
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=7))
-def test_a_quorum_has_reached_the_quorum_value_and_none_a_higher_one(values: list[int]) -> None:
+def test_quorum_value_is_the_highest_that_a_majority_has_reached(values: list[int]) -> None:
     found = quorum_value(list(values))
     size = quorum_size(len(values))
     assert sum(value >= found for value in values) >= size
     assert sum(value > found for value in values) < size
 
 
-def test_nobody_reaches_nothing() -> None:
+def test_empty_voter_set_has_no_quorum() -> None:
     assert quorum_value([]) == -1
     assert vote_result((), {}) is VoteResult.LOST
 
 
 @pytest.mark.long
 @given(st.integers(1, 7), st.dictionaries(st.integers(0, 9), st.booleans()))
-def test_a_vote_is_won_by_a_quorum_and_lost_when_none_is_left(count: int, votes: dict[int, bool]) -> None:
+def test_election_is_won_by_a_quorum_and_lost_when_none_is_possible(count: int, votes: dict[int, bool]) -> None:
     voters = range(count)
     granted = sum(votes.get(voter) is True for voter in voters)
     open_ = sum(voter not in votes for voter in voters)
@@ -158,7 +156,7 @@ def test_progress_moves_through_its_states() -> None:
     assert p.next == 11, "a probe's next waits for the answer"
     assert p.acked(10, 1)
     p.become_replicate(0)
-    assert (p.state, p.next) == (REPLICATE, 13), "the probe's entries are under way"
+    assert (p.state, p.next) == (REPLICATE, 13), "the probe's entries are in flight"
     p.sent(15, 70)
     assert (p.next, p.inflight_bytes) == (16, 120)
     assert p.acked(12, 1) and p.inflight_bytes == 70
@@ -183,7 +181,7 @@ def test_a_lost_probe_is_sent_again() -> None:
 
 @pytest.mark.long
 @given(st.integers(0, 2**64 - 1), st.integers(0, 2**64 - 1), st.sampled_from(EntryKind), st.binary(max_size=50))
-def test_an_entry_survives_its_encoding(term: int, index: int, kind: EntryKind, data: bytes) -> None:
+def test_entry_encoding_round_trips(term: int, index: int, kind: EntryKind, data: bytes) -> None:
     entry = Entry.make(term, index, kind, 5, data, memo=object())
     again = Entry.decode(entry.encoded)
     assert again == entry and hash(again) == hash(entry) and again.memo is None
@@ -192,12 +190,12 @@ def test_an_entry_survives_its_encoding(term: int, index: int, kind: EntryKind, 
 
 
 @pytest.mark.parametrize("encoded", [b"", bytes(ENTRY_HEADER_BYTES - 1), Entry.make(1, 1, 9, 0, b"").encoded])
-def test_what_is_no_entry_is_refused(encoded: bytes) -> None:
+def test_malformed_entry_is_rejected(encoded: bytes) -> None:
     with pytest.raises(ValueError):
         Entry.decode(encoded)
 
 
-def test_the_golden_bytes_of_an_entry() -> None:
+def test_entry_encoding_matches_the_golden_bytes() -> None:
     assert Entry.make(1, 2, EntryKind.TICK, 3, b"data").encoded.hex() == (
         "0000000000000001000000000000000203000000000000000364617461"
     )
@@ -205,7 +203,7 @@ def test_the_golden_bytes_of_an_entry() -> None:
 
 @pytest.mark.long
 @given(st.sets(st.integers(0, 20), max_size=5), st.sets(st.integers(21, 40), max_size=3), st.binary(max_size=16))
-def test_a_membership_survives_its_encoding(voters: set[int], learners: set[int], store: bytes) -> None:
+def test_membership_encoding_round_trips(voters: set[int], learners: set[int], store: bytes) -> None:
     stores = tuple((replica, store) for replica in sorted(voters | learners))
     membership = Membership(tuple(sorted(voters)), tuple(sorted(learners)), stores)
     assert Membership.decode(membership.encode()) == membership
@@ -215,7 +213,7 @@ def test_a_membership_survives_its_encoding(voters: set[int], learners: set[int]
 
 
 @pytest.mark.parametrize("encoded", [b"", b"\x01", b"\x93\x91\x01\x91\x01\x90", b"\x92\x90\x90", b"\x93\xa1x\x90\x90"])
-def test_what_is_no_membership_is_refused(encoded: bytes) -> None:
+def test_malformed_membership_is_rejected(encoded: bytes) -> None:
     with pytest.raises(ValueError):
         Membership.decode(encoded)
 
@@ -230,6 +228,6 @@ def test_what_is_no_membership_is_refused(encoded: bytes) -> None:
         {"lease_reads": True, "check_quorum": False},
     ],
 )
-def test_a_config_that_cannot_work_is_refused(wrong: dict[str, int]) -> None:
+def test_invalid_config_is_rejected(wrong: dict[str, int]) -> None:
     with pytest.raises(AssertionError):
         RaftConfig(1, **wrong)  # type: ignore[arg-type]

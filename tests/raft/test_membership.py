@@ -21,12 +21,12 @@ def change(cluster: Cluster, what: AddLearner | Promote | Remove) -> None:
     cluster.servers[leader_id].step(lambda raft: raft.propose_membership(what, cluster.now_ms))
 
 
-def test_two_leaders_cannot_act_on_memberships_whose_quorums_do_not_meet() -> None:
+def test_two_leaders_cannot_use_memberships_with_disjoint_quorums() -> None:
     cluster = scenarios.two_memberships()
     assert cluster.raft(1).membership.voters == (1, 2, 3, 4, 5)
 
 
-def test_a_change_whose_entry_is_cut_off_is_undone() -> None:
+def test_truncated_change_is_rolled_back() -> None:
     raft = follower(log=(1,))
     changed = Membership((1, 2, 3, 4))
     raft.step(append(2, 2, (1, 1), (Entry.make(2, 2, EntryKind.MEMBERSHIP, 0, changed.encode()),)), 0)
@@ -37,7 +37,7 @@ def test_a_change_whose_entry_is_cut_off_is_undone() -> None:
     assert of(drain(raft), MembershipChanged) == [MembershipChanged(Membership((1, 2, 3)), 0)]
 
 
-def test_over_a_restart_and_a_compaction_the_membership_is_that_of_the_log() -> None:
+def test_membership_follows_the_log_across_restart_and_compaction() -> None:
     one, two = Membership((1, 2, 3), (4,)), Membership((1, 2, 3, 4))
     log = (
         *entries(1),
@@ -55,8 +55,8 @@ def test_over_a_restart_and_a_compaction_the_membership_is_that_of_the_log() -> 
     assert raft.membership == one
 
 
-def test_a_change_in_force_from_its_append_leaves_no_voter_that_does_not_know_it() -> None:
-    # Here membership is in force on append: what is in the log counts, applied or not.
+def test_unapplied_membership_governs_elections() -> None:
+    # A membership takes effect when it is appended, applied or not.
     removed = Membership((2, 3))
     raft = follower(log=(Entry.make(1, 1, EntryKind.MEMBERSHIP, 0, removed.encode()),))
     assert raft.applied_index == 0
@@ -69,14 +69,14 @@ def test_a_change_in_force_from_its_append_leaves_no_voter_that_does_not_know_it
     assert raft.role == "precandidate", "two of five are no quorum, as they would have been of three"
 
 
-def test_a_learner_votes_when_asked_for_it_may_have_been_promoted_since() -> None:
+def test_learner_grants_votes_because_it_may_have_been_promoted() -> None:
     raft = follower(4, learners=(4,))
     raft.step(vote_request(1, 2, (0, 0), pre=True), 0)
     raft.step(vote_request(1, 2, (0, 0)), 0)
     assert [reply.granted for reply in sent(drain(raft), VoteReply)] == [True, True]
 
 
-def test_a_promoted_learner_that_does_not_know_it_elects_with_the_rest() -> None:
+def test_vote_of_a_learner_that_missed_its_promotion_counts() -> None:
     cluster = Cluster(3, voters=(1, 2))
     for server in cluster.servers.values():
         server.crash()
@@ -96,7 +96,7 @@ def test_a_promoted_learner_that_does_not_know_it_elects_with_the_rest() -> None
     assert cluster.run(5000, lambda: cluster.leader() == other), "elected with the vote of 3"
 
 
-def test_a_removed_leader_does_not_count_itself_leaves_on_commit_and_another_follows() -> None:
+def test_removed_leader_transfers_leadership_once_its_removal_commits() -> None:
     cluster = Cluster(3)
     leader_id = cluster.elect()
     cluster.propose(b"x")
@@ -114,7 +114,7 @@ def test_a_removed_leader_does_not_count_itself_leaves_on_commit_and_another_fol
 
 
 @pytest.mark.parametrize("victim_leads", [True, False])
-def test_from_two_nodes_one_can_be_removed(victim_leads: bool) -> None:
+def test_either_of_two_voters_can_be_removed(victim_leads: bool) -> None:
     cluster = Cluster(2)
     leader_id = cluster.elect()
     cluster.run(200)
@@ -126,7 +126,7 @@ def test_from_two_nodes_one_can_be_removed(victim_leads: bool) -> None:
     assert cluster.propose(b"x") and cluster.run(1000, lambda: b"x" in cluster.payloads)
 
 
-def test_a_removed_follower_that_does_not_know_it_cannot_disrupt() -> None:
+def test_follower_that_missed_its_removal_cannot_disrupt_the_leader() -> None:
     cluster = Cluster(4)
     leader_id = cluster.elect()
     victim = next(replica for replica in cluster.servers if replica != leader_id)
@@ -147,7 +147,7 @@ def test_the_last_voter_cannot_be_removed() -> None:
         raft.propose_membership(Remove(1), 0)
 
 
-def test_a_new_node_is_learner_first_and_weakens_no_quorum() -> None:
+def test_new_node_joins_as_a_learner_and_does_not_affect_the_quorum() -> None:
     cluster = Cluster(3)
     leader_id = cluster.elect()
     for number in range(50):
@@ -175,7 +175,7 @@ def test_a_new_node_is_learner_first_and_weakens_no_quorum() -> None:
     assert cluster.raft(4).membership == Membership((1, 2, 3, 4), (), ((4, b"store-of-4"),))
 
 
-def test_a_learner_is_not_elected_while_its_snapshot_is_pending() -> None:
+def test_learner_with_a_pending_snapshot_is_refused_promotion_and_leadership() -> None:
     raft = follower(start=(5, 1), learners=(4,))
     leader(raft, matched=False)
     ack(raft, 2, raft.last_index)
@@ -187,7 +187,7 @@ def test_a_learner_is_not_elected_while_its_snapshot_is_pending() -> None:
         raft.transfer(4, 0)
 
 
-def test_a_promoted_learner_is_in_the_check_of_the_quorum() -> None:
+def test_promoted_learner_counts_for_the_quorum() -> None:
     raft = follower(voters=(1, 2), learners=(3, 4))
     leader(raft)
     raft.propose_membership(Promote(3), 0)
@@ -214,7 +214,7 @@ def test_the_next_leader_finishes_a_change_that_it_finds_in_its_log() -> None:
     "refused",
     [AddLearner(2), AddLearner(4), Promote(2), Promote(9), Remove(9), RecordSeats((Seat(1, 1, "a:1"),))],
 )
-def test_changes_that_make_no_sense_are_refused(refused: AddLearner | Promote | Remove) -> None:
+def test_invalid_changes_are_refused(refused: AddLearner | Promote | Remove) -> None:
     raft = follower(learners=(4,))
     leader(raft)
     last = raft.last_index
@@ -225,7 +225,7 @@ def test_changes_that_make_no_sense_are_refused(refused: AddLearner | Promote | 
         follower().propose_membership(AddLearner(5), 0)
 
 
-def test_addresses_are_recorded_without_changing_anybodys_rights() -> None:
+def test_record_seats_leaves_the_voters_unchanged() -> None:
     raft = follower()
     leader(raft)
     seats = (Seat(1, 1, "a:1"), Seat(2, 2, "b:1"), Seat(3, 3, "c:1"))
@@ -234,7 +234,7 @@ def test_addresses_are_recorded_without_changing_anybodys_rights() -> None:
     assert raft.membership.seat_of(2) == Seat(2, 2, "b:1")
 
 
-def test_removing_a_follower_ends_its_stream() -> None:
+def test_removing_a_follower_releases_its_snapshot() -> None:
     raft = follower(start=(5, 1))
     leader(raft, matched=False)
     ack(raft, 2, raft.last_index)
@@ -247,7 +247,7 @@ def test_removing_a_follower_ends_its_stream() -> None:
     assert set(raft.peer_progress()) == {2}
 
 
-def test_a_voter_takes_a_snapshot_that_makes_it_a_learner_or_lacks_it() -> None:
+def test_voter_installs_a_snapshot_that_demotes_or_omits_it() -> None:
     from zlib import crc32
 
     from raftkv.raft.messages import InstallSnapshot

@@ -77,7 +77,7 @@ def test_5_1_a_request_with_a_stale_term_is_rejected() -> None:
     assert (raft.last_index, raft.leader, raft.vote) == (0, None, None)
 
 
-def test_5_1_no_message_of_a_term_leaves_before_the_term_is_on_disk() -> None:
+def test_5_1_no_message_of_a_term_is_sent_before_the_term_is_on_disk() -> None:
     raft = follower()
     raft.step(append(7, 2, (0, 0)), 0)
     actions = raft.take_actions()
@@ -155,7 +155,7 @@ def test_5_2_a_candidate_refused_by_a_majority_returns_to_follower() -> None:
     assert (raft.role, raft.term) == ("follower", 1)
 
 
-def test_5_2_one_voter_answers_twice_and_counts_once() -> None:
+def test_5_2_a_duplicate_vote_counts_once() -> None:
     raft = follower(voters=(1, 2, 3, 4, 5))
     candidate(raft)
     drain(raft)
@@ -175,7 +175,7 @@ def test_5_2_each_server_votes_for_at_most_one_candidate_in_a_term_first_come_fi
     assert reply.granted and raft.vote == 3
 
 
-def test_5_2_a_vote_leaves_once_it_is_on_disk() -> None:
+def test_5_2_a_vote_is_sent_once_it_is_on_disk() -> None:
     raft = follower()
     raft.step(vote_request(1, 2, (0, 0)), 0)
     actions = raft.take_actions()
@@ -191,7 +191,7 @@ def test_5_2_a_candidate_that_hears_from_a_leader_of_its_term_returns_to_followe
     assert (raft.role, raft.term, raft.leader) == ("follower", 1, 3)
 
 
-def test_5_2_a_candidate_that_hears_from_a_leader_of_an_older_term_goes_on() -> None:
+def test_5_2_a_candidate_that_hears_from_a_leader_of_an_older_term_stays_a_candidate() -> None:
     raft = follower(term=4)
     candidate(raft)
     raft.step(append(4, 3, (0, 0)), 0)
@@ -213,7 +213,7 @@ def test_5_2_election_timeouts_are_chosen_randomly_from_a_fixed_interval() -> No
     assert len(seen) > 150 and max(seen) - min(seen) > 400
 
 
-def test_5_2_a_new_leader_tells_all_others_at_once() -> None:
+def test_5_2_a_new_leader_sends_append_entries_to_all_others_immediately() -> None:
     raft = follower(voters=(1, 2, 3, 4, 5))
     candidate(raft)
     drain(raft)
@@ -552,7 +552,7 @@ def test_7_the_whole_log_is_discarded_for_a_snapshot_it_does_not_agree_with() ->
     assert (raft.start_index, raft.last_index, raft.log_bytes) == (3, 3, 0)
 
 
-def test_7_each_server_compacts_its_log_by_itself() -> None:
+def test_7_each_server_compacts_its_log_independently() -> None:
     raft = follower()
     raft.step(append(1, 2, (0, 0), entries(1, 1, 1), commit=2), 0)
     drain(raft)
@@ -606,7 +606,7 @@ def test_8_a_read_waits_until_the_leader_has_committed_an_entry_of_its_term() ->
     assert ready.index == 3
 
 
-def test_every_message_of_an_older_term_is_without_effect() -> None:
+def test_messages_of_an_older_term_have_no_effect() -> None:
     raft = follower(term=9)
     leader(raft)
     before = (raft.role, raft.term, raft.last_index, raft.commit_index)

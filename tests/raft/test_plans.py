@@ -1,4 +1,4 @@
-"""What operators may change in a group, and in which order its leader does it."""
+"""The membership changes that operators may request, and the order of their steps."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def lose(cluster: Cluster, *replicas: int) -> None:
 
 
 def admit(cluster: Cluster, place: int) -> int:
-    """Have the leader admit a store, which then begins to take part. Return its number."""
+    """Make the leader admit a store, and start its server. Return its member ID."""
     cluster.run(100)
     leader = cluster.leader()
     assert leader is not None
@@ -79,7 +79,7 @@ def refusal(cluster: Cluster, what: Callable[..., object]) -> RaftRefusal:
     return refused.value
 
 
-def test_a_dead_member_goes_before_the_new_one_gets_its_vote() -> None:
+def test_dead_member_is_removed_before_its_replacement_is_promoted() -> None:
     cluster = led_by(1, 3)
     lose(cluster, 3)
     new = admit(cluster, 3)
@@ -89,20 +89,20 @@ def test_a_dead_member_goes_before_the_new_one_gets_its_vote() -> None:
     assert membership.seat_of(new) == Seat(new, 3, "new:1") and membership.at(3) == (new,)
 
 
-def test_a_living_member_goes_after_the_new_one_has_its_vote() -> None:
+def test_live_member_is_removed_after_its_replacement_is_promoted() -> None:
     cluster = led_by(1, 3)
     new = admit(cluster, 3)
     assert memberships(cluster, is_done) == [(1, 2, 3), (1, 2, 3, new), (1, 2, new)]
 
 
-def test_a_leader_that_is_replaced_hands_over_first() -> None:
+def test_replaced_leader_transfers_leadership_first() -> None:
     cluster = led_by(1, 3)
     new = admit(cluster, 1)
     assert memberships(cluster, is_done)[-1] == (2, 3, new)
     assert cluster.leader() != 1
 
 
-def test_the_next_leader_goes_on_with_the_plan() -> None:
+def test_next_leader_resumes_the_plan() -> None:
     cluster = led_by(1, 3)
     lose(cluster, 3)
     new = admit(cluster, 3)
@@ -112,8 +112,8 @@ def test_the_next_leader_goes_on_with_the_plan() -> None:
     assert memberships(cluster, is_done)[-1] == (1, 2, new)
 
 
-def test_the_old_member_stays_while_the_new_one_is_silent_though_that_has_its_vote() -> None:
-    """The new one dies when it has just got its vote. The old one leads, so another leader takes the last step."""
+def test_old_member_stays_while_its_promoted_replacement_is_unresponsive() -> None:
+    """The new member dies just after its promotion. The old one leads, so another leader takes the last step."""
     cluster = led_by(1, 3)
     new = admit(cluster, 1)
     assert cluster.run(SETTLED_MS, lambda: new in cluster.raft(1).membership.voters)
@@ -127,7 +127,7 @@ def test_the_old_member_stays_while_the_new_one_is_silent_though_that_has_its_vo
     assert memberships(cluster, is_done)[-1] == (2, 3, new)
 
 
-def test_a_plan_comes_with_a_snapshot_too() -> None:
+def test_snapshot_carries_the_plan() -> None:
     cluster = led_by(1, 3)
     cluster.servers[2].crash()
     cluster.servers[1].step(lambda raft: raft.admit(b"s" * 16, 3, "new:1", cluster.now_ms))
@@ -144,7 +144,7 @@ def test_a_plan_comes_with_a_snapshot_too() -> None:
     assert memberships(cluster, is_done)[-1] == (1, 2, plan.joins)
 
 
-def test_with_two_of_five_dead_the_first_can_be_replaced_and_then_the_second() -> None:
+def test_two_dead_voters_of_five_can_be_replaced_in_sequence() -> None:
     cluster = led_by(1, 5)
     lose(cluster, 4, 5)
     first = admit(cluster, 4)
@@ -153,7 +153,7 @@ def test_with_two_of_five_dead_the_first_can_be_replaced_and_then_the_second() -
     assert memberships(cluster, is_done)[-1] == (1, 2, 3, first, second)
 
 
-def test_no_number_is_given_twice() -> None:
+def test_member_ids_are_never_reused() -> None:
     cluster = led_by(1, 3)
     new = admit(cluster, 3)
     memberships(cluster, is_done)
@@ -181,7 +181,7 @@ def test_no_member_is_added_while_one_is_dead() -> None:
     assert str(refused).startswith("replica 3 is not responding, and another member would make a majority harder")
 
 
-def test_the_last_voter_stays() -> None:
+def test_last_voter_cannot_be_dismissed() -> None:
     cluster = led_by(1, 1)
     refused = refusal(cluster, lambda raft: raft.dismiss(1, cluster.now_ms))
     assert str(refused) == "replica 1 is the last one that has the data"
@@ -193,13 +193,13 @@ def test_a_leader_does_not_remove_itself() -> None:
     assert isinstance(refused, Transferring) and cluster.raft(1).membership.voters == (1, 2)
 
 
-def test_a_leader_that_has_just_begun_changes_nothing() -> None:
+def test_newly_elected_leader_refuses_changes() -> None:
     cluster = Cluster(3)
     cluster.make_leader(1)
     assert isinstance(refusal(cluster, lambda raft: raft.dismiss(3, cluster.now_ms)), ChangeTooEarly)
 
 
-def test_one_plan_at_a_time_and_removing_its_newcomer_ends_it() -> None:
+def test_plan_blocks_other_changes_until_its_new_member_is_removed() -> None:
     cluster = led_by(1, 3)
     leader = cluster.raft(1)
     cluster.servers[1].step(lambda raft: raft.admit(b"s" * 16, 3, "new:1", cluster.now_ms))
@@ -213,7 +213,7 @@ def test_one_plan_at_a_time_and_removing_its_newcomer_ends_it() -> None:
     assert left.members == left.voters == (1, 2, 3) and left.plan is None
 
 
-def test_a_new_member_is_added_without_a_vote_until_it_has_the_data() -> None:
+def test_new_member_is_a_learner_until_it_has_caught_up() -> None:
     cluster = led_by(1, 3)
     for number in range(200):
         cluster.propose(b"%d" % number)
@@ -223,7 +223,7 @@ def test_a_new_member_is_added_without_a_vote_until_it_has_the_data() -> None:
     assert memberships(cluster, is_done) == [(1, 2, 3), (1, 2, 3, new)]
 
 
-def test_what_one_encodes_the_other_reads() -> None:
+def test_membership_round_trips_with_and_without_version_1_fields() -> None:
     membership = Membership(
         (1, 2), (70_000,), ((1, b"a"), (70_000, b"b")), (Seat(1, 1, "a:1"), Seat(70_000, 2, "b:1")), 70_000,
         Plan(70_000, 2),
@@ -234,7 +234,7 @@ def test_what_one_encodes_the_other_reads() -> None:
     assert Membership.decode(of_level_0.encode()) == of_level_0
 
 
-def test_the_plan_says_how_much_of_the_data_is_copied() -> None:
+def test_plan_reports_snapshot_progress() -> None:
     cluster = led_by(1, 3)
     cluster.servers[1].step(lambda raft: raft.admit(b"s" * 16, 9, "new:1", cluster.now_ms))
     raft = cluster.raft(1)

@@ -64,7 +64,7 @@ def test_a_later_round_confirms_earlier_reads_too() -> None:
     assert [(r.first_id, r.last_id) for r in ready] == [(first, first), (second, second)]
 
 
-def test_reads_during_two_open_rounds_wait_for_the_next_and_flood_nobody() -> None:
+def test_reads_join_the_next_round_while_two_are_in_flight() -> None:
     raft = follower()
     now_ms = leader(raft)
     messages = 0
@@ -79,7 +79,7 @@ def test_reads_during_two_open_rounds_wait_for_the_next_and_flood_nobody() -> No
     assert [(r.first_id, r.last_id) for r in of(drain(raft), ReadReady)] == [(3, 100)]
 
 
-def test_a_lost_round_is_made_good_by_the_next_heartbeat() -> None:
+def test_next_heartbeat_confirms_the_reads_of_a_lost_round() -> None:
     raft = follower()
     now_ms = leader(raft)
     raft.read(now_ms)
@@ -121,7 +121,7 @@ def test_a_confirmed_read_waits_for_the_state_machine() -> None:
     assert cluster.reads_done == 60
 
 
-def test_a_duplicated_request_of_a_follower_is_answered_and_its_second_answer_ignored() -> None:
+def test_duplicate_read_index_request_is_answered_and_duplicate_reply_ignored() -> None:
     head = follower()
     leader(head)
     request = ReadIndexRequest(head.term, 3, 42)
@@ -174,7 +174,7 @@ def test_forwarded_reads_fail_when_the_leader_changes_or_does_not_answer() -> No
         follower().read(0, forward=True)
 
 
-def test_a_refusal_of_the_leader_fails_the_reads_at_once() -> None:
+def test_rejected_read_index_request_fails_its_reads_immediately() -> None:
     raft = follower()
     raft.step(append(1, 2, (0, 0)), 0)
     read = raft.read(0, forward=True)
@@ -183,7 +183,7 @@ def test_a_refusal_of_the_leader_fails_the_reads_at_once() -> None:
     assert of(drain(raft), ReadFailed) == [ReadFailed(read, read)]
 
 
-def test_an_answer_to_an_earlier_life_of_the_follower_is_not_taken() -> None:
+def test_read_index_contexts_differ_across_restarts() -> None:
     contexts = set()
     for seed in range(50):
         raft = follower(seed=seed)
@@ -200,7 +200,7 @@ def test_leases_are_off_by_default() -> None:
     assert not RaftConfig(1).lease_reads and not raft.lease_valid(now_ms)
 
 
-def test_after_a_pause_the_lease_is_over_and_a_read_needs_a_round() -> None:
+def test_read_needs_a_round_after_the_lease_expires() -> None:
     raft = follower(config=RaftConfig(1, lease_reads=True))
     now_ms = leader(raft)
     read = raft.read(now_ms + 5000)  # the process was stopped for 5 s
@@ -220,7 +220,7 @@ def test_a_voter_that_restarts_honours_the_lease_it_may_have_granted(lease_reads
     assert raft.vote == 3
 
 
-def test_a_voter_that_has_never_had_a_leader_votes_at_once() -> None:
+def test_voter_in_term_zero_votes_immediately() -> None:
     raft = follower(term=0)
     raft.step(vote_request(1, 3, (0, 0)), 0)
     assert raft.vote == 3

@@ -52,7 +52,7 @@ def test_stale_replies_do_not_move_match_back() -> None:
     assert not sent(drain(raft), AppendEntries)
 
 
-def test_a_cluster_on_a_bad_net_whose_leaders_are_cut_off_again_and_again_converges() -> None:
+def test_cluster_commits_on_a_lossy_network_after_repeated_leader_partitions() -> None:
     faults = Faults(drop=0.19, delay_ms_max=26, slow=0.3, slow_ms_max=2200, sync_ms_max=3)
     cluster = Cluster(5, 11, faults=faults)
     for number in range(300):
@@ -75,7 +75,7 @@ def test_a_cluster_on_a_bad_net_whose_leaders_are_cut_off_again_and_again_conver
 
 
 @pytest.mark.parametrize("pre_vote", [True, False])
-def test_a_higher_term_but_unsupported_tail_loses_to_a_longer_supported_log(pre_vote: bool) -> None:
+def test_uncommitted_tail_of_a_higher_term_is_overwritten(pre_vote: bool) -> None:
     cluster = Cluster(5, config=lambda replica: RaftConfig(replica, pre_vote=pre_vote))
     for replica, terms in ((1, (1, 3)), (2, (1, 2, 2)), (3, (1, 2, 2)), (4, (1, 2, 2)), (5, (1, 3))):
         server = cluster.servers[replica]
@@ -124,7 +124,7 @@ def test_all_logs_of_figure_7_converge_after_a_few_probes_each() -> None:
     assert all(count <= 2 for count in refused.values()), refused
 
 
-def test_a_delayed_older_append_cuts_nothing_off() -> None:
+def test_delayed_append_does_not_truncate_the_log() -> None:
     raft = follower()
     raft.step(append(1, 2, (0, 0), entries(1, 1, 1)), 0)
     drain(raft)
@@ -135,7 +135,7 @@ def test_a_delayed_older_append_cuts_nothing_off() -> None:
     assert reply.ok and reply.match_index == 1
 
 
-def test_commit_goes_no_further_than_what_the_append_vouches_for() -> None:
+def test_follower_commits_only_up_to_the_last_matched_entry() -> None:
     raft = follower(log=(1, 1, 2, 2))
     raft.step(append(3, 2, (2, 1), (), commit=4), 0)
     assert raft.commit_index == 2
@@ -143,7 +143,7 @@ def test_commit_goes_no_further_than_what_the_append_vouches_for() -> None:
     assert raft.commit_index == 3 and raft.last_index == 3
 
 
-def test_a_heartbeat_to_an_unmatched_follower_vouches_for_no_more_than_is_matched() -> None:
+def test_heartbeat_to_an_unmatched_follower_caps_commit_at_its_match_index() -> None:
     raft = follower(log=(1, 1, 1))
     now_ms = leader(raft, matched=False)
     ack(raft, 2, raft.last_index)
@@ -178,7 +178,7 @@ def test_a_conflict_at_or_below_the_commit_index_stops_the_replica(
     assert raft.last_index == 3, "and never cuts"
 
 
-def test_a_deposed_leaders_late_fsync_counts_for_nothing() -> None:
+def test_deposed_leaders_late_fsync_is_ignored() -> None:
     raft = follower()
     leader(raft)
     raft.propose(b"x", 0)
@@ -193,7 +193,7 @@ def test_a_deposed_leaders_late_fsync_counts_for_nothing() -> None:
     assert raft.node.log.stable_index == 2
 
 
-def test_a_candidates_late_own_vote_after_a_lost_election_counts_for_nothing() -> None:
+def test_own_vote_persisted_after_a_lost_election_is_ignored() -> None:
     raft = follower(voters=(1, 2, 3, 4, 5))
     candidate(raft)
     (persist,) = of(raft.take_actions(), Persist)
@@ -219,7 +219,7 @@ def test_granted_pre_votes_do_not_count_as_votes() -> None:
     assert raft.role == "candidate"
 
 
-def test_an_fsync_counts_only_for_what_no_later_write_replaces() -> None:
+def test_fsync_does_not_cover_entries_that_replaced_its_own() -> None:
     scenarios.overwritten_twice()
 
 
@@ -265,14 +265,14 @@ def test_a_replica_whose_engine_is_ahead_of_its_log_restarts_the_log_there() -> 
     assert ahead
 
 
-def test_no_second_vote_in_a_term_over_a_restart() -> None:
+def test_vote_survives_a_restart() -> None:
     scenarios.vote_and_reboot()
     raft = follower(term=3, vote=2)
     raft.step(vote_request(3, 3, (9, 2)), 0)
     assert [reply.granted for reply in sent(drain(raft), VoteReply)] == [False]
 
 
-def test_a_follower_that_lost_what_it_acknowledged_is_reported_and_counts_no_more() -> None:
+def test_regressed_follower_is_reported_and_excluded_from_quorums() -> None:
     raft = follower()
     now_ms = leader(raft)
     entry = raft.propose(b"x", 0)
@@ -307,7 +307,7 @@ def test_a_reordered_refusal_from_before_the_ack_is_no_regression() -> None:
     assert not of(drain(raft), PeerRegressed)
 
 
-def test_a_wiped_directory_under_its_old_number_is_noticed_in_a_cluster() -> None:
+def test_wiped_directory_with_its_old_member_id_is_detected() -> None:
     cluster = Cluster(3)
     leader_id = cluster.elect()
     for number in range(10):
@@ -325,7 +325,7 @@ def test_a_wiped_directory_under_its_old_number_is_noticed_in_a_cluster() -> Non
     assert [p.replica for p in cluster.raft(leader_id).node.election.counted] != [victim]
 
 
-def test_proposals_on_a_cut_leader_are_bounded() -> None:
+def test_proposals_on_a_partitioned_leader_are_bounded() -> None:
     raft = follower(config=small_config()(1))
     leader(raft)
     accepted = 0
@@ -344,7 +344,7 @@ def test_proposals_on_a_cut_leader_are_bounded() -> None:
     assert raft.uncommitted_bytes == 0 and raft.propose(b"x", 0)
 
 
-def test_one_proposal_larger_than_the_bound_passes_when_nothing_waits() -> None:
+def test_oversized_proposal_is_accepted_if_nothing_is_uncommitted() -> None:
     raft = follower(config=small_config()(1))
     leader(raft)
     assert raft.propose(bytes(9000), 0)
@@ -352,7 +352,7 @@ def test_one_proposal_larger_than_the_bound_passes_when_nothing_waits() -> None:
         raft.propose(b"", 0)
 
 
-def test_a_new_leader_counts_what_earlier_leaders_left_uncommitted() -> None:
+def test_new_leader_counts_uncommitted_bytes_of_earlier_terms() -> None:
     raft = follower(log=(1, 1, 1))
     leader(raft, matched=False)
     assert raft.uncommitted_bytes == sum(e.size_bytes for e in raft.entries_from(1, 1 << 30))
@@ -360,7 +360,7 @@ def test_a_new_leader_counts_what_earlier_leaders_left_uncommitted() -> None:
     assert raft.uncommitted_bytes == 0
 
 
-def test_a_full_window_stops_and_acks_open_it() -> None:
+def test_full_window_blocks_appends_until_an_ack() -> None:
     config = RaftConfig(1, inflight_messages_max=3)
     raft = follower(config=config)
     leader(raft)
@@ -374,7 +374,7 @@ def test_a_full_window_stops_and_acks_open_it() -> None:
     assert len(message.entries) == 3, "what has gathered meanwhile goes in one message"
 
 
-def test_a_window_full_of_bytes_stops_too() -> None:
+def test_window_limits_inflight_bytes() -> None:
     config = RaftConfig(1, inflight_bytes_max=1000, append_bytes_max=400)
     raft = follower(config=config)
     leader(raft)
@@ -384,7 +384,7 @@ def test_a_window_full_of_bytes_stops_too() -> None:
     assert sizes == [400, 400, 400]
 
 
-def test_a_large_entry_travels_alone_and_may_go_beyond_the_window() -> None:
+def test_large_entry_is_sent_alone_and_may_exceed_the_window() -> None:
     raft = follower(config=RaftConfig(1, inflight_bytes_max=1000, append_bytes_max=400))
     leader(raft)
     for size_bytes in (700, 3000, 10):
@@ -394,7 +394,7 @@ def test_a_large_entry_travels_alone_and_may_go_beyond_the_window() -> None:
     ReplicaChecker(raft).check(raft)
 
 
-def test_lost_acks_are_made_good_by_a_heartbeats_reply() -> None:
+def test_heartbeat_reply_replaces_lost_acks() -> None:
     raft = follower(config=RaftConfig(1, inflight_messages_max=3))
     now_ms = leader(raft)
     for number in range(5):
@@ -411,7 +411,7 @@ def test_lost_acks_are_made_good_by_a_heartbeats_reply() -> None:
     assert message.entries[0].index == waiting, "no stall"
 
 
-def test_lost_appends_are_made_good_by_a_heartbeats_refusal() -> None:
+def test_rejected_heartbeat_triggers_resending_of_lost_appends() -> None:
     raft = follower(config=RaftConfig(1, inflight_messages_max=3))
     now_ms = leader(raft)
     first = raft.propose(b"lost", 0)
@@ -426,7 +426,7 @@ def test_lost_appends_are_made_good_by_a_heartbeats_refusal() -> None:
     assert not sent(drain(raft), AppendEntries, 2), "one probe at a time: no flood"
 
 
-def test_an_unreachable_peer_gets_one_probe_a_heartbeat_until_it_is_back() -> None:
+def test_unreachable_peer_gets_no_entries_until_it_reconnects() -> None:
     raft = follower()
     now_ms = leader(raft)
     raft.peer_unreachable(2)
@@ -439,7 +439,7 @@ def test_an_unreachable_peer_gets_one_probe_a_heartbeat_until_it_is_back() -> No
 
 
 @pytest.mark.parametrize("direction", ["cannot send", "cannot receive"])
-def test_one_way_links_leave_a_working_cluster(direction: str) -> None:
+def test_follower_with_one_way_links_does_not_disrupt_the_leader(direction: str) -> None:
     cluster = Cluster(3, 5)
     leader_id = cluster.elect()
     term = cluster.raft(leader_id).term
@@ -470,7 +470,7 @@ def test_a_leader_with_one_way_links_is_replaced(direction: str) -> None:
     assert cluster.run(1100, lambda: cluster.raft(leader_id).role != "leader")
 
 
-def test_when_leadership_is_lost_every_waiter_is_told_at_once() -> None:
+def test_losing_leadership_fails_pending_reads_immediately() -> None:
     raft = follower()
     leader(raft)
     raft.propose(b"x", 0)
@@ -486,7 +486,7 @@ def test_when_leadership_is_lost_every_waiter_is_told_at_once() -> None:
         raft.propose(b"y", 0)
 
 
-def test_a_snapshot_past_a_waiters_index_does_not_commit_what_waited_there() -> None:
+def test_snapshot_does_not_commit_a_proposal_that_it_overwrites() -> None:
     from raftkv.raft.membership import Membership
     from raftkv.raft.messages import InstallSnapshot
 

@@ -76,7 +76,7 @@ def test_a_few_schedules(record_property):
     run(range(BASE_SEED, BASE_SEED + 30), record_property, 50)
 
 
-def test_a_seed_is_one_history() -> None:
+def test_same_seed_replays_the_same_history() -> None:
     def trace() -> list[str]:
         schedule = Schedule(BASE_SEED + 7)
         actions: list[str] = []

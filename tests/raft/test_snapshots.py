@@ -1,4 +1,4 @@
-"""Hard scenarios of snapshots: needless ones, conflicting tails, lost chunks, slow receivers."""
+"""Hard scenarios of snapshots: obsolete ones, conflicting tails, lost chunks, slow receivers."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_a_snapshot_older_than_the_commit_index_is_answered_with_it_and_ignored(
     assert not of(actions, SnapshotChunkReceived) and raft.last_index == 4
 
 
-def test_the_answer_to_a_needless_snapshot_waits_until_the_log_that_it_vouches_for_is_on_disk() -> None:
+def test_reply_to_an_obsolete_snapshot_waits_for_the_fsync_of_its_entries() -> None:
     raft = follower(term=2)
     raft.step(append(2, 2, (0, 0), entries(1, 2, 2)), 0)
     raft.step(chunk(3, 0, term=2), 0)
@@ -114,7 +114,7 @@ def test_a_snapshot_replaces_a_conflicting_tail_as_a_whole() -> None:
 # ---- appends around an installation
 
 
-def test_while_a_snapshot_is_installed_log_and_commit_stand_still() -> None:
+def test_installation_freezes_the_log_and_the_commit_index() -> None:
     raft = follower(log=(1, 1), term=3)
     receive(raft, 5)
     assert of(drain(raft), SnapshotComplete)
@@ -153,7 +153,7 @@ def test_a_late_append_below_the_snapshot_changes_nothing() -> None:
     assert (raft.last_index, raft.commit_index) == (9, 9)
 
 
-def test_appends_that_arrive_during_a_snapshot_can_make_it_needless() -> None:
+def test_appends_during_a_snapshot_can_make_it_obsolete() -> None:
     raft = follower(log=(1, 1), term=3)
     raft.step(chunk(4, 0), 0)
     drain(raft)
@@ -166,8 +166,8 @@ def test_appends_that_arrive_during_a_snapshot_can_make_it_needless() -> None:
 
 
 @pytest.mark.parametrize("commit", [2, 4, 5])
-def test_appends_in_the_turn_of_the_last_chunk_make_a_snapshot_needless_too(commit: int) -> None:
-    """The tail behind the snapshot, which this turn acknowledges, stays."""
+def test_appends_in_the_iteration_of_the_last_chunk_make_a_snapshot_obsolete(commit: int) -> None:
+    """The entries after the snapshot, which this iteration acknowledges, are kept."""
     raft = follower(log=(1, 1), term=3)
     raft.step(chunk(4, 0), 0)
     drain(raft)
@@ -196,7 +196,7 @@ def test_a_replica_that_installs_a_snapshot_does_not_campaign() -> None:
 # ---- how the leader goes back from a snapshot to appends
 
 
-def test_a_snapshot_up_to_the_last_entry_leads_straight_back_to_replication() -> None:
+def test_replication_resumes_after_a_snapshot_of_the_whole_log() -> None:
     raft = streaming()
     answer(raft, 45, done=True, match=raft.last_index)
     actions = drain(raft)
@@ -207,7 +207,7 @@ def test_a_snapshot_up_to_the_last_entry_leads_straight_back_to_replication() ->
     assert raft.peer_progress()[2][2] == "replicate"
 
 
-def test_a_lost_answer_to_a_snapshot_is_made_good_by_the_next_heartbeats_reply() -> None:
+def test_heartbeat_reply_replaces_a_lost_snapshot_reply() -> None:
     raft = streaming()
     drain(raft)
     now_ms = raft.next_deadline_ms
@@ -220,7 +220,7 @@ def test_a_lost_answer_to_a_snapshot_is_made_good_by_the_next_heartbeats_reply()
     assert raft.peer_progress()[2][:3] == (6, 7, "replicate"), "no stall until the next write"
 
 
-def test_a_snapshot_older_than_the_log_start_by_now_is_followed_by_another_if_the_disk_has_no_more_either() -> None:
+def test_second_snapshot_is_requested_if_the_entries_after_the_first_are_gone() -> None:
     raft = streaming()
     for _ in range(5):
         raft.propose(b"x", 0)
@@ -235,7 +235,7 @@ def test_a_snapshot_older_than_the_log_start_by_now_is_followed_by_another_if_th
     assert of(drain(raft), SnapshotWanted) == [SnapshotWanted(2)]
 
 
-def test_a_snapshot_offered_too_late_for_the_log_is_given_back_and_asked_for_again() -> None:
+def test_outdated_snapshot_is_released_and_requested_again() -> None:
     raft = follower(start=(5, 1), config=SMALL)
     leader(raft, matched=False)
     reject(raft, 2, 5, (0, 0), 0)
@@ -247,7 +247,7 @@ def test_a_snapshot_offered_too_late_for_the_log_is_given_back_and_asked_for_aga
     assert SnapshotWanted(2) in drain(raft)
 
 
-# ---- chunks lost, doubled, reordered; receivers that start over
+# ---- chunks lost, duplicated, reordered; receivers that start over
 
 
 def test_the_window_of_chunks_moves_with_the_followers_offset() -> None:
@@ -261,7 +261,7 @@ def test_the_window_of_chunks_moves_with_the_followers_offset() -> None:
     assert wanted(raft) == []
 
 
-def test_a_lost_chunk_is_sent_again_once_for_many_complaints() -> None:
+def test_repeated_offset_rewinds_the_stream_only_once() -> None:
     raft = streaming()
     drain(raft)
     answer(raft, 10)
@@ -272,7 +272,7 @@ def test_a_lost_chunk_is_sent_again_once_for_many_complaints() -> None:
     assert wanted(raft) == []
 
 
-def test_without_any_answer_the_window_of_chunks_is_sent_again_after_a_while() -> None:
+def test_unacknowledged_chunks_are_resent_after_a_timeout() -> None:
     raft = streaming()
     drain(raft)
     again: list[int] = []
@@ -285,7 +285,7 @@ def test_without_any_answer_the_window_of_chunks_is_sent_again_after_a_while() -
     assert again == [0, 10]
 
 
-def test_a_receiver_that_starts_over_is_followed_back() -> None:
+def test_stream_rewinds_when_the_follower_starts_over() -> None:
     raft = streaming()
     drain(raft)
     answer(raft, 30)
@@ -306,14 +306,14 @@ def test_a_snapshot_that_the_receiver_cannot_use_is_replaced_after_a_pause() -> 
     assert SnapshotWanted(2) in drain(raft)
 
 
-def test_a_chunk_that_cannot_be_read_has_the_snapshot_replaced_too() -> None:
+def test_snapshot_with_an_unreadable_chunk_is_released() -> None:
     raft = streaming()
     drain(raft)
     raft.snapshot_unavailable(2, 0)
     assert of(drain(raft), SnapshotReleased) == [SnapshotReleased(2, b"id")]
 
 
-def test_the_checkpoint_for_an_unreachable_follower_is_released_in_the_end() -> None:
+def test_snapshot_for_an_unreachable_follower_is_released_after_a_timeout() -> None:
     raft = streaming()
     released: list[SnapshotReleased] = []
     for step in range(110):
@@ -329,7 +329,7 @@ def test_the_checkpoint_for_an_unreachable_follower_is_released_in_the_end() -> 
 
 
 @pytest.mark.parametrize("offset", [10, 20])
-def test_a_chunk_ahead_of_its_turn_is_refused_with_the_offset_wanted(offset: int) -> None:
+def test_out_of_order_chunk_is_rejected_with_the_expected_offset(offset: int) -> None:
     raft = follower(term=3)
     raft.step(chunk(5, offset), 0)
     actions = drain(raft)
@@ -337,7 +337,7 @@ def test_a_chunk_ahead_of_its_turn_is_refused_with_the_offset_wanted(offset: int
     assert [r.next_offset for r in sent(actions, SnapshotReply)] == [0]
 
 
-def test_doubled_and_damaged_chunks_are_not_stored() -> None:
+def test_duplicate_and_corrupt_chunks_are_not_stored() -> None:
     raft = follower(term=3)
     raft.step(chunk(5, 0, crc=1), 0)
     actions = drain(raft)
@@ -354,7 +354,7 @@ def test_doubled_and_damaged_chunks_are_not_stored() -> None:
     assert [r.next_offset for r in sent(actions, SnapshotReply)] == [10], "it resumes where it was"
 
 
-def test_pipelined_chunks_are_stored_in_order_and_answered_as_they_are() -> None:
+def test_pipelined_chunks_are_stored_and_acknowledged_in_order() -> None:
     raft = follower(term=3)
     for offset in (0, 10, 20):
         raft.step(chunk(5, offset), 0)
@@ -364,7 +364,7 @@ def test_pipelined_chunks_are_stored_in_order_and_answered_as_they_are() -> None
         assert [r.next_offset for r in sent(drain(raft), SnapshotReply)] == [end]
 
 
-def test_a_second_snapshot_takes_the_place_of_the_first() -> None:
+def test_second_snapshot_replaces_the_first() -> None:
     raft = follower(term=3)
     raft.step(chunk(5, 0), 0)
     drain(raft)
@@ -377,7 +377,7 @@ def test_a_second_snapshot_takes_the_place_of_the_first() -> None:
     assert (reply.snapshot_id, reply.next_offset) == (b"new", 10)
 
 
-def test_answers_to_chunks_from_before_a_snapshot_began_again_do_not_count() -> None:
+def test_chunk_writes_from_before_a_snapshot_restarted_are_ignored() -> None:
     raft = follower(start=(5, 1))
     for message in (chunk(20, 0), chunk(10, 0, snapshot_id=b"old"), chunk(20, 0), chunk(20, 10)):
         raft.step(message, 0)
@@ -391,7 +391,7 @@ def test_answers_to_chunks_from_before_a_snapshot_began_again_do_not_count() -> 
         if end >= 20 and end < len(BODY):
             raft.step(chunk(20, end), 0)
     assert len(of(drain(raft), SnapshotComplete)) == 1
-    assert not raft.node.snapshots.unanswered
+    assert not raft.node.snapshots.pending_writes
 
 
 def test_a_failed_installation_leaves_log_and_state_as_they_were() -> None:
@@ -405,7 +405,7 @@ def test_a_failed_installation_leaves_log_and_state_as_they_were() -> None:
     assert raft.last_index == 3
 
 
-def test_the_installation_is_asked_after_without_sending_data() -> None:
+def test_leader_polls_the_installation_with_an_empty_chunk() -> None:
     raft = streaming()
     drain(raft)
     answer(raft, 45)
@@ -423,7 +423,7 @@ def test_the_installation_is_asked_after_without_sending_data() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_snapshots_arrive_over_a_bad_net(seed: int) -> None:
+def test_snapshot_completes_on_a_lossy_network(seed: int) -> None:
     def config(replica: int) -> RaftConfig:
         return RaftConfig(replica, snapshot_chunk_bytes=16, snapshot_inflight_chunks=4)
 
@@ -444,7 +444,7 @@ def test_snapshots_arrive_over_a_bad_net(seed: int) -> None:
 # ---- the leader meanwhile
 
 
-def test_a_leader_that_compacts_past_a_slow_follower_turns_to_a_snapshot() -> None:
+def test_follower_behind_the_compacted_log_gets_a_snapshot() -> None:
     raft = follower()
     now_ms = leader(raft)
     for _ in range(5):
@@ -465,7 +465,7 @@ def test_a_leader_that_compacts_past_a_slow_follower_turns_to_a_snapshot() -> No
     assert raft.peer_progress()[3][2] == "snapshot"
 
 
-def test_a_log_that_grows_too_large_is_kept_for_nobody() -> None:
+def test_log_above_the_pin_limit_is_not_pinned() -> None:
     raft = follower(config=RaftConfig(1, pin_log_bytes_max=1000))
     leader(raft)
     for _ in range(5):

@@ -74,7 +74,7 @@ def test_thesis_3_10_the_target_begins_an_election_at_once_and_its_votes_overrid
     assert (voter.term, voter.vote) == (2, 1)
 
 
-def test_thesis_3_10_after_an_election_timeout_the_leader_gives_up_and_resumes() -> None:
+def test_thesis_3_10_after_an_election_timeout_the_leader_aborts_the_transfer() -> None:
     raft = follower()
     now_ms = leader(raft)
     raft.transfer(3, now_ms)
@@ -132,7 +132,7 @@ def test_thesis_4_2_2_a_server_that_is_not_a_voter_does_not_campaign() -> None:
     assert (raft.role, raft.term, drain(raft)) == ("learner", 0, [])
 
 
-# ---- thesis §6.2, §6.4 leaders that are none any more, reads
+# ---- thesis §6.2, §6.4 deposed leaders, reads
 
 
 def test_thesis_6_2_a_leader_that_reaches_no_majority_for_an_election_timeout_steps_down() -> None:

@@ -5,7 +5,7 @@
     1 precandidate in term 0
     1 → 2 RequestVote term=1 last=0/0 pre
 
-Nothing happens unasked: time stands still until `tick`, messages wait until `deliver`, and on a slow disk writes
+Only commands cause events: time stands still until `tick`, messages wait until `deliver`, and on a slow disk writes
 wait until `sync`. Run with RAFTKV_REWRITE=1 to write what is printed into the files, and read the diff.
 """
 
@@ -262,7 +262,7 @@ class Transcript:
         self.drain(peer)
 
     def do_propose_many(self, replica: str, count: str, size: str = "1") -> None:
-        """Each in a turn of its own."""
+        """Propose each value in a separate step."""
         peer, raft = self.up(replica)
         for _ in range(int(count)):
             raft.propose(b"x" * int(size), self.now_ms)
@@ -320,7 +320,7 @@ class Transcript:
         self.cuts = set()
 
     def do_lose(self, kind: str = "", to: str = "", source: str = "") -> None:
-        """Throw away mail that waits: all of it, or of one kind, to or from one node."""
+        """Drop pending messages: all, or those of one kind, to or from one node."""
         kept = []
         for mail in self.mail:
             name = type(mail[2]).__name__
@@ -331,7 +331,7 @@ class Transcript:
         self.mail = kept
 
     def do_deliver(self, to: str = "") -> None:
-        """Deliver the mail that waits now, to all or one; what it causes waits for the next time."""
+        """Deliver the pending messages, to all nodes or one. The resulting messages stay pending."""
         waiting = [mail for mail in self.mail if to in ("", str(mail[1]))]
         self.mail = [mail for mail in self.mail if to not in ("", str(mail[1]))]
         for source, target, message in waiting:
@@ -344,7 +344,7 @@ class Transcript:
             self.drain(peer)
 
     def do_settle(self, quiet: str = "") -> None:
-        """Deliver until no mail waits; with `quiet`, print roles only."""
+        """Deliver until no message is pending; with `quiet`, print roles only."""
         mark = len(self.lines)
         for _ in range(200):
             if not self.mail:
@@ -368,7 +368,7 @@ class Transcript:
             )
 
     def do_terms(self) -> None:
-        """The terms of everybody's entries."""
+        """Print the terms of each node's entries."""
         for peer in self.peers.values():
             raft = peer.raft
             if raft is not None:
@@ -385,7 +385,7 @@ class Transcript:
                 + (" regressed" if p.regressed else "")
             )
 
-    # ---- the shell
+    # ---- the runtime
 
     def up(self, replica: str) -> tuple[Peer, Raft]:
         peer = self.peers[int(replica)]
