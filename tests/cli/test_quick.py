@@ -39,6 +39,7 @@ from raftkv.cli.output.results import Done, Found, Missing, Result
 from raftkv.client import writes
 from raftkv.client.kv import RaftKV
 from raftkv.client.settings import CLIENT_KEYS, OUTPUTS
+from raftkv.machines.commands.keys import KeyWrite
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol import errors, levels
 from raftkv.protocol.bare_tls import bare_client_context, complete
@@ -52,7 +53,7 @@ from tests.client.served import Held, Served
 from tests.nobody import NOBODY
 from tests.protocol.certificates import HERE, Authority
 from tests.waiting import HANG_S, wait_until
-from tests.wire import INCR
+from tests.wire import INCR, KEY
 
 TABLE = programs.command_table("raftkv-kv")
 
@@ -169,7 +170,7 @@ def test_the_constants_equal_their_originals() -> None:
         writes.incr(b"k", 1),
     )
     copies = {name: (op, kind) for name, (op, _, kind, _) in quick.COMMANDS.items() if name != "get"}
-    assert copies == {name: (op, kind) for name, op, _, _, kind in originals}
+    assert copies == {name: (command.number(), kind) for name, command, kind in originals}
     assert {alias: name for name in quick.COMMANDS for alias in TABLE.by_name[name].aliases} == quick.ALIASES
 
 
@@ -197,9 +198,9 @@ def request_of_general_path(arguments: Sequence[str]) -> tuple[Any, ...]:
     async def incr(client: RaftKV, key: bytes, by: int) -> int:
         return int(await write(client, *writes.incr(key, by)))
 
-    async def write(client: RaftKV, name: str, op: int, key: bytes, args: list[Any], result_type: type) -> Any:
-        assert op == quick.COMMANDS[name][0]
-        requests.append((name, key, args))
+    async def write(client: RaftKV, name: str, command: KeyWrite, result_type: type) -> Any:
+        assert command.number() == quick.COMMANDS[name][0]
+        requests.append((name, command.key, command.to_array()[KEY + 1 :]))
         return result_type()
 
     async def run_one(session: Any, printer: Printer, call: Call) -> ExitCode:
