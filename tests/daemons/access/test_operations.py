@@ -391,6 +391,7 @@ def outcome(grants: dict[bytes, int], verb: int, body: list[Any]) -> bool | type
     logins = SimpleNamespace(
         is_ready=True, require_key=lambda *_: None, is_enforced=bool, refuse=refuse, locked_keys=lambda *_: ()
     )
+    logins.changed = lambda *_: None
     try:
         return checks.check(cast(Any, logins), client, 1, verb, body) is not None
     except RaftKVError as error:

@@ -71,7 +71,7 @@ def outcome(commands: list[Any], *, leads: bool = True) -> tuple[list[Any], bool
         seen.append(rig.remote.touched)
 
     on_a_leader(script)
-    return replies, repr(SECRET) in repr(seen)
+    return replies, SECRET.decode() in repr(seen)
 
 
 def refused(patch: pytest.MonkeyPatch, commands: list[Any], *, leads: bool = True) -> list[Any]:
