@@ -9,11 +9,13 @@ import pytest
 from raftkv.backup.instant import take
 from raftkv.backup.requests import BackupClient
 from raftkv.daemons.shardkv import in_doubt
+from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.controller import RegisterCoordinators
 from raftkv.sim.disk import Media, SimDisk
 from raftkv.sim.workloads.backup_workload import download
 from tests.daemons.coordinator.rig import TxnClient, TxnRig
 from tests.daemons.coordinator.test_losses import OTHERS_GID, give_up, prepare
-from tests.wire import REGISTER, TXN_DECIDE, TXN_VOTE
+from tests.wire import TXN_DECIDE, TXN_VOTE
 
 
 async def backed_up(client: TxnClient) -> dict[bytes, bytes]:
@@ -36,7 +38,8 @@ def test_the_shards_decide_a_transaction_of_lost_coordinators(
     monkeypatch.setattr(in_doubt, "IN_DOUBT_AFTER_S", 3_600.0)  # the backup runs before the cluster resolves it
     with TxnRig() as rig:
         client = TxnClient(rig)
-        client.do(client.clerk.controllers._change("registration", REGISTER, gid=OTHERS_GID, addresses=["nowhere:1"]))
+        register = RegisterCoordinators(*NO_SESSION, OTHERS_GID, ["nowhere:1"])
+        client.do(client.clerk.controllers._change("registration", register))
         txid, parts = prepare(rig, client)
         if decision is not None:
             shard = parts[0][0]

@@ -21,7 +21,6 @@ from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
-from raftkv.machines.txids import make_txid
 from raftkv.raft.entry import Entry, EntryKind
 from tests import wire as op
 from tests.machines.support import CLUSTER_ID, Replica, addresses_of, config_command, map_time_command
@@ -136,6 +135,11 @@ def move_command(rng: random.Random, num: int, index: int) -> list[Any]:
     if kind == 6:
         return [op.EXPORT_RELEASE, shard, 2, config_num]
     return [op.EXPORT_LIST, shard, 2, config_num, attempt]
+
+
+def make_txid(map_time_ms: int, entropy: bytes) -> bytes:
+    """Not imported, because the releases have it in different modules."""
+    return map_time_ms.to_bytes(8) + entropy
 
 
 def txid_of(rng: random.Random, now_ms: int) -> bytes:
