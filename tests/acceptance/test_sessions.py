@@ -68,9 +68,9 @@ def submit_unchecked(rig: Rig, process: DaemonProcess, command: Any) -> Any:
     replica = process.daemon.replica
     assert replica is not None
     results: list[Any] = []
-    process.loop.post(
-        replica.submit, msgpack.packb(command), command, lambda token, result: results.append(result), None
-    )
+    raw = msgpack.packb(command)
+    decoded = replica.machine.codec.decode(raw)  # without it, `submit` would keep a malformed command out of the log
+    process.loop.post(replica.submit, raw, lambda token, result: results.append(result), None, decoded)
     rig.wait_until(lambda: bool(results), "result", 5)
     return results[0]
 
