@@ -185,10 +185,11 @@ def verdict(refusal: list[Any] | None) -> list[Any]:
 
 
 def main() -> None:
+    from raftkv.machines.shapes import refuse_shape
+
     from raftkv.machines.controller import ShardMapMachine
     from raftkv.machines.coordinator import _shape_problem
     from raftkv.machines.results import bad_request
-    from raftkv.machines.shapes import refuse_shape
 
     controller = ShardMapMachine()
     validators = {
