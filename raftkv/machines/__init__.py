@@ -18,9 +18,9 @@ What they share:
 
 Commands and formats:
 
-    commands       the table of all commands; header has the leading fields of client commands
-    shapes, moves, txn_commands, restore_commands
-                   validate the shape of commands
+    commands/      declares each command as a class
+    codec          decodes the commands of each state machine
+    rules          the checks of a command that its field types can't express
     results        command results and their codes
     records        record types for read results and written values
     rows           key and row formats in the storage engine; sections divides the rows for `verify`
@@ -31,6 +31,7 @@ Values and arithmetic, which clients and gateways use too:
     shard_map      a configuration as an immutable value
     shard_states   the states of a shard, and their transition table
     revisions      the revision at which a shard resumes after a loss or a restore
+    txids          transaction IDs
     key_ranges     ranges of keys, and their union
     placement      the hosts and zones whose loss costs a group its quorum
     slots          maps a key to its shard

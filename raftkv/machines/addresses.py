@@ -22,7 +22,7 @@ Groups = dict[int, tuple[str, ...]]
 
 
 class Addresses:
-    """The addresses that the log has: `controllers`, and `groups` by gid."""
+    """The replicated addresses: `controllers`, and `groups` by gid."""
 
     def __init__(self) -> None:
         self.controllers: tuple[str, ...] = ()

@@ -7,7 +7,7 @@ A transaction is `BEGUN`, then `COMMITTED` or `ABORTED`. It has *ended* when eve
 When a client queries the outcome of a transaction that has no record, the transaction is first `FENCED`: it can no
 longer begin, and its state in its shards determines the outcome.
 
-A new leader's first command is TAKE_OVER, which aborts every transaction that has begun and is undecided. Fenced
+A new leader's first command is `TakeOver`, which aborts every transaction that has begun and is undecided. Fenced
 transactions stay fenced, and the leader queries their shards again.
 
 This module must never do I/O, or depend on how votes are collected.
@@ -63,10 +63,10 @@ class TxnState(IntEnum):
 
 
 class Record(NamedTuple):
-    """What the coordinators keep of a transaction.
+    """The coordinators' record of a transaction.
 
-    `digest` stands for its content, and is empty if the transaction never began here. `ended_ms` is the map time at
-    which all its shards had heard the decision, and 0 until then.
+    `digest` identifies its content, and is empty if it never began here. `ended_ms` is the cluster time at which all
+    its shards had received the decision, and 0 until then.
     """
 
     state: TxnState
@@ -76,9 +76,9 @@ class Record(NamedTuple):
 
 
 class CoordinatorMachine(Leveled):
-    """The state machine of the coordinators: keeps a record of each transaction over several groups.
+    """The coordinators' state machine.
 
-    `open` has the records of transactions that haven't ended, by txid. `addresses` says where the controllers are.
+    `open` has the records of transactions that haven't ended, by txid. `addresses` has the controllers' addresses.
     """
 
     def __init__(self) -> None:
@@ -119,7 +119,7 @@ class CoordinatorMachine(Leveled):
             assert record is not None, "an open transaction has no record"
             self.open[txid] = record
 
-    # ---- what a shell asks
+    # ---- queries
 
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
         return []
@@ -135,10 +135,7 @@ class CoordinatorMachine(Leveled):
         return None if row is None else _unpack(row)
 
     def is_expired(self, txid: bytes) -> bool:
-        """Whether a transaction is so old that its record may have been dropped.
-
-        Without a record nobody knows how it ended.
-        """
+        """Whether a transaction is so old that its record may have been dropped, leaving its outcome unknown."""
         return txid_ms(txid) < self.map_time_ms - OUTCOME_LIFETIME_MS
 
     # ---- applying
@@ -154,9 +151,9 @@ class CoordinatorMachine(Leveled):
         return self._refuse_logged(command, 0) or self._handlers[type(command)](view, command)
 
     def _begin(self, view: Overlay, begin: Begin) -> Result:
-        """Record that a transaction has begun, unless it has a record already, and return its state.
+        """Record that a transaction has begun, unless it already has a record, and return its state.
 
-        Refuse a txid under which a transaction with another content has begun before.
+        Refuse a txid that was already used for different content.
         """
         known = self.record(view, begin.txid)
         if known is None:
@@ -168,18 +165,15 @@ class CoordinatorMachine(Leveled):
         return [OK, known.state]
 
     def _decide(self, view: Overlay, decision: Decide) -> Result:
-        """Record the decision on a transaction that has begun, unless there is one already, and return its state."""
-        return self._end_state(view, decision.txid, decision.commit, TxnState.BEGUN)
+        """Record the decision on a begun transaction, unless it is already decided, and return its state."""
+        return self._record_decision(view, decision.txid, decision.commit, TxnState.BEGUN)
 
     def _settle(self, view: Overlay, decision: Settle) -> Result:
-        """Record the decision on a fenced transaction, unless there is one already, and return its state.
+        """Record the outcome that a fenced transaction's shards report, unless it is decided, and return its state."""
+        return self._record_decision(view, decision.txid, decision.commit, TxnState.FENCED)
 
-        Its shards have told what they know of it, and that is the decision.
-        """
-        return self._end_state(view, decision.txid, decision.commit, TxnState.FENCED)
-
-    def _end_state(self, view: Overlay, txid: bytes, commit: bool, undecided: TxnState) -> Result:
-        """Record the decision if the transaction is still in state `undecided`. Return the state that it is in then."""
+    def _record_decision(self, view: Overlay, txid: bytes, commit: bool, undecided: TxnState) -> Result:
+        """Record the decision if the transaction is still in state `undecided`. Return the resulting state."""
         known = self.record(view, txid)
         if known is None:
             return bad_request("there is no such transaction")
@@ -188,9 +182,9 @@ class CoordinatorMachine(Leveled):
         return [OK, known.state]
 
     def _fence(self, view: Overlay, fence: Fence) -> Result:
-        """Make sure that a transaction without a record never begins, and return its state.
+        """Prevent a transaction without a record from ever beginning, and return its state.
 
-        It is fenced until its shards have said what they know of it. Without `shards` it is aborted at once.
+        It stays fenced until its shards have reported its state. Without `shards` it is aborted immediately.
         """
         txid, shards = fence.txid, fence.shards
         known = self.record(view, txid)
@@ -213,7 +207,7 @@ class CoordinatorMachine(Leveled):
         return [OK]
 
     def _end(self, view: Overlay, end: End) -> Result:
-        """Note that these transactions have ended: all their shards have heard the decision."""
+        """Mark these transactions as ended: all their shards have received the decision."""
         for txid in end.txids:
             known = self.open.get(txid)
             if known is not None and known.state in (TxnState.COMMITTED, TxnState.ABORTED):
@@ -221,7 +215,7 @@ class CoordinatorMachine(Leveled):
         return [OK]
 
     def _take_over(self, view: Overlay, _: TakeOver) -> Result:
-        """Abort the transactions that have begun and aren't decided: the votes for them went to an earlier leader."""
+        """Abort the begun, undecided transactions, because their votes went to an earlier leader."""
         for txid, known in sorted(self.open.items()):
             if known.state == TxnState.BEGUN:
                 self._keep(view, txid, known._replace(state=TxnState.ABORTED))
@@ -246,7 +240,7 @@ class CoordinatorMachine(Leveled):
         return record
 
     def _is_garbage(self, txid: bytes, row: bytes) -> bool:
-        """Whether a record's transaction began and ended more than `OUTCOME_LIFETIME_MS` ago, in map time."""
+        """Whether a record's transaction began and ended more than `OUTCOME_LIFETIME_MS` of cluster time ago."""
         ended_ms = _unpack(row).ended_ms
         return ended_ms > 0 and max(ended_ms, txid_ms(txid)) < self.map_time_ms - OUTCOME_LIFETIME_MS
 

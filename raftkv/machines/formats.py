@@ -3,7 +3,7 @@
 All replicas of a group must agree on these values, whichever release they run. Each row gives the module and name of a
 constant, and a test compares the values. To change a value, add a new constant and a row with the new cluster version.
 The code then selects the constant by the group's cluster version, so groups below that version keep the old value.
-Commands have their own table in `commands/`.
+Commands declare their cluster versions in `commands/`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 
 class Since(NamedTuple):
-    """A format or limit: the constant named `constant` has had this value since level `level`."""
+    """A format or limit: the constant named `constant` has had this value since cluster version `level`."""
 
     constant: str
     value: int | bytes
@@ -20,7 +20,7 @@ class Since(NamedTuple):
 
 
 FORMATS: Final = (
-    # files of the data directory, and what is streamed of it
+    # files of the data directory, and snapshots
     Since("storage.identity.VERSION_WITHOUT_LEVEL", 1),
     Since("storage.identity.VERSION", 2, 1),
     Since("storage.wal_format.VERSION", 1),
@@ -177,8 +177,7 @@ LIMITS: Final = (
     Since("machines.sessions.SWEEP_ROWS_MAX", 4096),
     Since("machines.sweeps.SWEEP_ROWS_MAX", 1000),
 )
-"""Limits of what a command may hold, and of what it leaves behind. Replicas with different values would come to
-different states."""
+"""Limits on a command's content and effects. Replicas with different values would diverge."""
 
 NOT_REPLICATED: Final = frozenset(
     (

@@ -42,18 +42,18 @@ class Machine(Protocol):
         """Return the refusal of a command in `above`."""
 
     def load(self, engine: StorageEngine) -> None:
-        """Replace what is in memory by the state that the engine holds: at boot, and after a snapshot was installed."""
+        """Reload the in-memory state from the engine: at startup, and after a snapshot is installed."""
 
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
         """Return the engine keys for which `apply` will probably call `head`, so that they can be prefetched."""
 
     def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
-        """Apply one entry of any kind, put every change of the state into `view`, and return one result per command.
+        """Apply one entry of any kind, put all state changes into `view`, and return one result per command.
 
-        `commands` is the decoded data, if the caller has it already. The caller has to write the view's changes to the
-        engine before it applies or reads anything else. If that write stalls, it repeats the write, never the apply; if
-        it gives up, it calls `load`. Raise UnknownCommand at a command of a later release: then nothing of the entry
-        may be written.
+        `commands` is the decoded data, if the caller already has it. The caller must write the view's changes to the
+        engine before it applies or reads anything else. If that write stalls, it retries the write, never the apply; if
+        it abandons the write, it calls `load`. Raise UnknownCommand for a command of a later release: no part of the
+        entry may then be written.
         """
 
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
@@ -83,21 +83,20 @@ class SessionedMachine(Leveled, ABC):
 
     @property
     def sweep_pending(self) -> bool:
-        """Whether the last sweep of old sessions stopped at its limit, so that old sessions may be left.
+        """Whether the last sweep of old sessions stopped at its limit.
 
-        The next MAP_TIME command continues the sweep, or the next TICK entry at the controllers, even if no time has
-        passed.
+        The next `AdvanceClusterTime`, or the next tick at the controllers, continues it even if no time has passed.
         """
         return self._sessions.sweep_pending
 
     @property
     def sessions_in_memory(self) -> int:
-        """How many sessions are cached. A client that has written lately has one for each shard."""
+        """How many sessions are cached. A client has one for each shard that it has recently written."""
         return self._sessions.cached_rows
 
     @property
     def map_time_ms(self) -> int:
-        """Map time, by which old sessions are dropped: a lower bound of the controllers' replicated time, in ms."""
+        """Cluster time in ms, by which sessions expire: a lower bound of the controllers' group time."""
         return self._map_time_ms
 
     @property
@@ -145,23 +144,20 @@ class SessionedMachine(Leveled, ABC):
         handler = self._system.get(type(command))
         if handler is None:
             return self._answer(view, command)
-        self._flush(view)  # the handler may scan rows that are kept back until the entry's end
+        self._flush(view)  # the handler may scan rows that are buffered until the entry ends
         return handler(view, command)
 
     @abstractmethod
     def load(self, engine: StorageEngine) -> None:
-        """Replace what is in memory by the state that the engine holds; see `Machine.load`."""
+        """Reload the in-memory state from the engine; see `Machine.load`."""
 
     @abstractmethod
     def _begin_entry(self, view: Overlay, entry: Entry) -> None:
-        """Note the time at which an entry was made, before its commands are run. Entries of all kinds come here."""
+        """Record an entry's timestamp before its commands run. This is called for entries of all kinds."""
 
     @abstractmethod
     def _answer(self, view: Overlay, command: Command) -> Result:
-        """Carry out a command of a client's session, or return the reply that it got before.
-
-        `SessionTable.answer_once` does this.
-        """
+        """Execute a session command, or return its recorded reply, using `SessionTable.answer_once`."""
 
     @abstractmethod
     def _flush(self, view: Overlay) -> None:

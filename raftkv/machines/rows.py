@@ -127,7 +127,7 @@ _IMPORT = struct.Struct(">BIQBIQQQQ")
 _EXPORT = struct.Struct(">BIQIQQQQ")
 _MOVE_FORMAT = 0
 VALUE_HEADER: Final = struct.Struct(">BQ")
-"""How a value's row begins: flags u8, version u64. The value's bytes follow."""
+"""The header of a value row: flags u8, version u64. The value's bytes follow."""
 VALUE_FLAGS_OFFSET: Final = 0
 VALUE_VERSION_OFFSET: Final = 1
 VALUE_HEADER_BYTES: Final = VALUE_HEADER.size
@@ -148,10 +148,10 @@ class UnknownRowFormat(Exception):
 
 
 class Incarnation(NamedTuple):
-    """One stay of a shard at a group: the configuration that brought it, and the attempt to import it.
+    """One copy of a shard in a group: the configuration that assigned it, and the import attempt.
 
-    The rows of a shard are stored under its incarnation. When a shard comes back it has another one, so nothing that
-    still deletes the rows of the earlier stay can touch it.
+    A shard's rows are stored under its incarnation. A shard that returns gets a new one, so a pending deletion of the
+    earlier copy can't affect it.
     """
 
     config_num: int
@@ -159,9 +159,9 @@ class Incarnation(NamedTuple):
 
 
 class OwnerHistory(NamedTuple):
-    """The last two owners of a shard: `last`, which got it by configuration `since`, and `before`, which had it before.
+    """The last two owners of a shard: `last`, since configuration `since`, and its predecessor `before`.
 
-    A gid of 0 says that there was no such owner.
+    A gid of 0 means that there was no such owner.
     """
 
     last: int
@@ -169,10 +169,7 @@ class OwnerHistory(NamedTuple):
     since: int
 
     def then(self, owner: int, config_num: int) -> OwnerHistory:
-        """Return the history after configuration `config_num`, which gives the shard to `owner`.
-
-        If `owner` is 0, nobody gets the shard, and the history stays as it is.
-        """
+        """Return the history after configuration `config_num` assigns the shard to `owner`. 0 leaves it unchanged."""
         return self if owner in (0, self.last) else OwnerHistory(owner, self.last, config_num)
 
 
@@ -202,7 +199,7 @@ class ImportProgress(NamedTuple):
     The copy is made in passes: the first one copies every row, each later one the changes after entry `since` of the
     source's log.
 
-    - `passes` counts the complete passes. `chunks` counts the pages of all passes, and IMPORT_ASK as one more;
+    - `passes` counts the complete passes. `chunks` counts the pages of all passes, plus one for `RequestHandoff`;
       `size_bytes` counts the bytes of these pages.
     - `cursor` is the suffix of the last row received in the current pass; empty before its first row.
     - `next_since` is the log index of the source's state from which the first page of the current pass was read. It
@@ -250,7 +247,7 @@ class ChangeList(NamedTuple):
 
 
 def shard_prefix(shard: int, incarnation: Incarnation) -> bytes:
-    """Return the 15 bytes with which all keys of the shard's data begin in the engine; the kind byte follows them."""
+    """Return the 15-byte prefix of all engine keys of the shard's data; the kind byte follows it."""
     return _SHARD_PREFIX.pack(DATA_PREFIX, shard, incarnation.config_num, incarnation.attempt)
 
 
@@ -258,10 +255,7 @@ _NEXT_BYTE: Final = [bytes((byte + 1,)) for byte in range(255)]
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """Return where a scan of all keys with this prefix ends: the least key that is greater than each of them.
-
-    The prefix must not be all 0xff.
-    """
+    """Return the least key that is greater than all keys with this prefix, which must not be all 0xff."""
     trimmed = prefix.rstrip(b"\xff")
     assert trimmed, prefix
     return trimmed[:-1] + _NEXT_BYTE[trimmed[-1]]
@@ -307,12 +301,12 @@ def unpack_meta(row: bytes) -> ShardMeta:
 
 
 def expiry_key(expiry_prefix: bytes, at_ms: int, key: bytes) -> bytes:
-    """Return the key of the row that makes PURGE look at `key` once the shard's clock has reached `at_ms`."""
+    """Return the key of the row that makes `Purge` check `key` once the shard's clock has reached `at_ms`."""
     return expiry_prefix + _U64.pack(at_ms) + key
 
 
 def split_expiry_key(row_key: bytes) -> tuple[int, bytes]:
-    """Return the time and the user's key that an `expiry_key` is made of."""
+    """Return the time and the user's key in an `expiry_key`."""
     at = _SHARD_PREFIX.size + len(KIND_EXPIRY)
     return int.from_bytes(row_key[at : at + _U64.size]), row_key[at + _U64.size :]
 
@@ -331,15 +325,12 @@ def export_key(shard: int) -> bytes:
 
 
 def release_key(shard: int, config_num: int) -> bytes:
-    """Return the key of the row that says which group still has to delete a shard after its move here.
-
-    The row has that group's gid. It is there until the group has acknowledged the release.
-    """
+    """Return the key of the row with the gid of a migration's source, kept until it acknowledges the release."""
     return _RELEASE.pack(META_PREFIX, shard, b"r", config_num)
 
 
 def split_release_key(key: bytes) -> tuple[int, int]:
-    """Return the shard and the configuration's number that a `release_key` is made of."""
+    """Return the shard and the configuration number in a `release_key`."""
     _, shard, _, config_num = _RELEASE.unpack(key)
     return shard, config_num
 
@@ -358,7 +349,7 @@ def pack_import(progress: ImportProgress) -> bytes:
 
 
 def unpack_import(row: bytes) -> ImportProgress:
-    """Return how far an import is, by its row. Raise UnknownRowFormat if a later release has written it."""
+    """Decode the progress of an import. Raise UnknownRowFormat if a later release has written it."""
     if row[FORMAT_OFFSET] != _MOVE_FORMAT:
         raise UnknownRowFormat(f"import row of format {row[FORMAT_OFFSET]}")
     _, source_gid, list_id, handoff_requested, passes, chunks, since, next_since, size_bytes = _IMPORT.unpack_from(row)
@@ -384,12 +375,12 @@ def config_key(num: int) -> bytes:
 
 
 def listing_key(role: str, gid: int) -> bytes:
-    """Return the key of the row in which the controllers keep what they know of a group."""
+    """Return the key of the controllers' row with a group's initial members and addresses."""
     return LISTING_PREFIX + pack_gid(gid) + role.encode()
 
 
 def split_listing_key(key: bytes) -> tuple[str, int]:
-    """Return the role and the gid that a `listing_key` is made of."""
+    """Return the role and the gid in a `listing_key`."""
     at = len(LISTING_PREFIX) + _GID.size
     return key[at:].decode(), unpack_gid(key[len(LISTING_PREFIX) : at])
 

@@ -33,19 +33,18 @@ if TYPE_CHECKING:
 C = TypeVar("C", bound=SessionCommand)
 W = TypeVar("W")
 
-# These bounds decide what an entry leaves behind, so they are part of the state machine: a release with other values
-# needs a new level for them (docs/upgrading.md).
+# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 SESSION_REPLIES_MAX: Final = 256
 """How many unacknowledged replies one session may have. There is a limit because each write rewrites the whole row."""
 SESSION_REPLY_BYTES_MAX: Final = 16 * 1024
-"""When a session's unacknowledged replies have so many bytes, new requests are refused as Busy. So a row exceeds this
-limit by one reply at most."""
+"""Once a session's unacknowledged replies reach this size, new requests fail with Busy. A row therefore exceeds the
+limit by at most one reply."""
 SESSION_LIFETIME_MS: Final = 3_600_000
 SESSION_CACHE_WEIGHT: Final = 8192
 """How many sessions and replies one generation of the cache may hold, which is a few MB. So memory doesn't grow with
 the number of clients."""
 SWEEP_ROWS_MAX: Final = 4096
-"""How many sessions one sweep, which drops old ones, examines at most. This limits the time that one entry takes."""
+"""The most sessions that one sweep examines. This limits the time that one entry takes."""
 
 _ROW: Final = struct.Struct(">BQQ")
 _ROW_FORMAT: Final = 0
@@ -59,10 +58,10 @@ _OK_VERSION_BYTES: Final = 11
 
 
 class Session:
-    """What is remembered of one client's requests to one shard, so that none is carried out twice.
+    """The record of one client's requests to one shard, which deduplicates retries.
 
-    `replies` has the replies by seq, each as it is encoded in the session's row, in the order in which they were
-    recorded. A session without any reply yet has no row.
+    `replies` has the encoded replies by seq, in the order in which they were recorded. A session has no row until its
+    first reply.
     """
 
     __slots__ = ("first_unacked", "highest_stamp_ms", "replies", "reply_bytes")
@@ -94,9 +93,9 @@ class Session:
         return _ROW.pack(_ROW_FORMAT, self.first_unacked, self.highest_stamp_ms) + b"".join(self.replies.values())
 
     def recall(self, seq: int, first_unacked: int, stamp_ms: int, horizon_ms: int) -> Result | None:
-        """Return the answer to a request that must not be executed. None says: execute it, and `record` the reply.
+        """Return the answer to a request that must not be executed, or None to execute it and `record` the reply.
 
-        The answer is the recorded reply to the request; Expired, if its stamp is behind the horizon or its reply was
+        The answer is the recorded reply; Expired, if the timestamp is older than the horizon or the reply was
         acknowledged; or Busy, if the session is full. This method never changes the session.
         """
         if stamp_ms < horizon_ms:
@@ -133,11 +132,10 @@ class Session:
 
 
 class SessionTable:
-    """The sessions of one machine: those that the present entry has changed, and a cache of limited size.
+    """The sessions of one machine: those that the current entry has changed, and a bounded cache.
 
-    The cache has two generations. A session that is found in the old one moves to the young one. When the young one is
-    full it becomes the old one, and what was in the old one is forgotten. So a hit costs one look-up, and sessions that
-    weren't used lately go first. What is cached never changes what is answered.
+    The cache approximates LRU with two generations, so a hit costs one lookup. A session found in the old generation
+    moves to the young one. When the young one is full, it replaces the old one. The cache never affects a result.
     """
 
     def __init__(self, cache_weight: int = SESSION_CACHE_WEIGHT) -> None:
@@ -147,7 +145,7 @@ class SessionTable:
         self.clear()
 
     def clear(self, engine: StorageEngine | None = None) -> None:
-        """Forget what is cached, and go on with the rows of `engine`. Call it between entries only."""
+        """Empty the cache, and continue with the rows of `engine`. Call this only between entries."""
         assert not self._changed
         self.sweep_pending = engine is not None and engine.get(SWEEP_CURSOR_KEY) is not None
         self.sweep_is_behind = False
@@ -169,11 +167,10 @@ class SessionTable:
         execute: Callable[[Overlay, W, C], Result],
         where: W,
     ) -> Result:
-        """Answer a client's request, and execute it at most once.
+        """Answer a client's request, executing it at most once.
 
-        The answer is what the session under row key `key` remembers of the request, or else what
-        `execute(view, where, command)` returns. A final reply is remembered. After any other one the client may send
-        the request again.
+        Return the answer of the session with row key `key` if it has one, else `execute(view, where, command)`. A final
+        reply is recorded. After any other, the client may retry.
         """
         seq, first_unacked, first_sent_ms = command.seq, command.first_unacked, command.first_sent_ms
         session = self.find(view, key)
@@ -217,9 +214,9 @@ class SessionTable:
         horizon_ms: int,
         rows_max: int = SWEEP_ROWS_MAX,
     ) -> None:
-        """Examine at most `rows_max` sessions, and drop those whose highest stamp is behind the horizon.
+        """Examine at most `rows_max` sessions, and drop those whose highest timestamp is older than the horizon.
 
-        `ranges` are the key ranges of the rows, ascending. A sweep goes on where the last one stopped: that position is
+        `ranges` are the key ranges of the rows, ascending. A sweep resumes where the last one stopped: that cursor is
         replicated state, like the sessions.
         """
         assert not self._changed, "flush first: the sweep reads the stored rows"

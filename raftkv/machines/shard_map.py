@@ -14,7 +14,7 @@ import msgpack
 from raftkv.machines.slots import SLOTS
 
 NO_GROUP = 0
-"""Stands in place of a gid where a shard has no owner. In a map without groups that is every shard."""
+"""The gid of a shard without an owner. In a map without groups, no shard has one."""
 GROUPS_MAX = 1024
 ADDRESSES_MAX = 16
 """The most groups in a map, and the most addresses of a group. They keep an encoded map far below the message limit."""
@@ -22,13 +22,13 @@ ADDRESSES_MAX = 16
 
 @dataclass(frozen=True, slots=True)
 class ShardMap:
-    """One configuration of the cluster, with number `num`: which group owns each shard, and where the groups are.
+    """Configuration `num` of the cluster: the owner of each shard, and the groups' addresses.
 
     `owners[shard]` is a gid of `groups`, or 0 when there are no groups. `groups` maps gid to the addresses of its
     replicas, in the order they were given; gids ascend.
 
-    If `given_up_ms` isn't 0, all shards were given up at that map time, with the data in them. The group that gets one
-    next begins with an empty shard, and refuses requests that were first sent before that time.
+    If `given_up_ms` isn't 0, all shards and their data were discarded at that cluster time. A shard's next owner starts
+    with an empty shard, and refuses requests that were first sent before that time.
     """
 
     num: int
@@ -66,7 +66,7 @@ class ShardMap:
 
     @classmethod
     def decode(cls, encoded: bytes) -> ShardMap:
-        """Return the map that `encode` has encoded. Raise ValueError if `encoded` can't come from `encode`."""
+        """The inverse of `encode`. Raise ValueError if `encoded` is malformed."""
         try:
             unpacked = msgpack.unpackb(encoded)
         except (ValueError, TypeError, msgpack.UnpackException) as error:

@@ -14,17 +14,17 @@ class ShardState(IntEnum):
     """The state of a shard at one group. It is stored in the shard's meta row, so the numbers never change."""
 
     ABSENT = 0
-    """Nothing of the shard is here, not even a meta row."""
+    """This group has no rows of the shard, not even a meta row."""
     IMPORTING = 1
-    """This group copies the shard from another one, which serves it until it is asked to freeze it."""
+    """This group is copying the shard from the source, which serves it until asked to freeze it."""
     SERVING = 2
-    """This group reads and writes the shard. At most one group does at any instant."""
+    """This group reads and writes the shard. At most one group does at a time."""
     EXPORTING = 3
-    """The shard is frozen, because its next owner has asked for it. It is kept until that group has it durably."""
+    """The shard is frozen at its next owner's request. It is kept until that group has it durably."""
     DRAINED = 4
     """The shard is empty and closed, because the last group is about to leave (`drains.py`)."""
     RESTORING = 5
-    """The shard is closed, and takes in the pairs of a backup (`restores.py`)."""
+    """The shard is closed to clients, and is being loaded from a backup (`restores.py`)."""
 
 
 @unique
@@ -32,26 +32,26 @@ class ShardEvent(IntEnum):
     """What can happen to a shard at a group. Each event is an entry in that group's log."""
 
     FIRST_ASSIGNED = 0
-    """A configuration gives the shard to this group, and no earlier one gave it to any group."""
+    """A configuration assigns the shard to this group as its first owner."""
     IMPORT_STARTED = 1
-    """This group begins to copy the shard, now that the source lists the keys that change."""
+    """This group starts to copy the shard, now that the source keeps a change list."""
     INSTALLED = 2
     """All of the shard has arrived."""
     SUPERSEDED = 3
-    """This attempt to import the shard is over: a later configuration gave it to another group, or the source has lost
-    its list of the keys that change."""
+    """The import attempt is cancelled: a later configuration reassigned the shard, or the source lost its change
+    list."""
     FROZEN = 4
     """The next owner has asked for the shard, so this group stops serving it."""
     RELEASED = 5
     """The next owner has all of the shard durably."""
     GIVEN_UP = 6
-    """A configuration gives up all shards, with the data in them."""
+    """A configuration discards all shards and their data."""
     DRAINED = 7
     """The shard is empty, and this group closes it, because the last group is to leave."""
     LIFTED = 8
     """The last group stays after all, and opens the shard again."""
     THAWED = 9
-    """The group for which the shard was frozen is lost, and nobody else has the shard."""
+    """The group for which the shard was frozen is lost, and no other group has the shard."""
     CLOSED = 10
     """The shard is empty, and this group closes it for a restore."""
     OPENED = 11

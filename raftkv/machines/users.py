@@ -3,7 +3,7 @@
 The controllers change their table (`user_changes.py`). Each change increases its number. Groups and coordinators log
 the changed rows, so their copies don't depend on the controllers being up.
 
-Only a daemon's entrances read the table. Applying a command must never depend on it: a replica's result would then
+Daemons check permissions when a request arrives. Applying a command must never depend on them: the result would then
 depend on which user asked, and the log doesn't say that.
 
 A new group takes the whole table in one entry, while its event loop is blocked. So grants are encoded as a msgpack map,
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 class UserTable:
     """The table at number `num`; 0 if nothing was ever changed.
 
-    `revoked_num` is the number of the last change that took something away while authentication was on, or turned it
+    `revoked_num` is the number of the last change that revoked access while authentication was on, or turned it
     on. `removed_num` is that of the last change that removed a user; only the controllers keep it.
     """
 

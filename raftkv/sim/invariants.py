@@ -78,7 +78,7 @@ class GroupInvariants:
         daemon = process.daemon
         if daemon is None or (replica := daemon.replica) is None:
             return
-        if replica._turn_scheduled or replica.snapshots.installing:
+        if replica._drive_scheduled or replica.snapshots.installing:
             return  # the core's latest actions aren't carried out yet
         raft = replica.raft
         node = raft.node

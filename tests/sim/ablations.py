@@ -216,7 +216,7 @@ def duplicate_applied(patch: pytest.MonkeyPatch) -> None:
 
 def waiter_matched_by_index_only(patch: pytest.MonkeyPatch) -> None:
     """A leader that was deposed answers whoever waits for an index with what comes to stand there."""
-    answer, give_up = WriteQueue.answer, WriteQueue.give_up_logged
+    answer, fail_logged = WriteQueue.answer, WriteQueue.fail_logged
 
     def answer_any_term(self: WriteQueue, entry: Entry, results: list[Any]) -> None:
         waiting = self._logged.get(entry.index)
@@ -232,11 +232,11 @@ def waiter_matched_by_index_only(patch: pytest.MonkeyPatch) -> None:
         coming = range(raft.applied_index + 1, raft.last_index + 1)  # the others would wait for ever
         kept = {index: waiting for index, waiting in self._logged.items() if index in coming}
         self._logged = {index: waiting for index, waiting in self._logged.items() if index not in coming}
-        give_up(self, below_term)
+        fail_logged(self, below_term)
         self._logged.update(kept)
 
     patch.setattr(WriteQueue, "answer", answer_any_term)
-    patch.setattr(WriteQueue, "give_up_logged", keep_waiters)
+    patch.setattr(WriteQueue, "fail_logged", keep_waiters)
 
 
 def ownership_not_checked_at_apply(patch: pytest.MonkeyPatch) -> None:

@@ -32,10 +32,10 @@ def level_as_a_command(patch: pytest.MonkeyPatch) -> None:
 
     Nothing keeps it out then: the directory looks like one of its own, and hellos say nothing of levels.
     """
-    level_reached, refuse_logged = Applier._level_reached, Leveled._refuse_logged
+    raise_level, refuse_logged = Applier._raise_level, Leveled._refuse_logged
 
     def known_or_passed_over(self: Applier, level: Level) -> Level | None:
-        return level_reached(self, level) if level.number <= self._store.release.highest else None
+        return raise_level(self, level) if level.number <= self._store.release.highest else None
 
     def never_stop(self: Leveled, command: Any, shards: int) -> Result | None:
         try:
@@ -46,7 +46,7 @@ def level_as_a_command(patch: pytest.MonkeyPatch) -> None:
     def nothing(*_: Any) -> None:
         """No rule."""
 
-    patch.setattr(Applier, "_level_reached", known_or_passed_over)
+    patch.setattr(Applier, "_raise_level", known_or_passed_over)
     patch.setattr(Replica, "_level_appended", nothing)
     patch.setattr(IdentityCheck, "_check_cluster_version", nothing)
     patch.setattr(Leveled, "_refuse_logged", never_stop)

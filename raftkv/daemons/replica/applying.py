@@ -33,19 +33,19 @@ from raftkv.storage.store import Store
 log = logging.getLogger("raftkv.daemons.replica")
 
 APPLY_SLICE_S: Final = 0.005
-"""How long entries may be applied without a pause. Then other events of the loop get a turn."""
+"""How long entries may be applied before yielding to the event loop."""
 STALL_RETRY_S: Final = 0.01
 HALTED: Result = [BUSY, "the group is halted for a backup"]
 
 
 class Applier:
-    """Applies committed entries in slices of time. `index` is the last entry whose effects the engine holds.
+    """Applies committed entries in time slices. `index` is the last entry whose effects are in the engine.
 
-    - `answer(entry, results)` is called for each entry once it is applied.
-    - `ranges_deleted(ranges)` is called when an entry has deleted whole ranges of keys.
-    - `membership_applied()` is called when an entry has changed who belongs to the group, or where members live.
+    - `answer(entry, results)` is called for each applied entry.
+    - `ranges_deleted(ranges)` is called when an entry has deleted key ranges.
+    - `membership_applied()` is called when an entry has changed the members or their addresses.
     - `applied()` is called at the end of each slice.
-    - `go_on()` is called when it is time to call `apply_some` again.
+    - `go_on()` asks the runtime to call `apply_some` again.
     - `fatal(text)` ends the process.
     """
 
@@ -81,48 +81,48 @@ class Applier:
         self.index = store.applied.index
         self.queued_bytes = 0
         self.is_scheduled = False
-        """Whether a call of `go_on` is planned already."""
+        """Whether a call of `go_on` is scheduled."""
         self.behind_since_s: float | None = None
-        """Since when something committed waits to be applied, in loop time; None if nothing does."""
+        """The loop time since which committed entries have been waiting; None if all are applied."""
         self.too_early: frozenset[type[Command]] = frozenset()
-        """Numbers of the commands that are refused, because the group's level doesn't have them yet."""
+        """The commands that are refused because they need a higher cluster version."""
         self.stays_at: set[int] = set()
-        """The numbers of the halts at which nothing more is applied, because their state is to be copied."""
+        """The numbers of the write barriers at which applying pauses, so that the state can be copied."""
         self._load()
 
     @property
     def is_stalled(self) -> bool:
-        """Whether the engine has refused a write for now. Until it accepts it, nothing can be read or written."""
+        """Whether the engine has rejected a write. Nothing can be read or written until the retry succeeds."""
         return self._stalled is not None
 
     @property
     def is_halted(self) -> bool:
-        """Whether entries have no effect on the state machine, by the last one that was applied."""
+        """Whether a write barrier is active, as of the last applied entry."""
         return self._store.halt.is_on
 
     @property
     def is_staying(self) -> bool:
-        """Whether the state is that of a halt in `stays_at`."""
+        """Whether one of the write barriers in `stays_at` is active."""
         return self._store.halt.is_on and self._store.halt.number in self.stays_at
 
     @property
     def idle_ms(self) -> int:
-        """For how long nothing has been applied. Replicated time is behind the clock by about as much."""
+        """The time since entries were last applied. Group time lags the clock by about as much."""
         return int((self._loop.time() - self._applied_s) * 1000)
 
     def add(self, entries: Sequence[Entry]) -> None:
-        """Queue committed entries, so that `apply_some` applies them."""
+        """Queue committed entries for `apply_some`."""
         for entry in entries:
             self._queue.append(entry)
             self.queued_bytes += len(entry.encoded)
 
     def schedule(self) -> None:
-        """Have `go_on` called in the next turn of the loop, to apply more entries."""
+        """Schedule `go_on` for the next event-loop iteration."""
         self.is_scheduled = True
         self._loop.call_soon(self._later)
 
     def resume(self) -> None:
-        """Go on applying after a snapshot was installed or a copy made: entries may have been committed meanwhile."""
+        """Apply the entries that were committed during a snapshot installation or a backup copy."""
         if (self._queue or self._stalled is not None) and not self.is_scheduled:
             self.schedule()
 
@@ -131,7 +131,7 @@ class Applier:
         self._go_on()
 
     def apply_some(self) -> None:
-        """Apply queued entries until there are none, the slice of time is used up, or the engine stalls."""
+        """Apply queued entries until none is left, the time slice ends, or the engine stalls."""
         queue = self._queue
         self._applied_s = self._loop.time()
         slice_end_s = self._applied_s + APPLY_SLICE_S
@@ -170,7 +170,7 @@ class Applier:
     def _apply(self, entry: Entry) -> bool:
         """Compute the entry's effects and write them. Return False when the engine has stalled."""
         if entry.index <= self.index:
-            return True  # a snapshot that was installed meanwhile holds it
+            return True  # covered by a snapshot that was installed meanwhile
         assert entry.index == self.index + 1, (entry.index, self.index)
         view = Overlay(self._store.engine)
         commands: Any = ()
@@ -181,9 +181,9 @@ class Applier:
         elif entry.kind == EntryKind.MEMBERSHIP:
             membership = Membership.decode(entry.data)
         elif entry.kind == EntryKind.LEVEL:
-            level = self._level_reached(Level.decode(entry.data))
+            level = self._raise_level(Level.decode(entry.data))
         elif entry.kind == EntryKind.HALT:
-            halt = self._halt_or_go_on(Halt.decode(entry.data))
+            halt = self._set_barrier(Halt.decode(entry.data))
         try:
             results = [HALTED] * len(commands) if is_halted else self._machine.apply(view, entry, commands)
         except UnknownCommand as command:
@@ -197,7 +197,7 @@ class Applier:
         elif entry.kind == EntryKind.MEMBERSHIP:
             results = [[OK, entry.index]]
             self._loop.call_soon(self._membership_applied)
-        entry.memo = None  # the log keeps the entry for long, and its bytes are enough
+        entry.memo = None  # the entry stays in the log, which needs only its bytes
         self._store.meta_changes(view.changes, entry.index, entry.term, entry.stamp_ms, membership, level, halt)
         return self._write(entry, view, results)
 
@@ -220,11 +220,8 @@ class Applier:
 
     # ---- the machine's state
 
-    def _level_reached(self, level: Level) -> Level | None:
-        """Let the group use the commands of `level`, from the next entry on.
-
-        Return `level`, or None if the group is at it already.
-        """
+    def _raise_level(self, level: Level) -> Level | None:
+        """Raise the cluster version from the next entry on. Return `level`, or None if the group already has it."""
         store = self._store
         if level.number <= store.level.number:
             return None
@@ -233,14 +230,14 @@ class Applier:
         log.info("%s: the group is at cluster version %d", self._name, level.number)
         return level
 
-    def _halt_or_go_on(self, wanted: Halt) -> Halt | None:
-        """Halt the group or let it go on, from the next entry on. Return the new state, or None if nothing changes."""
+    def _set_barrier(self, wanted: Halt) -> Halt | None:
+        """Set or release a write barrier from the next entry on. Return the new state, or None if it is unchanged."""
         before = self._store.halt
         self._store.halt = before.then(wanted)
         return None if self._store.halt == before else self._store.halt
 
     def _load(self) -> None:
-        """Have the machine fill its caches from the engine."""
+        """Reload the state machine's caches from the engine."""
         self._machine.load(self._store.engine)
         self._set_level()
 
@@ -249,10 +246,7 @@ class Applier:
         self.too_early = self._machine.above
 
     def state_replaced(self, index: int) -> None:
-        """Go on from the state of a snapshot through entry `index`, which has replaced the engine's.
-
-        Entries that were queued before are forgotten.
-        """
+        """Continue from an installed snapshot that ends at entry `index`, and discard the queued entries."""
         self._queue.clear()
         self.queued_bytes = 0
         self._stalled = None

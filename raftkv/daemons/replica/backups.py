@@ -36,15 +36,15 @@ from raftkv.storage.store import EngineCopy, Store
 log = logging.getLogger("raftkv.daemons.replica")
 
 WAIT_S = 30.0
-"""How long a replica waits for the halt whose state it is to copy."""
+"""How long a replica waits for the write barrier of a requested copy."""
 FREE_BYTES_MIN = 128 << 20
-"""With less room a replica makes no copy: that begins with a flush, and an engine whose flush has failed ends."""
+"""With less free space a replica makes no copy: copying starts with a flush, and a failed flush is fatal."""
 COPIES_MAX = 4
-"""How many copies a replica keeps. For one more, it drops the one that nobody has asked about for the longest time."""
+"""How many copies a replica keeps. Beyond that, it drops the least recently used one."""
 
 
 class _Copy:
-    """The copy for one halt, from when it is asked for until it is removed."""
+    """The copy for one write barrier, from its request until its removal."""
 
     def __init__(self) -> None:
         self.held: list[list[int]] = []
@@ -63,9 +63,9 @@ class _Copy:
 
 
 class Backups:
-    """Carries out the BACKUP requests of one replica.
+    """Handles the BACKUP requests of one replica.
 
-    `held()` returns the shards that the replica has, and `free_bytes()` the room on its disk.
+    `held()` returns the replica's shards, and `free_bytes()` its free disk space.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class Backups:
         self._held = held
         self._free_bytes = free_bytes
         self._copies: dict[int, _Copy] = {}
-        """The copies by the numbers of their halts; the one that was asked about last comes last."""
+        """The copies by write barrier number, least recently used first."""
         self.replica: Replica | None = None
 
     def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
@@ -129,7 +129,7 @@ class Backups:
         return []
 
     async def _keep(self, replica: Replica, number: int, copy: _Copy) -> None:
-        """Make the copy, and remove it when it has been dropped and nobody reads it."""
+        """Make the copy, and remove it once it is dropped and has no reader."""
         try:
             checkpoint = await self._store.checkpoint_of(await self._make(replica, number, copy), copy.count_read)
         except (RaftKVError, StorageError, OSError) as error:
@@ -141,7 +141,7 @@ class Backups:
             checkpoint.release()
 
     async def _make(self, replica: Replica, number: int, copy: _Copy) -> EngineCopy:
-        """Copy the engine as it is in halt `number`. Raise Unavailable if that doesn't come, or is missed."""
+        """Copy the engine during write barrier `number`. Raise Unavailable if the replica misses it."""
         async with replica.halts.stay_at(number, WAIT_S):
             replica.check_readable()
             copy.held = self._held()

@@ -19,11 +19,11 @@ from raftkv.storage.errors import StorageError
 log = logging.getLogger("raftkv.daemons.catch_up")
 
 CHECK_S = 1.0
-"""How often it is checked which entries are still needed, and whether the disk has room for them."""
+"""How often the leader checks which entries are still needed, and its free disk space."""
 
 
 class CatchUp:
-    """On the leader: the part of the log that followers need and memory no longer has."""
+    """The part of the leader's log that followers need but that is no longer in memory."""
 
     def __init__(self, replica: Runtime, tasks: Tasks) -> None:
         self._replica = replica
@@ -33,7 +33,7 @@ class CatchUp:
         """How often entries were read back for a follower."""
 
     def begin(self) -> None:
-        """Keep the log from now on, because a follower needs a snapshot."""
+        """Start retaining the log, because a follower needs a snapshot."""
         kept_log = self._replica.store.kept_log
         needed_from = self._replica.raft.log_needed_from()
         if needed_from is not None:
@@ -61,12 +61,12 @@ class CatchUp:
         kept_log.release()
 
     def continues_from(self, index: int) -> bool:
-        """Whether a follower that gets the state after entry `index` will find the next entries here."""
+        """Whether the entries that follow a snapshot at `index` are still available."""
         needed_from = self._replica.store.kept_log.needed_from
         return index >= self._replica.raft.start_index or (needed_from is not None and index >= needed_from)
 
     def droppable(self, index: int) -> int:
-        """Return up to which entry memory may be freed: `index`, or less while the log is kept for a follower."""
+        """Return the last entry that may be evicted: `index`, or less while the log is retained for a follower."""
         store = self._replica.store
         return index if store.kept_log.needed_from is None else min(index, store.wal.sealed_index)
 
@@ -75,17 +75,20 @@ class CatchUp:
 
     async def _read(self, action: act.EntriesWanted) -> None:
         replica = self._replica
-        place = replica.place_of(action.to)
+        peer_id = replica.place_of(action.to)
         entries = []
         try:
             entries = await replica.store.kept_log.read(action.first_index, action.last_index)
         except (StorageError, OSError) as error:
-            log.warning("%s: the log for replica %d can't be read: %s", replica.name, place, error)
+            log.warning("%s: the log for replica %d can't be read: %s", replica.name, peer_id, error)
             replica.store.note_failure(error)
         if entries:
             self.reads += 1
             log.debug(
-                "%s: sending replica %d log entries from disk, starting at %d", replica.name, place, action.first_index
+                "%s: sending replica %d log entries from disk, starting at %d",
+                replica.name,
+                peer_id,
+                action.first_index,
             )
             replica.raft.entries_read(action.to, entries, replica.now_ms())
         else:

@@ -33,28 +33,28 @@ from raftkv.storage.engine import Range
 log = logging.getLogger("raftkv.daemons.compaction")
 
 RECLAIM_CALM_S = 5.0
-"""The space of deleted ranges is freed when no more of them have been deleted for this time. Shards often leave one
-after the other: one compaction for all of them is cheaper, and clients notice less of it."""
+"""Deleted ranges are reclaimed once none has been deleted for this long. Shards often leave in succession, and one
+compaction for all of them is cheaper and disturbs clients less."""
 RECLAIM_DELAY_S_MAX = 60.0
-"""The space of a deleted range is freed after this time at the latest, even if more ranges are still being deleted."""
+"""The longest delay before a deleted range is reclaimed, even if deletions continue."""
 RECLAIM_BYTES_MIN = 1 << 20
 REST_S = 10.0
 """When no entry has been applied for this time, the engine is flushed."""
 REST_BYTES_MIN = 512 * 1024
-"""When no entry has been applied for REST_S, the engine is flushed only if the log has grown by more than this since
-the last flush: less isn't worth it."""
+"""After REST_S without entries, the engine is flushed only if the log has grown by more than this since the last
+flush."""
 BULK_BYTES = 1 << 20
 BULK_S = 1.0
 BULK_END_S = 3.0
 """Bulk work begins when BULK_BYTES are imported or deleted in BULK_S. It ends after BULK_END_S at a lower rate and
 without imports. An import that yields to clients would only get slower if compactions resumed."""
 DELETION_BYTES = 50
-"""What a deleted key counts as."""
+"""How much a deleted key counts towards BULK_BYTES."""
 BULK_FREE_BYTES_MIN = 4 << 30
 """With less free space, compactions aren't deferred: the space of obsolete rows may be needed."""
-ENTRIES_A_TURN = 512
-"""How many log entries are dropped from memory in one turn of the loop: ten thousand at once would hold every client up
-for 20 ms and more."""
+ENTRIES_PER_ITERATION = 512
+"""How many log entries are evicted per event-loop iteration. Ten thousand at once would block clients for over 20
+ms."""
 
 
 class Compaction:
@@ -158,7 +158,7 @@ class Compaction:
         self._tasks.start(self._flush_and_compact(), "compaction")
 
     def deleted(self, ranges: Sequence[Range]) -> None:
-        """Have the disk space of these deleted key ranges freed soon, and that of single keys if it is much."""
+        """Schedule reclaiming the space of these deleted ranges, and of deleted keys if there are enough."""
         self._deleted.update(dict.fromkeys(ranges))
         self._deleted_s = asyncio.get_running_loop().time()
         if not self._reclaiming and (self._deleted or self._has_deleted_much()):
@@ -240,10 +240,7 @@ class Compaction:
         return ranges
 
     async def _until_calm(self) -> None:
-        """Wait until no range has been deleted for RECLAIM_CALM_S and no shard is leaving; at most RECLAIM_DELAY_S_MAX.
-
-        After that the disk space of all deleted ranges is freed together.
-        """
+        """Wait until no range was deleted for RECLAIM_CALM_S and no shard is leaving; at most RECLAIM_DELAY_S_MAX."""
         loop = asyncio.get_running_loop()
         latest_s = loop.time() + RECLAIM_DELAY_S_MAX
         while (due_s := min(self._deleted_s + RECLAIM_CALM_S, latest_s)) > loop.time():
@@ -252,7 +249,7 @@ class Compaction:
                 self._deleted_s = loop.time()
 
     async def _compact(self, flushed: int) -> None:
-        """Drop entries up to `flushed` from the log, some in each turn of the loop. Keep those that followers need."""
+        """Drop entries up to `flushed`, a batch per event-loop iteration. Keep those that followers need."""
         replica = self._replica
         raft = replica.raft
         started_at = raft.start_index
@@ -260,7 +257,7 @@ class Compaction:
             index = self._catch_up.droppable(min(flushed, raft.snapshot_pins() - 1))
             if index <= raft.start_index:
                 break
-            raft.compact(min(index, raft.start_index + ENTRIES_A_TURN))
+            raft.compact(min(index, raft.start_index + ENTRIES_PER_ITERATION))
             await asyncio.sleep(0)
         if raft.start_index > started_at and not self._snapshots.installing:
             replica.store.compact(raft.start_index, raft.start_term, raft.start_membership)

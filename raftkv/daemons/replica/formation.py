@@ -24,30 +24,30 @@ from raftkv.raft.membership import FIRST_GIVEN, Membership
 
 
 class Formation:
-    """What a replica without a membership knows of its group: which replicas have new data directories."""
+    """The bootstrap state of a replica without a membership: which replicas have new data directories."""
 
     def __init__(self, replica: int, store_id: bytes, peers: Iterable[int]) -> None:
         self._store_id = store_id
         self._fresh: dict[int, bytes] = {replica: store_id}
-        """The store ids of the replicas whose directories are known to be new, this one included."""
+        """The store IDs of the replicas known to have new directories, including this one."""
         self._peers = tuple(sorted(peers))
 
     @property
     def missing(self) -> tuple[int, ...]:
-        """The peers that haven't said yet that their directories are new."""
+        """The peers that haven't reported a new directory yet."""
         return tuple(peer for peer in self._peers if peer not in self._fresh)
 
     def heard(self, hello: Hello) -> Membership | None:
-        """Take a peer's hello, and return the membership with which this replica begins, if it is known now.
+        """Process a peer's hello, and return this replica's starting membership if it is now known.
 
-        That is the first one of a new group if all directories are new, or that of a formed group which has this store
-        as a member.
+        That is the initial membership if all directories are new, or that of a bootstrapped group that includes this
+        store.
         """
         if not hello.formed:
             if hello.replica in self._peers:
                 self._fresh[hello.replica] = hello.store_id
             return self.alone()
-        if hello.membership is None:  # release 0.1.0 names the founders' stores
+        if hello.membership is None:  # release 0.1.0 lists the initial members' stores
             stores = {int(member): bytes(store) for member, store in hello.stores}
             if self._store_id not in stores.values():
                 return None
@@ -58,13 +58,13 @@ class Formation:
         return hello.membership if number < FIRST_GIVEN else _without_vote(hello.membership, number)
 
     def refused_by(self, peer: int) -> None:
-        """Take note that a peer belongs to the group already: its directory isn't new, or not any more."""
+        """Record that a peer is already a member, so its directory is not new."""
         self._fresh.pop(peer, None)
 
     def alone(self) -> Membership | None:
-        """Return the group's first membership if all replicas are known to have new data directories, else None.
+        """Return the initial membership if all replicas are known to have new data directories, else None.
 
-        In a group of one replica that is known from the beginning.
+        A single-replica group knows that immediately.
         """
         if self.missing:
             return None
@@ -72,7 +72,7 @@ class Formation:
 
 
 def _without_vote(membership: Membership, number: int) -> Membership:
-    """Return the membership with `number` as a learner: with an empty log nobody may vote, whatever the peer knows."""
+    """Return the membership with `number` as a learner: with an empty log it must not vote, whatever the peer says."""
     return replace(
         membership,
         voters=tuple(voter for voter in membership.voters if voter != number),

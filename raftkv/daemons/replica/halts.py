@@ -28,27 +28,27 @@ from raftkv.raft.halt import Halt
 log = logging.getLogger("raftkv.daemons.replica")
 
 HALT_S_MAX = 1.0
-"""How long a group is halted at most, while it has a leader."""
+"""The longest duration of a write barrier, while the group has a leader."""
 STAY_S_MAX = 5.0
-"""How long a follower applies nothing, at most, while it copies its state."""
+"""The longest time for which a follower stops applying to copy its state."""
 
 
 class Halts:
-    """The halts of one replica's group, as far as this replica leads it."""
+    """Sets and releases write barriers on the leader, and pauses any replica at one for a copy."""
 
     def __init__(self, replica: Runtime, writes: WriteQueue, applier: Applier) -> None:
         self._replica = replica
         self._writes = writes
         self._applier = applier
         self._known_from = 0
-        """The entry that has to be applied before this leader knows whether the group is halted."""
+        """The entry that this leader must apply before it knows whether a barrier is active."""
         self._timed = 0
-        """The halt that a timer is going to end."""
+        """The barrier whose timeout is running."""
         self._awaited: dict[int, asyncio.Future[bool]] = {}
-        """Who waits for a halt, by its number."""
+        """The futures that wait for a barrier, by its number."""
 
     def check_level(self) -> None:
-        """Raise BadRequest if the group's level has no halts."""
+        """Raise BadRequest if the cluster version has no write barriers."""
         level = self._replica.store.level
         if level.number < BACKUP_LEVEL:
             raise BadRequest(
@@ -57,9 +57,9 @@ class Halts:
             )
 
     def propose(self, wanted: Halt, deliver: Deliver, token: Any) -> None:
-        """Log that a halt begins or ends. `deliver` gets [0, whether that has changed anything], or an error.
+        """Propose to set or release a barrier. Raise NotLeader.
 
-        Raise NotLeader.
+        `deliver` gets [0, whether the state changed], or an error.
         """
         replica = self._replica
         try:
@@ -72,20 +72,20 @@ class Halts:
         replica.wake()
 
     def leads(self) -> None:
-        """This replica has begun to lead: its log may have a halt that it hasn't applied yet."""
+        """Call this on becoming leader: the log may contain a barrier that isn't applied yet."""
         self._hold_until_applied(self._replica.raft.last_index)
 
     @asynccontextmanager
     async def stay_at(self, number: int, timeout_s: float) -> AsyncIterator[None]:
-        """Wait until this replica's state is that of halt `number`, and keep it so during the block.
+        """Wait until this replica has applied barrier `number`, and stop applying during the block.
 
-        That isn't promised: the replica goes on after STAY_S_MAX, and as the leader when the halt lapses. Raise
-        Unavailable if the halt is over, or doesn't come in time.
+        This is best effort: applying resumes after STAY_S_MAX, and on the leader when the barrier times out. Raise
+        Unavailable if the barrier is over, or doesn't arrive in time.
         """
         loop = asyncio.get_running_loop()
         begun = self._awaited.setdefault(number, loop.create_future())
         self._applier.stays_at.add(number)
-        self._tell()
+        self._notify_waiters()
         try:
             await asyncio.wait([begun], timeout=timeout_s)
             if not begun.done() or not begun.result():
@@ -100,8 +100,8 @@ class Halts:
         self._applier.stays_at.discard(number)
         self._applier.resume()
 
-    def _tell(self) -> None:
-        """Tell those who wait for the present halt, or for an earlier one."""
+    def _notify_waiters(self) -> None:
+        """Wake the waiters for the current barrier and earlier ones."""
         halt = self._replica.store.halt
         for number, begun in self._awaited.items():
             if halt.number >= number and not begun.done():
@@ -117,17 +117,17 @@ class Halts:
         self._writes.hold()
 
     def applied(self) -> None:
-        """Entries have been applied: hold commands back, or go on, as the state says."""
-        self._tell()
+        """Hold or release commands according to the newly applied state."""
+        self._notify_waiters()
         replica = self._replica
         halt = replica.store.halt
         if halt.is_on and replica.raft.role == "leader" and self._timed != halt.number:
             self._timed = halt.number
-            asyncio.get_running_loop().call_later(HALT_S_MAX, self._lapse, halt.number)
+            asyncio.get_running_loop().call_later(HALT_S_MAX, self._time_out, halt.number)
         self._writes.is_held = halt.is_on or replica.applied_index < self._known_from
 
-    def _lapse(self, number: int) -> None:
-        """End a halt that has lasted too long. A later leader ends it if this one can't any more."""
+    def _time_out(self, number: int) -> None:
+        """Release a barrier that has timed out. If this leader no longer can, its successor does."""
         replica = self._replica
         if self._timed == number:
             self._timed = 0
@@ -137,6 +137,6 @@ class Halts:
         log.warning("%s: write barrier %d timed out; resuming writes", replica.name, number)
         try:
             self.propose(Halt(number), lambda *_: None, None)
-        except RaftKVError:  # it is handing its leadership over
+        except RaftKVError:  # a leadership transfer is in progress
             pass
         self.applied()

@@ -22,7 +22,7 @@ TOLERANCE_TIMEOUTS = 6
 
 
 class LagProbe:
-    """Reads at one replica for as long as `run` runs. `problem` has the verdict."""
+    """Probes one replica while `run` is running. `problem` returns the result."""
 
     def __init__(self, replica: Replica, election_timeout_ms: int) -> None:
         self._replica = replica

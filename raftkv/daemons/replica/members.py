@@ -36,7 +36,7 @@ from raftkv.storage.store import Store
 log = logging.getLogger("raftkv.daemons.members")
 
 LOOK_S = 0.5
-"""How often a leader looks whether the log still says where all members live."""
+"""How often a leader checks that the log has the members' current addresses."""
 NOBODY_JOINS = -1
 
 
@@ -53,7 +53,7 @@ class Members:
         self.replica: Replica | None = None
 
     def role_changed(self, role: str) -> None:
-        """Watch over the addresses as long as this replica leads."""
+        """Monitor the addresses while this replica is the leader."""
         if role != "leader" and self._watching is not None:
             self._watching.cancel()
             self._watching = None
@@ -72,10 +72,10 @@ class Members:
             try:
                 replica.raft.propose_membership(RecordSeats(seats), replica.now_ms())
             except RaftRefusal:
-                continue  # another change is under way: later
+                continue  # another change is in progress; retry later
             replica.wake()
 
-    # ---- what operators ask for
+    # ---- operators' requests
 
     def change(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
         """Handle a MEMBERS request, whose body and answer are described in `member_messages`."""
@@ -112,7 +112,7 @@ class Members:
 
     async def _admit(self, replica: Replica, request: MembersBody) -> list[Any]:
         where = self._options.place(request.place)
-        await caught_up(replica)  # a leader that has just started may not have applied the entry that raises the level
+        await caught_up(replica)  # a new leader may not have applied the latest cluster version yet
         level = self._store.level
         if level.number < MEMBERS_LEVEL:
             raise BadRequest(
@@ -155,7 +155,7 @@ class Members:
                     f"the daemon at {coming.address} is already joining as {where}; wait for that change to finish, "
                     f"or cancel it with `raftkv-ctl remove {where}`"
                 )
-            # Whoever was to come has lost its directory. It had no vote, so it may go.
+            # The joining replica has lost its directory. As a learner, it is safe to remove.
             await self._begin(replica, lambda now_ms: replica.raft.dismiss(request.place, now_ms))
         store_id = waiting.store_id
         await self._begin(replica, lambda now_ms: replica.raft.admit(store_id, request.place, address, now_ms))
@@ -164,7 +164,7 @@ class Members:
         return [NOBODY_JOINS if number is None else number, False]
 
     def _check_seen(self, replica: Replica, request: MembersBody) -> None:
-        """Raise BadRequest if the members aren't those any more by which the operator has decided."""
+        """Raise BadRequest if the membership has changed since the operator read it."""
         raft = replica.raft
         if request.seen < 0 or raft.has_members_of(request.seen):
             return
@@ -175,8 +175,7 @@ class Members:
         )
 
     async def _who_waits(self, address: str, place: int) -> Hello:
-        """Return the hello of the daemon at `address`. Raise BadRequest if it can't take the place, Busy if it is
-        silent."""
+        """Return the hello of the daemon at `address`. Raise BadRequest if it is unsuitable, Busy if unreachable."""
         parse_address(address)
         where = self._options.place(place)
         try:
@@ -184,7 +183,7 @@ class Members:
         except HandshakeRefused as error:
             raise BadRequest(f"the daemon at {address} can't be {where}: {error}") from None
         except (RaftKVError, OSError) as error:
-            # It may be starting, so the client asks again until its time is over.
+            # It may be starting, so the client retries until its deadline.
             raise Busy(
                 f"no daemon is responding at {address} ({error}); start one there as {where}, with an empty --data-dir"
             ) from None
@@ -207,14 +206,14 @@ class Members:
         return hello
 
     async def _begin(self, replica: Replica, begin: Callable[[int], Entry]) -> None:
-        """Have the core begin a change, and wait until its first entry is committed. Raise what refuses it."""
+        """Start a change in the core, and wait until its first entry is applied. Raise the error if it is refused."""
         committed: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         replica.propose_change(begin, settle, committed)
         await committed
 
 
 def _settled(replica: Replica) -> Membership:
-    """Return the members of the group. Raise Busy while their last change isn't committed: it may be taken back."""
+    """Return the membership. Raise Busy while its last change is uncommitted, and so may be rolled back."""
     raft = replica.raft
     if raft.membership_index > raft.commit_index:
         raise Busy("another membership change has just started")

@@ -27,29 +27,29 @@ async def propose(replica: Replica, command: Command) -> Result:
 
 
 async def caught_up(replica: Replica, *, follower_ok: bool = False) -> None:
-    """Wait until this replica has applied all that was committed before the call. Raise a RaftKVError if it can't."""
+    """Wait until this replica has applied everything committed before the call. Raise a RaftKVError if it can't."""
     applied: asyncio.Future[None] = asyncio.get_running_loop().create_future()
     replica.read(settle, applied, follower_ok=follower_ok, background=True)
     await applied
 
 
 async def raise_level(replica: Replica, level: Level, *, new_cluster: bool = False) -> None:
-    """Take the group to `level`, and wait until it is there. Raise the error that says why it can't go."""
+    """Raise the cluster version to `level`, and wait until that is applied. A refusal is raised."""
     applied: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
     replica.propose_level(level, settle, applied, new_cluster=new_cluster)
     await applied
 
 
 def submit(replica: Replica, command: Command) -> asyncio.Future[Any]:
-    """Propose a command at once, without waiting. The future's value is its result, or the RaftKVError that refused it.
+    """Propose a command without waiting. The future's value is its result, or the RaftKVError that refused it.
 
-    Commands that are proposed in the same turn of the loop share an entry.
+    Commands proposed in the same event-loop iteration share an entry.
     """
     applied: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    replica.submit(command.encode(), _give, applied)
+    replica.submit(command.encode(), _resolve, applied)
     return applied
 
 
-def _give(future: asyncio.Future[Any], result: Any) -> None:
+def _resolve(future: asyncio.Future[Any], result: Any) -> None:
     if not future.done():
         future.set_result(result)

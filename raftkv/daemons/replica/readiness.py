@@ -17,8 +17,8 @@ BEHIND_S_MAX = 1.0
 """A replica is behind when committed entries have been waiting to be applied for longer than this."""
 CAUGHT_UP = "caught_up"
 CONFIGURATION = "configuration"
-"""The name of the check that a group fails until it is joined to the cluster. A container that waits for that is well,
-so `raftkv health` lets it pass."""
+"""The check that a group fails until it has joined the cluster. A container that waits for that is healthy, so `raftkv
+health` ignores it."""
 DOUBTFUL = (
     "the end of its log was damaged, so its vote counts only in a unanimous election; start the other replicas, or if "
     "one is lost permanently, restart this one with --accept-log-tail, which may lose the last writes"
@@ -26,7 +26,7 @@ DOUBTFUL = (
 
 
 class Check(NamedTuple):
-    """One condition for being ready. `problem` says in a line why it isn't met; None if it is."""
+    """One readiness condition. `problem` is a one-line reason if it isn't met, else None."""
 
     name: str
     problem: str | None
@@ -40,11 +40,11 @@ def readiness(
     admission: str | None = None,
     probe: LagProbe | None = None,
 ) -> list[Check]:
-    """Return the results of all checks, in the order in which a replica that starts comes to pass them.
+    """Return the results of all checks, in the order in which a starting replica passes them.
 
-    `waits_for` names the replicas without which a new group isn't formed, and `admission` says how a replica with an
-    empty directory is let into a formed one. `config_num` is the latest configuration known here, 0 before the first;
-    None for a role that needs none. `probe` is asked only if there is a leader to catch up with.
+    `waits_for` names the replicas that the bootstrap still needs, and `admission` says how to admit a replica with an
+    empty directory to an existing group. `config_num` is the latest configuration known here, 0 before the first; None
+    for a role that needs none. `probe` is consulted only if a leader is known.
     """
     if admission is not None:
         return [Check("formed", f"it waits to be admitted: {admission}")]
@@ -66,7 +66,7 @@ def readiness(
 
 def _why_hung(replica: Replica) -> str | None:
     raft = replica.raft
-    if not raft.disk_hangs or replica.has_backlog():  # the core takes a backlog for a slow disk
+    if not raft.disk_hangs or replica.has_backlog():  # to the core, a backlog looks like a slow disk
         return None
     return f"the disk has been at one write of the log for {raft.write_age_ms / 1000:.0f} s; replace it if that goes on"
 

@@ -19,19 +19,18 @@ from raftkv.raft import errors as refusal
 from raftkv.raft.core import Raft
 
 ROUNDS_MAX: Final = 2
-"""How many rounds may be under way. Each confirms, for many reads, that the leader still leads; further reads wait to
-share the next one."""
+"""The most quorum rounds in flight. Further reads wait to share the next one."""
 GATHERED_MAX: Final = 32
 """A smaller batch of reads may wait for more; see `gathers`."""
 PENDING_READS_MAX: Final = 65_536
-"""The most reads that may wait for a round to begin; beyond it they are refused as `Busy`."""
+"""The most reads that may wait for a round to begin; further ones fail with `Busy`."""
 
 
 class ReadQueue:
-    """The reads of one replica that wait until the applied state is fresh enough.
+    """The reads of one replica that wait for a quorum round.
 
-    They go on after a *round*, which confirms that the leader still leads. The reads in `own` wait for a round that
-    this replica begins as the leader. Those in `forwarded` wait for a round that it asks its leader for.
+    Those in `own` wait for a round that this replica begins as the leader, and those in `forwarded` for one that it
+    requests from its leader.
     """
 
     def __init__(
@@ -45,7 +44,7 @@ class ReadQueue:
         self.own: list[Waiter] = []
         self.forwarded: list[Waiter] = []
         self.rounds: dict[int, list[Waiter]] = {}
-        """The reads that wait for the end of each round, by the number that the core has given the round."""
+        """The reads of each round in flight, by the core's round number."""
         self.delay = QueueingDelay()
         self.client_queued_ms = 0
         """When the first client's read in `own` was queued; 0 if there is none."""
@@ -58,7 +57,7 @@ class ReadQueue:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no read waits, neither for a round to begin nor for one to end."""
+        """Whether no read is queued or in flight."""
         return not (self.own or self.forwarded or self.rounds)
 
     def gathers(self) -> bool:
@@ -70,10 +69,7 @@ class ReadQueue:
         return len(self.rounds) > 0 and before < self._seen < GATHERED_MAX
 
     def begin_round(self) -> None:
-        """As the leader, begin a round for all reads in `own`, to confirm that this replica still leads.
-
-        Do nothing while ROUNDS_MAX rounds are under way.
-        """
+        """As the leader, begin a round for all reads in `own`, unless ROUNDS_MAX rounds are in flight."""
         if len(self.rounds) < ROUNDS_MAX:
             reads, self.own = self.own, []
             self._seen = 0
@@ -81,10 +77,7 @@ class ReadQueue:
             self.client_queued_ms = 0
 
     def begin_forwarded_round(self) -> None:
-        """As a follower, ask the leader for a round for all reads in `forwarded`, to confirm that it still leads.
-
-        Do nothing while ROUNDS_MAX rounds are under way.
-        """
+        """As a follower, request a round for all reads in `forwarded`, unless ROUNDS_MAX rounds are in flight."""
         if len(self.rounds) < ROUNDS_MAX:
             reads, self.forwarded = self.forwarded, []
             self._register(reads, forward=True)
@@ -100,7 +93,7 @@ class ReadQueue:
             self._times[number] = self._timeline.begin(-1 if forward else now_ms, self.client_queued_ms)
 
     def release(self, first: int, last: int) -> None:
-        """Let the reads of rounds `first` to `last` go on: the applied state is fresh enough for them."""
+        """Release the reads of rounds `first` to `last`: the applied state is recent enough for them."""
         for number in range(first, last + 1):
             times = self._times.pop(number, None)
             if times is not None:
@@ -125,7 +118,7 @@ class ReadQueue:
         deliver_to_all(reads, error)
 
     def refuse_rounds(self, error: RaftKVError) -> None:
-        """Refuse the reads of all rounds under way."""
+        """Refuse the reads of all rounds in flight."""
         rounds, self.rounds = self.rounds, {}
         self._times.clear()
         for reads in rounds.values():

@@ -59,14 +59,14 @@ LATE_MS: Final = 10
 class Replica:
     """One member of a Raft group, driven by the running loop.
 
-    - `send(peer, frame)` gives a frame to the transport, which may drop it.
-    - `address_of(peer)` is where clients reach a replica of the group.
-    - `lagging(level)` says which replica of the group doesn't know a level, or is silent; None if there is none.
+    - `send(peer, frame)` passes a frame to the transport, which may drop it.
+    - `address_of(peer)` returns the address at which clients reach a member.
+    - `lagging(level)` describes a member that is unreachable or doesn't support a cluster version; None if none is.
     - `fatal(text)` ends the process.
 
-    Whoever makes a replica may set callbacks before `start`. `on_role(role, term, leader)` and `on_applied()` tell the
-    role what has changed; `on_regressed(peer, reason)` says that a peer has lost entries that it had acknowledged, and
-    `on_membership()` that another membership is in force, or the one in force is committed.
+    The daemon may set callbacks before `start`. `on_role(role, term, leader)` and `on_applied()` notify its role of
+    changes. `on_regressed(peer, reason)` reports that a peer has lost acknowledged entries, and `on_membership()` that
+    the membership has changed or is committed.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class Replica:
         self.on_regressed: Callable[[int, str], None] = lambda peer, reason: None
         self.on_membership: Callable[[], None] = lambda: None
         self.known_by_all: Callable[[], int | None] = lambda: None
-        """Returns the highest level that every replica of the group knows; None until each has said what it knows."""
+        """Returns the highest cluster version that all members support; None until each has reported its own."""
         self.peer_supports: Callable[[int, int], bool] = lambda peer, version: True
         self._loop = asyncio.get_running_loop()
         self._leases = lease_reads
@@ -107,10 +107,10 @@ class Replica:
 
         self._durable_seq = 0
         self._withheld_seq = 0
-        """A write to the log that is durable, but that the core isn't told of because of a backlog; 0 if none."""
+        """A durable log write that is withheld from the core because of a backlog; 0 if none."""
         self._held_sends: deque[act.Send] = deque()
-        self._turn_scheduled = False
-        self._in_turn = False
+        self._drive_scheduled = False
+        self._is_driving = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_deadline_ms = 0
         self._stopped = False
@@ -118,8 +118,8 @@ class Replica:
 
         self.leader_changes = 0
         self._counted_from = raft.last_index
-        """`committed_entries` counts only entries after this index: not those found in the log at the start, and not
-        those that a snapshot stands for."""
+        """`committed_entries` counts from this index, to exclude the log found at startup and entries covered by a
+        snapshot."""
         self._known_leader: int | None = None
 
         self.catch_up = CatchUp(self, tasks)
@@ -145,9 +145,9 @@ class Replica:
             machine,
             answer=self.writes.answer,
             ranges_deleted=self.compaction.deleted,
-            membership_applied=self._tell_membership,
+            membership_applied=self._notify_membership,
             applied=self._applied,
-            go_on=self._go_on_applying,
+            go_on=self._continue_applying,
             fatal=fatal,
         )
         self._pulse = Pulse(raft, self.now_ms, self._send_pulse)
@@ -172,31 +172,31 @@ class Replica:
             act.DoubtEnded: self._doubt_ended,
         }
 
-    # ---- life
+    # ---- lifecycle
 
     def start(self) -> None:
-        """Begin to take part in the group. Also free the disk space of what earlier processes had deleted."""
+        """Start participating in the group, and reclaim the space of data that earlier processes deleted."""
         self.compaction.deleted(self.machine.dead_ranges())
         self._wake()
 
     def begin_close(self) -> None:
-        """Refuse new commands and reads from now on, because the daemon is about to stop. What is in flight goes on."""
+        """Refuse new commands and reads, because the daemon is about to stop. Those in flight continue."""
         self._closing = True
 
     @property
     def idle(self) -> bool:
-        """Whether no client waits for a command or a read any more, so that the daemon can stop."""
+        """Whether no command or read is pending, so that the daemon can stop."""
         return self.writes.is_empty and self.reads.is_empty
 
     def stop(self) -> None:
-        """Stop for good. Whoever waits for a logged command gets OutcomeUnknown, everybody else ShuttingDown."""
+        """Stop permanently. Logged commands fail with OutcomeUnknown, all other requests with ShuttingDown."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         self._refuse_waiters(ShuttingDown(), below_term=None)
 
-    # ---- what clients want
+    # ---- client requests
 
     @property
     def is_leader(self) -> bool:
@@ -225,14 +225,14 @@ class Replica:
             deliver(token, self.machine.too_early(type(command)))  # in the log, it would stop all older replicas
         else:
             self.writes.add(raw, command, deliver, token)
-            if not self._turn_scheduled:
+            if not self._drive_scheduled:
                 self._wake()
 
     def read(self, deliver: Deliver, token: Any, *, follower_ok: bool = False, background: bool = False) -> None:
-        """Call `deliver(token, None)` once the applied state is fresh enough for a linearizable read (Raft paper, §8).
+        """Call `deliver(token, None)` once the applied state is recent enough for a linearizable read (Raft paper, §8).
 
-        If that can't be, `deliver` gets an error. With `follower_ok` a follower serves the read, too: it asks the
-        leader how far it must have applied the log. No client waits for a `background` read.
+        On failure, `deliver` gets an error. With `follower_ok` a follower serves the read too, after asking the leader
+        for a read index. No client waits for a `background` read.
         """
         if self._closing or self._stopped:
             deliver(token, ShuttingDown())
@@ -242,7 +242,7 @@ class Replica:
             if not self.reads.client_queued_ms and not background:
                 self.reads.client_queued_ms = self.now_ms()
             self.reads.own.append((deliver, token))
-            if not self._turn_scheduled:
+            if not self._drive_scheduled:
                 self._wake()
         elif follower_ok and self.raft.leader is not None and not self.snapshots.installing:
             self.reads.forwarded.append((deliver, token))
@@ -251,7 +251,7 @@ class Replica:
             deliver(token, self.not_leader())
 
     def has_clients(self) -> bool:
-        """Whether clients' reads or writes have been answered here in the last moments."""
+        """Whether this replica has recently answered clients' reads or writes."""
         now_ms = self.now_ms()
         return self.writes.delay.has_clients(now_ms) or self.reads.delay.has_clients(now_ms)
 
@@ -271,9 +271,9 @@ class Replica:
             raise Busy("the storage engine is stalled")
 
     def transfer(self, target: int | None) -> None:
-        """Begin to hand leadership to `target`, or to the most up-to-date replica if that is None.
+        """Start a leadership transfer to `target`, or if None to the most up-to-date replica.
 
-        Raise NotLeader or Busy where that can't be.
+        Raise NotLeader or Busy.
         """
         try:
             self.raft.transfer(target, self.now_ms())
@@ -284,7 +284,7 @@ class Replica:
         self._wake()
 
     def propose_tick(self) -> None:
-        """Log an entry without commands, which only advances replicated time. Do nothing if this replica can't."""
+        """Propose an entry without commands, which only advances group time. Do nothing if this replica can't."""
         if self.writes.is_holding:
             return
         try:
@@ -294,9 +294,9 @@ class Replica:
         self._wake()
 
     def propose_change(self, begin: Callable[[int], Entry], deliver: Deliver, token: Any) -> None:
-        """Have the core begin a change of members, by `begin(now_ms)`. `deliver` is called as by `submit`.
+        """Start a membership change by calling `begin(now_ms)`. `deliver` is called as by `submit`.
 
-        Raise BadRequest, which says why the change would harm the group, NotLeader, or Busy if it has to wait.
+        Raise BadRequest if the change is unsafe, Busy if it has to wait, or NotLeader.
         """
         try:
             entry = begin(self.now_ms())
@@ -311,7 +311,7 @@ class Replica:
         self._wake()
 
     def check_level(self, level: Level) -> None:
-        """Raise Unavailable if the group can't go to `level` yet: a replica doesn't know it, or is silent."""
+        """Raise Unavailable if a replica doesn't support cluster version `level`, or is unreachable."""
         if level.number > self.store.release.highest:
             raise Unavailable(too_old(self.name, self.store.release.name, level))
         problem = self._lagging(level)
@@ -319,10 +319,10 @@ class Replica:
             raise Unavailable(problem)
 
     def propose_level(self, level: Level, deliver: Deliver, token: Any, *, new_cluster: bool = False) -> None:
-        """Log an entry that takes the group to `level`. `deliver` is called as by `submit`.
+        """Propose raising the cluster version to `level`. `deliver` is called as by `submit`.
 
-        Raise Unavailable as `check_level` does, or NotLeader. A `new_cluster` has no earlier release that a silent
-        replica could return to, so there the caller only has to keep to `known_by_all`.
+        Raise Unavailable as `check_level` does, or NotLeader. In a `new_cluster` an unreachable replica can't restart
+        with an earlier release, so the caller only has to respect `known_by_all`.
         """
         if not new_cluster:
             self.check_level(level)
@@ -333,14 +333,14 @@ class Replica:
         self.writes.wait(entry, deliver, token)
         self._wake()
 
-    # ---- what peers and timers bring
+    # ---- peer messages and timers
 
     def step(self, message: Message) -> None:
-        """Give the Raft core a message from another replica of the group, whose identity has been checked."""
+        """Pass the core a message from a peer whose identity has been checked."""
         if self._stopped:
             return
         self.raft.step(message, self.now_ms())
-        if not self._turn_scheduled:
+        if not self._drive_scheduled:
             self._wake()
 
     def peer_up(self, peer: int) -> None:
@@ -357,16 +357,16 @@ class Replica:
         return int(self._loop.time() * 1000)
 
     def wake(self) -> None:
-        if not self._turn_scheduled:
+        if not self._drive_scheduled:
             self._wake()
 
     def _wake(self) -> None:
-        self._turn_scheduled = True
-        self._loop.call_soon(self._scheduled_turn)
+        self._drive_scheduled = True
+        self._loop.call_soon(self._scheduled_drive)
 
-    def _scheduled_turn(self) -> None:
-        self._turn_scheduled = False
-        self._turn(later=True)
+    def _scheduled_drive(self) -> None:
+        self._drive_scheduled = False
+        self._drive(later=True)
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -374,25 +374,25 @@ class Replica:
             return
         now_ms = self.now_ms()
         self.raft.tick(now_ms, now_ms - self._timer_deadline_ms >= LATE_MS)
-        self._turn()
+        self._drive()
 
-    def _turn(self, *, later: bool = False) -> None:
-        """Give the core the queued commands and reads, then carry out all its actions.
+    def _drive(self, *, later: bool = False) -> None:
+        """Pass the queued commands and reads to the core, then execute all its actions.
 
-        `later` says that all queued reads arrived before this turn of the loop began. Reads by lease wait for such a
-        turn: some loops read the clock only once a turn, and a time from before a read arrived doesn't show that the
-        lease still held then.
+        `later` means that all queued reads arrived before this event-loop iteration. Lease reads wait for that: some
+        loops read the clock only once per iteration, and a time from before a read arrived doesn't prove that the lease
+        was still valid.
         """
-        if self._stopped or self._in_turn:
+        if self._stopped or self._is_driving:
             return
         if self._withheld_seq and not self.has_backlog():
             self._report_durable(self._withheld_seq)
-        self._in_turn = True
+        self._is_driving = True
         try:
             if self.writes.commands:
                 if not self.writes.gathers():
                     self.writes.propose()
-                elif not self._turn_scheduled:
+                elif not self._drive_scheduled:
                     self._wake()
             if self.reads.own and (later or not self._leases):
                 if self._leases or not self.reads.gathers():
@@ -406,7 +406,7 @@ class Replica:
                 for action in todo:
                     handlers[type(action)](action)
         finally:
-            self._in_turn = False
+            self._is_driving = False
         self._rearm()
 
     def _rearm(self) -> None:
@@ -434,14 +434,14 @@ class Replica:
             self.wake()
 
     def _refuse_waiters(self, error: RaftKVError, below_term: int | None) -> None:
-        """Refuse all commands without a place in the log, and all reads for which no quorum round has begun.
+        """Refuse all commands that aren't proposed yet, and all reads whose quorum round hasn't begun.
 
-        Commands that were logged in a term before `below_term` get OutcomeUnknown. If that is None, all logged commands
-        do, and the reads of rounds under way are refused, too.
+        Commands logged in a term before `below_term` get OutcomeUnknown. If that is None, all logged commands do, and
+        the reads of rounds in flight are refused too.
         """
         self.writes.refuse_pending(error)
         self.reads.refuse_pending(error)
-        self.writes.give_up_logged(below_term)
+        self.writes.fail_logged(below_term)
         if below_term is None:
             self.reads.refuse_rounds(error)
 
@@ -463,7 +463,7 @@ class Replica:
             self._withheld_seq = seq
         else:
             self._report_durable(seq)
-        self._turn()
+        self._drive()
 
     def has_backlog(self) -> bool:
         """Whether this follower withholds acknowledgements until it has applied more entries."""
@@ -480,7 +480,7 @@ class Replica:
         if action.after <= self._durable_seq:
             self._send_now(action)
         elif self._held_sends and self._held_sends[-1].after > action.after:
-            # This is rare. The queue must stay in the order of the writes to the log that the messages wait for.
+            # This is rare. The queue must stay sorted by the log write that each message waits for.
             self._held_sends = deque(sorted([*self._held_sends, action], key=lambda send: send.after))
         else:
             self._held_sends.append(action)
@@ -516,14 +516,14 @@ class Replica:
                 applier.apply_some()
                 return
             writes.propose()
-        # Apply after this turn. Other replicas wait for its messages and its write to the log, so these come first.
+        # Apply in the next iteration: other replicas are waiting for this one's messages and log write.
         applier.schedule()
 
-    def _go_on_applying(self) -> None:
+    def _continue_applying(self) -> None:
         if self._stopped or self.snapshots.installing:
             return
         self.applier.apply_some()
-        self._turn()
+        self._drive()
 
     def _applied(self) -> None:
         self.raft.applied(self.applier.index)
@@ -543,7 +543,7 @@ class Replica:
 
     @property
     def committed_entries(self) -> int:
-        """How many entries were committed since this process started, as far as it knows. It never falls."""
+        """How many entries this process has seen committed since it started. It never decreases."""
         return max(0, self.raft.commit_index - self._counted_from)
 
     @property
@@ -551,7 +551,7 @@ class Replica:
         """How many of the `committed_entries` are applied."""
         return max(0, self.applier.index - self._counted_from)
 
-    # ---- changes of the group
+    # ---- role and membership changes
 
     def _role_changed(self, action: act.RoleChanged) -> None:
         if action.leader is not None and action.leader != self._known_leader:
@@ -578,12 +578,12 @@ class Replica:
             for member in membership.members
         )
         log.info("%s: the members as of index %d are %s", self.name, action.index, members)
-        self._tell_membership()
+        self._notify_membership()
 
     def place_of(self, peer: int) -> int:
         return self.raft.membership.place_of(peer)
 
-    def _tell_membership(self) -> None:
+    def _notify_membership(self) -> None:
         if not self._stopped:
             self.on_membership()
 
@@ -622,9 +622,9 @@ class Replica:
         self.applier.resume()
 
     def _state_replaced(self, index: int) -> None:
-        """Continue from the state of a snapshot through entry `index`, which has replaced the engine's."""
+        """Continue from an installed snapshot that ends at entry `index`."""
         self.applier.state_replaced(index)
         self._counted_from += max(0, index - max(self.raft.commit_index, self._counted_from))
         self.compaction.deleted(self.machine.dead_ranges())
-        self._loop.call_soon(self._tell_membership)
+        self._loop.call_soon(self._notify_membership)
         self.on_applied()

@@ -27,15 +27,14 @@ from raftkv.storage.errors import SnapshotDamaged, StorageError
 log = logging.getLogger("raftkv.daemons.snapshots")
 
 CHECKPOINT_IDLE_S = 5.0
-"""How long a checkpoint of the engine, from which snapshots are sent, is kept unused for a follower that comes back for
-it."""
+"""How long an unused checkpoint is kept, in case a follower needs it again."""
 
 
 class SnapshotTransfers:
-    """Sends snapshots from this replica to followers, and installs those that it gets from its leader.
+    """Sends snapshots to followers, and installs those received from the leader.
 
-    Each follower is sent `bytes_per_s` at most. `state_replaced(index)` is called once a snapshot has replaced the
-    engine's state, and `resume_applying()` at the end of every installation, also a failed one.
+    Each follower is sent at most `bytes_per_s`. `state_replaced(index)` is called once a snapshot has replaced the
+    engine's state, and `resume_applying()` after every installation, even a failed one.
     """
 
     def __init__(
@@ -60,12 +59,12 @@ class SnapshotTransfers:
         self._next_chunk_s: dict[int, float] = {}
         """When the next chunk for each follower may be read, in loop time."""
         self._queued: set[tuple[int, bytes, int]] = set()
-        """(follower, snapshot, offset) of the chunks that wait for their turn or are being read."""
+        """(follower, snapshot, offset) of the chunks that are queued or being read."""
         self._tasks = tasks
         self._checkpoint: Checkpoint | None = None
         self._users: set[int] = set()
         self._released: set[int] = set()
-        """Followers whose transfers of the present checkpoint have ended, whether they succeeded or not."""
+        """Followers whose transfers of the current checkpoint have ended, successfully or not."""
         self._readers: dict[Checkpoint, int] = {}
         """How many chunks of each checkpoint are being read. A dropped checkpoint is released after these reads."""
         self._making = False
@@ -110,8 +109,8 @@ class SnapshotTransfers:
                     replica.raft.snapshot_unavailable(to, replica.now_ms())
                 else:
                     self._users.add(to)
-                    place = replica.place_of(to)
-                    log.info("%s: sending snapshot at index %d to replica %d", replica.name, checkpoint.index, place)
+                    peer_id = replica.place_of(to)
+                    log.info("%s: sending snapshot at index %d to replica %d", replica.name, checkpoint.index, peer_id)
                     replica.raft.snapshot_offered(
                         to,
                         checkpoint.id,
@@ -126,10 +125,10 @@ class SnapshotTransfers:
             self._making = False
 
     async def _usable_checkpoint(self, to: int) -> Checkpoint:
-        """Return the checkpoint of the engine from which follower `to` gets its snapshot.
+        """Return the checkpoint from which follower `to` gets its snapshot.
 
-        That is the present one if the log still continues from it, else a new one. A follower that has already had the
-        present checkpoint gets a new one, too: it asks again because it couldn't use that one.
+        That is the current one if the log still continues from it, else a new one. A follower that was already sent the
+        current one also gets a new one, because it evidently couldn't use it.
         """
         present = self._checkpoint
         if present is not None:
@@ -172,8 +171,8 @@ class SnapshotTransfers:
             try:
                 chunk = await self._read(checkpoint, action)
             except (StorageError, OSError) as error:
-                place = replica.place_of(action.to)
-                log.warning("%s: snapshot for replica %d can't be read: %s", replica.name, place, error)
+                peer_id = replica.place_of(action.to)
+                log.warning("%s: snapshot for replica %d can't be read: %s", replica.name, peer_id, error)
                 replica.raft.snapshot_unavailable(action.to, replica.now_ms(), snapshot_id=action.snapshot_id)
             else:
                 replica.raft.snapshot_chunk(action.to, action.snapshot_id, action.offset, chunk, replica.now_ms())
@@ -256,8 +255,8 @@ class SnapshotTransfers:
                 message.snapshot_id, message.total_bytes, message.offset, message.chunk, is_verified=is_verified
             )
         except (StorageError, OSError) as error:
-            place = replica.place_of(message.source)
-            log.warning("%s: rejected snapshot from replica %d: %s", replica.name, place, error)
+            peer_id = replica.place_of(message.source)
+            log.warning("%s: rejected snapshot from replica %d: %s", replica.name, peer_id, error)
             self._reject(message.snapshot_id)
         else:
             replica.raft.snapshot_stored(message.snapshot_id, next_offset, replica.now_ms())

@@ -6,8 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 Deliver = Callable[[Any, Any], None]
-"""A function that gives a caller its answer, called as deliver(token, result). The result is an array or an error for a
-command; None or an error for a read."""
+"""Called as deliver(token, result). The result is an array or an error for a command; None or an error for a read."""
 Waiter = tuple[Deliver, Any]
 
 

@@ -23,21 +23,20 @@ from raftkv.raft.core import Raft
 from raftkv.raft.entry import Entry
 
 BATCH_COMMANDS_MAX: Final = 1024
-"""The most commands in one entry. While an entry is applied nobody looks at the clock, so this bounds how long it may
-hold the loop."""
+"""The most commands in one entry. An entry is applied without yielding, so this bounds how long it blocks the loop."""
 BATCH_BYTES_MAX: Final = 1024 * 1024
 PENDING_COMMANDS_MAX: Final = 65_536
-"""The most commands that may wait for a place in the log; beyond it they are refused as `Busy`."""
+"""The most commands that may wait to be proposed; further ones fail with `Busy`."""
 PENDING_BYTES_MAX: Final = 64 * 1024 * 1024
 ENTRIES_IN_FLIGHT_MAX: Final = 4
 """While this many entries of this leader are proposed and not yet applied, further commands wait."""
 FEW_COMMANDS: Final = 8
 SHARE_MS: Final = 5
 SHARE_WITH_FEW_MS: Final = 2
-"""How long after an entry was proposed further commands wait to share the next one; it is less while only a few are
-under way. If entries take longer to be committed, several are therefore under way at once."""
+"""How long after a proposal further commands wait to share the next entry; less while only a few are uncommitted. If
+commits take longer, several entries are in flight at once."""
 GATHERED_MAX: Final = 32
-"""Fewer commands wait for others while these keep arriving: the clients that were just answered, usually."""
+"""A smaller batch waits while more commands keep arriving, usually from the clients that were just answered."""
 PAUSE_MS_MAX: Final = 1_000
 PACED_MS: Final = 2_000
 PACED_PENDING_BYTES_MAX: Final = 2 * BATCH_BYTES_MAX
@@ -58,9 +57,9 @@ def _share_ms(uncommitted: int) -> int:
 
 
 class WriteQueue:
-    """The writes of one replica. `commands` are those that have no place in the log yet; only this class changes it.
+    """The writes of one replica. `commands` are those not yet proposed; only this class changes the list.
 
-    `now_ms()` is the runtime's clock, `not_leader()` makes the refusal where this replica doesn't lead.
+    `now_ms()` is the runtime's clock, and `not_leader()` returns the error that redirects a client.
     """
 
     def __init__(
@@ -75,17 +74,16 @@ class WriteQueue:
         self._callers: list[Waiter] = []
         self._pending_bytes = 0
         self._logged: dict[int, tuple[int, list[Waiter]]] = {}
-        """For each entry of this leader that isn't applied yet, by its index: its term, and who waits for its
-        results."""
+        """The term and the waiters of each of this leader's unapplied entries, by index."""
         self._proposed_ms = 0
         self._held_ms = 0
         self._held_until_ms = 0
         self._paused_until_ms = 0
         self._is_paced = False
         self._last_count = 0  # how many commands the latest entry has
-        self._seen = 0  # how many commands were queued when `gathers` was asked
+        self._seen = 0  # how many commands were queued at the last call of `gathers`
         self.is_held = False
-        """Whether commands wait although the log could take them, because the group is halted (`halts.py`)."""
+        """Whether commands are held back for a write barrier (`halts.py`)."""
         self.failed = 0
         """The number of commands that were not logged, or whose outcome is unknown here."""
         self.delay = QueueingDelay()
@@ -119,22 +117,22 @@ class WriteQueue:
         return type(command) not in self.background
 
     def refuse(self, deliver: Deliver, token: Any, error: RaftKVError) -> None:
-        """Give a caller the error that says why the command isn't logged."""
+        """Fail a command that is not in the log."""
         self._fail([(deliver, token)], error)
 
     def hold(self) -> None:
-        """Keep commands out of the log until `is_held` is reset. The time before doesn't count for `stuck_ms`."""
+        """Keep commands out of the log until `is_held` is reset. This restarts `stuck_ms`."""
         self.is_held = True
         self._held_ms = self._now_ms()
 
     def hold_until(self, until_ms: int) -> None:
-        """Keep commands out of the log until this time, for a snapshot. 0 ends that."""
+        """Keep commands out of the log until this time, for a consistent read. 0 releases them."""
         self._held_until_ms = until_ms
         self._held_ms = self._now_ms()
 
     @property
     def is_holding(self) -> bool:
-        """Whether a backup or a snapshot needs the log to stay as it is."""
+        """Whether a backup or a consistent read is holding commands back."""
         return self.is_held or (self._held_until_ms > 0 and self._now_ms() < self._held_until_ms)
 
     def pause(self, pause_s: float) -> None:
@@ -144,18 +142,18 @@ class WriteQueue:
         self._is_paced = True
 
     def may_propose(self) -> bool:
-        """Whether the queued commands may go to the log now. If not, they wait to share an entry."""
+        """Whether the queued commands may be proposed now. If not, they wait to share an entry."""
         if self.is_holding:
             return False
         if self._is_paced:
             self._is_paced = self._now_ms() < self._paused_until_ms + PACED_MS
             if self._is_paced:  # one entry at a time, because the pause for an entry is known once it is applied
                 return self._now_ms() >= self._paused_until_ms and not self._logged
-        under_way = self._logged
-        if not under_way:
+        in_flight = self._logged
+        if not in_flight:
             return True
         uncommitted = self._uncommitted()
-        return len(under_way) < ENTRIES_IN_FLIGHT_MAX and (
+        return len(in_flight) < ENTRIES_IN_FLIGHT_MAX and (
             uncommitted == 0
             or len(self._encoded) >= BATCH_COMMANDS_MAX
             or self._pending_bytes >= BATCH_BYTES_MAX
@@ -169,19 +167,19 @@ class WriteQueue:
 
     @property
     def are_few(self) -> bool:
-        """Whether the queued commands are so few that they should wait for those who are about to be answered."""
+        """Whether the batch is so small that it should wait for the clients that are about to be answered."""
         return len(self._encoded) < GATHERED_MAX
 
     def gathers(self) -> bool:
-        """Whether the queued commands wait for others, which keep arriving. Ask this once a turn.
+        """Whether the queued commands should wait, because others keep arriving.
 
-        A command waits for nobody if the one before it had an entry for itself.
+        Call this once per event-loop iteration. They never wait if the previous entry had a single command.
         """
         before, self._seen = self._seen, len(self._encoded)
         return self._last_count > 1 and before < self._seen < GATHERED_MAX
 
     def propose(self) -> None:
-        """Propose the queued commands, in as many entries as they need and as may be under way."""
+        """Propose the queued commands, in as many entries as they need and `may_propose` allows."""
         while self._encoded and self.may_propose():
             count = len(self._encoded)
             if count > BATCH_COMMANDS_MAX or self._pending_bytes > BATCH_BYTES_MAX:
@@ -229,18 +227,15 @@ class WriteQueue:
 
     @property
     def stuck_ms(self) -> int:
-        """For how long the log has taken no command although some wait, because its disks are stalled, for instance."""
+        """How long no command could be proposed although some are queued, for example because of stalled disks."""
         since_ms = max(self._proposed_ms, self._held_ms)
         return self._now_ms() - since_ms if self._encoded and not self.may_propose() else 0
 
-    def take_back(self, is_meant: Callable[[Command], bool]) -> None:
-        """Refuse queued commands, because the log takes none at present: those for which `is_meant(command)` is true.
-
-        Commands that are in the log already go on.
-        """
+    def take_back(self, matches: Callable[[Command], bool]) -> None:
+        """Fail the queued commands for which `matches(command)` is true with Busy. Logged commands are unaffected."""
         pending = list(zip(self._encoded, self.commands, self._callers, strict=True))
-        refused = [waiter for _, command, waiter in pending if is_meant(command)]
-        kept = [(encoded, command, waiter) for encoded, command, waiter in pending if not is_meant(command)]
+        refused = [waiter for _, command, waiter in pending if matches(command)]
+        kept = [(encoded, command, waiter) for encoded, command, waiter in pending if not matches(command)]
         self._encoded = [encoded for encoded, _, _ in kept]
         self.commands = [command for _, command, _ in kept]
         self._callers = [waiter for _, _, waiter in kept]
@@ -248,7 +243,7 @@ class WriteQueue:
         self._fail(refused, Busy("the log is not accepting commands at the moment"))
 
     def refuse_pending(self, error: RaftKVError) -> None:
-        """Refuse all commands that have no place in the log: this replica doesn't lead any more, or ends."""
+        """Refuse all commands that aren't proposed yet, because this replica's role has changed or it is stopping."""
         refused, self._callers = self._callers, []
         self._encoded, self.commands, self._pending_bytes = [], [], 0
         self._client_queued_ms = 0
@@ -259,18 +254,18 @@ class WriteQueue:
 
     @property
     def pending(self) -> int:
-        """How many commands wait for a place in the log, or to be committed and applied."""
+        """How many commands are queued, or proposed and not yet applied."""
         return len(self._encoded) + sum(len(waiters) for _, waiters in self._logged.values())
 
     @property
     def is_empty(self) -> bool:
-        """Whether no command waits, neither for a place in the log nor for its result."""
+        """Whether no command is queued or in flight."""
         return not self._encoded and not self._logged
 
     def wait(self, entry: Entry, deliver: Deliver, token: Any) -> None:
-        """Call `deliver` with the one result of `entry`, once it is applied.
+        """Call `deliver` with the single result of `entry`, once it is applied.
 
-        This is for entries that didn't come through this queue, such as one that raises the group's level.
+        This is for entries that bypass the queue, such as one that raises the cluster version.
         """
         self._logged[entry.index] = (entry.term, [(deliver, token)])
 
@@ -285,7 +280,7 @@ class WriteQueue:
                 times.quorum_s = self._timeline.waited_s(times)
 
     def answer(self, entry: Entry, results: list[Result]) -> None:
-        """Give the results of an entry that has been applied to the callers who wait for them."""
+        """Deliver the results of an applied entry to its waiters."""
         waiting = self._logged.pop(entry.index, None)
         if waiting is None:
             return
@@ -301,11 +296,8 @@ class WriteQueue:
         else:
             self._fail(waiters, OutcomeUnknown("this write (another leader's entry replaced it in the log)"))
 
-    def give_up_logged(self, below_term: int | None) -> None:
-        """Tell callers whose commands are in the log that the outcome is unknown.
-
-        These are the callers of commands logged in a term before `below_term`, or all if that is None.
-        """
+    def fail_logged(self, below_term: int | None) -> None:
+        """Fail the commands logged in a term before `below_term`, or all if it is None, with OutcomeUnknown."""
         unknown = OutcomeUnknown("this write (the leader changed before it was known to be committed)")
         for index, (term, waiting) in list(self._logged.items()):
             if below_term is None or term < below_term:

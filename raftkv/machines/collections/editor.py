@@ -48,7 +48,7 @@ class Editor:
         self.emptied: tuple[int, list[int]] | None = None
         """The stored generation and all its pages, if its last element was removed."""
         self.ttl_ms: int | None = None
-        """What the last EXPIRE has set."""
+        """The TTL that the last EXPIRE operation set."""
         self.receipts: dict[bytes, Operation] = {}
         """For each element that was taken with a receipt, the operation that puts it back."""
         self._fetch = fetch

@@ -47,7 +47,7 @@ TYPE_NAMES: Final = ("string", "hash", "list", "set", "zset", "stream")
 DELETE: Final = 1  # [] → 0
 EXPIRE: Final = 2  # [ttl_ms, or 0 for never] → whether the key exists
 LENGTH: Final = 3  # [type] → the number of elements
-ACKNOWLEDGE: Final = 4  # [receipt] → whether it was still there; only in OPERATE
+ACKNOWLEDGE: Final = 4  # [receipt] → whether it was still there; only in `Operate`
 REQUEUE: Final = 5  # the same, and the element is put back
 # Hashes
 HASH_PUT: Final = 10  # [only_new, field, value, …] → how many fields are new

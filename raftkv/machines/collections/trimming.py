@@ -1,6 +1,6 @@
 """Removes a range of a list, sorted set or stream: in place, or by rebuilding the collection from the rest.
 
-A rebuilt collection is a new generation, so REAP frees the old pages in the background, however many they are. It is
+A rebuilt collection is a new generation, so `Reap` frees the old pages in the background, however many. It is
 chosen only if it counts less in the budget than the removal would, so it never fails a command that would succeed.
 
 The choice must not depend on how much of the budget is left: a transaction's vote and its commit have different ones.
@@ -18,7 +18,7 @@ from raftkv.machines.collections.tree import Tree
 IN_PLACE_MAX: Final = 8
 """Up to this many entries are removed without comparing the costs."""
 REBUILD_WORK_BYTES: Final = 1024 * 1024
-"""What a rebuild counts besides the entries that it keeps. Small removals thus leave no orphans for REAP."""
+"""What a rebuild counts besides the entries that it keeps. Small removals thus leave no orphans for `Reap`."""
 REBUILT_BYTES_MAX: Final = 16 * 1024 * 1024
 REBUILT_ENTRIES_MAX: Final = 512 * 1024
 """The total size and the number of the entries that a rebuild may keep."""

@@ -107,7 +107,7 @@ class ReplicaFacts:
         return _DATA_FAULTS.get(self.fault)
 
     def failure(self, policy: Policy) -> str | None:
-        """Return why a new replica has to be given up; None if it may still succeed."""
+        """Return why a new replica must be cancelled; None if it may still succeed."""
         report = self.node.report
         if self.damage is not None:
             return f"it {self.damage}"
@@ -122,7 +122,7 @@ class ReplicaFacts:
 
     @property
     def cause(self) -> str:
-        """What its node says of a daemon that isn't running, in parentheses; else empty."""
+        """Why the daemon isn't running, as its node reports, in parentheses; else empty."""
         return f" ({self.child.problem})" if self.child is not None and self.child.problem else ""
 
     def __str__(self) -> str:

@@ -139,7 +139,7 @@ def _check_unambiguous(facts: Facts, nodes: list[Node]) -> None:
 
 
 def _check_evacuation(facts: Facts, address: str) -> None:
-    """Place all replicas of the leaving nodes, on paper."""
+    """Raise BadRequest unless all replicas of the leaving nodes can move."""
     targets = Targets(facts)
     leaving = {each.node.id for each in facts.nodes if each.node.state is NodeState.LEAVING}
     for group in facts.groups:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.daemons.replica import compaction
-from raftkv.daemons.replica.compaction import ENTRIES_A_TURN, REST_BYTES_MIN, Compaction
+from raftkv.daemons.replica.compaction import ENTRIES_PER_ITERATION, REST_BYTES_MIN, Compaction
 from raftkv.daemons.tasks import Tasks
 from tests.virtual import run_virtual
 
@@ -117,7 +117,7 @@ def test_a_long_log_is_forgotten_in_slices_and_others_have_their_turn_in_between
     replica = Cut(10_000)
     turns = run_virtual(cut(replica))
     assert replica.start_index == replica.wal_start_index == 10_000
-    assert max(replica.slices) == ENTRIES_A_TURN
+    assert max(replica.slices) == ENTRIES_PER_ITERATION
     assert turns >= len(replica.slices) - 1
 
 

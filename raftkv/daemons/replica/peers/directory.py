@@ -13,7 +13,7 @@ from raftkv.storage.store import Store
 
 
 class Directory:
-    """Looks up the replicas of the group by number."""
+    """Looks up the replicas of the group by member ID."""
 
     def __init__(self, options: DaemonOptions, store: Store) -> None:
         self._options = options
@@ -25,7 +25,7 @@ class Directory:
 
     @property
     def own_number(self) -> int:
-        """The number by which Raft knows this replica."""
+        """This replica's member ID."""
         return self._store.identity.number
 
     def holds_number(self, number: int, hello: Hello) -> bool:
@@ -41,7 +41,7 @@ class Directory:
         return hello.store_id in (membership.store_of(number), committed.store_of(number))
 
     def still_valid(self, hellos: dict[int, Hello]) -> dict[int, Hello]:
-        """Return the hellos whose senders still hold their numbers."""
+        """Return the hellos whose senders still hold their member IDs."""
         return {number: hello for number, hello in hellos.items() if self.holds_number(number, hello)}
 
     def addresses(self, peer: int) -> tuple[str, ...]:
@@ -57,7 +57,7 @@ class Directory:
         return next(iter(self.addresses(peer)), None)
 
     def replica_id_of(self, peer: int) -> int:
-        """Return the replica ID, by which operators know the replica with this number."""
+        """Return the replica ID of the member with this member ID."""
         seat, hello = self._seat(peer), self.hellos.get(peer)
         if seat is not None:
             return seat.place

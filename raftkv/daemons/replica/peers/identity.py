@@ -85,7 +85,7 @@ class IdentityCheck:
         self._banned: dict[int, str] = {}
 
     def verify(self, hello: Hello) -> int:
-        """Return the number of the sender of `hello`, if it is another replica of this group on its own store.
+        """Return the member ID of the sender of `hello`, if it is another replica of this group on its own store.
 
         Otherwise raise BadVersion, WrongCluster, WrongPeer or ReplicaMustBeReplaced. End the process if the hello shows
         that this release is too old for the group.
@@ -134,7 +134,7 @@ class IdentityCheck:
             )
 
     def _number_of(self, hello: Hello) -> int:
-        """Return the number of the sender of `hello`. Raise ReplicaMustBeReplaced if it isn't a member."""
+        """Return the member ID of the sender of `hello`. Raise ReplicaMustBeReplaced if it isn't a member."""
         replica = self._directory.replica
         if replica is None:
             return hello.number if hello.number >= 0 else hello.replica

@@ -52,7 +52,7 @@ class Inbound:
         self.claims = Claims()
 
     def admit(self, connection: Connection, hello: Hello, admitted: Callable[[int], None]) -> None:
-        """Check a peer's hello, reply to it, and call `admitted` with the peer's number.
+        """Check a peer's hello, reply to it, and call `admitted` with the peer's member ID.
 
         Raise a RaftKVError to refuse the peer. If another process is connected under the same number, the check
         finishes in a background task.

@@ -27,7 +27,7 @@ class Incoming:
 
 
 class Transport:
-    """The connections to the peers, by peer number."""
+    """The connections to the peers, by member ID."""
 
     def __init__(self) -> None:
         self.replica: Replica | None = None
