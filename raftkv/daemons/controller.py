@@ -291,7 +291,7 @@ class ControllerRole:
         answer = [
             self._encoder.encode(shown, poll.map_digest) if poll.num == -1 else shown.encode(),
             machine.map_time_ms,
-            machine.drains_over,
+            machine.last_ended_leave,
             list(machine.coordinators.items()),
             [level.number, level.release],
             located or self._founded_at,

@@ -58,7 +58,7 @@ So while a controller answers, the map time known here is never older than this;
 from it. Map times are also logged at this pace while locks are held, and while old sessions are dropped: each logged
 map time drops a bounded number of sessions.
 """
-DRAIN_POLL_MS = 200
+CLOSED_POLL_MS = 200
 """What LONG_POLL_MS is for a group that is drained: for the last one, which has closed its empty shards so that it may
 leave. If it stays, it serves again only when it hears of that. The same holds for a group that is being restored."""
 ANSWER_TIMEOUT_S = 3.0
@@ -299,16 +299,16 @@ class MapFollower(ControllerPolls):
     async def _poll(self, channel: Channel) -> None:
         """Log the configurations that are new, in order, and the map time if that is due."""
         machine = self._machine
-        wait_ms = DRAIN_POLL_MS if machine.drain.num or machine.refill.closed_for else LONG_POLL_MS
+        wait_ms = CLOSED_POLL_MS if machine.last_leave.num or machine.restores.closed_for else LONG_POLL_MS
         config, reply = await self._query(channel, -1, machine.config_num, wait_ms)
         await self._follow_level(reply)
         await self._follow_users(channel, reply)
         if reply.auth_mode == Mode.ON and machine.users.num < reply.users_num:
             await asyncio.sleep(RETRY_S)  # it must not get shards while it would serve them to anyone
             return
-        if machine.refill.closed_for and reply.restore.is_over(machine.refill.closed_for):
-            is_complete = machine.refill.closed_for == reply.restore.completed
-            await self._log(RestoreOpen(machine.refill.closed_for, is_complete))
+        if machine.restores.closed_for and reply.restore.is_over(machine.restores.closed_for):
+            is_complete = machine.restores.closed_for == reply.restore.completed
+            await self._log(RestoreOpen(machine.restores.closed_for, is_complete))
             log.info(
                 "%s: the restore is %s; the group is serving requests",
                 self._name,
@@ -321,8 +321,8 @@ class MapFollower(ControllerPolls):
             moved = {gid: addresses for gid, addresses in config.groups.items() if addresses != joined[gid]}
             await self._remember(reply, {**moved, **reply.locations})
         await self._tell_addresses(reply, (machine.shards.floor_ms, self._options.gid in config.groups))
-        if 0 < machine.drain.num <= reply.drains_over:
-            await self._log(ServeAgain(machine.drain.num))
+        if 0 < machine.last_leave.num <= reply.drains_over:
+            await self._log(ServeAgain(machine.last_leave.num))
             log.info("%s: the group is not leaving and is serving requests again", self._name)
         step_ms = 1 if machine.participants.explicit_locks else MAP_TIME_STEP_MS
         if machine.sweep_pending or reply.map_time_ms - machine.map_time_ms >= step_ms:

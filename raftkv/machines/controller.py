@@ -38,7 +38,7 @@ from raftkv.machines.commands.controller import (
 )
 from raftkv.machines.control.balance import rebalance
 from raftkv.machines.control.directory import LISTINGS_MAX, Directory
-from raftkv.machines.control.drain_book import DrainBook
+from raftkv.machines.control.last_leave_book import LastLeaveBook
 from raftkv.machines.control.losses import LossBook
 from raftkv.machines.control.restore_book import RestoreBook
 from raftkv.machines.control.user_changes import UserChanges
@@ -89,15 +89,15 @@ if TYPE_CHECKING:
 
 
 COORDINATORS_MAX: Final = 16
-"""The most groups of coordinators. There is a limit because every reply to a CONFIG request names them all."""
+"""The maximum number of coordinator groups, because every reply to a CONFIG request lists them all."""
 CONFIGS_CACHED_MAX: Final = 64
-"""How many decoded configurations are kept in memory: those that were asked for last."""
+"""The size of the LRU cache of decoded configurations."""
 
 _SESSION_PREFIX: Final = shard_prefix(CONTROLLER_SHARD, Incarnation(0, 0)) + KIND_SESSION
 
 
 class ShardMapMachine(SessionedMachine):
-    """The state machine of the controllers: keeps the shard map, and changes it as the commands in the log ask."""
+    """The controllers' state machine, which stores the shard map and applies changes to it."""
 
     def __init__(
         self, *, session_lifetime_ms: int = SESSION_LIFETIME_MS, cache_weight: int = SESSION_CACHE_WEIGHT
@@ -130,18 +130,18 @@ class ShardMapMachine(SessionedMachine):
                 *self._user_changes.handlers,
             ]
         )
-        """The handlers of the session commands that do more, or less, than create the next configuration."""
+        """The handlers of the session commands that aren't in `_changes`."""
         self._changes = dict(
             [
-                on(Join, self._join_unless_ended),
+                on(Join, self._join_if_allowed),
                 on(Leave, _leave),
                 on(ForceLeave, self._force_leave),
                 on(FinishLastLeave, self._finish_last_leave),
                 on(Move, _move),
             ]
         )
-        """Each takes the latest configuration, and returns the next one; or the result, if there is to be none."""
-        self._drains = DrainBook()
+        """Each takes the latest configuration, and returns the next one, or a result if it creates none."""
+        self._last_leaves = LastLeaveBook()
         self._directory = Directory()
         self._losses = LossBook()
         self._reset()
@@ -153,7 +153,7 @@ class ShardMapMachine(SessionedMachine):
         self._coordinators: dict[int, tuple[str, ...]] = {}
         self.users.load(engine)
         self.nodes.load(engine)
-        self._drains.load(engine)
+        self._last_leaves.load(engine)
         self._directory.load(engine)
         self._losses.load(engine)
         self._restores.load(engine)
@@ -175,26 +175,26 @@ class ShardMapMachine(SessionedMachine):
             assert num is not None, "the configuration number's row is missing"
             self._latest = self.config(unpack_u64(num))
 
-    # ---- what a shell asks
+    # ---- queries
 
     @property
     def cluster_id(self) -> bytes:
-        """The cluster's id, 16 bytes; empty until the command INIT has founded the cluster."""
+        """The cluster ID, 16 bytes; empty until the cluster is bootstrapped."""
         return self._cluster_id
 
     @property
     def latest(self) -> ShardMap | None:
-        """The configuration with the highest number; None until the command INIT has founded the cluster."""
+        """The latest configuration; None until the cluster is bootstrapped."""
         return self._latest
 
     @property
     def present(self) -> ShardMap | None:
-        """The latest configuration, with the addresses at which its groups live now instead of those that joined."""
+        """The latest configuration, with its groups' current addresses instead of those they joined with."""
         return None if self._latest is None else self._directory.with_current_addresses(self._latest)
 
     @property
     def moved_away(self) -> dict[int, tuple[str, ...]]:
-        """The present addresses of groups that have left the map, if they have moved since they joined, by gid."""
+        """The current addresses of groups that have left, if they have changed since the groups joined, by gid."""
         return {} if self._latest is None else self._directory.moved_away(self._latest)
 
     @property
@@ -202,17 +202,13 @@ class ShardMapMachine(SessionedMachine):
         return 0 if self._latest is None else self._latest.num
 
     @property
-    def drains_over(self) -> int:
-        """The number of the latest drain that is over; all earlier drains are over, too.
-
-        A drain closes the shards of the last groups, so that these can leave the cluster. A group that is still there
-        when its drain is over opens its shards again.
-        """
-        return self._drains.over
+    def last_ended_leave(self) -> int:
+        """The highest number of a last leave that has ended. Shards closed for it, or an earlier one, may reopen."""
+        return self._last_leaves.last_ended
 
     @property
     def coordinators(self) -> dict[int, tuple[str, ...]]:
-        """The addresses of each group of coordinators, by gid, ascending."""
+        """The addresses of each coordinator group, by gid, ascending."""
         return self._coordinators
 
     @property
@@ -222,7 +218,7 @@ class ShardMapMachine(SessionedMachine):
         return [*self._directory.groups, *joined]
 
     def losses(self, config_num: int) -> Losses:
-        """Return what groups have to know of losses when they take a configuration."""
+        """Return the losses that a group needs to apply this configuration."""
         return self._losses.as_of(config_num)
 
     @property
@@ -231,24 +227,23 @@ class ShardMapMachine(SessionedMachine):
 
     @property
     def backup_age_ms(self) -> int | None:
-        """How old the last complete backup is, in map time; None if the cluster has never been backed up."""
+        """The age of the last complete backup, in cluster time; None if there is none."""
         backed_up_ms = self._restores.backed_up_ms
         return self._map_time_ms - backed_up_ms if backed_up_ms else None
 
     def map_time_at(self, stamp_ms: int) -> int:
-        """Return the map time of an entry with this stamp. The two differ in a cluster that was restored."""
+        """Convert an entry's timestamp to cluster time. The two differ after a restore."""
         return stamp_ms + self._restores.ahead_ms
 
     @property
     def wants_ticks(self) -> bool:
-        """Whether map time must advance soon even without commands, to drop old sessions or to end a drain in time."""
-        return self.sweep_pending or self._drains.any_is_active
+        """Whether cluster time must advance without commands, to expire sessions or a last leave."""
+        return self.sweep_pending or self._last_leaves.any_is_active
 
     def config(self, num: int) -> ShardMap:
         """Return configuration `num`, or the latest one if `num` is -1.
 
-        Raise NoSuchConfig if there is no such configuration, and Unavailable until the command INIT has founded the
-        cluster.
+        Raise NoSuchConfig if it doesn't exist, or Unavailable until the cluster is bootstrapped.
         """
         if num == -1 and self._latest is not None:
             return self._latest
@@ -256,18 +251,18 @@ class ShardMapMachine(SessionedMachine):
         if known is None:
             encoded = None if self._engine is None or num < 0 else self._engine.get(config_key(num))
             if encoded is None and not self._cluster_id:
-                raise errors.Unavailable(_UNFORMED)
+                raise errors.Unavailable(_NOT_BOOTSTRAPPED)
             if encoded is None:
                 raise errors.NoSuchConfig(num)
             known = ShardMap.decode(encoded)
-            self._remember(known)
+            self._cache_config(known)
         self._recent.move_to_end(num)
         return known
 
     # ---- applying
 
     def _begin_entry(self, view: Overlay, entry: Entry) -> None:
-        """Set map time to the time at which the entry was made, whatever its kind. A TICK also drops old sessions."""
+        """Advance cluster time by the timestamp of any kind of entry. A tick also drops expired sessions."""
         self._advance_map_time(view, self.map_time_at(entry.stamp_ms))
         if entry.kind == EntryKind.TICK:
             self._sessions.sweep(view, [(_SESSION_PREFIX, prefix_end(_SESSION_PREFIX))], self._horizon_ms)
@@ -276,7 +271,7 @@ class ShardMapMachine(SessionedMachine):
         if map_time_ms > self._map_time_ms:
             self._set_map_time(map_time_ms)
             view.put(MAP_TIME_KEY, pack_u64(map_time_ms))
-            self._drains.end_if_timed_out(view, map_time_ms)
+            self._last_leaves.end_if_timed_out(view, map_time_ms)
 
     def _flush(self, view: Overlay) -> None:
         self._sessions.flush(view)
@@ -285,7 +280,7 @@ class ShardMapMachine(SessionedMachine):
         if not self._cluster_id:
             self._cluster_id = command.cluster_id
             view.put(CLUSTER_KEY, msgpack.packb([self._cluster_id, command.shards]))
-            self._keep(view, ShardMap.initial(command.shards))
+            self._save_config(view, ShardMap.initial(command.shards))
         return [OK, self.config_num]
 
     def _init_closed(self, view: Overlay, command: InitClosedCluster) -> Result:
@@ -306,14 +301,14 @@ class ShardMapMachine(SessionedMachine):
         if change is None:
             return self._others[type(command)](view, command)
         if self._latest is None:
-            return [UNAVAILABLE, _UNFORMED]
+            return [UNAVAILABLE, _NOT_BOOTSTRAPPED]
         outcome = change(self._latest, command)
         if not isinstance(outcome, ShardMap):
             return outcome
-        self._keep(view, outcome)
+        self._save_config(view, outcome)
         return [OK, outcome.num]
 
-    def _join_unless_ended(self, latest: ShardMap, join: Join) -> Result | ShardMap:
+    def _join_if_allowed(self, latest: ShardMap, join: Join) -> Result | ShardMap:
         for gid, addresses in join.groups if self.nodes.table.revision else []:
             problem = self.nodes.join_problem(gid, addresses)
             if problem is not None:
@@ -321,7 +316,7 @@ class ShardMapMachine(SessionedMachine):
         return _join(latest, join)
 
     def _update_node_table(self, view: Overlay, command: UpdateNodeTable) -> Result:
-        """Apply one decision of the reconciler, with its Join or Leave, unless it was made for an earlier state."""
+        """Apply a decision of the reconciler, which may also make groups join or leave the shard map."""
         latest, decoded = self._latest, unpack(Change, command.change)
         if latest is None or not self.is_current(command.revision, command.config_num):
             return [BUSY, "the node table or the shard map has changed"]
@@ -340,7 +335,7 @@ class ShardMapMachine(SessionedMachine):
         for group in decoded.dropped_groups if self.level >= DELETED_GROUPS_LEVEL else ():
             self._directory.unpublish(view, group.role, group.gid)
         if changes_map:
-            self._keep(view, _rebalanced(latest, groups))
+            self._save_config(view, _rebalanced(latest, groups))
         return [OK, self.nodes.table.revision]
 
     def is_current(self, revision: int, config_num: int) -> bool:
@@ -350,16 +345,16 @@ class ShardMapMachine(SessionedMachine):
         """Return [0, the number of the last leave]. It is refused unless all groups of the latest map are to leave."""
         latest = self._latest
         if latest is None:
-            return [UNAVAILABLE, _UNFORMED]
+            return [UNAVAILABLE, _NOT_BOOTSTRAPPED]
         outcome = _leave(latest, command)
         if isinstance(outcome, ShardMap) or latest.num != command.config_num:
             return [DRAIN_OVER]
         if outcome[CODE] != LAST_GROUP:
             return outcome
-        return [OK, self._drains.begin(view, tuple(sorted(command.gids)), self._map_time_ms)]
+        return [OK, self._last_leaves.begin(view, tuple(sorted(command.gids)), self._map_time_ms)]
 
     def _cancel_last_leave(self, view: Overlay, command: CancelLastLeave) -> Result:
-        self._drains.end(view, command.leave_num)
+        self._last_leaves.end(view, command.leave_num)
         return [OK, command.leave_num]
 
     def _begin_restore(self, view: Overlay, command: RestoreBegin) -> Result:
@@ -379,20 +374,20 @@ class ShardMapMachine(SessionedMachine):
     def _register(self, view: Overlay, command: RegisterCoordinators) -> Result:
         """Once the group has sent `SetGroupAddresses`, this command can only come from an earlier leader."""
         gid = command.gid
-        refusal = self._refuse_one_more("coordinator", gid)
+        refusal = self._refuse_group("coordinator", gid)
         if refusal is not None:
             return refusal
         if not self._directory.is_located("coordinator", gid):
-            self._keep_coordinators(view, gid, tuple(command.addresses))
+            self._save_coordinators(view, gid, tuple(command.addresses))
         return [OK, gid]
 
-    def _keep_coordinators(self, view: Overlay, gid: int, addresses: tuple[str, ...]) -> None:
+    def _save_coordinators(self, view: Overlay, gid: int, addresses: tuple[str, ...]) -> None:
         if self._coordinators.get(gid) != addresses:
             self._coordinators = dict(sorted({**self._coordinators, gid: addresses}.items()))
             view.put(COORDINATORS_KEY, msgpack.packb(list(self._coordinators.items())))
 
-    def _refuse_one_more(self, role: str, gid: int) -> Result | None:
-        """Refuse a group that isn't known yet if there is no room for it, and coordinators that have ended."""
+    def _refuse_group(self, role: str, gid: int) -> Result | None:
+        """Refuse a new group that would exceed a limit, and a coordinator group that has ended."""
         if role == COORDINATOR and self.nodes.state_of(role, gid) is GroupState.ENDED:
             return bad_request(f"coordinator group {gid} has ended")
         if role == "coordinator" and gid not in self._coordinators and len(self._coordinators) >= COORDINATORS_MAX:
@@ -403,20 +398,20 @@ class ShardMapMachine(SessionedMachine):
 
     def _bootstrap_group(self, view: Overlay, command: BootstrapGroup) -> Result:
         role, gid = command.role, command.gid
-        refusal = self._refuse_one_more(role, gid)
+        refusal = self._refuse_group(role, gid)
         if refusal is not None:
             return refusal
         return [OK, gid] if self._directory.bootstrap(view, role, gid, tuple(command.stores)) else [GROUP_EXISTS, gid]
 
     def _set_group_addresses(self, view: Overlay, command: SetGroupAddresses) -> Result:
-        """Record the members' addresses, unless a later membership of the group is known."""
+        """The command is ignored if a later membership of the group is known."""
         role, gid, members = command.role, command.gid, tuple(command.members)
-        refusal = self._refuse_one_more(role, gid)
+        refusal = self._refuse_group(role, gid)
         if refusal is not None:
             return refusal
-        joined_at = None if self._latest is None or role != "shardkv" else self._latest.groups.get(gid)
-        if self._directory.locate(view, role, gid, command.index, members, joined_at) and role == "coordinator":
-            self._keep_coordinators(view, gid, tuple(address for _, address in members))
+        configured = None if self._latest is None or role != "shardkv" else self._latest.groups.get(gid)
+        if self._directory.locate(view, role, gid, command.index, members, configured) and role == "coordinator":
+            self._save_coordinators(view, gid, tuple(address for _, address in members))
         return [OK, gid]
 
     def _declare_lost(self, view: Overlay, command: DeclareLost) -> Result:
@@ -428,10 +423,10 @@ class ShardMapMachine(SessionedMachine):
         role, gids, shards, kept = command.role, command.gids, command.shards, command.kept
         latest = self._latest
         if latest is None:
-            return [UNAVAILABLE, _UNFORMED]
+            return [UNAVAILABLE, _NOT_BOOTSTRAPPED]
         if len({*self._losses.groups, *gids}) > GROUPS_MAX:
             return bad_request(f"at most {GROUPS_MAX} groups can be declared lost in a cluster's lifetime")
-        unknown = next((gid for gid in gids if not self._has_been(role, gid)), None)
+        unknown = next((gid for gid in gids if not self._ever_existed(role, gid)), None)
         if unknown is not None:
             return [NO_SUCH_GROUP, unknown]
         map_time_ms = max(1, self._map_time_ms)
@@ -455,7 +450,7 @@ class ShardMapMachine(SessionedMachine):
             config = _rebalanced(latest, groups)
         self._losses.record(view, config.num, Loss(map_time_ms, gids, shards, kept))
         self.nodes.declare_lost(view, [GroupId(role, gid) for gid in gids], self._map_time_ms)
-        self._keep(view, config)
+        self._save_config(view, config)
         self._allow_bootstrap(view, role, gids)
         return [OK, config.num]
 
@@ -463,8 +458,8 @@ class ShardMapMachine(SessionedMachine):
         for gid in gids:
             self._directory.forget(view, role, gid)
 
-    def _has_been(self, role: str, gid: int) -> bool:
-        """Whether there has ever been such a group."""
+    def _ever_existed(self, role: str, gid: int) -> bool:
+        """Whether the group exists, or once did."""
         if self._directory.knows(role, gid):
             return True
         if role == "coordinator":
@@ -472,17 +467,17 @@ class ShardMapMachine(SessionedMachine):
         return any(gid in self.config(num).groups for num in range(self.config_num, 0, -1))
 
     def _finish_last_leave(self, latest: ShardMap, command: FinishLastLeave) -> Result | ShardMap:
-        return self._force_leave(latest, command) if self._drains.is_active(command.leave_num) else [DRAIN_OVER]
+        return self._force_leave(latest, command) if self._last_leaves.is_active(command.leave_num) else [DRAIN_OVER]
 
     def _force_leave(self, latest: ShardMap, command: LeaveCommand) -> Result | ShardMap:
-        """Remove groups, even if none remains. In that case the shards have no owner, and their data is discarded."""
+        """If no group remains, the shards have no owner, and their data is discarded."""
         outcome = _leave(latest, command)
         if isinstance(outcome, ShardMap) or outcome[CODE] != LAST_GROUP:
             return outcome
         return ShardMap(latest.num + 1, (NO_GROUP,) * latest.shards, {}, max(1, self._map_time_ms))
 
-    def _keep(self, view: Overlay, config: ShardMap) -> None:
-        self._drains.end(view)
+    def _save_config(self, view: Overlay, config: ShardMap) -> None:
+        self._last_leaves.end(view)
         if config.given_up_ms:
             gids = self._directory.allow_bootstrap(view)
             if gids:
@@ -493,16 +488,16 @@ class ShardMapMachine(SessionedMachine):
         view.put(config_key(config.num), config.encode())
         view.put(CONFIG_NUM_KEY, pack_u64(config.num))
         self._latest = config
-        self._remember(config)
+        self._cache_config(config)
         self.nodes.follow_map(view, config, self._map_time_ms)
 
-    def _remember(self, config: ShardMap) -> None:
+    def _cache_config(self, config: ShardMap) -> None:
         self._recent[config.num] = config
         while len(self._recent) > CONFIGS_CACHED_MAX:
             self._recent.popitem(last=False)
 
 
-_UNFORMED: Final = "the cluster is not bootstrapped yet; wait until a majority of the controllers is running"
+_NOT_BOOTSTRAPPED: Final = "the cluster is not bootstrapped yet; wait until a majority of the controllers is running"
 
 
 def _join(latest: ShardMap, join: Join) -> Result | ShardMap:

@@ -40,18 +40,18 @@ from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddress
 from raftkv.machines.group.collection_rows import CollectionRows
 from raftkv.machines.group.collection_writes import CollectionWrites
 from raftkv.machines.group.configs import Configs
-from raftkv.machines.group.drains import Drain
 from raftkv.machines.group.exports import Exports
 from raftkv.machines.group.header_reads import rows_of_commands
 from raftkv.machines.group.imports import Imports
 from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.group.kv_reads import Reads
 from raftkv.machines.group.kv_writes import Writes
+from raftkv.machines.group.last_leave import LastLeave
 from raftkv.machines.group.participants import Participants
 from raftkv.machines.group.placement import Placement
 from raftkv.machines.group.range_reads import RangeReads
 from raftkv.machines.group.receipts import Receipts
-from raftkv.machines.group.restores import Refill
+from raftkv.machines.group.restores import Restores
 from raftkv.machines.group.shards import Shards
 from raftkv.machines.group.watch_reads import WatchReads
 from raftkv.machines.leveled import on
@@ -78,7 +78,7 @@ class KvMachine(SessionedMachine):
     - `collections`: the pages of collections. `receipts`: the elements that blocking pops have taken.
     - `participants`: transactions and their locks.
     - `imports` and `exports`: the two sides of a migration.
-    - `drain` and `refill`: close the shards before the last group leaves, and for a restore.
+    - `last_leave` and `restores`: close the shards before the last group leaves, and for a restore.
     - `users`: the group's copy of the user table.
     """
 
@@ -100,15 +100,15 @@ class KvMachine(SessionedMachine):
         self.collection_writes = CollectionWrites(self.keyspace, self.collections, self.receipts)
         self.imports = Imports(shards)
         self.exports = Exports(shards, self.keyspace)
-        self.drain = Drain(shards)
-        self.refill = Refill(shards, self.keyspace)
-        self.placement = Placement(shards, self.imports, self.exports, self.drain, self.refill)
+        self.last_leave = LastLeave(shards)
+        self.restores = Restores(shards, self.keyspace)
+        self.placement = Placement(shards, self.imports, self.exports, self.last_leave, self.restores)
         self.participants = Participants(shards, self.keyspace, self.placement, self.collection_writes)
         self.reads = Reads(shards, self.placement, self.keyspace, self.collections)
         self.range_reads = RangeReads(shards, self.placement, self.keyspace)
         self.writes = Writes(shards, self.keyspace, self.exports, self.collection_writes)
         self.watch_reads = WatchReads(shards, self.keyspace)
-        configs = Configs(shards, self.imports, self.exports, self.drain, self.refill, self.participants)
+        configs = Configs(shards, self.imports, self.exports, self.last_leave, self.restores, self.participants)
         self._serving = shards.serving
         self._execute_write = self.writes.execute  # bound once, not for each write
         self._index = 0
@@ -122,11 +122,11 @@ class KvMachine(SessionedMachine):
                 on(Purge, self.keyspace.purge),
                 on(Reap, self.collections.reap),
                 on(StopServing, self._stop_serving),
-                on(ServeAgain, self.drain.serve_again),
+                on(ServeAgain, self.last_leave.serve_again),
                 on(RestoreClose, self._close_for_restore),
-                on(RestoreFill, self.refill.fill),
-                on(RestorePieces, self.refill.fill_pieces),
-                on(RestoreOpen, self.refill.open),
+                on(RestoreFill, self.restores.fill),
+                on(RestorePieces, self.restores.fill_pieces),
+                on(RestoreOpen, self.restores.open),
                 on(ImportStart, self.imports.start),
                 on(ImportChunk, self.imports.chunk),
                 on(RequestHandoff, self.imports.request_handoff),
@@ -179,8 +179,8 @@ class KvMachine(SessionedMachine):
         self.shards.load(engine)
         self.imports.load(engine)
         self.exports.load(engine)
-        self.drain.load(engine)
-        self.refill.load(engine)
+        self.last_leave.load(engine)
+        self.restores.load(engine)
         self.participants.load(engine)
         self._sessions.clear(engine)
         row = None if engine is None else engine.get(MAP_TIME_KEY)
@@ -200,7 +200,7 @@ class KvMachine(SessionedMachine):
         return rows_of_commands(self.shards, commands)
 
     def frozen(self) -> KvMachine:
-        """Return a machine that answers reads from a pin of the present rows. No transaction may be prepared."""
+        """Return a machine that answers reads from a pin of the current rows. No transaction may be prepared."""
         copy = KvMachine(self.gid)
         copy.set_level(self.level)
         copy.shards.copy_served(self.shards)
@@ -210,14 +210,14 @@ class KvMachine(SessionedMachine):
         return self.shards.dead_ranges()
 
     def is_loading(self) -> bool:
-        return self.refill.closed_for != 0
+        return self.restores.closed_for != 0
 
     # ---- the steps of `SessionedMachine.apply`
 
     def _begin_entry(self, view: Overlay, entry: Entry) -> None:
-        """Keep the entry's index, and advance the group's replicated time to its stamp.
+        """Record the entry's index, and advance group time to its timestamp.
 
-        Cluster time is a different clock: only MAP_TIME commands and imported shards advance it.
+        Cluster time is a different clock: only `AdvanceClusterTime` and imported shards advance it.
         """
         self._index = entry.index
         self.collections.entry_work_bytes = 0
@@ -253,7 +253,7 @@ class KvMachine(SessionedMachine):
     # ---- commands that involve several components
 
     def _advance_cluster_time(self, view: Overlay, command: AdvanceClusterTime) -> Result:
-        """Advance cluster time, and drop the sessions, change lists, explicit locks and outcomes that are too old."""
+        """Drop the sessions, change lists, explicit locks and outcomes that have expired at the new time."""
         self._advance_map_time(view, command.map_time_ms)
         prefixes = [self._serving[number].session_prefix for number in sorted(self._serving)]
         self._sessions.sweep(view, [(prefix, prefix_end(prefix)) for prefix in prefixes], self._horizon_ms)
@@ -271,10 +271,10 @@ class KvMachine(SessionedMachine):
         self.shards.map_time_ms = map_time_ms
 
     def _stop_serving(self, view: Overlay, command: StopServing) -> Result:
-        return self.drain.stop_serving(view, command, len(self.exports.change_lists))
+        return self.last_leave.stop_serving(view, command, len(self.exports.change_lists))
 
     def _close_for_restore(self, view: Overlay, command: RestoreClose) -> Result:
-        return self.refill.close(view, command, len(self.exports.change_lists))
+        return self.restores.close(view, command, len(self.exports.change_lists))
 
     def _install(self, view: Overlay, command: ImportInstall) -> Result:
         """Cluster time advances to the source's: a request that had expired there must not be executed here."""

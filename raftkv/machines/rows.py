@@ -12,7 +12,7 @@ migration copies all rows under the shard's prefix (`s`) except the change list 
     g c NUM                                            configuration NUM, encoded
     g h | g n | g s | g t | g i | g f | g d            ownership history, latest configuration number, cursor of the
                                                        session sweep, cluster time, cluster ID and number of shards,
-                                                       minimum timestamp, drain
+                                                       minimum timestamp, last leave
     g e                                                group time, while the group has expiring keys
     g l GID ROLE                                       a group's initial members and addresses, at the controllers
     g a                                                addresses of the controllers and other groups, at all others
@@ -61,7 +61,7 @@ FENCE_PREFIX: Final = b"gr"
 OUTCOME_CURSOR_KEY: Final = b"go"
 SAFE_POINT_KEY: Final = b"gp"
 COORDINATORS_KEY: Final = b"gk"
-DRAIN_KEY: Final = b"gd"
+LAST_LEAVE_KEY: Final = b"gd"
 TIME_KEY: Final = b"ge"
 LISTING_PREFIX: Final = b"gl"
 ADDRESSES_KEY: Final = b"ga"

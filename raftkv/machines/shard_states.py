@@ -22,7 +22,7 @@ class ShardState(IntEnum):
     EXPORTING = 3
     """The shard is frozen at its next owner's request. It is kept until that group has it durably."""
     DRAINED = 4
-    """The shard is empty and closed, because the last group is about to leave (`drains.py`)."""
+    """The shard is empty and closed, because the last group is about to leave (`last_leave.py`)."""
     RESTORING = 5
     """The shard is closed to clients, and is being loaded from a backup (`restores.py`)."""
 
@@ -46,9 +46,9 @@ class ShardEvent(IntEnum):
     """The next owner has all of the shard durably."""
     GIVEN_UP = 6
     """A configuration discards all shards and their data."""
-    DRAINED = 7
+    STOPPED = 7
     """The shard is empty, and this group closes it, because the last group is to leave."""
-    LIFTED = 8
+    RESUMED = 8
     """The last group stays after all, and opens the shard again."""
     THAWED = 9
     """The group for which the shard was frozen is lost, and no other group has the shard."""
@@ -63,8 +63,8 @@ TRANSITIONS: dict[tuple[ShardState, ShardEvent], ShardState] = {
     (ShardState.ABSENT, ShardEvent.IMPORT_STARTED): ShardState.IMPORTING,
     (ShardState.IMPORTING, ShardEvent.INSTALLED): ShardState.SERVING,
     (ShardState.IMPORTING, ShardEvent.SUPERSEDED): ShardState.ABSENT,
-    (ShardState.SERVING, ShardEvent.DRAINED): ShardState.DRAINED,
-    (ShardState.DRAINED, ShardEvent.LIFTED): ShardState.SERVING,
+    (ShardState.SERVING, ShardEvent.STOPPED): ShardState.DRAINED,
+    (ShardState.DRAINED, ShardEvent.RESUMED): ShardState.SERVING,
     (ShardState.SERVING, ShardEvent.CLOSED): ShardState.RESTORING,
     (ShardState.RESTORING, ShardEvent.OPENED): ShardState.SERVING,
     (ShardState.SERVING, ShardEvent.FROZEN): ShardState.EXPORTING,

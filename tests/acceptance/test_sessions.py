@@ -297,7 +297,7 @@ async def come_and_go(clerk: Clerk, key: bytes, rng: random.Random, for_s: float
 @pytest.mark.parametrize("crashes", [False, True])
 @seeds(1, 20, quick=False)
 def test_an_empty_last_group_leaves_and_no_write_is_lost(seed: int, crashes: bool) -> None:
-    """Writers race with the drain; with `crashes`, leaders of the group and of the controllers die meanwhile."""
+    """Writers race with the last leave; with `crashes`, the group's and the controllers' leaders die meanwhile."""
     with Rig(3, seed) as rig:
         rng = random.Random(seed)
         left: list[int] = []

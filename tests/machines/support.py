@@ -223,15 +223,15 @@ class Controllers(Replica[ShardMapMachine]):
     def leave(self, *gids: int, force: bool = False) -> list[Any]:
         return self.run_one(self.client.command(GIVE_UP if force else LEAVE, list(gids), shard=-1))
 
-    def drain(self, *gids: int, config_num: int | None = None) -> list[Any]:
+    def begin_last_leave(self, *gids: int, config_num: int | None = None) -> list[Any]:
         num = self.machine.config_num if config_num is None else config_num
         return self.run_one(self.client.command(DRAIN, list(gids), num, shard=-1))
 
-    def lift(self, drain: int) -> list[Any]:
-        return self.run_one(self.client.command(LIFT, drain, shard=-1))
+    def cancel_last_leave(self, leave_num: int) -> list[Any]:
+        return self.run_one(self.client.command(LIFT, leave_num, shard=-1))
 
-    def leave_drained(self, drain: int, *gids: int) -> list[Any]:
-        return self.run_one(self.client.command(LEAVE_DRAINED, list(gids), drain, shard=-1))
+    def finish_last_leave(self, leave_num: int, *gids: int) -> list[Any]:
+        return self.run_one(self.client.command(LEAVE_DRAINED, list(gids), leave_num, shard=-1))
 
     def move(self, shard: int, gid: int) -> list[Any]:
         return self.run_one(self.client.command(MOVE, shard, gid, shard=-1))

@@ -21,7 +21,7 @@ from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.shardkv import decisions
 from raftkv.machines.commands.maintenance import RestoreOpen
 from raftkv.machines.control.restore_book import RestoreBook
-from raftkv.machines.group.restores import Refill
+from raftkv.machines.group.restores import Restores
 from raftkv.machines.shard_states import ShardState
 from raftkv.sim.scenario import load
 from raftkv.storage.store import EngineCopy
@@ -120,9 +120,9 @@ def copy_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
 
 def cancelled_restore_stays(patch: pytest.MonkeyPatch) -> None:
     """A group serves what it has got, however the restore has ended."""
-    open_shards = Refill.open
+    open_shards = Restores.open
     patch.setattr(
-        Refill, "open", lambda self, view, command: open_shards(self, view, RestoreOpen(command.restore, True))
+        Restores, "open", lambda self, view, command: open_shards(self, view, RestoreOpen(command.restore, True))
     )
 
 

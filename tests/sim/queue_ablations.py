@@ -150,11 +150,11 @@ def deletes_leave_no_trace(patch: pytest.MonkeyPatch) -> None:
 
 def many_requeues(patch: pytest.MonkeyPatch) -> None:
     """All users share one list, whose receipts are never settled and are soon overdue."""
-    keep, settle = Receipts._keep, BlockingCommands._settle
+    store, settle = Receipts._store, BlockingCommands._settle
 
-    def keep_briefly(self: Receipts, view: Any, shard: Any, suffix: bytes, row: bytes, lifetime_ms: int) -> None:
+    def store_briefly(self: Receipts, view: Any, shard: Any, suffix: bytes, row: bytes, lifetime_ms: int) -> None:
         is_brief = suffix.startswith(KIND_RECEIPT) and msgpack.unpackb(row)[0] == b"l-0"
-        keep(self, view, shard, suffix, row, 100 if is_brief else lifetime_ms)
+        store(self, view, shard, suffix, row, 100 if is_brief else lifetime_ms)
 
     async def settle_others(self: BlockingCommands, command: Any, key: bytes, operation: list[Any]) -> None:
         if key != b"l-0":
@@ -162,7 +162,7 @@ def many_requeues(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(users, "BUSY_QUEUES", (b"l-0",))
     patch.setattr(users, "FAMILIES", ((b"l-0",),))
-    patch.setattr(Receipts, "_keep", keep_briefly)
+    patch.setattr(Receipts, "_store", store_briefly)
     patch.setattr(BlockingCommands, "_settle", settle_others)
 
 

@@ -33,4 +33,4 @@ class Serving:
 
     def redirect(self, refusal: WrongGroup) -> RaftKVError:
         """Return `refusal`, or Busy during a restore, when no other group serves the shard either."""
-        return Busy(CLOSED) if self._machine.refill.closed_for else refusal
+        return Busy(CLOSED) if self._machine.restores.closed_for else refusal

@@ -114,11 +114,11 @@ class Directory:
         gid: int,
         index: int,
         members: MemberAddresses,
-        joined_at: tuple[str, ...] | None,
+        configured: tuple[str, ...] | None,
     ) -> bool:
         """Record the members' addresses, as of the membership at `index` of the group's log.
 
-        `joined_at` are the group's addresses in the latest configuration, None if it isn't there. Return False if a
+        `configured` are the group's addresses in the latest configuration, None if it isn't there. Return False if a
         later membership is known.
         """
         known = self._listings.get((role, gid), Listing())
@@ -126,13 +126,13 @@ class Directory:
             return False
         moved_to = known.moved_to
         if role == "shardkv" and known.members and members != known.members:
-            moved_to = _follow(moved_to or joined_at or _addresses(known.members), dict(known.members), dict(members))
-        elif role == "shardkv" and not known.members and joined_at is not None:
-            moved_to = _corrected(joined_at, members)
-        if moved_to == joined_at:
+            moved_to = _follow(moved_to or configured or _addresses(known.members), dict(known.members), dict(members))
+        elif role == "shardkv" and not known.members and configured is not None:
+            moved_to = _corrected(configured, members)
+        if moved_to == configured:
             moved_to = ()
         initial_members = known.initial_members
-        if initial_members is None and joined_at is not None:  # it has rejoined with its old stores
+        if initial_members is None and configured is not None:  # it has rejoined with its old stores
             initial_members = ()
         self._save(view, role, gid, Listing(initial_members, index, members, moved_to))
         return True
@@ -184,16 +184,16 @@ def _addresses(members: MemberAddresses) -> tuple[str, ...]:
     return tuple(address for _, address in members)
 
 
-def _corrected(joined_at: tuple[str, ...], members: MemberAddresses) -> tuple[str, ...]:
+def _corrected(configured: tuple[str, ...], members: MemberAddresses) -> tuple[str, ...]:
     """Return the addresses with which a group joined, with outdated ones replaced by the missing members' addresses.
 
     If no member has any of them, they are published ports or the like, and are kept.
     """
     reported = _addresses(members)
-    missing = [address for address in reported if address not in joined_at]
+    missing = [address for address in reported if address not in configured]
     if len(missing) == len(reported):
-        return joined_at
-    return tuple(address if address in reported or not missing else missing.pop(0) for address in joined_at)
+        return configured
+    return tuple(address if address in reported or not missing else missing.pop(0) for address in configured)
 
 
 def _follow(published: tuple[str, ...], before: Mapping[int, str], after: Mapping[int, str]) -> tuple[str, ...]:

@@ -3,7 +3,7 @@
 Keys:
 
     keyspace       the only reader and writer of value rows; expiry holds its index of expiring keys
-    kv_writes      client writes outside transactions; clearing plans CLEAR, and slices DELETE_SLICE
+    kv_writes      client writes outside transactions; clearing plans `Clear`, and slices `DeleteSlice`
     kv_reads       client reads and scans, and reads of a whole shard for a backup
     range_reads    scans and counts of several shards
     collection_rows, collection_writes
@@ -22,7 +22,7 @@ Shards:
     placement      locates shards that this group doesn't serve
     imports        the destination side of a shard migration
     exports        the source side of a shard migration; recent_changes indexes its change lists in memory
-    drains         closes the last group's empty shards, so that it can leave
+    last_leave     closes the last group's empty shards, so that it can leave
     restores       fills the shards from a backup
 
 Transactions:

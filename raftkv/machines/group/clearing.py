@@ -1,4 +1,4 @@
-"""Plans the CLEAR command, which deletes a shard's keys with a given prefix in time independent of their number.
+"""Plans the `Clear` command, which deletes a shard's keys with a given prefix in time independent of their number.
 
 `Keyspace.clear` deletes a few keys individually, and many keys with range deletes. The change list of a migrating shard
 can't record range deletes, so it is dropped in that case, and the destination group copies the shard again.
@@ -22,7 +22,7 @@ FEW_KEYS_MAX: Final = 1_000
 FEW_BYTES_MAX: Final = 1024 * 1024
 """Keys within both limits are deleted individually, because each range delete slows the engine down."""
 HELD_BYTES_MAX: Final = 4 * 1024
-"""The maximum size of the locked keys in a result, which the session stores. With more, CLEAR is refused."""
+"""The maximum size of the locked keys in a result, which the session stores. With more, `Clear` is refused."""
 
 
 def held_keys(locks: ShardLocks, prefix: bytes, spared: bytes, map_time_ms: int) -> list[bytes]:

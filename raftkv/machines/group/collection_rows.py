@@ -3,8 +3,8 @@
 A collection gets a *generation* with its first page: the shard's revision at that time. Its pages are stored under its
 *owner ID*, which is a digest of the key followed by the generation. A command that deletes or overwrites the key only
 changes the value row, whatever the collection's size. Its pages are orphans from then on, and the leader has them
-deleted with REAP. They are deleted row by row, because the change list of a migration can't record range deletes.
-A collection whose last element is removed leaves no orphans: a busy queue would outpace REAP. The exception is a
+deleted with `Reap`. They are deleted row by row, because the change list of a migration can't record range deletes.
+A collection whose last element is removed leaves no orphans: a busy queue would outpace `Reap`. The exception is a
 large range removal, which abandons the generation (`collections/trimming.py`).
 """
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 REAPED_PAGES_MAX: Final = 256
 REAPED_BYTES_MAX: Final = 4 * 1024 * 1024
-"""The maximum number and total size of the pages that one REAP deletes."""
+"""The maximum number and total size of the pages that one `Reap` deletes."""
 
 _CURSOR: Final = 8
 
@@ -69,7 +69,7 @@ class CollectionRows:
     def has_room_for(self, budget: Budget) -> bool:
         """Whether a transaction may work on a further collection. `budget` has its work so far.
 
-        Refusing one that has filled the entry by itself would be a conflict on every retry.
+        A transaction that fills an entry alone isn't refused, or every retry would conflict.
         """
         return not self.is_entry_full or (budget.work_bytes > 0 and self._shards.level >= WHOLE_TXN_LEVEL)
 
@@ -174,14 +174,14 @@ class CollectionRows:
         return found, b""
 
     def reap(self, view: Overlay, command: Reap) -> Result:
-        """Delete some pages of an orphaned collection. Return [0, whether there are more]."""
+        """Return [0, whether the collection has more pages to delete]."""
         shard, owner = self._shards.serving.get(command.shard), command.owner
         row = None if shard is None else view.get(shard.prefix + KIND_OWNER + owner)
         if shard is None or row is None or not self._is_orphan(view, shard, owner, row):
             return [OK, False]
         prefix = shard.prefix + KIND_PAGE + owner
         size_bytes = 0
-        # With the cursor, a REAP needn't skip the tombstones that earlier ones have left.
+        # With the cursor, a `Reap` needn't skip the tombstones that earlier ones have left.
         for count, (row_key, page) in enumerate(view.scan(prefix + row[:_CURSOR], prefix_end(prefix))):
             if count == REAPED_PAGES_MAX or size_bytes > REAPED_BYTES_MAX:
                 view.put(shard.prefix + KIND_OWNER + owner, row_key[len(prefix) :] + row[_CURSOR:])

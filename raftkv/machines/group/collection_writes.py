@@ -1,4 +1,4 @@
-"""Executes writes to collections: OPERATE, and the operations that a transaction commits.
+"""Executes writes to collections: `Operate`, and the operations that a transaction commits.
 
 A transaction's operations are run twice. The vote runs them on a working copy and compares the digest of their replies
 with the one that the client sent: the client ran them on the pages that it had read. So a transaction conflicts only
@@ -40,7 +40,7 @@ class CollectionWrites:
         self._collections = collections
         self._receipts = receipts
 
-    # ---- OPERATE
+    # ---- `Operate`
 
     def operate(self, view: Overlay, shard: Shard, command: Operate) -> Result:
         """Apply all operations at one revision, or none. Return [0, packed replies, 0] for the session to record.
@@ -68,7 +68,7 @@ class CollectionWrites:
         replies: bytes = msgpack.packb(draft.replies)
         if len(replies) <= SESSION_BYTES_MAX:
             return [OK, replies, 0]
-        self._receipts.keep_reply(view, shard, _request_id(command), replies)
+        self._receipts.store_reply(view, shard, _request_id(command), replies)
         return [OK, None, 0]
 
     def with_replies(self, view: Overlay, shard: Shard, command: Operate, result: Result) -> Result:

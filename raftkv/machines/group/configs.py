@@ -20,11 +20,11 @@ from raftkv.protocol.losses import NO_LOSS, Loss
 from raftkv.protocol.restores import CLOSED
 
 if TYPE_CHECKING:
-    from raftkv.machines.group.drains import Drain
     from raftkv.machines.group.exports import Exports
     from raftkv.machines.group.imports import Imports
+    from raftkv.machines.group.last_leave import LastLeave
     from raftkv.machines.group.participants import Participants
-    from raftkv.machines.group.restores import Refill
+    from raftkv.machines.group.restores import Restores
     from raftkv.machines.group.shards import Shards
     from raftkv.storage.engine import Overlay
 
@@ -37,15 +37,15 @@ class Configs:
         shards: Shards,
         imports: Imports,
         exports: Exports,
-        drain: Drain,
-        refill: Refill,
+        last_leave: LastLeave,
+        restores: Restores,
         participants: Participants,
     ) -> None:
         self._shards = shards
         self._imports = imports
         self._exports = exports
-        self._drain = drain
-        self._refill = refill
+        self._last_leave = last_leave
+        self._restores = restores
         self._participants = participants
 
     def apply(self, view: Overlay, command: ApplyConfig) -> Result:
@@ -70,9 +70,9 @@ class Configs:
         lost = frozenset(loss.shards)
         if max([*lost, *(number for number, _ in loss.kept)], default=0) >= config.shards:
             return bad_request("the configuration declares a nonexistent shard lost")
-        if self._refill.closed_for:  # the restore is over, but the leader must log its outcome first
+        if self._restores.closed_for:  # the restore is over, but the leader must log its outcome first
             return [UNAVAILABLE, CLOSED]
-        self._drain.on_config(view)
+        self._last_leave.on_config(view)
         if config.given_up_ms or shards.gid in loss.gids:
             self._discard(view, range(config.shards))
         elif loss.gids:

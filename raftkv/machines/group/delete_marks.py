@@ -24,7 +24,7 @@ BUCKETS_MAX: Final = 32_768
 """The buckets of all shards together. They take at most 6 MB."""
 MARKS_MAX: Final = 12
 MARKED_KEYS_MAX: Final = 32
-"""A DELETE_SLICE marks only its most recently written keys, and raises the shard's floor to cover the others. A mark
+"""A `DeleteSlice` marks only its most recently written keys, and raises the shard's floor to cover the others. A mark
 costs more than the deletion itself, and the floor affects only a WATCH that is older than all of those writes."""
 
 _FLOOR: Final = 8

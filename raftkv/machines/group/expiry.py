@@ -1,4 +1,4 @@
-"""The expiry index, which tells PURGE when to check each expiring key. Only `Keyspace` changes it.
+"""The expiry index, which tells `Purge` when to check each expiring key. Only `Keyspace` changes it.
 
 Expiry times refer only to the shard's clock (see `Shards`), which the timestamps of log entries advance. Once a key has
 expired, every read finds it absent, whether or not its row has been purged. This happens in the same applied state on
@@ -6,7 +6,7 @@ every replica.
 
 Each expiring key has an index row with the time of its next check, which is no later than its expiry. Writes never
 remove index rows, so a plain write costs nothing extra. A key whose expiry is extended repeatedly has only one row.
-PURGE deletes the due keys that have expired, and schedules another check for the others.
+`Purge` deletes the due keys that have expired, and schedules another check for the others.
 
 The index also schedules the end of receipts and reply rows (`receipts.py`).
 """
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay
 
 HELD_MS: Final = 1_000
-"""When PURGE finds an expired key that a prepared transaction holds, it checks the key again after this time."""
+"""When `Purge` finds an expired key that a prepared transaction holds, it checks the key again after this time."""
 
 
 class ExpiryIndex:

@@ -1,17 +1,17 @@
 """The source side of a shard migration: the commands and reads that hand a shard to the destination group.
 
-    Serving ── EXPORT_LIST ──> Serving, with a change list ── EXPORT_ASK ──> Exporting ── EXPORT_RELEASE ──> Absent
+    Serving ── ExportList ──> Serving, with a change list ── FreezeShard ──> Exporting ── ExportRelease ──> Absent
 
-1. EXPORT_LIST starts a *change list*. From that entry on, the list records every changed key of the shard with the
+1. `ExportList` starts a *change list*. From that entry on, the list records every changed key of the shard with the
    index of the entry that changed it, including deletes and rows of all kinds. A destination that has copied the rows
    from a state at or after that entry can therefore fetch all later changes.
-2. EXPORT_ASK, the handoff request, freezes the shard. If the list is lost by then, it is rejected and freezes nothing.
-3. The source keeps the frozen shard until the destination has stored it durably and confirms with EXPORT_RELEASE.
+2. `FreezeShard`, the handoff request, freezes the shard. If the list is lost, it is rejected and freezes nothing.
+3. The source keeps the frozen shard until the destination has stored it durably and confirms with `ExportRelease`.
 
 The source checks a destination's command against the ownership history when it applies the command. In the latest
 configuration that the source has logged, the destination must be the shard's last owner, and must have been assigned
 the shard by exactly the configuration that the command specifies. A shard that was frozen for one group therefore can't
-be frozen for another, and an EXPORT_ASK that was once rejected as superseded is never granted.
+be frozen for another, and a `FreezeShard` that was once rejected as superseded is never granted.
 
 A configuration alone must never freeze a shard. A frozen shard must never be dropped without the destination's release.
 """
@@ -203,10 +203,9 @@ class Exports:
         return [OK, index]
 
     def freeze(self, view: Overlay, command: FreezeShard) -> Result:
-        """Execute a handoff request: freeze the shard, so that the destination can copy the last changes. Return [0].
+        """Execute a handoff request, and return [0], also for a duplicate.
 
-        A duplicate request succeeds, too. The request is rejected if the change list on which the copy is based is
-        lost.
+        The request is rejected if the change list on which the destination's copy is based is lost.
         """
         number, to_gid, config_num = command.shard, command.to_gid, command.config_num
         change_list = self.change_lists.get(number)
@@ -225,10 +224,9 @@ class Exports:
         return [OK]
 
     def release(self, view: Overlay, command: ExportRelease) -> Result:
-        """Delete a frozen shard that the destination has installed, and return [0, whether it was still here].
+        """Return [0, whether the shard was still here].
 
-        A release is acknowledged even if the shard is gone, because the destination sends it only once it has the
-        shard.
+        A release succeeds even if the shard is gone, because the destination sends it only once it has the shard.
         """
         number, to_gid, config_num = command.shard, command.to_gid, command.config_num
         change_list = self.change_lists.get(number)

@@ -4,9 +4,9 @@
                             └── drop ──> Absent                      └── drop ──> Absent
 
 During the copy nothing is frozen yet, so a configuration that assigns the shard to another group cancels the import.
-IMPORT_ASK records that this group is about to send the handoff request, which freezes the shard at the source. From
+`RequestHandoff` precedes this group's handoff request, which freezes the shard at the source. From
 then on the group must continue the import regardless of later configurations, because the source may have frozen the
-shard for it. Only a rejection by the source cancels the import, and is logged as IMPORT_DROP: either a later
+shard for it. Only a rejection by the source cancels the import, and is logged as `ImportDrop`: either a later
 configuration supersedes the request, or the source has lost the change list on which the copy is based.
 
 Dropping an import because the change list is lost is safe, even if a duplicate of the request is still in flight. A
@@ -75,7 +75,7 @@ class Imports:
         self.releases: dict[tuple[int, int], int] = {}
         """The source's gid by (shard, configuration number), from the install until it acknowledges the release."""
         self.imported_bytes = 0
-        """The size of the pages that this process has applied. It is no part of the replicated state."""
+        """The size of the pages that this process has applied. It is not replicated."""
 
     def load(self, engine: StorageEngine | None) -> None:
         self.progress.clear()
@@ -127,7 +127,7 @@ class Imports:
     # ---- commands
 
     def start(self, view: Overlay, command: ImportStart) -> Result:
-        """Start to import a shard that the shard map has assigned to this group."""
+        """Start an import, unless the shard is already here or has been reassigned."""
         shards, number, list_id = self._shards, command.shard, command.list_id
         if number in shards.here or not shards.is_ours(number, command.config_num):
             return [OK, False]
@@ -157,11 +157,10 @@ class Imports:
         return [OK, True]
 
     def request_handoff(self, view: Overlay, command: RequestHandoff) -> Result:
-        """Record that this group is about to send the handoff request, and start the last pass of the copy.
+        """Start the last pass of the copy. From now on only the source's response can cancel the import.
 
-        From now on only the source's response can cancel the import. The last pass copies all changes since the last
-        complete pass. Pages that were read before this entry must not count towards it: this command takes a page
-        number, so they are rejected as stale.
+        The last pass copies all changes since the last complete pass. Pages that were read before this entry must not
+        count towards it: this command takes a page number, so they are rejected as stale.
         """
         shard, number = self._find(command), command.shard
         if shard is None or self.progress[number].handoff_requested or self.progress[number].passes == 0:
@@ -171,7 +170,7 @@ class Imports:
         return [OK, True]
 
     def install(self, view: Overlay, command: ImportInstall) -> Result:
-        """Finish an import: store the last changes, which were read from the frozen shard, and start serving it."""
+        """Finish the import, and record that the source must be sent a release."""
         shard, number, config_num = self._find(command), command.shard, command.config_num
         if (
             shard is None
@@ -198,7 +197,7 @@ class Imports:
         return [OK, True]
 
     def released(self, view: Overlay, command: ImportReleased) -> Result:
-        """Record that the source has acknowledged the release, so that it isn't sent again."""
+        """Forget the release, so that it isn't sent again."""
         if (command.shard, command.config_num) not in self.releases:
             return [OK, False]
         self._forget_release(view, command.shard, command.config_num)

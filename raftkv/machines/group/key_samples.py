@@ -51,7 +51,7 @@ class KeySample:
 class KeySamples:
     """The samples in progress at one replica. Hot paths check `active` before they call a method.
 
-    Every replica applies each command, so only the one that `leads` counts those.
+    Every replica applies each command, so only the leader (`leads`) counts commands.
     """
 
     def __init__(self) -> None:

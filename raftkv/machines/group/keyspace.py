@@ -74,7 +74,7 @@ _pack_header: Final = VALUE_HEADER.pack
 
 
 class Keyspace:
-    """Reads and changes the keys in the shards of one group. `expiry` knows when the next PURGE is due."""
+    """Reads and changes the keys in the shards of one group. `expiry` knows when the next `Purge` is due."""
 
     def __init__(self, shards: Shards) -> None:
         self._shards = shards
@@ -82,7 +82,7 @@ class Keyspace:
         self._history.decode_row = unpack_value
         self.expiry = ExpiryIndex(shards)
         self.on_rows_due: Callable[[Overlay, Shard, list[bytes]], None] | None = None
-        """PURGE calls this with the suffixes that were given to `expiry.schedule_row`."""
+        """`Purge` calls this with the suffixes that were given to `expiry.schedule_row`."""
 
     # ---- reads for clients
 
@@ -138,7 +138,7 @@ class Keyspace:
         page ends after skipping many expired keys or `skips_max` deleted rows, even if it is empty.
 
         `max_pairs` and `max_bytes`, which counts keys and values, are capped at the protocol's limits. The first pair
-        is returned whatever its size, or the scan would never get past it. Raise Locked as `read` does.
+        is returned whatever its size, so that the scan makes progress. Raise Locked as `read` does.
         """
         base = shard.value_prefix
         pairs_left = max(1, min(max_pairs, SCAN_PAIRS_MAX))

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay
 
 CAS_CURRENT_BYTES_MAX: Final = 128
-"""The reply to a failed CAS contains the current value only up to this size, because the session's row keeps the reply.
+"""The reply to a failed `Cas` contains the current value only up to this size, because the session stores the reply.
 A longer value is replaced by None, with a nonzero version."""
 
 
@@ -161,7 +161,7 @@ class Writes:
         return [OK, False, self._keyspace.version(view, shard, key)]
 
     def _clear(self, view: Overlay, shard: Shard, clear: Clear) -> Result:
-        """Delete the keys with a prefix (`clearing.py`). The result is [0, locked keys that remain, revision]."""
+        """See `clearing.py`. The result is [0, locked keys that remain, revision]."""
         prefix, spared = clear.prefix, clear.spared
         held = held_keys(shard.locks, prefix, spared, self._shards.map_time_ms)
         if not fit_in_result(held):
@@ -171,7 +171,7 @@ class Writes:
         return [OK, held, shard.revision]
 
     def _delete_slice(self, view: Overlay, shard: Shard, command: DeleteSlice) -> Result:
-        """Execute a slice (`slices.py`). The result is [0, [number deleted, locked keys, resume key], revision]."""
+        """See `slices.py`. The result is [0, [number deleted, locked keys, resume key], revision]."""
         prefix, low, high, rows_max = command.prefix, command.low, command.high, command.rows_max
         plan = plan_slice(self._keyspace, view, shard, prefix, low, high, rows_max, self._shards.map_time_ms)
         self._keyspace.delete_rows(view, shard, plan.rows)

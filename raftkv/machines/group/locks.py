@@ -52,7 +52,7 @@ SEALED: Final = 0
 
 _FORMAT: Final = 0
 _VOTES_FORMAT: Final = 1
-"""The format of the prepared row and of the outcome of a transaction that commits by votes (TXN_VOTE)."""
+"""The format of the prepared row and of the outcome of a transaction that commits by votes (`TxnVote`)."""
 _RANGES_FORMAT: Final = 2
 """The format of a prepared row that has ranges."""
 _OUTCOME = struct.Struct(">BBQQ")
@@ -64,7 +64,7 @@ class Prepared(NamedTuple):
 
     `coordinator` and `term` are the coordinator group's gid and its leader's term. `since_ms` is the cluster time of
     the vote. `writes` are as in a command's parts. `shards` are all of the transaction's shards if it commits by votes
-    (TXN_VOTE), and empty if the coordinators' log decides (TXN_PREPARE).
+    (`TxnVote`), and empty if the coordinators' log decides (`TxnPrepare`).
     """
 
     coordinator: int

@@ -7,8 +7,8 @@ acquires a lock again.
 
 A cross-group transaction follows one of two commit rules (docs/decisions/0021-votes-are-the-commit.md):
 
-- TXN_PREPARE: the coordinators' log decides.
-- TXN_VOTE, from cluster version 2 on: the transaction is committed if all its shards have voted yes, and aborted if one
+- `TxnPrepare`: the coordinators' log decides.
+- `TxnVote`, from cluster version 2: the transaction is committed if all its shards have voted yes, and aborted if one
   has a tombstone. The leader that requested a vote may withdraw it until that leader concludes that the transaction is
   committed. Any other observer must therefore *seal* a vote before relying on it.
 
@@ -102,15 +102,15 @@ SEARCHED_WRITES_MAX: Final = 64
 """How many writes of a prepared transaction `prepared_write` searches."""
 
 YES: Final = 1
-"""As a vote: the transaction can commit. In the result of TXN_DECIDE: it is committed in that shard."""
+"""As a vote: the transaction can commit. In the result of `TxnDecide`: it is committed in that shard."""
 NO: Final = 0
-"""In the result of TXN_DECIDE: the transaction is aborted in that shard."""
+"""In the result of `TxnDecide`: the transaction is aborted in that shard."""
 NOT_HERE: Final = -1
-"""In the result of TXN_DECIDE: this group doesn't serve that shard."""
+"""In the result of `TxnDecide`: this group doesn't serve that shard."""
 COMMITTED: Final = 2
-"""In the result of TXN_PREPARE or TXN_VOTE, in place of a vote: the transaction is committed already."""
+"""In the result of `TxnPrepare` or `TxnVote`, in place of a vote: the transaction is committed already."""
 VOTED: Final = 3
-"""In the result of TXN_VOTE or TXN_PROBE: a sealed yes. Of TXN_DECIDE: a yes, so the abort is refused."""
+"""In the result of `TxnVote` or `TxnProbe`: a sealed yes. Of `TxnDecide`: a yes, so the abort is refused."""
 FORGOTTEN: Final = -2
 """In the result of an abort or a probe: the shard has no record of the transaction, which is too old to get a vote."""
 
@@ -271,7 +271,7 @@ class Participants:
         return () if shard is None else shard.locks.held.get(txid, ())
 
     def voters(self, number: int, txid: bytes) -> list[int]:
-        """Return all shards of a transaction if this shard, even if frozen, has voted yes to TXN_VOTE; otherwise []."""
+        """Return all shards of a transaction if this shard, even if frozen, has voted yes to `TxnVote`; else []."""
         shard = self._shards.here.get(number)
         prepared = None if shard is None else shard.locks.prepared.get(txid)
         return [] if prepared is None else prepared.shards
@@ -300,7 +300,7 @@ class Participants:
         return None if shard is None else shard.locks.of_write(key, self._shards.map_time_ms)
 
     def commit_blocked_by(self, commit: TxnCommit) -> tuple[int, bytes] | None:
-        """Return (shard, txid) of a prepared transaction with which this TXN_COMMIT would conflict, or None."""
+        """Return (shard, txid) of a prepared transaction with which this `TxnCommit` would conflict, or None."""
         txid = commit.txid
         for part in commit.parts:
             shard = self._shards.serving.get(part.shard)
@@ -344,10 +344,7 @@ class Participants:
     # ---- commands
 
     def _commit(self, view: Overlay, commit: TxnCommit) -> Result:
-        """Commit a transaction whose shards are all here, or abort it on a conflict.
-
-        Return [0, [[shard, revision] …]], or the conflict. All its shards record the outcome.
-        """
+        """Return [0, [[shard, revision] …]], or abort on a conflict. Either way, all shards record the outcome."""
         txid, parts = commit.txid, commit.parts
         shards = self._served([part.shard for part in parts])
         if isinstance(shards, list):
@@ -368,10 +365,7 @@ class Participants:
         return [OK, revisions]
 
     def _prepare(self, view: Overlay, request: TxnPrepare) -> Result:
-        """Vote on a transaction. If it can commit, lock its keys, and return [0, YES].
-
-        The result is [0, COMMITTED] if it is committed already. Any other result is a no, and takes no locks.
-        """
+        """Return [0, YES], or [0, COMMITTED] if it is committed already. Any other result is a no, without locks."""
         txid, coordinator, term, parts = request.txid, request.coordinator, request.term, request.parts
         shards = self._served([part.shard for part in parts])
         if isinstance(shards, list):
@@ -396,10 +390,9 @@ class Participants:
         return [OK, YES]
 
     def _vote(self, view: Overlay, request: TxnVote) -> Result:
-        """Vote on a transaction that is committed once all `voters` have voted yes.
+        """Return [0, YES] for a yes that the sender can still withdraw in some shard, else [0, VOTED].
 
-        A yes is [0, YES] if the sender can still withdraw it in some shard, else [0, VOTED]. Conflict and Aborted mean
-        that there is a tombstone, so a duplicate of this command can't vote yes later.
+        Conflict and Aborted mean that there is a tombstone, so a duplicate of this command can't vote yes later.
         """
         txid, coordinator, term = request.txid, request.coordinator, request.term
         voters, parts = request.voters, request.parts
@@ -447,10 +440,9 @@ class Participants:
         return refusal
 
     def _probe(self, view: Overlay, probe: TxnProbe) -> Result:
-        """Make the votes of these shards final, and return [0, [[shard, state, revision] …]].
+        """Return [0, [[shard, state, revision] …]], with state VOTED for a sealed yes, and otherwise as in `_decide`.
 
-        A yes vote that another leader requested is sealed, and its state is VOTED. One that the sender requested is
-        withdrawn and leaves a tombstone, as in a shard that hasn't voted. The other states are those of TXN_DECIDE.
+        A yes that the sender requested is withdrawn and leaves a tombstone, as in a shard that hasn't voted.
         """
         txid, coordinator, term = probe.txid, probe.coordinator, probe.term
         states: list[list[int]] = []
@@ -465,7 +457,7 @@ class Participants:
         return [OK, states]
 
     def _abort(self, view: Overlay, abort: TxnAbort) -> Result:
-        """Abort a transaction in these shards, whatever they have voted. The result is that of TXN_DECIDE."""
+        """The result is that of `_decide`."""
         return [OK, [self._abort_in(view, abort.txid, number) for number in abort.shards]]
 
     def _abort_in(self, view: Overlay, txid: bytes, number: int) -> list[int]:
@@ -482,11 +474,11 @@ class Participants:
         return [number, NO, 0]
 
     def _decide(self, view: Overlay, decision: TxnDecide) -> Result:
-        """Commit or abort a transaction in these shards, and return [0, [[shard, state, revision] …]].
+        """Return [0, [[shard, state, revision] …]].
 
         The state is YES if the transaction is committed in the shard, and NO if it is aborted there. A recorded outcome
         never changes. NOT_HERE means that the decision must be sent to the group that serves the shard. An abort has no
-        effect on a yes to TXN_VOTE, because the votes may have committed the transaction; the state is then VOTED. It
+        effect on a yes to `TxnVote`, because the votes may have committed the transaction; the state is then VOTED. It
         may also be FORGOTTEN.
         """
         return [OK, [self._decide_in(view, decision.txid, decision.commit, number) for number in decision.shards]]
@@ -506,10 +498,9 @@ class Participants:
         return [number, YES if known.committed else NO, known.revision]
 
     def _resolve(self, view: Overlay, request: TxnResolve) -> Result:
-        """Fence the coordinator leaders of all terms before `term`, and return the transactions that they prepared.
+        """Return [0, [[txid, shards] …]] of the transactions prepared before `term`, including frozen shards.
 
-        The result is [0, [[txid, shards] …]], and includes frozen shards. Transactions that commit by votes are in a
-        third item, if there are any, each with all its shards.
+        Transactions that commit by votes are in a third item, if there are any, each with all its shards.
         """
         coordinator, term = request.coordinator, request.term
         if self._fences.get(coordinator, 0) < term:
@@ -531,7 +522,7 @@ class Participants:
         return [OK, _as_array(found), _as_array(voted)] if voted else [OK, _as_array(found)]
 
     def _lock(self, view: Overlay, request: TxnLock) -> Result:
-        """Acquire explicit locks on these keys for a transaction, and return [0, the keys' versions].
+        """Return [0, the keys' versions].
 
         When another transaction holds one of the keys, the older of the two gets it (wound-wait): a younger holder is
         aborted here, and an older one keeps its lock, so that the result is Locked. A prepared holder always keeps it.
@@ -571,11 +562,7 @@ class Participants:
         return [OK, [self._keyspace.version(view, shard, key) for key in keys]]
 
     def _heartbeat(self, view: Overlay, heartbeat: TxnHeartbeat) -> Result:
-        """Handle a client's heartbeat: extend the transaction's explicit locks in these shards.
-
-        Return [0, their new deadline in cluster time], or Aborted if the transaction has lost its locks in one of the
-        shards.
-        """
+        """Return [0, the locks' new deadline in cluster time], or Aborted if they were lost in one of the shards."""
         txid, shards = heartbeat.txid, self._served(heartbeat.shards)
         if isinstance(shards, list):
             return shards
@@ -597,7 +584,7 @@ class Participants:
         self._sweep(view)
 
     def _advance_safe_point(self, view: Overlay, command: TxnSweep) -> Result:
-        """Advance the safe point to `safe_ms`, sweep, and return [0, [[shard, floor or NOT_HERE, 0] …]].
+        """Return [0, [[shard, floor or NOT_HERE, 0] …]].
 
         A shard's floor is a cluster time: the shard holds no vote for an earlier txid, and never will. The
         coordinators' next safe point is the lowest floor of all shards.

@@ -10,22 +10,24 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.protocol import errors
 
 if TYPE_CHECKING:
-    from raftkv.machines.group.drains import Drain
     from raftkv.machines.group.exports import Exports
     from raftkv.machines.group.imports import Imports
-    from raftkv.machines.group.restores import Refill
+    from raftkv.machines.group.last_leave import LastLeave
+    from raftkv.machines.group.restores import Restores
     from raftkv.machines.group.shards import Shard, Shards
 
 
 class Placement:
-    """Combines the shard map with the migrations, drains and restores in progress."""
+    """Combines the shard map with any migration, last leave or restore in progress."""
 
-    def __init__(self, shards: Shards, imports: Imports, exports: Exports, drain: Drain, refill: Refill) -> None:
+    def __init__(
+        self, shards: Shards, imports: Imports, exports: Exports, last_leave: LastLeave, restores: Restores
+    ) -> None:
         self._shards = shards
         self._imports = imports
         self._exports = exports
-        self._drain = drain
-        self._refill = refill
+        self._last_leave = last_leave
+        self._restores = restores
 
     def served(self, number: int) -> Shard:
         """Return the shard. Raise WrongGroup unless it is served here."""
@@ -50,7 +52,7 @@ class Placement:
         """
         importing, exporting = self._imports.progress.get(number), self._exports.change_lists.get(number)
         last, before, _ = self._shards.owner(number)
-        if self._drain.is_drained(number):
+        if self._last_leave.is_closed(number):
             gid = NO_GROUP
         elif importing is not None:
             gid = importing.source_gid
@@ -78,7 +80,7 @@ class Placement:
 
     def awaited_shards(self) -> list[int]:
         """Return the shards that the map has assigned to this group and that it doesn't serve yet, ascending."""
-        if self._refill.closed_for:
+        if self._restores.closed_for:
             return []
         absent = self._shards.ours.difference(self._shards.serving)
-        return sorted(number for number in absent if not (self._drain.num and self._drain.is_drained(number)))
+        return sorted(number for number in absent if not (self._last_leave.num and self._last_leave.is_closed(number)))

@@ -2,7 +2,7 @@
 
 The keys that a scan found are in the transaction's read set, which covers their updates, deletion and expiry. Only
 inserts remain. A logged commit finds them by counting again, which is deterministic. A transaction that writes nothing
-isn't logged and takes no locks, so it must also detect a key that came and went. It searches the replica's history.
+isn't logged and takes no locks, so it must also detect an inserted key that was deleted. It searches the history.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay
 
 EXPIRED_ROWS_MAX: Final = 1_000
-"""A command that would have to skip more expired keys fails with a conflict. They are purged before long."""
+"""A command that would have to skip more expired keys fails with a conflict. They are purged soon."""
 RECORDS_MAX: Final = 10_000
 """If the group has had more changes since a scan, they aren't searched, and count as a conflict."""
 

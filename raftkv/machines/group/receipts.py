@@ -1,8 +1,8 @@
 """Rows that are kept for a short time after an operation: receipts of blocking pops, and large replies.
 
 A *receipt* holds an element that was popped for a client. The gateway acknowledges it once it has written the reply,
-or has it requeued if the client has gone. If the gateway dies, it is unknown whether the client got the element. The
-element is then requeued after RECEIPT_MS, so a job may run twice, but is never lost.
+or requeues it if the client has disconnected. If the gateway dies, it is unknown whether the client got the element.
+It is then requeued after RECEIPT_MS, so a job may run twice, but is never lost.
 
 Both kinds of rows are scheduled in the expiry index. They therefore use the shard's clock, and migrate with it.
 """
@@ -59,10 +59,10 @@ class Receipts:
     def issue(self, view: Overlay, shard: Shard, draft: Draft) -> None:
         """Store the receipts of a draft that is being saved. They are per key, like permissions: IDs can be guessed."""
         for receipt, undo in draft.editor.receipts.items():
-            self._keep(view, shard, KIND_RECEIPT + receipt + draft.key, msgpack.packb([draft.key, undo]), RECEIPT_MS)
+            self._store(view, shard, KIND_RECEIPT + receipt + draft.key, msgpack.packb([draft.key, undo]), RECEIPT_MS)
 
-    def keep_reply(self, view: Overlay, shard: Shard, request: bytes, reply: bytes) -> None:
-        self._keep(view, shard, KIND_REPLY + request, reply, REPLY_MS)
+    def store_reply(self, view: Overlay, shard: Shard, request: bytes, reply: bytes) -> None:
+        self._store(view, shard, KIND_REPLY + request, reply, REPLY_MS)
 
     def reply(self, view: Overlay, shard: Shard, request: bytes) -> bytes | None:
         return view.get(shard.prefix + KIND_REPLY + request)
@@ -73,7 +73,7 @@ class Receipts:
         row = view.get(row_key)
         if row is None:
             return False
-        if requeues and self._collections.is_entry_full:  # the next PURGE does it
+        if requeues and self._collections.is_entry_full:  # the next `Purge` does it
             self._keyspace.expiry.schedule_row(view, shard, self._shards.clock_ms(shard), KIND_RECEIPT + receipt + key)
             return True
         view.delete(row_key)
@@ -114,7 +114,7 @@ class Receipts:
         if len(self.requeued) < REPORTED_MAX:
             self.requeued.append(Requeued(key, is_overdue, is_dropped))
 
-    def _keep(self, view: Overlay, shard: Shard, suffix: bytes, row: bytes, lifetime_ms: int) -> None:
+    def _store(self, view: Overlay, shard: Shard, suffix: bytes, row: bytes, lifetime_ms: int) -> None:
         view.put(shard.prefix + suffix, row)
         self._keyspace.expiry.schedule_row(view, shard, self._shards.clock_ms(shard) + lifetime_ms, suffix)
 

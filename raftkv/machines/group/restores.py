@@ -1,12 +1,12 @@
 """Restores a backup into an empty cluster atomically: clients see all of its keys or none.
 
-1. RESTORE_BEGIN, at the controllers, starts a restore. The shard map can't change while the restore is in progress.
-2. RESTORE_CLOSE, at each group, closes the group's shards if they are empty. The shards' clocks stop.
-3. RESTORE_FILL stores key-value pairs in the shards. It is idempotent, because all keys get the same version.
-   RESTORE_PIECES does the same for collections, whose pages it stores unchanged. RESTORE_MARK records the progress at
+1. `RestoreBegin`, at the controllers, starts a restore. The shard map can't change while the restore is in progress.
+2. `RestoreClose`, at each group, closes the group's shards if they are empty. The shards' clocks stop.
+3. `RestoreFill` stores key-value pairs in the shards. It is idempotent, because all keys get the same version.
+   `RestorePieces` does the same for collections, whose pages it stores unchanged. `RestoreMark` records the progress at
    the controllers.
-4. RESTORE_END, at the controllers, is the single entry that decides whether the restore is complete or cancelled.
-5. Each leader learns the decision and logs RESTORE_OPEN. The shards are served again, either restored or empty.
+4. `RestoreEnd`, at the controllers, is the single entry that decides whether the restore is complete or cancelled.
+5. Each leader learns the decision and logs `RestoreOpen`. The shards are served again, either restored or empty.
 
 A restore number never closes a group twice, so a delayed message can't close or overwrite shards in use. On completion,
 cluster time jumps to the restore's `floor_ms`, which exceeds all timestamps, txids and versions of the old cluster.
@@ -23,7 +23,7 @@ import msgpack
 
 from raftkv.machines.commands.maintenance import RestoreClose, RestoreFill, RestoreOpen, RestorePieces
 from raftkv.machines.group.collection_rows import drop_pages, fill_pages
-from raftkv.machines.group.drains import holds_data
+from raftkv.machines.group.last_leave import holds_data
 from raftkv.machines.results import CODE, OK, UNAVAILABLE, Result, bad_request
 from raftkv.machines.revisions import revision_after
 from raftkv.machines.rows import RESTORE_KEY
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
 
 
-class Refill:
+class Restores:
     """Closes a group's shards for a restore, fills them, and reopens them.
 
     `closed_for` is the number of the restore for which they are closed, or 0 if they are open.
@@ -57,10 +57,7 @@ class Refill:
             self.closed_for, self._last_ended, self._floor_ms = msgpack.unpackb(row)
 
     def close(self, view: Overlay, command: RestoreClose, exports: int) -> Result:
-        """Close all shards, unless one has data. Return [0, whether they are closed].
-
-        `exports` is the number of shards that other groups are copying.
-        """
+        """Return [0, whether the shards are closed]. `exports` is the number that other groups are copying."""
         shards, restore, config_num = self._shards, command.restore, command.config_num
         if restore <= self._last_ended or config_num < shards.config_num:
             return bad_request(RESTORE_IS_OVER)

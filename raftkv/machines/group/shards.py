@@ -209,7 +209,7 @@ class Shards:
                 self._register(engine, Shard(shard_of_meta_key(key), unpack_meta(meta_row), self.level))
 
     def copy_served(self, live: Shards) -> None:
-        """Take what reads need from `live`: its served shards without their locks, and its clocks, which then stop."""
+        """Copy what reads need from `live`: its served shards without their locks, and its clocks, which then stop."""
         self.config, self.owners, self.samples = live.config, live.owners, live.samples
         self.time_ms, self.absent_mark = live.time_ms, live.absent_mark
         for number, shard in live.serving.items():

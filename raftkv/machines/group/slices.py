@@ -1,4 +1,4 @@
-"""Plans DELETE_SLICE, which deletes a bounded number of a shard's keys with a given prefix.
+"""Plans `DeleteSlice`, which deletes a bounded number of a shard's keys with a given prefix.
 
 The client sends slices until the shard is done. Each begins where the last one ended, so the engine never searches the
 deleted rows again. The session stores each result, which keeps the count exact under retries. The leader sets
@@ -40,7 +40,7 @@ def plan_slice(
     rows_max: int,
     map_time_ms: int,
 ) -> Slice:
-    """Examine up to `rows_max` keys in [low, high). Expired keys are left to PURGE, which reports them as expired."""
+    """Examine up to `rows_max` keys in [low, high). Expired keys are left to `Purge`, which reports them as expired."""
     locks, is_free = shard.locks, shard.locks.is_free
     rows: list[tuple[bytes, bytes]] = []
     locked = {key for key in locks.writers if key.startswith(prefix) and key >= low}

@@ -82,7 +82,7 @@ def test_groups_may_be_bootstrapped_again_after_all_data_was_discarded(controlle
 
 
 def test_a_group_that_rejoins_with_its_stores_is_not_bootstrapped_again(controllers: Directory) -> None:
-    """It was drained, so it left without data, and its directories are still there."""
+    """It was the last group, so it left without data, and its directories are still there."""
     controllers.bootstrap(STORES)
     controllers.join(1)
     controllers.leave(1, force=True)

@@ -30,7 +30,12 @@ class Restoring(Controllers):
 
 def test_the_shard_map_cannot_change_during_a_restore() -> None:
     controllers = Restoring()
-    for code, text in (controllers.join(3), controllers.leave(1), controllers.move(0, 2), controllers.drain(1, 2)):
+    for code, text in (
+        controllers.join(3),
+        controllers.leave(1),
+        controllers.move(0, 2),
+        controllers.begin_last_leave(1, 2),
+    ):
         assert code == BAD_REQUEST and "Restore --cancel" in text
     assert controllers.send(op.RESTORE_END, 1, False) == [OK, 0]
     assert controllers.send(op.RESTORE_END, 1, True) == [OK, 0]

@@ -7,8 +7,8 @@ from itertools import pairwise
 import pytest
 
 from raftkv.machines.collections import operations as op
-from raftkv.machines.group.drains import holds_data
 from raftkv.machines.group.expiry import HELD_MS
+from raftkv.machines.group.last_leave import holds_data
 from raftkv.machines.group.receipts import RECEIPT_MS, Requeued
 from raftkv.machines.results import LOCKED
 from raftkv.protocol.limits import VALUE_BYTES_MAX
@@ -93,7 +93,7 @@ def test_a_transaction_issues_its_receipt_at_the_commit() -> None:
     txid = kv.prepare(take)
     assert not kv.rows(b"q")
     kv.decide(txid)
-    assert kv.get().value is None and holds_data(Overlay(kv.group.engine), kv.shard), "a drain would lose the element"
+    assert kv.get().value is None and holds_data(Overlay(kv.group.engine), kv.shard), "a last leave would lose it"
     assert kv.operate(KEY, [op.ACKNOWLEDGE, A]) == [1]
     assert not holds_data(Overlay(kv.group.engine), kv.shard)
 

@@ -1,17 +1,14 @@
-"""Drains: the protocol by which the last group leaves. No group can take its shards, so they must be and stay empty.
+"""The *last leave*, which removes the last group. No group can take its shards, so they must be and stay empty.
 
-A *drain* has three steps:
+1. `BeginLastLeave`, at the controllers, numbers the leave and ties it to the latest configuration.
+2. `StopServing`, at the group, closes the shards if the group is at that configuration and all shards are empty.
+3. `FinishLastLeave`, at the controllers, removes the group and discards all shards, if the leave is still active.
 
-1. DRAIN, at the controllers, starts the drain. It gets a number and is tied to the latest configuration.
-2. STOP_SERVING, at the group, closes the shards if the group is at that configuration and all shards are empty.
-3. LEAVE_DRAINED, at the controllers, removes the group if the drain is still active. The new configuration discards
-   all shards.
+A leave ends when the shard map changes, on `CancelLastLeave`, or after `LAST_LEAVE_MAX_MS`. A group reopens its shards
+when it applies a later configuration, or when the controllers report that the leave has ended. Leave numbers only
+increase, so a delayed message can't be mistaken for one of the current leave.
 
-A drain ends when the shard map changes, when the client cancels it (LIFT), or after `DRAIN_MAX_MS`. A group reopens its
-closed shards when it applies a later configuration, or when the controllers report that the drain has ended. Drain
-numbers only increase, so a delayed message can't be mistaken for one of the current drain.
-
-This module is the group's side, and `control/drain_book.py` the controllers'.
+This module is the group's side, and `control/last_leave_book.py` the controllers'.
 """
 
 from __future__ import annotations
@@ -21,7 +18,15 @@ from typing import TYPE_CHECKING
 from raftkv.machines.commands.maintenance import ServeAgain, StopServing
 from raftkv.machines.group.keyspace import has_keys
 from raftkv.machines.results import DRAIN_OVER, LAST_GROUP, OK, UNAVAILABLE, Result
-from raftkv.machines.rows import DRAIN_KEY, KIND_LOCK, KIND_PREPARED, KIND_RECEIPT, pack_u64, prefix_end, unpack_u64
+from raftkv.machines.rows import (
+    KIND_LOCK,
+    KIND_PREPARED,
+    KIND_RECEIPT,
+    LAST_LEAVE_KEY,
+    pack_u64,
+    prefix_end,
+    unpack_u64,
+)
 from raftkv.machines.shard_states import ShardEvent, ShardState
 
 if TYPE_CHECKING:
@@ -29,10 +34,10 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
 
 
-class Drain:
+class LastLeave:
     """Closes the shards of a last group that is about to leave, and reopens them if it stays.
 
-    `num` is the number of the drain for which the shards are closed, or 0 if they are open.
+    `num` is the number of the last leave that closed the shards, or 0 if they are open.
     """
 
     def __init__(self, shards: Shards) -> None:
@@ -40,14 +45,13 @@ class Drain:
         self.load(None)
 
     def load(self, engine: StorageEngine | None) -> None:
-        row = None if engine is None else engine.get(DRAIN_KEY)
+        row = None if engine is None else engine.get(LAST_LEAVE_KEY)
         self.num = 0 if row is None else unpack_u64(row)
 
     def stop_serving(self, view: Overlay, command: StopServing, exports: int) -> Result:
-        """Close all shards of this group, so that it can leave.
+        """Reject the command if a shard has data or is migrating, or if the group is at another configuration.
 
-        This is rejected if a shard has data or is migrating, or if the command is for another configuration than this
-        group's latest. `exports` is the number of shards that other groups are copying.
+        `exports` is the number of shards that other groups are copying.
         """
         shards, num, config_num = self._shards, command.leave_num, command.config_num
         if config_num > shards.config_num:
@@ -60,7 +64,7 @@ class Drain:
             if any(holds_data(view, shard) for shard in shards.here.values()):
                 return [LAST_GROUP, shards.gid]
             for shard in list(shards.here.values()):
-                shards.change(view, shard, ShardEvent.DRAINED)
+                shards.change(view, shard, ShardEvent.STOPPED)
         self._save(view, num)
         return [OK, num]
 
@@ -71,25 +75,25 @@ class Drain:
         return [OK, self.num]
 
     def on_config(self, view: Overlay) -> None:
-        """Reopen the shards, because a new configuration ends the drain. Call this before it is applied."""
+        """Reopen the shards: a new configuration ends the last leave. Call this before it is applied."""
         if self.num:
             self._reopen(view)
 
     def _reopen(self, view: Overlay) -> None:
         for shard in list(self._shards.here.values()):
-            self._shards.change(view, shard, ShardEvent.LIFTED)
+            self._shards.change(view, shard, ShardEvent.RESUMED)
         self._save(view, 0)
 
-    def is_drained(self, number: int) -> bool:
+    def is_closed(self, number: int) -> bool:
         return self._shards.state(number) == ShardState.DRAINED
 
     def _save(self, view: Overlay, num: int) -> None:
         self.num = num
-        view.put(DRAIN_KEY, pack_u64(num))
+        view.put(LAST_LEAVE_KEY, pack_u64(num))
 
 
 def holds_data(view: Overlay, shard: Shard) -> bool:
-    """Whether the shard has any key, lock or receipt, and so can't be drained or restored.
+    """Whether the shard has any key, lock or receipt, which prevents a last leave or a restore.
 
     Sessions and transaction outcomes don't count, and may be lost: the recreated shard rejects all requests below its
     minimum timestamp, so it needn't recognize a retry.

@@ -17,64 +17,64 @@ KEY = b"key"
 UNAVAILABLE, LAST_GROUP, DRAIN_OVER, WRONG_GROUP = 10, 26, 30, 2
 
 
-def drain(group: Replica[KvMachine], num: int, config_num: int = 1) -> list[Any]:
+def stop_serving(group: Replica[KvMachine], num: int, config_num: int = 1) -> list[Any]:
     return group.run_one([STOP_SERVING, num, config_num])
 
 
-def lift(group: Replica[KvMachine], num: int) -> list[Any]:
+def serve_again(group: Replica[KvMachine], num: int) -> list[Any]:
     return group.run_one([SERVE_AGAIN, num])
 
 
 # ---- the group
 
 
-def test_a_drained_group_serves_nothing_until_the_drain_is_cancelled() -> None:
+def test_a_closed_group_serves_nothing_until_the_last_leave_is_cancelled() -> None:
     group, client = kv_replica(), Client(1)
     assert group.run_one(client.command(PUT, KEY, b"1", None))[0] == 0
-    assert drain(group, 1) == [LAST_GROUP, 1]
+    assert stop_serving(group, 1) == [LAST_GROUP, 1]
     assert group.machine.serves(3)
     assert group.run_one(client.command(DELETE, KEY))[:2] == [0, True]
-    assert drain(group, 1) == drain(group, 1) == [0, 1]
+    assert stop_serving(group, 1) == stop_serving(group, 1) == [0, 1]
     for _ in range(2):
-        assert group.machine.drain.num == 1
+        assert group.machine.last_leave.num == 1
         assert {state for _, state in group.machine.shards.states()} == {ShardState.DRAINED}
         assert group.machine.placement.awaited_shards() == []
         assert group.run_one(client.command(PUT, KEY, b"2", None)) == [WRONG_GROUP, 1, -1]
         group.machine.load(group.engine)
-    assert lift(group, 2) == [0, 1], "of another drain"
-    assert lift(group, 1) == lift(group, 1) == [0, 0]
+    assert serve_again(group, 2) == [0, 1], "of another last leave"
+    assert serve_again(group, 1) == serve_again(group, 1) == [0, 0]
     assert group.run_one(client.command(PUT, KEY, b"3", None))[0] == 0
 
 
-def test_a_later_drain_supersedes_and_an_earlier_one_is_refused() -> None:
+def test_a_later_leave_supersedes_and_an_earlier_one_is_refused() -> None:
     group = kv_replica()
-    assert drain(group, 2) == [0, 2]
-    assert drain(group, 1) == [DRAIN_OVER]
-    assert drain(group, 3) == [0, 3]
-    assert lift(group, 2) == [0, 3]
+    assert stop_serving(group, 2) == [0, 2]
+    assert stop_serving(group, 1) == [DRAIN_OVER]
+    assert stop_serving(group, 3) == [0, 3]
+    assert serve_again(group, 2) == [0, 3]
 
 
-def test_a_drain_applies_only_in_its_own_configuration() -> None:
+def test_a_last_leave_applies_only_in_its_own_configuration() -> None:
     group = kv_replica()
-    assert drain(group, 1, config_num=2)[0] == UNAVAILABLE
-    assert drain(group, 1) == [0, 1]
+    assert stop_serving(group, 1, config_num=2)[0] == UNAVAILABLE
+    assert stop_serving(group, 1) == [0, 1]
     assert group.run_one(config_command(one_group(num=2))) == [0, 2]
-    assert group.machine.drain.num == 0
+    assert group.machine.last_leave.num == 0
     assert group.machine.serves(3)
-    assert drain(group, 1) == [DRAIN_OVER]
+    assert stop_serving(group, 1) == [DRAIN_OVER]
 
 
-def test_a_group_with_migrating_shards_cannot_be_drained() -> None:
+def test_a_group_with_migrating_shards_cannot_stop_serving() -> None:
     group = kv_replica(config=one_group(2))
     assert group.run_one(config_command(one_group(1, num=2)))[0] == 0
-    assert drain(group, 1, 2) == [UNAVAILABLE, "shards are migrating to or from group 1"]
+    assert stop_serving(group, 1, 2) == [UNAVAILABLE, "shards are migrating to or from group 1"]
     group = kv_replica()
     assert group.run_one(config_command(one_group(2, num=2)))[0] == 0
-    assert drain(group, 1, 2)[0] == UNAVAILABLE, "it still serves shards that were reassigned"
+    assert stop_serving(group, 1, 2)[0] == UNAVAILABLE, "it still serves shards that were reassigned"
 
 
 @pytest.mark.parametrize("numbers", [[], [1], [0, 1], [1, None], [1, 1, 1], [2**64 - 1, 1]])
-def test_malformed_drains_are_rejected(numbers: list[Any]) -> None:
+def test_malformed_stop_serving_is_rejected(numbers: list[Any]) -> None:
     assert kv_replica().run_one([STOP_SERVING, *numbers])[0] == 8
     with pytest.raises(Exception, match="may not be sent"):
         kv_replica().validate([STOP_SERVING, 1, 1], ShardWrite)
@@ -96,16 +96,16 @@ class World:
         self.group = Replica(KvMachine(1))
         self.client = Client(7, stamp_ms=0)
         self.requests: list[tuple[int, int]] = []
-        self.drained: set[int] = set()
+        self.closed: set[int] = set()
         self.polls: list[tuple[int, int]] = []
-        self.lifts: list[int] = []
+        self.reopenings: list[int] = []
         self.live: set[bytes] = set()
-        self.leaves = self.lifted = self.refused = 0
+        self.leaves = self.reopened = self.refused = 0
 
     def step(self) -> None:
         action = self.rng.choice([
             self.write, self.delete, self.delete, self.delete, self.begin, self.request_close, self.request_close,
-            self.leave, self.leave, self.cancel, self.poll, self.poll, self.take, self.take, self.take, self.lift,
+            self.leave, self.leave, self.cancel, self.poll, self.poll, self.take, self.take, self.take, self.reopen,
             self.change_map, self.rejoin, self.tick,
         ])  # fmt: skip
         action()
@@ -137,32 +137,32 @@ class World:
 
     def begin(self) -> None:
         latest = self.controllers.latest
-        result = self.controllers.drain(*latest.groups) if latest.groups else [DRAIN_OVER]
+        result = self.controllers.begin_last_leave(*latest.groups) if latest.groups else [DRAIN_OVER]
         if result[0] == 0:
             self.requests.append((result[1], latest.num))
 
     def request_close(self) -> None:
         if self.requests:
             num, config_num = self.rng.choice(self.requests[-4:])
-            result = drain(self.group, num, config_num)
+            result = stop_serving(self.group, num, config_num)
             self.refused += result[0] == LAST_GROUP
             if result[0] == 0:
-                self.drained.add(num)
+                self.closed.add(num)
 
     def leave(self) -> None:
         gids = tuple(self.controllers.latest.groups)
-        if self.drained and gids == (1,):  # group 2 would have to agree
-            result = self.controllers.leave_drained(self.rng.choice(sorted(self.drained)[-3:]), *gids)
+        if self.closed and gids == (1,):  # group 2 would have to agree
+            result = self.controllers.finish_last_leave(self.rng.choice(sorted(self.closed)[-3:]), *gids)
             if result[0] == 0:
                 assert not self.live, "left with data"
                 self.leaves += 1
 
     def cancel(self) -> None:
         if self.requests:
-            self.controllers.lift(self.rng.choice(self.requests[-3:])[0])
+            self.controllers.cancel_last_leave(self.rng.choice(self.requests[-3:])[0])
 
     def poll(self) -> None:
-        self.polls.append((self.controllers.machine.config_num, self.controllers.machine.drains_over))
+        self.polls.append((self.controllers.machine.config_num, self.controllers.machine.last_ended_leave))
 
     def take(self) -> None:
         if not self.polls:
@@ -173,14 +173,14 @@ class World:
             self.group.run_one(config_command(config))
             if config.given_up_ms:
                 self.live.clear()
-        if 0 < self.group.machine.drain.num <= over:
-            self.lifts.append(self.group.machine.drain.num)
+        if 0 < self.group.machine.last_leave.num <= over:
+            self.reopenings.append(self.group.machine.last_leave.num)
 
-    def lift(self) -> None:
-        if self.lifts:
-            before = self.group.machine.drain.num
-            lift(self.group, self.rng.choice(self.lifts[-3:]))
-            self.lifted += self.group.machine.drain.num != before
+    def reopen(self) -> None:
+        if self.reopenings:
+            before = self.group.machine.last_leave.num
+            serve_again(self.group, self.rng.choice(self.reopenings[-3:]))
+            self.reopened += self.group.machine.last_leave.num != before
 
     def change_map(self) -> None:
         if self.rng.random() < 0.3:
@@ -202,24 +202,24 @@ class World:
 
 @pytest.mark.long
 def test_no_write_is_lost_when_messages_are_delayed() -> None:
-    leaves = lifted = refused = 0
+    leaves = reopened = refused = 0
     for seed in range(60):
         world = World(seed)
         for _ in range(600):
             world.step()
-        leaves, lifted, refused = leaves + world.leaves, lifted + world.lifted, refused + world.refused
-    assert min(leaves, lifted, refused) > 60, (leaves, lifted, refused)
+        leaves, reopened, refused = leaves + world.leaves, reopened + world.reopened, refused + world.refused
+    assert min(leaves, reopened, refused) > 60, (leaves, reopened, refused)
 
 
 def test_the_model_detects_a_group_that_reopens_on_a_stale_reply(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The group mistakes "no drain was active at my last poll" for "my drain has ended"."""
+    """The group mistakes "no last leave was active at my last poll" for "my last leave has ended"."""
     take = World.take
 
-    def take_and_lift(self: World) -> None:
+    def take_and_reopen(self: World) -> None:
         take(self)
-        if self.group.machine.drain.num:
-            self.lifts.append(self.group.machine.drain.num)
+        if self.group.machine.last_leave.num:
+            self.reopenings.append(self.group.machine.last_leave.num)
 
-    monkeypatch.setattr(World, "take", take_and_lift)
+    monkeypatch.setattr(World, "take", take_and_reopen)
     with pytest.raises(AssertionError, match=r"acknowledged, and lost|left with data"):
         test_no_write_is_lost_when_messages_are_delayed()
