@@ -30,6 +30,7 @@ MODULES = (
     "storage/wal_format",
     "protocol/long_work", "protocol/move_messages", "daemons/replica/delays", "daemons/shardkv/throttle",
     "protocol/frames", "protocol/item_count", "protocol/messages", "protocol/raft_codec", "protocol/txn_messages",
+    "protocol/part_lists", "protocol/request_codec", "daemons/dispatch",
     "protocol/users", "protocol/watch_messages", "protocol/transport/connection", "protocol/transport/peer_link",
     "protocol/transport/channel", "client/rpc/calls", "client/rpc/replicas", "client/rpc/retry",
     "daemons/client_connection", "daemons/histogram", "daemons/service", "daemons/metrics/meters",

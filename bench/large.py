@@ -40,7 +40,8 @@ from bench.native import Workload
 from raftkv.daemons.options import SNAPSHOT_BYTES_DEFAULT, SNAPSHOT_ENTRIES_DEFAULT
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.messages import FOLLOWER_OK, Hello, ReadOp, Verb
+from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.requests.reads import FOLLOWER_OK, Get
 from raftkv.protocol.transport.channel import Channel
 from tests.system.cluster import Cluster, Process
 
@@ -132,7 +133,7 @@ class Bench:
 
     async def answered(self, process: Process) -> None:
         key, shard_map = key_of(0, self.key_bytes), self.workload.shard_map
-        ask = [shard_map.num, FOLLOWER_OK, ReadOp.GET, shard_of(key, shard_map.shards), key]
+        ask = [shard_map.num, FOLLOWER_OK, Get.op(), shard_of(key, shard_map.shards), key]
         while True:
             try:
                 channel = await Channel.open(process.address, Hello.of_client())

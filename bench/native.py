@@ -24,7 +24,9 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import ConnectionLost
 from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX
-from raftkv.protocol.messages import Hello, ReadOp, Verb, decode_reply, encode_hello, encode_request
+from raftkv.protocol.messages import Hello, Verb, decode_reply, encode_hello, encode_request
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.reads import NO_FLAGS, Get
 from raftkv.protocol.transport.channel import settle
 from raftkv.protocol.transport.connection import Connection
 from tests.system.cluster import Cluster, Process
@@ -104,7 +106,7 @@ class LoadPlan:
                 command = Put(shard, client.client_id, client.seq, client.seq, self.timestamp_ms, key, VALUE, None)
                 request = encode_request(client.seq, Verb.WRITE, [config_num, command.encode()])
             else:
-                request = encode_request(client.seq, Verb.READ, [config_num, 0, ReadOp.GET, shard, key])
+                request = encode_request(client.seq, *encode(Get(NO_FLAGS, shard, key), config_num))
             try:
                 _, error, _ = decode_reply(await client.ask(request))
             finally:

@@ -13,7 +13,7 @@ PATHS = (
     *(f"client/{name}" for name in ("rpc/*", "sync_transactions", "transactions", "txn/*", "txn_status")),
     *(f"protocol/{name}" for name in ("errors", "frames", "messages", "raft_codec", "txn_messages")),
     *(f"protocol/transport/{name}" for name in ("channel", "connection", "peer_link")),
-    *(f"daemons/{name}" for name in ("access/checks", "access/operations", "client_connection", "relay")),
+    *(f"daemons/{name}" for name in ("access/checks", "client_connection", "relay")),
     *(f"daemons/{name}/**/*" for name in ("coordinator", "redis/execution", "replica", "shardkv")),
     *(f"machines/{name}" for name in ("coordinator", "group/*", "kv", "machine", "records", "results", "sessions")),
     *("raft/*", "storage/engine", "storage/wal"),

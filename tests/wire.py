@@ -1,7 +1,9 @@
-"""The numbers of the log commands, for tests that write commands as the arrays that logs and requests hold.
+"""The numbers of log commands and operations, for tests that write them as the arrays that logs and frames hold.
 
-They are not derived from `raftkv.machines.commands`, so such tests also check the format. Old releases import this too.
+They are not derived from the classes in `raftkv`, so such tests also check the format. Old releases import this too.
 """
+
+from enum import IntEnum
 
 PUT = 1
 APPEND = 2
@@ -84,3 +86,16 @@ NUMBER, SHARD, CLIENT_ID, SEQ, FIRST_UNACKED, FIRST_SENT, KEY = range(7)
 """The positions in a client's write."""
 COMMAND_SHARD = -1
 """The shard in the header of a command for the controllers."""
+
+# The operations of each verb, numbered from 1
+ReadOp = IntEnum(
+    "ReadOp", "GET SCAN OUTCOME CHECK PAGES GETS SHARDS EXISTS QUEUE QUERY NODES RANGE CHECK_RANGE VERSIONS"
+)
+ShardOp = IntEnum("ShardOp", "LIST PULL CHANGES ASK RELEASE PAGES ROOM")
+CoordinateOp = IntEnum("CoordinateOp", "COMMIT RESOLVE STATUS DOUBT RECOVER SNAPSHOT DEFER")
+BackupOp = IntEnum("BackupOp", "HALT GO_ON PREPARE DESCRIBE READ DROP DIGEST")
+UsersOp = IntEnum("UsersOp", "LIST FETCH FORWARDS")
+WatchOp = IntEnum("WatchOp", "START POLL TURN CHANGE")
+PinOp = IntEnum("PinOp", "SERVED HOLD CONFIRM CANCEL OPEN RELEASE")
+InspectOp = IntEnum("InspectOp", "SIZES HOT SLOW CLIENTS LOCKS HOLDER HOLD")
+NodesOp = IntEnum("NodesOp", "DESCRIBE START CREATE REPORT OVERVIEW SCALE DECOMMISSION REPAIR")

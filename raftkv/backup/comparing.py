@@ -20,9 +20,16 @@ from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.status import SEE_NODES
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.sections import section_name
-from raftkv.protocol.backup_messages import BackupOp, DigestState
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, Unavailable
 from raftkv.protocol.levels import INTEGRITY_LEVEL, PRESENT
+from raftkv.protocol.requests.backups import (
+    BackupDigest,
+    BackupDrop,
+    BackupGoOn,
+    BackupHalt,
+    BackupPrepare,
+    DigestState,
+)
 from raftkv.storage.inspection import Section, decode_sections
 
 STALL_S = 120.0
@@ -119,10 +126,10 @@ class _Attempt:
             raise Unavailable("its group has no leader")
         await self._for_each(self._prepare)
         try:
-            if await self._client.backup(self._leader, BackupOp.HALT, self._number) != [0, True]:
+            if await self._client.backup(self._leader, BackupHalt(self._number)) != [0, True]:
                 raise Unavailable("a backup holds the write barrier of its group")
         finally:
-            await self._client.tell([self._leader], BackupOp.GO_ON, self._number)
+            await self._client.tell([self._leader], BackupGoOn(self._number))
         await self._for_each(self._digest)
 
     def fail_pending(self, reason: str) -> None:
@@ -130,7 +137,7 @@ class _Attempt:
             self._fail(replica, Verdict.UNVERIFIED, reason)
 
     async def drop_copies(self) -> None:
-        await self._client.tell(list(self._read_bytes), BackupOp.DROP, self._number)
+        await self._client.tell(list(self._read_bytes), BackupDrop(self._number))
 
     def findings(self) -> list[Finding]:
         compared = compare(self._digests, self._is_managed)
@@ -155,13 +162,13 @@ class _Attempt:
         await gather_ordered([one(replica) for replica in self._pending], len(self._pending))
 
     async def _prepare(self, replica: Finding) -> None:
-        await self._client.backup(replica.address, BackupOp.PREPARE, self._number)
+        await self._client.backup(replica.address, BackupPrepare(self._number))
 
     async def _digest(self, replica: Finding) -> None:
         loop, address = asyncio.get_running_loop(), replica.address
         progress_s = loop.time()
         while replica in self._pending:
-            match await self._client.backup(address, BackupOp.DIGEST, self._number):
+            match await self._client.backup(address, BackupDigest(self._number)):
                 case [DigestState.DONE, bytes(encoded), *_]:
                     self._digests[replica] = frozenset(decode_sections(encoded))
                     self._pending.remove(replica)

@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 from raftkv.backup.instant import Copy, Instant
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.throttle import Throttle
-from raftkv.protocol.backup_messages import READ_BYTES_MAX, BackupOp
 from raftkv.protocol.errors import Expired, Unavailable
+from raftkv.protocol.requests.backups import READ_BYTES_MAX, BackupRead
 from raftkv.storage.checkpoint import Part
 
 RETRY_S = 0.2
@@ -50,7 +50,7 @@ class Fetcher:
         deadline_s = loop.time() + self._client.timeout_s
         while True:
             try:
-                answer = await self._client.backup(copy.address, BackupOp.READ, self.manifest.halt, offset, length)
+                answer = await self._client.backup(copy.address, BackupRead(self.manifest.halt, offset, length))
             except Expired as error:
                 raise Unavailable(f"{error.reason}; it may have been restarted") from None
             except Unavailable:

@@ -22,10 +22,10 @@ from raftkv.client.status import read_status
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState
-from raftkv.protocol.backup_messages import IDLE_S, BackupOp
 from raftkv.protocol.errors import BadRequest, Denied, Expired, NotAuthenticated, RaftKVError, Unavailable
 from raftkv.protocol.levels import BACKUP_LEVEL, PRESENT
 from raftkv.protocol.messages import ConfigReply
+from raftkv.protocol.requests.backups import IDLE_S, BackupDescribe, BackupDrop, BackupGoOn, BackupHalt, BackupPrepare
 from raftkv.protocol.restores import CLOSED
 
 TRIES_MAX = 5
@@ -131,7 +131,9 @@ class _Attempt:
         for group in others:
             able = _able_to_copy(views[group], stores)
             self._copiers[group] = able[spared % len(able)]
-        await gather_ordered([self._ask(at, BackupOp.PREPARE) for at in self._copiers.values()], len(views))
+        await gather_ordered(
+            [self._client.backup(at, BackupPrepare(self._number)) for at in self._copiers.values()], len(views)
+        )
         try:
             standing = await self._halt_all(controllers, others)
             made_ms = int(self._clock() * 1000)
@@ -152,10 +154,10 @@ class _Attempt:
         """Ask about the copies now and then, until cancelled: the last one may wait long for its turn to be read."""
         while True:
             await asyncio.sleep(IDLE_S / 6)
-            await self._tell(list(self._copiers.values()), BackupOp.DESCRIBE)
+            await self._client.tell(list(self._copiers.values()), BackupDescribe(self._number))
 
     async def drop_copies(self) -> None:
-        await self._tell(list(self._copiers.values()), BackupOp.DROP)
+        await self._client.tell(list(self._copiers.values()), BackupDrop(self._number))
 
     async def _look(self) -> dict[Group, View]:
         """Return the groups that take part, the controllers first, and note their leaders.
@@ -204,7 +206,7 @@ class _Attempt:
         self._halted.append(self._leaders[group])
         try:
             async with asyncio.timeout(ANSWER_S):
-                answer = await self._ask(self._leaders[group], BackupOp.HALT)
+                answer = await self._client.backup(self._leaders[group], BackupHalt(self._number))
         except TimeoutError:
             raise Unavailable(f"{group} did not set the write barrier within {ANSWER_S:g} s") from None
         if answer != [0, True]:
@@ -212,7 +214,7 @@ class _Attempt:
 
     async def _go_on(self) -> bool:
         """Let all groups go on. Return whether all were halted until then."""
-        answers = await self._tell(self._halted[::-1], BackupOp.GO_ON)
+        answers = await self._client.tell(self._halted[::-1], BackupGoOn(self._number))
         if self._halted_since_s is not None:
             self.halted_s = self._loop.time() - self._halted_since_s
         return all(answer == [0, True] for answer in answers)
@@ -221,7 +223,7 @@ class _Attempt:
         """Wait until a group's copy is made."""
         address, deadline_s = self._copiers[group], self._loop.time() + MAKING_S_MAX
         checked_bytes = view.answers[address].get("checked_bytes")
-        while not (answer := await self._ask(address, BackupOp.DESCRIBE)):
+        while not (answer := await self._client.backup(address, BackupDescribe(self._number))):
             if self._loop.time() > deadline_s:
                 before, checked_bytes = checked_bytes, (await read_status(self._client, address)).get("checked_bytes")
                 if checked_bytes == before:
@@ -245,12 +247,6 @@ class _Attempt:
             self._left |= await self._client.moved_away()
             raise Unavailable(f"none of the responding groups holds shard {missing[0]}")
         return tuple(places.get(shard, NO_GROUP) for shard in range(latest.shards))
-
-    async def _ask(self, address: str, op: BackupOp) -> list[Any]:
-        return await self._client.backup(address, op, self._number)
-
-    async def _tell(self, addresses: Sequence[str], op: BackupOp) -> list[list[Any] | None]:
-        return await self._client.tell(addresses, op, self._number)
 
 
 async def look_at(client: BackupClient, group: Group, polls: int = 1) -> View:

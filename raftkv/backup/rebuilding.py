@@ -32,7 +32,7 @@ from raftkv.machines.revisions import revision_after
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Conflict
 from raftkv.protocol.limits import KEY_BYTES_MAX
-from raftkv.protocol.messages import TYPED
+from raftkv.protocol.requests.reads import TYPED
 
 STEP_BYTES = 512 * 1024
 STEP_ARGUMENTS = 2_048

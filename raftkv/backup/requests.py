@@ -11,7 +11,6 @@ from raftkv.client.controllers import Controllers
 from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import bad_reply, result_of
 from raftkv.client.rpc.retry import Call
-from raftkv.client.rpc.routing import LATEST
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.users import Rollout, UserChange, standing, submit
 from raftkv.machines.commands.base import NO_SESSION
@@ -19,9 +18,11 @@ from raftkv.machines.commands.controller import AddUser, RecordBackup, RestoreBe
 from raftkv.machines.commands.maintenance import Piece, RestoreClose, RestoreFill, RestorePieces
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
-from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
-from raftkv.protocol.messages import ConfigReply, Verb, decode_config_reply
+from raftkv.protocol.messages import ConfigReply, decode_config_reply
+from raftkv.protocol.requests.backups import BackupRequest
+from raftkv.protocol.requests.cluster import LATEST_CONFIG
+from raftkv.protocol.requests.commands import RestoreRequest
 from raftkv.protocol.restores import Restore
 from raftkv.protocol.users import User
 
@@ -53,22 +54,22 @@ class BackupClient(Controllers):
     async def standing_at(self, address: str) -> ConfigReply:
         """Like `standing`, but ask one controller, once. The leader needs a round trip less than a follower."""
         call = self._cluster.call("query")
-        return decode_config_reply(await self._ask_one(call, address, Verb.CONFIG, [LATEST, -1, 0]))
+        return decode_config_reply(await self._ask_one(call, address, LATEST_CONFIG))
 
-    async def backup(self, address: str, op: BackupOp, number: int, *arguments: int) -> list[Any]:
-        """Send a BACKUP request to the daemon at `address`, once, and return its answer. `BackupOp` describes both."""
-        answer = await self._ask_one(self._cluster.call("backup"), address, Verb.BACKUP, [int(op), number, *arguments])
+    async def backup(self, address: str, request: BackupRequest) -> list[Any]:
+        """Send a BACKUP request to the daemon at `address`, once, and return its answer."""
+        answer = await self._ask_one(self._cluster.call("backup"), address, request)
         if type(answer) is not list:
             raise bad_reply("a backup request")
         return answer
 
-    async def tell(self, addresses: Sequence[str], op: BackupOp, number: int) -> list[list[Any] | None]:
+    async def tell(self, addresses: Sequence[str], request: BackupRequest) -> list[object]:
         """Send a BACKUP request to several daemons. Return their answers; None for each that refuses or times out."""
 
-        async def one(address: str) -> list[Any] | None:
+        async def one(address: str) -> object:
             try:
                 async with asyncio.timeout(ANSWER_S):
-                    return await self.backup(address, op, number)
+                    return await self.backup(address, request)
             except (RaftKVError, TimeoutError):
                 return None
 
@@ -124,4 +125,4 @@ class BackupClient(Controllers):
             return Route(shard_map.num, cluster.router.replicas(shard_map, gid))
 
         call = cluster.call(f"restore of group {gid}")
-        return await cluster.caller.ask(call, route_of, Verb.RESTORE, [command], result_of(result_type))
+        return await cluster.caller.ask(call, route_of, RestoreRequest(command), result_of(result_type))

@@ -47,7 +47,7 @@ class Ending:
         self.oldest_s = max(self.oldest_s, other.oldest_s)
         self.late.add(other.late)
 
-    def encode(self) -> list[Any]:
+    def encode(self) -> list[object]:
         """Return the ending as a list, which JSON can hold."""
         return [self.measured_s, self.cut_off, self.unbegun, self.oldest_s, self.late.encode()]
 

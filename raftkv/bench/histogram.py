@@ -73,7 +73,7 @@ class Histogram:
         for bucket, count in sorted(self._counts.items()):
             yield (*bounds_ns(bucket), count)
 
-    def encode(self) -> list[Any]:
+    def encode(self) -> list[object]:
         """Return [sum, min, max, [[bucket, count]…]], which JSON can hold."""
         return [self.sum_ns, self.min_ns, self.max_ns, [[bucket, self._counts[bucket]] for bucket in self._counts]]
 

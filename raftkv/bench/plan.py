@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -127,13 +128,13 @@ class Tally:
         self.failed_attempts += other.failed_attempts
         self.latency.add(other.latency)
 
-    def encode(self) -> list[Any]:
+    def encode(self) -> list[object]:
         """Return the tally as a list, which JSON can hold."""
         latency = self.latency.encode()
         return [self.done, dict(self.unknown), dict(self.errors), self.retries, self.failed_attempts, latency]
 
     @classmethod
-    def decode(cls, encoded: list[Any]) -> Tally:
+    def decode(cls, encoded: Sequence[Any]) -> Tally:
         """Turn a list from `encode` back into a tally."""
         done, unknown, errors, retries, failed_attempts, latency = encoded
         return cls(done, Counter(unknown), Counter(errors), retries, failed_attempts, Histogram.decode(latency))

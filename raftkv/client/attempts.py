@@ -27,7 +27,7 @@ from raftkv.client.transactions import ReadAt, Transaction, TxnPhase
 from raftkv.protocol.errors import Aborted, Busy, Conflict, Denied, TooOld, Unavailable
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import TXN_KEYS_MAX
-from raftkv.protocol.messages import TELL_CONTENDED, UNCONFIRMED
+from raftkv.protocol.requests.reads import TELL_CONTENDED, UNCONFIRMED
 
 T = TypeVar("T")
 

@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import AsyncGenerator, Callable
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgpack
 
@@ -23,12 +23,14 @@ from raftkv.machines.records import Found
 from raftkv.protocol.errors import Conflict, TooLarge
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import TXN_BYTES_MAX
-from raftkv.protocol.messages import TRACED, TYPED, UNCONFIRMED, ReadOp, Verb
-from raftkv.protocol.watch_messages import WatchOp
+from raftkv.protocol.requests.reads import NO_FLAGS, TRACED, TYPED, UNCONFIRMED, Get, KeyRead, Query, ReadNodes
+from raftkv.protocol.requests.watches import WatchChange
 
 if TYPE_CHECKING:
     from raftkv.client.kv import RaftKV
     from raftkv.client.transactions import Transaction
+
+T = TypeVar("T")
 
 CHUNK_ELEMENTS = 1_000
 AT_ONCE_ELEMENTS = 100_000
@@ -82,18 +84,17 @@ class Collections:
         key = as_key(key)
         if txn is not None:
             return await txn._get(key)
-        answer: tuple[Value | None, int] = await self._read("get", key, ReadOp.GET, [], decode_value, TYPED)
-        found, _ = answer
+        found, _ = await self._read("get", key, lambda shard: Get(TYPED, shard, key), decode_value)
         return found
 
     async def traced(self, key: bytes) -> Found:
         """Read a key as `Reads.traced` does. Releases before 0.3.0 send a higher bound."""
-        found: Found = await self._read("get", key, ReadOp.GET, [], _found, TYPED | TRACED)
-        return found
+        return await self._read("get", key, lambda shard: Get(TYPED | TRACED, shard, key), _found)
 
     async def query(self, key: bytes, operations: list[Operation]) -> tuple[int, list[Any]]:
         """Apply operations that only read, atomically. Return the key's version, and their replies."""
-        version, replies = await self._read("read", key, ReadOp.QUERY, [encode_operations(operations)], _answer)
+        encoded = encode_operations(operations)
+        version, replies = await self._read("read", key, lambda shard: Query(NO_FLAGS, shard, key, encoded), _answer)
         return version, decode_replies(replies, len(operations))
 
     async def pages(
@@ -105,7 +106,7 @@ class Collections:
         """
         call, read = self._cluster.call("read", key), self._kv._read if txn is None else txn._read_at
         shard = await self._kv._shard_of(call, key)
-        pages = await read(call, shard, ReadOp.NODES, [key, version, numbers], _pages, UNCONFIRMED)
+        pages = await read(call, ReadNodes(UNCONFIRMED, shard, key, version, numbers), _pages)
         return dict(zip(numbers, pages, strict=False))
 
     async def chunks(self, key: bytes, found: Collection) -> AsyncGenerator[list[Any], None]:
@@ -169,15 +170,12 @@ class Collections:
         call = cluster.call("wait", key, timeout_s=cluster.timeout_s + wait_s)
         call.wait_s = wait_s + WAIT_SLACK_S
         shard = await self._kv._shard_of(call, key)
-        body = [WatchOp.CHANGE, 0, key, shard, int(wait_s * 1000), version]
-        change: Change = await cluster.caller.ask(
-            call, lambda call: cluster.router.route(call, shard), Verb.WATCH, body, _change
-        )
-        return change
+        request = WatchChange(NO_FLAGS, key, shard, int(wait_s * 1000), version)
+        return await cluster.caller.ask(call, lambda call: cluster.router.route(call, shard), request, _change)
 
-    async def _read(self, name: str, key: bytes, read: int, args: list[Any], decode: Any, flags: int = 0) -> Any:
+    async def _read(self, name: str, key: bytes, in_shard: Callable[[int], KeyRead], decode: Callable[[Any], T]) -> T:
         call = self._cluster.call(name, key)
-        return await self._kv._read(call, await self._kv._shard_of(call, key), read, [key, *args], decode, flags)
+        return await self._kv._read(call, in_shard(await self._kv._shard_of(call, key)), decode)
 
     # ---- writes
 

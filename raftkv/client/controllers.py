@@ -10,6 +10,7 @@ import contextlib
 import os
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self
 
@@ -24,7 +25,7 @@ from raftkv.client.losses import (
 )
 from raftkv.client.members import MemberChange
 from raftkv.client.past_owners import all_configs
-from raftkv.client.rpc.calls import Route
+from raftkv.client.rpc.calls import Route, fixed_route
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call
@@ -71,7 +72,19 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.member_messages import MemberOp
-from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.base import Request
+from raftkv.protocol.requests.cluster import (
+    AddReplica,
+    CloseShards,
+    GetHealth,
+    GetStatus,
+    RemoveReplica,
+    ReplaceReplica,
+    Transfer,
+    Upgrade,
+)
+from raftkv.protocol.requests.reads import NO_FLAGS, ReadShards
 from raftkv.protocol.users import CERTIFICATE, Mode, bits_of
 
 if TYPE_CHECKING:
@@ -102,6 +115,7 @@ LEAVES_MAX = 5
 """How often `leave` tries to remove the groups, when other changes of the map come in between."""
 
 Status = dict[str, Any]
+_MEMBER_CHANGES = {kind.op(): kind for kind in (ReplaceReplica, AddReplica, RemoveReplica)}
 
 
 class Controllers:
@@ -181,12 +195,10 @@ class Controllers:
         cluster = self._cluster
         call = cluster.call(f"drain of group {gid}", None, timeout_s=DRAIN_WAIT_S)
         route = Route(latest.num, cluster.router.replicas(latest, gid))
-
-        async def route_of(call: Call) -> Route:
-            return route
-
         try:
-            await cluster.caller.ask(call, route_of, Verb.DRAIN, [drain, latest.num], lambda reply: reply)
+            await cluster.caller.ask(
+                call, partial(fixed_route, route), CloseShards(drain, latest.num), lambda reply: reply
+            )
         except NotAuthenticated:
             raise
         except (Unavailable, HandshakeRefused) as error:
@@ -254,14 +266,11 @@ class Controllers:
         Raise BadRequest if the leader runs release 0.1.0, which doesn't support this request.
         """
         route = Route(LATEST, Replicas("shardkv", gid, tuple(addresses), self._cluster.rng))
-
-        async def route_of(call: Call) -> Route:
-            return route
-
         call = self._cluster.call(f"shards of group {gid}")
-        body = [LATEST, 0, ReadOp.SHARDS, 0]
         try:
-            return await self._cluster.caller.ask(call, route_of, Verb.READ, body, _held_shards)
+            return await self._cluster.caller.ask(
+                call, partial(fixed_route, route), ReadShards(NO_FLAGS, shard=0), _held_shards
+            )
         except Malformed:
             raise BadRequest(
                 f"group {gid} runs a release that can't list its shards; upgrade its daemons first, then raise the "
@@ -324,7 +333,7 @@ class Controllers:
 
         The request is not retried, because no other daemon can answer it. Raise Unavailable if there is no response.
         """
-        return _status(await self._ask_one(self._cluster.call("status"), address, Verb.STATUS, []))
+        return _status(await self._ask_one(self._cluster.call("status"), address, GetStatus()))
 
     async def raise_level(self, number: int) -> None:
         """Raise the cluster version (level) to `number`. The controllers are upgraded first, and the groups follow.
@@ -337,7 +346,7 @@ class Controllers:
         """
         call = self._cluster.call(f"upgrade to cluster version {number}", is_write=True)
         route = self._cluster.router.controllers_route
-        await self._cluster.caller.ask(call, route, Verb.LEVEL, [number], lambda reply: reply)
+        await self._cluster.caller.ask(call, route, Upgrade(number), lambda reply: reply)
 
     async def change_members(
         self, role: str, gid: int, op: MemberOp, place: int, address: str | None = None, *, seen: int = -1
@@ -353,8 +362,8 @@ class Controllers:
         """
         call = self._cluster.call(f"{op.name.lower()} of replica {place}", is_write=True, command=op.name.lower())
         route_of = await self._route_to(role, gid)
-        body = [int(op), place, address, seen]
-        return await self._cluster.caller.ask(call, route_of, Verb.MEMBERS, body, _member_change)
+        request = _MEMBER_CHANGES[op](place, address, seen)
+        return await self._cluster.caller.ask(call, route_of, request, _member_change)
 
     async def _route_to(self, role: str, gid: int) -> Callable[[Call], Awaitable[Route]]:
         """Return the function that finds the leader of any group, for `Caller.ask`. Raise NoSuchGroup."""
@@ -369,11 +378,7 @@ class Controllers:
             raise NoSuchGroup(gid)
         # Not those that the router remembers: they may have moved since this client looked last.
         route = Route(latest.num, Replicas("shardkv", gid, latest.groups[gid], self._cluster.rng))
-
-        async def route_of(call: Call) -> Route:
-            return route
-
-        return route_of
+        return partial(fixed_route, route)
 
     async def transfer(self, address: str, target: int | None = None) -> None:
         """Ask the leader at `address` to transfer leadership to replica `target`, or to the most up-to-date replica.
@@ -381,15 +386,15 @@ class Controllers:
         Raise NotLeader or Unavailable.
         """
         target_id = -1 if target is None else target
-        await self._ask_one(self._cluster.call("transfer"), address, Verb.TRANSFER, [target_id])
+        await self._ask_one(self._cluster.call("transfer"), address, Transfer(target_id))
 
     async def health_of(self, address: str) -> Status:
         """Like `status_of`, but needs no login. Without `monitor`, it has only the identity and readiness."""
         call = self._cluster.call("status")
         parse_address(address)
         channel = await self._cluster.pool.get(address, timeout_s=call.timeout_s)
-        verb = Verb.HEALTH if channel.server_hello.highest >= USERS_LEVEL else Verb.STATUS
-        return _status(await self._ask_one(call, address, verb, []))
+        request = GetHealth() if channel.server_hello.highest >= USERS_LEVEL else GetStatus()
+        return _status(await self._ask_one(call, address, request))
 
     # ---- users
 
@@ -476,20 +481,20 @@ class Controllers:
         await self._cluster.router.shard_map(call)  # brings the map time, with which the command is stamped
         return await self._cluster.write(call, CONTROLLERS_SHARD, change, int)
 
-    async def _ask_one(self, call: Call, address: str, verb: int, body: list[Any]) -> Any:
+    async def _ask_one(self, call: Call, address: str, request: Request) -> Any:
         parse_address(address)
         channel = await self._cluster.pool.get(address, timeout_s=call.timeout_s)
         left_s = call.deadline - asyncio.get_running_loop().time()
         try:
-            return await channel.request(verb, body, timeout_s=max(left_s, 0.001))
+            return await channel.request(*encode(request), timeout_s=max(left_s, 0.001))
         except ConnectionLost as error:
-            if verb == Verb.STATUS and channel.revocation is not None:
+            if type(request) is GetStatus and channel.revocation is not None:
                 if self._cluster.pool.has_password_file and left_s > 0:
-                    return await self._ask_one(call, address, verb, body)
+                    return await self._ask_one(call, address, request)
                 raise channel.revocation from None
             raise Unavailable(str(error)) from None
         except Unavailable as error:
-            if verb == Verb.STATUS and type(error) is Unavailable:  # the daemon's own answer
+            if type(request) is GetStatus and type(error) is Unavailable:  # the daemon's own answer
                 raise StatusWithheld(*error.args) from None
             raise
 

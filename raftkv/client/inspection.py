@@ -1,4 +1,4 @@
-"""Sends operators' questions to daemons (`protocol/inspect_messages.py`)."""
+"""Sends operators' questions to daemons (`protocol/requests/inspection.py`)."""
 
 from __future__ import annotations
 
@@ -8,22 +8,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.rpc.routing import LATEST
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, RaftKVError, Unavailable
-from raftkv.protocol.messages import Verb
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
-    from raftkv.protocol.inspect_messages import InspectOp
+    from raftkv.protocol.requests.inspection import InspectRequest
 
 
-async def inspect(client: Controllers, address: str, op: InspectOp, *arguments: Any, timeout_s: float) -> Any:
+async def inspect(client: Controllers, address: str, request: InspectRequest, *, timeout_s: float) -> Any:
     """Return the reply of the daemon at `address`, which is a dict. The request is not retried.
 
     Raise Unavailable if the daemon doesn't respond, and BadRequest if its release doesn't know the question.
     """
-    call = client._cluster.call(op.name.lower(), timeout_s=timeout_s)
-    reply = await client._ask_one(call, address, Verb.INSPECT, [int(op), *arguments])
+    call = client._cluster.call(request.label, timeout_s=timeout_s)
+    reply = await client._ask_one(call, address, request)
     if type(reply) is not dict:
-        raise bad_reply(f"a {op.name.lower()} request")
+        raise bad_reply(f"a {request.label} request")
     return reply
 
 
@@ -51,7 +50,7 @@ class Answers(NamedTuple):
 
 
 async def inspect_all(
-    client: Controllers, op: InspectOp, *arguments: Any, timeout_s: float, only_shards: bool = False
+    client: Controllers, request: InspectRequest, *, timeout_s: float, only_shards: bool = False
 ) -> Answers:
     """Ask all daemons concurrently. Raise the error if no controller responds, or if this client lacks permission."""
     found = await client._cluster.router.fetch(client._cluster.call("query"), LATEST)
@@ -63,7 +62,7 @@ async def inspect_all(
 
     async def ask(group: Group, address: str) -> Answer:
         try:
-            return Answer(group, address, await inspect(client, address, op, *arguments, timeout_s=timeout_s))
+            return Answer(group, address, await inspect(client, address, request, timeout_s=timeout_s))
         except RaftKVError as error:
             return Answer(group, address, error)
 

@@ -55,7 +55,7 @@ from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.errors import BadRequest, VersionMismatch, WrongType
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.levels import INCR_LEVEL
-from raftkv.protocol.messages import FOLLOWER_OK, TYPED, ReadOp, Verb
+from raftkv.protocol.requests.reads import FOLLOWER_OK, NO_FLAGS, TYPED, Exists, Get, Gets, KeysRead, ReadRequest
 
 if TYPE_CHECKING:
     import ssl
@@ -83,8 +83,6 @@ PUT, APPEND, DELETE, CAS, PUT_EXPIRING, APPEND_IF = (
 KEYS_OF_REQUEST = 512
 KEYS_AT_ONCE = 64
 """`get_many` and `existing` ask for so many keys with one request, and get so many concurrently where they have to."""
-
-_READ, _GET = int(Verb.READ), int(ReadOp.GET)  # in Python 3.11, each access to an enum's member runs Python code
 
 
 class RaftKV:
@@ -117,7 +115,7 @@ class RaftKV:
         credentials = credentials_of(user, password, cluster_key)
         self._cluster = Cluster(controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, credentials=credentials)
         self._any_replica = reads == "follower"
-        self._flags = FOLLOWER_OK if self._any_replica else 0
+        self._flags = FOLLOWER_OK if self._any_replica else NO_FLAGS
 
     # ---- one key
 
@@ -129,12 +127,11 @@ class RaftKV:
         key = as_key(key)
         call = self._cluster.call("get", key)
         try:
-            found, _ = await self._read(call, await self._shard_of(call, key), _GET, [key], decode_value)
+            found, _ = await self._read(call, Get(NO_FLAGS, await self._shard_of(call, key), key), decode_value)
         except WrongType as error:
             error.key = key
             raise
-        value: Value | None = found
-        return value
+        return found
 
     async def trace(self, key: bytes | str) -> tuple[bool, int]:
         """Return whether the key exists, and a change token (a number) for detecting writes between two calls.
@@ -144,10 +141,7 @@ class RaftKV:
         """
         key = as_key(key)
         call = self._cluster.call("get", key)
-        trace: tuple[bool, int] = await self._read(
-            call, await self._shard_of(call, key), ReadOp.GET, [key], _trace, TYPED
-        )
-        return trace
+        return await self._read(call, Get(TYPED, await self._shard_of(call, key), key), _trace)
 
     async def put(
         self,
@@ -218,7 +212,7 @@ class RaftKV:
         keys holds a collection.
         """
         wanted = as_keys(keys)
-        found = await self._read_many("get", ReadOp.GETS, wanted, _values, self.get)
+        found = await self._read_many("get", Gets, wanted, _values, self.get)
         return Values((key, value) for key in wanted if (value := found[key]) is not None)
 
     async def existing(self, keys: Iterable[bytes | str]) -> set[bytes]:
@@ -228,7 +222,7 @@ class RaftKV:
             is_there, _ = await self.trace(key)
             return is_there
 
-        found = await self._read_many("exists", ReadOp.EXISTS, as_keys(keys), _flags, exists)
+        found = await self._read_many("exists", Exists, as_keys(keys), _flags, exists)
         return Keys(key for key, is_there in found.items() if is_there)
 
     @overload  # given the union, mypy rejects a dict literal that mixes bytes and str
@@ -538,18 +532,11 @@ class RaftKV:
         shard = await self._shard_of(call, key)
         return await self._cluster.write(call, shard, command, result_type)
 
-    def _read(
-        self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0
-    ) -> Coroutine[Any, Any, Any]:
-        cluster = self._cluster
-        flags |= self._flags
+    def _read(self, call: Call, request: ReadRequest, decode: Callable[[Any], T]) -> Coroutine[Any, Any, T]:
+        cluster, shard = self._cluster, request.shard
+        request.flags |= self._flags
         return cluster.caller.ask(
-            call,
-            lambda call: cluster.router.route(call, shard),
-            _READ,
-            lambda route: [route.config_num, flags, op, shard, *args],
-            decode,
-            any_replica=self._any_replica,
+            call, lambda call: cluster.router.route(call, shard), request, decode, any_replica=self._any_replica
         )
 
     def _scanner(self, keys: KeyRange, keys_only: bool = False, is_typed: bool = False) -> Scanner:
@@ -558,12 +545,12 @@ class RaftKV:
     async def _read_many(
         self,
         name: str,
-        op: int,
+        kind: type[KeysRead],
         keys: list[bytes],
         decode: Callable[[Any], list[T]],
         read_one: Callable[[bytes], Coroutine[Any, Any, T]],
     ) -> dict[bytes, T]:
-        """Return the answer of `op` for each key. `read_one` gets those that a group leaves out of its reply."""
+        """Return the answer of a `kind` for each key. `read_one` gets those that a group leaves out of its reply."""
         shard_map = await self._cluster.router.shard_map(self._cluster.call(name, None))
         found: dict[bytes, T] = {}
 
@@ -575,7 +562,7 @@ class RaftKV:
 
             call, shard = self._cluster.call(name, some[0]), shard_of(some[0], shard_map.shards)
             try:
-                answers = await self._read(call, shard, op, [some], answers_in)
+                answers = await self._read(call, kind(NO_FLAGS, shard, some), answers_in)
             except BadRequest:  # release 0.1.0 doesn't know this request
                 answers = []
             # A group leaves out the keys that it would have to wait for, has no longer, or can't fit into the reply.
@@ -621,7 +608,7 @@ def _trace(body: Any) -> tuple[bool, int]:
     return False, deletion if type(deletion) is int else version & ~ABSENT_MARK
 
 
-def _values(body: list[Any]) -> list[Value | None]:
+def _values(body: object) -> list[Value | None]:
     return [value for value, _ in decode_values(body)]
 
 

@@ -1,22 +1,31 @@
-"""Operators' commands for a cluster of nodes (`protocol/node_messages.py`). Each returns once it is committed."""
+"""Operators' commands for a cluster of nodes (`protocol/requests/nodes.py`). Each returns once it is committed."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.client.rpc.calls import Route
+from raftkv.client.rpc.calls import Route, fixed_route
 from raftkv.client.rpc.replicas import Replicas
-from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import LATEST
 from raftkv.machines.nodes.operations import check_creation
 from raftkv.machines.placement import host_of
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable
-from raftkv.protocol.messages import Verb
-from raftkv.protocol.node_messages import Creation, Departure, Description, NodesOp, Overview, Repair
+from raftkv.protocol.node_messages import Creation, Departure, Description, Overview, Repair
 from raftkv.protocol.node_records import CONTROLLER, Node
+from raftkv.protocol.requests.nodes import (
+    CreateCluster,
+    Decommission,
+    DescribeNode,
+    GetOverview,
+    NodesRequest,
+    Scale,
+    SetRepair,
+    StartController,
+)
 from raftkv.protocol.typed import decode
 
 if TYPE_CHECKING:
@@ -35,21 +44,21 @@ class AlreadyInitialized(Exception):
 
 async def overview(client: Controllers) -> Overview:
     """Raise BadRequest if the cluster was started by hand."""
-    return decode(Overview, await _ask_leader(client, NodesOp.OVERVIEW, None))
+    return decode(Overview, await _ask_leader(client, GetOverview()))
 
 
 async def scale(client: Controllers, groups: int) -> None:
     """Set the number of shard groups. Raise BadRequest if their replicas can't be placed."""
-    await _ask_leader(client, NodesOp.SCALE, groups)
+    await _ask_leader(client, Scale(groups))
 
 
 async def decommission(client: Controllers, node: str, *, cancel: bool = False) -> list[bytes]:
     """Start to empty the nodes with this address or ID, and return their IDs. They leave the overview when done."""
-    return list(await _ask_leader(client, NodesOp.DECOMMISSION, Departure(node, cancel)))
+    return list(await _ask_leader(client, Decommission(Departure(node, cancel))))
 
 
 async def set_repair(client: Controllers, is_on: bool | None, after_ms: int | None = None) -> None:
-    await _ask_leader(client, NodesOp.REPAIR, Repair(is_on, after_ms))
+    await _ask_leader(client, SetRepair(Repair(is_on, after_ms)))
 
 
 async def initialize(
@@ -73,14 +82,10 @@ async def initialize(
             )
     timeout_s = max(STARTUP_S, client._cluster.timeout_s)
     for address in addresses:
-        await _ask_node(client, address, NodesOp.START, creation, timeout_s)
+        await _ask_node(client, address, StartController(creation), timeout_s)
     route = Route(LATEST, Replicas(CONTROLLER, 0, addresses, client._cluster.rng))
-
-    async def route_of(call: Call) -> Route:
-        return route
-
     call = client._cluster.call("init", timeout_s=timeout_s)
-    await client._cluster.caller.ask(call, route_of, Verb.NODES, [NodesOp.CREATE, creation], lambda reply: reply)
+    await client._cluster.caller.ask(call, partial(fixed_route, route), CreateCluster(creation), lambda reply: reply)
 
 
 async def _examine(client: Controllers) -> list[Description]:
@@ -109,7 +114,7 @@ async def _examine(client: Controllers) -> list[Description]:
 
 async def _describe(client: Controllers, addresses: Sequence[str]) -> dict[str, Description]:
     async def one(address: str) -> Description:
-        reply = await _ask_node(client, address, NodesOp.DESCRIBE, None, client._cluster.timeout_s)
+        reply = await _ask_node(client, address, DescribeNode(), client._cluster.timeout_s)
         description = decode(Description, reply)
         if description.is_initialized:
             raise AlreadyInitialized(f"{description.node} already belongs to a cluster")
@@ -137,13 +142,13 @@ def _controllers_first(nodes: list[Node], replicas: int) -> tuple[Node, ...]:
     return (*chosen, *rest)
 
 
-async def _ask_node(client: Controllers, address: str, op: NodesOp, record: Any, timeout_s: float) -> Any:
+async def _ask_node(client: Controllers, address: str, request: NodesRequest, timeout_s: float) -> Any:
     """Retry until the timeout, because the node may be starting, or handing its address to a controller."""
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + timeout_s
     while True:
         try:
-            return await client._ask_one(client._cluster.call("init"), address, Verb.NODES, [op, record])
+            return await client._ask_one(client._cluster.call("init"), address, request)
         except (Unavailable, Busy) as error:
             if loop.time() + RETRY_S >= deadline_s:
                 raise Unavailable(
@@ -154,14 +159,11 @@ async def _ask_node(client: Controllers, address: str, op: NodesOp, record: Any,
         await asyncio.sleep(RETRY_S)
 
 
-async def _ask_leader(client: Controllers, op: NodesOp, record: Any) -> Any:
+async def _ask_leader(client: Controllers, request: NodesRequest) -> Any:
     cluster = client._cluster
-    is_write = op is not NodesOp.OVERVIEW
-    call = cluster.call(op.name.lower() if is_write else "nodes", is_write=is_write)
+    call = cluster.call(request.display_name(), is_write=not isinstance(request, GetOverview))
     try:
-        return await cluster.caller.ask(
-            call, cluster.router.controllers_route, Verb.NODES, [op, record], lambda reply: reply
-        )
+        return await cluster.caller.ask(call, cluster.router.controllers_route, request, lambda reply: reply)
     except BadRequest as error:
         raise _explained(error, "the controller") from None
 

@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.retry import Call
+from raftkv.client.rpc.routing import LATEST
 from raftkv.client.scan import require_ranges
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import read_time_s
@@ -32,9 +34,12 @@ from raftkv.protocol.errors import (
     Unavailable,
 )
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S, ID_BYTES, PIN_RENEWAL_S
-from raftkv.protocol.messages import PINNED, ReadOp, Verb
-from raftkv.protocol.pin_messages import Cut, PinOp, decode_cut, decode_shards
-from raftkv.protocol.txn_messages import CoordinateOp
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.coordinators import CoordinateSnapshot
+from raftkv.protocol.requests.pins import Cut, SnapshotOpen, SnapshotRelease, decode_cut, decode_shards
+from raftkv.protocol.requests.reads import NO_FLAGS, PinnedRead, ReadRequest, ReadShards
+
+T = TypeVar("T")
 
 CUT_WAIT_S = 3.0
 """How much longer than other reads the coordinators may take to answer."""
@@ -56,11 +61,11 @@ class Pins:
         self.renewal = asyncio.get_running_loop().create_task(self._renew(), name="renewal of a snapshot")
         cluster.on_close[self._stop] = None
 
-    async def read(self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0) -> Any:
+    async def read(self, call: Call, read: ReadRequest, decode: Callable[[Any], T]) -> T:
         """A `ReadAt` for the pinned state."""
         if self._stop not in self._cluster.on_close:
             raise BadRequest("the snapshot is closed, or belongs to the parent of this process")
-        gid, body = self._cut.owners[shard], [-1, flags | PINNED, op, shard, *args, self._cut.token]
+        gid, request = self._cut.owners[read.shard], PinnedRead(read, self._cut.token)
 
         async def leader_route(call: Call) -> Route:
             has_failed = call.last_error is not None and call.denial is None
@@ -70,7 +75,7 @@ class Pins:
                 raise SnapshotLost(f"group {gid} has left")  # it may never have a leader again
             return route
 
-        def decode_as_of_cut(reply: Any) -> Any:
+        def decode_as_of_cut(reply: Any) -> T:
             previous = read_time_s.set(self._taken_s)
             try:
                 return decode(reply)
@@ -79,16 +84,16 @@ class Pins:
 
         if gid not in self._holders:
             with suppress(SnapshotLost):
-                return await self._cluster.caller.ask(call, leader_route, Verb.READ, body, decode_as_of_cut)
-        return decode_as_of_cut(await self._ask_each(call, await self._route(call, gid), body))
+                return await self._cluster.caller.ask(call, leader_route, request, decode_as_of_cut)
+        return decode_as_of_cut(await self._ask_each(call, await self._route(call, gid), request))
 
     async def _route(self, call: Call, gid: int) -> Route:
         try:
-            return await self._cluster.router.group_route(call, gid)
+            return Route(LATEST, (await self._cluster.router.group_route(call, gid)).replicas)
         except Unavailable:
             raise SnapshotLost(f"group {gid}, which held it, has left, and its addresses can't be found") from None
 
-    async def _ask_each(self, call: Call, route: Route, body: list[Any]) -> Any:
+    async def _ask_each(self, call: Call, route: Route, request: PinnedRead) -> Any:
         """Find the pin at a replica that no longer leads. One that doesn't answer is retried, unless it has exited."""
         gid, loop = route.replicas.gid, asyncio.get_running_loop()
         candidates = [self._holders[gid]] if gid in self._holders else list(route.replicas.addresses)
@@ -97,7 +102,7 @@ class Pins:
             try:
                 channel = await self._cluster.pool.get(address, timeout_s=CONNECT_TIMEOUT_S)
                 channel.check_server(route.replicas.role, gid)
-                reply = await channel.request(Verb.READ, body, timeout_s=max(call.attempt_s(loop.time()), 0.001))
+                reply = await channel.request(*encode(request), timeout_s=max(call.attempt_s(loop.time()), 0.001))
             except (NotLeader, SnapshotLost, HandshakeRefused):
                 pass
             except (Unavailable, ConnectionLost, Busy) as error:
@@ -115,7 +120,7 @@ class Pins:
         async def renew(shard: int) -> None:
             with suppress(RaftKVError):  # the next read reports it
                 call = self._cluster.call("renewal of a snapshot", timeout_s=PIN_RENEWAL_S)
-                await self.read(call, shard, ReadOp.SHARDS, [], list)
+                await self.read(call, ReadShards(NO_FLAGS, shard), list)
 
         while True:
             await asyncio.sleep(PIN_RENEWAL_S)
@@ -135,13 +140,13 @@ class Pins:
 
         async def release(gid: int) -> None:
             call = cluster.call("release of a snapshot", timeout_s=RELEASE_S)
-            body = [-1, PinOp.RELEASE, self._cut.token]
+            request = SnapshotRelease(self._cut.token)
             with suppress(RaftKVError):
                 if gid in self._holders:
                     channel = await cluster.pool.get(self._holders[gid], timeout_s=RELEASE_S)
-                    await channel.request(Verb.PIN, body, timeout_s=RELEASE_S)
+                    await channel.request(*encode(request), timeout_s=RELEASE_S)
                 else:
-                    await cluster.caller.ask(call, partial(cluster.router.group_route, gid=gid), Verb.PIN, body, list)
+                    await cluster.caller.ask(call, partial(self._route, gid=gid), request, list)
 
         await gather_ordered(map(release, self._shard_of), GROUPS_AT_ONCE)
 
@@ -176,12 +181,12 @@ async def _open(cluster: Cluster, call: Call) -> bytes | None:
     """Ask the group of shard 0 for a snapshot of its own. Return the token, or None if the group can't give one."""
     token = b""
 
-    def body(route: Route) -> list[Any]:
+    def request(route: Route) -> SnapshotOpen:
         nonlocal token
         token = cluster.rng.randbytes(ID_BYTES)
-        return [route.config_num, PinOp.OPEN, token]
+        return SnapshotOpen(token)
 
-    shards = await cluster.caller.ask(call, partial(cluster.router.route, shard=0), Verb.PIN, body, decode_shards)
+    shards = await cluster.caller.ask(call, partial(cluster.router.route, shard=0), request, decode_shards)
     return token if shards else None
 
 
@@ -197,6 +202,6 @@ async def _ask_coordinators(cluster: Cluster, call: Call, gid: int) -> Cut:
 
     call.wait_s = CUT_WAIT_S
     try:
-        return await cluster.caller.ask(call, route_of, Verb.COORDINATE, [CoordinateOp.SNAPSHOT], decode_cut)
+        return await cluster.caller.ask(call, route_of, CoordinateSnapshot(), decode_cut)
     except Timeout as timeout:
         raise refusal or timeout from None

@@ -22,7 +22,7 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import Collection, Value, decode_value
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.limits import SCAN_BYTES_MAX
-from raftkv.protocol.messages import COUNT_ONLY, REVERSE
+from raftkv.protocol.requests.reads import COUNT_ONLY, REVERSE
 
 T = TypeVar("T")
 Pair = tuple[bytes, Value]
@@ -248,7 +248,7 @@ def decode_range(body: Any, prefix: bytes, span: Span, range_flags: int) -> Repl
     return Reply(zip(keys, found, strict=True), counted, resume, served, unserved, tuple(origin))
 
 
-def _with_details(found: list[Value], details: list[list[Any]]) -> list[Value]:
+def _with_details(found: list[Value], details: list[list[object]]) -> list[Value]:
     """Replace the values that expire or are collections."""
     for detail in details:
         (at,) = first_fields(detail, 1)

@@ -28,7 +28,7 @@ from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, PAGES_SHARDS_MAX
-from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, ReadOp
+from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, Range, Scan, ScanShards
 
 PAGE_PAIRS_MAX = 512
 """The limit of one shard's page."""
@@ -298,19 +298,17 @@ class Scanner:
         return [Span(some, self.keys.low, self.keys.high) for some in await self.by_group()]
 
     async def _range(self, range_flags: int, span: Span, pairs_max: int, bytes_max: int) -> Reply:
-        args = [self.prefix, span.low, span.high, span.shards, pairs_max, bytes_max, range_flags]
+        shards, low, high = span
+        request = Range(self._flags, shards[0], self.prefix, low, high, shards, pairs_max, bytes_max, range_flags)
         decode = partial(decode_range, prefix=self.prefix, span=span, range_flags=range_flags)
-        reply: Reply = await self._read(self._call(), span.shards[0], ReadOp.RANGE, args, decode, self._flags)
+        reply = await self._read(self._call(), request, decode)
         if self._on_reply is not None:
             self._on_reply(reply)
         return reply
 
     async def page(self, shard: int, after: bytes | None, pairs_max: int, bytes_max: int) -> Page:
-        args = [self.prefix, after, pairs_max, bytes_max]
-        page: Page = await self._read(
-            self._call(), shard, ReadOp.SCAN, args, lambda body: _page(body, self.prefix, after), self._flags
-        )
-        return page
+        request = Scan(self._flags, shard, self.prefix, after, pairs_max, bytes_max)
+        return await self._read(self._call(), request, lambda body: _page(body, self.prefix, after))
 
     async def first_pages(self, shards: Sequence[int], after: bytes | None, pairs_max: int) -> dict[int, Page]:
         """Fetch the first pages of these shards, with one request for many shards of a group. Return them by shard.
@@ -324,14 +322,11 @@ class Scanner:
         bytes_max = min(PAGE_BYTES_MAX, HELD_BYTES_MAX // max(1, len(requests)))
 
         async def ask(some: list[int]) -> dict[int, Page]:
-            call, args = self._call(), [prefix, after, pairs_max, bytes_max, some]
+            request = ScanShards(self._flags, some[0], prefix, after, pairs_max, bytes_max, some)
             try:
-                got: dict[int, Page] = await self._read(
-                    call, some[0], ReadOp.PAGES, args, lambda body: _pages(body, some, prefix, after), self._flags
-                )
+                return await self._read(self._call(), request, lambda body: _pages(body, some, prefix, after))
             except BadRequest:  # release 0.1.0 doesn't know this request
                 return {}
-            return got
 
         found: dict[int, Page] = {}
         for pages in await gather_ordered((ask(some) for some in requests), FIRST_PAGES_AT_ONCE):

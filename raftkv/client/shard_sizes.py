@@ -1,4 +1,4 @@
-"""Has replicas scan shards for their sizes (`protocol/size_messages.py`): all groups at once, each shard by shard."""
+"""Has replicas scan shards for their sizes (`InspectSizes`): all groups at once, each shard by shard."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.shard_load import Layout, poll_layout
 from raftkv.client.tasks import gather_ordered
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
-from raftkv.protocol.inspect_messages import InspectOp
-from raftkv.protocol.size_messages import LARGEST_KEYS, SizeReply
+from raftkv.protocol.inspect_messages import LARGEST_KEYS, SizeReply
+from raftkv.protocol.requests.inspection import InspectSizes
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
@@ -110,7 +110,7 @@ class SizeScan:
         try:
             while shard not in self.sizes:
                 reply: SizeReply = await inspect(
-                    self._client, address, InspectOp.SIZES, shard, page, index, timeout_s=timeout_s
+                    self._client, address, InspectSizes(shard, page, index), timeout_s=timeout_s
                 )
                 self._scanned_bytes += reply["size_bytes"] - size_bytes
                 page, size_bytes = page + 1, reply["size_bytes"]

@@ -11,13 +11,16 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Iterable
 from functools import partial
 from types import TracebackType
-from typing import Any
+from typing import Any, TypeVar
 
 from raftkv.client.kv import RaftKV
 from raftkv.client.pins import Pins, pin
 from raftkv.client.rpc.retry import Call
 from raftkv.client.values import Value, Values
 from raftkv.protocol.errors import BadRequest, SnapshotLost
+from raftkv.protocol.requests.reads import ReadRequest
+
+T = TypeVar("T")
 
 
 class _PinnedKV(RaftKV):
@@ -28,9 +31,9 @@ class _PinnedKV(RaftKV):
         self.pins = pins
         self.is_closed = False
 
-    async def _read(self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0) -> Any:
+    async def _read(self, call: Call, request: ReadRequest, decode: Callable[[Any], T]) -> T:
         try:
-            return await self.pins.read(call, shard, op, args, decode, flags)
+            return await self.pins.read(call, request, decode)
         except SnapshotLost:
             if self.is_closed:
                 raise BadRequest("the snapshot was closed during the read") from None

@@ -29,7 +29,7 @@ from raftkv.client.txn.scanned import ScanOptions
 from raftkv.client.values import Value, as_key, as_keys
 from raftkv.client.waiting import caller_id
 from raftkv.protocol.errors import Aborted, Conflict, Interrupted, RaftKVError, Unavailable
-from raftkv.protocol.messages import TYPED
+from raftkv.protocol.requests.reads import TYPED
 from raftkv.protocol.signal_errors import is_from_signal_handler
 from raftkv.protocol.unpatched import green_library
 

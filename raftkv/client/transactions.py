@@ -74,8 +74,9 @@ from raftkv.protocol.errors import (
     WrongType,
 )
 from raftkv.protocol.limits import ID_BYTES, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
-from raftkv.protocol.messages import TELL_CONTENDED, TYPED, UNCONFIRMED, ReadOp
-from raftkv.protocol.parts import Part, WireItem, part_of
+from raftkv.protocol.part_lists import part_of
+from raftkv.protocol.parts import Part, WireItem
+from raftkv.protocol.requests.reads import TELL_CONTENDED, TYPED, UNCONFIRMED, Get, Gets, ReadRequest
 
 if TYPE_CHECKING:
     from raftkv.client.pins import Pins
@@ -273,7 +274,7 @@ class Transaction:
             call, shard = self._call("get", some[0]), shard_of(some[0], self._shards)
             flags = self._flags & TELL_CONTENDED | TYPED
             try:
-                found = await self._read_at(call, shard, ReadOp.GETS, [some], _array, flags)
+                found = await self._read_at(call, Gets(flags, shard, some), _array)
             except BadRequest:  # release 0.1.0 doesn't know this request
                 return []
             return [(key, *self._decode(key, one)) for key, one in zip(some, found, strict=False)]
@@ -615,8 +616,7 @@ class Transaction:
 
     async def _fetch(self, key: bytes) -> Found:
         call, shard, flags = self._call("get", key), shard_of(key, self._shards), self._flags | TYPED
-        found: Found = await self._read_at(call, shard, ReadOp.GET, [key], partial(self._decode, key), flags)
-        return found
+        return await self._read_at(call, Get(flags, shard, key), partial(self._decode, key))
 
     async def _scan(self, keys: KeyRange, options: ScanOptions) -> list[Pair]:
         """Return a range's pairs of all types, with the writes that this transaction has made before the call."""
@@ -659,9 +659,9 @@ class Transaction:
 
         pins = self._pins = await pin(self._cluster, self.timeout_s)
 
-        async def read(call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0) -> Any:
+        async def read(call: Call, request: ReadRequest, decode: Callable[[Any], Any]) -> Any:
             try:
-                return await pins.read(call, shard, op, args, decode, flags)
+                return await pins.read(call, request, decode)
             except SnapshotLost as lost:
                 reason = lost.reason
             await self._fail(Aborted(f"its snapshot was lost: {reason}"))
@@ -787,7 +787,7 @@ def _may_reveal_reads(error: BaseException | None) -> bool:
     return error is None or isinstance(error, Exception)
 
 
-def _array(body: Any) -> list[Any]:
+def _array(body: Any) -> list[object]:
     if type(body) is not list:
         raise bad_reply("a get")
     return body

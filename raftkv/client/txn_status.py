@@ -14,7 +14,7 @@ from raftkv.client.txn.coordinators import coordinators_of, resolve_at, status_a
 from raftkv.machines.txids import is_txid, txid_ms
 from raftkv.protocol.errors import BadRequest, OutcomeUnknown, RaftKVError, Timeout, Unavailable
 from raftkv.protocol.frames import first_fields
-from raftkv.protocol.messages import ReadOp
+from raftkv.protocol.requests.reads import NO_FLAGS, ReadOutcome
 from raftkv.protocol.txn_messages import State
 
 SHARDS_AT_ONCE = 16
@@ -101,7 +101,7 @@ async def _ask_shards(cluster: Cluster, read: ReadAt, txid: bytes, shards: int) 
     async def one(shard: int) -> TxnStatus | RaftKVError | None:
         call = cluster.call(f"outcome of a transaction in shard {shard}")
         try:
-            found: TxnStatus | None = await read(call, shard, ReadOp.OUTCOME, [txid], _outcome)
+            found = await read(call, ReadOutcome(NO_FLAGS, shard, txid), _outcome)
         except RaftKVError as error:
             return error
         if found is TxnStatus.COMMITTED:

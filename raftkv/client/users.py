@@ -25,9 +25,11 @@ from raftkv.protocol.credentials import Password, hash_secret, new_secret
 from raftkv.protocol.errors import BadRequest, NoAnswer, NotAuthenticated, RaftKVError, Unavailable, Unconfirmed
 from raftkv.protocol.levels import PRESENT, USERS_LEVEL
 from raftkv.protocol.limits import HANDSHAKE_S_MAX
-from raftkv.protocol.messages import ConfigReply, Verb, decode_config_reply
+from raftkv.protocol.messages import ConfigReply, decode_config_reply
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.cluster import LATEST_CONFIG, GetHealth, GetStatus, ListUsers
 from raftkv.protocol.status import StatusReply
-from raftkv.protocol.users import Mode, Outcome, UsersOp, name_problem, names_of
+from raftkv.protocol.users import Mode, Outcome, name_problem, names_of
 
 ANSWER_TIMEOUT_S = 1.0
 POLL_S = 0.02
@@ -92,7 +94,7 @@ async def standing(client: Client) -> ConfigReply:
     """Return all that the controllers tell any user with the latest shard map, such as the authentication mode."""
     cluster = client._cluster
     route = cluster.router.controllers_route
-    return await cluster.caller.ask(cluster.call("query"), route, Verb.CONFIG, [LATEST, -1, 0], decode_config_reply)
+    return await cluster.caller.ask(cluster.call("query"), route, LATEST_CONFIG, decode_config_reply)
 
 
 def check_level(level: int) -> None:
@@ -110,7 +112,7 @@ async def list_users(cluster: Cluster) -> Users:
     if (await cluster.router.fetch(call, LATEST)).level < USERS_LEVEL:
         return Users("off", 0, ())
     route = cluster.router.controllers_route
-    return await cluster.caller.ask(call, route, Verb.USERS, [UsersOp.LIST], _decode_users)
+    return await cluster.caller.ask(call, route, ListUsers(), _decode_users)
 
 
 async def submit(cluster: Cluster, command: str, change: ControlCommand) -> tuple[UserChange, bool]:
@@ -290,9 +292,9 @@ class Rollout:
 
 async def _health(pool: Pool, address: str) -> StatusReply:
     channel = await pool.get(address, timeout_s=HANDSHAKE_S_MAX)
-    verb = Verb.HEALTH if channel.server_hello.highest >= USERS_LEVEL else Verb.STATUS
+    request = GetHealth() if channel.server_hello.highest >= USERS_LEVEL else GetStatus()
     try:
-        body = await channel.request(verb, [], timeout_s=ANSWER_TIMEOUT_S)
+        body = await channel.request(*encode(request), timeout_s=ANSWER_TIMEOUT_S)
     except NoAnswer:
         channel.abort("no answer")  # the connection may be half-open
         raise

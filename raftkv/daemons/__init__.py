@@ -6,6 +6,7 @@
     founding      a replica's first start: the cluster ID and its first membership
     status        the reply to STATUS
     service       serves client and peer connections
+    dispatch      decodes a client's request, has it checked, and calls its handler
     client_connection
                   an admitted client's connection
     access/       authentication, permissions and the audit log

@@ -12,18 +12,19 @@ from typing import Any, Final
 from raftkv.daemons.access.logins import Login
 from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.inspection.traces import Trace
-from raftkv.machines.codec import Codec
-from raftkv.machines.commands.base import Command
 from raftkv.machines.results import CODE, OK
 from raftkv.protocol.errors import Locked, RaftKVError, from_wire
 from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.limits import NUMBER_MAX
 from raftkv.protocol.messages import KIND_INTERIM_REPLY, encode_error_reply, encode_reply
+from raftkv.protocol.requests.base import Request
 from raftkv.protocol.transport.connection import Connection
 
-Verb = Callable[["ClientConnection", int, list[Any]], None]
-"""The handler of a verb, which is a kind of request. It is called as verb(client, request_id, body). A RaftKVError that
-it raises is the answer."""
+Handler = Callable[..., None]
+"""Called as handler(client, request_id, request). For a `CommandRequest` it is handler(client, request_id, raw,
+command), with the encoded and the decoded command. A RaftKVError that it raises is the response."""
+Handlers = dict[type[Request], Handler]
+"""The handlers by the class of their requests. That of a base class serves all subclasses that have none."""
 MakeClient = Callable[[Connection, Login, SlowLog], "ClientConnection"]
 Watcher = Callable[[RaftKVError | None], None]
 _REQUEST_IDS: Final = NUMBER_MAX + 1
@@ -38,9 +39,6 @@ class ClientConnection:
 
     __slots__ = (
         "_backlog",
-        "_codec",
-        "_command",
-        "_encoded",
         "_slow_log",
         "_traces",
         "_watched",
@@ -73,9 +71,6 @@ class ClientConnection:
         self._backlog: deque[tuple[Callable[[Any], None], Any]] = deque()
         self._watched: dict[int, Watcher] = {}
         self._watches = 0
-        self._encoded: bytes | None = None
-        self._codec: Codec | None = None
-        self._command: Command | None = None
         connection.on_drained = self._work_off
 
     @property
@@ -90,15 +85,16 @@ class ClientConnection:
     def may_see(self, key: bytes) -> bool:
         return self.login.may_see(key)
 
-    def begin(self, request_id: int, verb: int, body: list[Any]) -> None:
+    def begin(self, request_id: int, verb: int) -> Trace:
         """Record that a request has arrived."""
-        trace = self._traces[request_id] = Trace(verb, body, self._slow_log.clock)
+        trace = self._traces[request_id] = Trace(verb, self._slow_log.clock)
         self.requests += 1
         self.active_s = trace.began_s
+        return trace
 
     def trace(self, request_id: int) -> Trace:
         """Return the trace of a request in flight; an unused one if the client has given two requests the same ID."""
-        return self._traces.get(request_id) or Trace(0, [], self._slow_log.clock)
+        return self._traces.get(request_id) or Trace(0, self._slow_log.clock)
 
     def end(self, request_id: int, code: int) -> None:
         """Record the response to a request: its error code, or 0."""
@@ -112,22 +108,6 @@ class ClientConnection:
 
     def measure(self, verb: int, took_s: float, code: int) -> None:
         """Count an answered request. Only a daemon that serves metrics does so."""
-
-    def decode(self, encoded: bytes, codec: Codec) -> Command:
-        """Decode a request's command for the permission check, and keep it for the handler. Raise BadRequest."""
-        command = self._command = self.command(encoded, codec)
-        self._encoded, self._codec = encoded, codec
-        return command
-
-    def command(self, encoded: bytes, codec: Codec) -> Command:
-        """Return a request's command, which the permission check may have decoded. Raise BadRequest."""
-        command = self._command if encoded is self._encoded and codec is self._codec else None
-        self._command = self._encoded = None
-        return codec.decode_untrusted(encoded) if command is None else command
-
-    def forget_command(self) -> None:
-        """Free the command of a request that was refused or forwarded."""
-        self._command = self._encoded = None
 
     def watch(self, request_id: int, watcher: Watcher) -> int:
         """Call `watcher` with the error of the response to a request, or with None. Return the ID for its handler.
@@ -173,7 +153,7 @@ class ClientConnection:
             code, *fields = result
             self._send_error(request_id, code, fields)
 
-    def _send_error(self, request_id: int, code: int, fields: list[Any]) -> None:
+    def _send_error(self, request_id: int, code: int, fields: list[object]) -> None:
         if request_id < 0:
             request_id = self._report(request_id, from_wire(code, fields))
         if code == Locked.code and not self.sees_txids:

@@ -10,7 +10,7 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.addresses import Addresses
 from raftkv.machines.commands.controller import CONTROLLERS_SHARD, ControlCommand
 from raftkv.protocol.limits import ID_BYTES
-from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.commands import ControlRequest
 from raftkv.storage.store import Store
 
 CONTROLLERS_GID = 0
@@ -34,4 +34,4 @@ async def control(
     Raise the controllers' refusal, or what `GroupCalls.ask` raises.
     """
     command.stamp(CONTROLLERS_SHARD, rng.randbytes(ID_BYTES), 1, 1, map_time_ms)
-    await calls.ask(CONTROLLERS_GID, controllers, Verb.CONTROL, [command.encode()])
+    await calls.ask(CONTROLLERS_GID, controllers, ControlRequest(command.encode()))

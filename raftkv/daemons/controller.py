@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from msgspec.structs import astuple
 
-from raftkv.daemons.client_connection import ClientConnection, Verb
+from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.map_deltas import MapEncoder
 from raftkv.daemons.map_follower import seats_of
 from raftkv.daemons.options import DaemonOptions
@@ -21,16 +22,18 @@ from raftkv.daemons.reconciler import Reconciler
 from raftkv.daemons.replica.proposals import caught_up, raise_level
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
+from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.controller import ControlCommand, InitClosedCluster, InitCluster, SetAuthMode
 from raftkv.machines.controller import ShardMapMachine
-from raftkv.protocol import messages
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import NODES_LEVEL, USERS_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.losses import encode_losses
-from raftkv.protocol.messages import decode_config_body, decode_control_body, decode_level_body
+from raftkv.protocol.requests.cluster import FetchUsers, GetConfig, ListUsers, Upgrade, UsersRequest
+from raftkv.protocol.requests.commands import ControlRequest
+from raftkv.protocol.requests.nodes import NodesRequest
 from raftkv.protocol.status import ControllerStatus
-from raftkv.protocol.users import Mode, UsersOp
+from raftkv.protocol.users import Mode
 from raftkv.storage.store import Store
 
 log = logging.getLogger(__name__)
@@ -79,11 +82,13 @@ class ControllerRole:
         self._encoder = MapEncoder()
         self._tick_timer: asyncio.TimerHandle | None = None
         self.reconciler = Reconciler(options, store, self.machine, tasks)
-        self.verbs: dict[int, Verb] = {
-            messages.Verb.NODES: self.reconciler.handle,
-            messages.Verb.CONFIG: self._config,
-            messages.Verb.CONTROL: self._control,
-            messages.Verb.LEVEL: self._raise_level,
+        self.handlers: Handlers = {
+            NodesRequest: self.reconciler.handle,
+            GetConfig: self._config,
+            ControlRequest: self._control,
+            Upgrade: self._raise_level,
+            ListUsers: self._users,
+            FetchUsers: self._users,
         }
 
     def attach(self, replica: Replica) -> None:
@@ -206,37 +211,31 @@ class ControllerRole:
             self._replica.propose_tick()
         self._tick_timer = self._loop.call_later(TICK_S, self._tick)
 
-    # ---- verbs
+    # ---- requests
 
-    def _control(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+    def _control(self, client: ClientConnection, request_id: int, raw: bytes, command: Command) -> None:
         replica = self._ready()
-        raw = decode_control_body(body)
-        command = self.machine.validate(client.command(raw, self.machine.codec), ControlCommand)
+        self.machine.validate(command, ControlCommand)
         if isinstance(command, SetAuthMode) and command.mode == Mode.ON and self._options.cluster_key is None:
             raise BadRequest(f"{self._options.name} has no cluster key; restart all daemons with --cluster-key first")
         replica.submit(raw, client.deliver, request_id, command)
 
-    def users(self, client: ClientConnection, request_id: int, operation: int, since: int) -> None:
-        """Answer a LIST or a FETCH of the user table."""
-        self._ready().read(self._answer_users, (client, request_id, operation, since), follower_ok=True)
+    def _users(self, client: ClientConnection, request_id: int, request: UsersRequest) -> None:
+        self._ready().read(partial(self._answer_users, client, request_id), request, follower_ok=True)
 
-    def _answer_users(self, token: tuple[ClientConnection, int, int, int], error: RaftKVError | None) -> None:
-        client, request_id, operation, since = token
+    def _answer_users(
+        self, client: ClientConnection, request_id: int, request: UsersRequest, error: RaftKVError | None
+    ) -> None:
         table = self.machine.users
         if error is not None:
             client.refuse(request_id, error)
-        elif operation == UsersOp.FETCH:
-            client.reply(request_id, astuple(table.changes_since(since)))
+        elif isinstance(request, FetchUsers):
+            client.reply(request_id, astuple(table.changes_since(request.since)))
         else:
             client.reply(request_id, table.listing())
 
-    def _raise_level(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        """Handle a LEVEL request: raise the controllers' level, the number that says what all replicas understand.
-
-        The groups raise theirs when they hear of it.
-        """
-        replica, store = self._ready(), self._store
-        number = decode_level_body(body)
+    def _raise_level(self, client: ClientConnection, request_id: int, request: Upgrade) -> None:
+        replica, store, number = self._ready(), self._store, request.level
         if not replica.is_leader:
             raise replica.not_leader()
         if number <= store.level.number:
@@ -249,10 +248,9 @@ class ControllerRole:
             self.reconciler.check_level(store.release.level(number))
             replica.propose_level(store.release.level(number), client.deliver, request_id)
 
-    def _config(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        num, wait_after, wait_ms, map_digest = decode_config_body(body)
-        wait_until_s = self._loop.time() + wait_ms / 1000
-        poll = Poll(client, request_id, num, wait_after, wait_until_s, map_digest)
+    def _config(self, client: ClientConnection, request_id: int, request: GetConfig) -> None:
+        wait_until_s = self._loop.time() + request.wait_ms / 1000
+        poll = Poll(client, request_id, request.num, request.wait_after, wait_until_s, request.map_digest)
         self._ready().read(self._answer, poll, follower_ok=True)
 
     def _ready(self) -> Replica:

@@ -13,15 +13,16 @@ import logging
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftkv.daemons.access.freshness import confirm_table, controllers_are_open, warn_if_exposed
 from raftkv.daemons.access.logins import Logins
 from raftkv.daemons.announcement import announce
 from raftkv.daemons.certificate_watch import certificate_checks, warn_of_expiry
-from raftkv.daemons.client_connection import ClientConnection, MakeClient
+from raftkv.daemons.client_connection import ClientConnection, Handlers, MakeClient
 from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
+from raftkv.daemons.dispatch import Dispatcher
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.founding import Founding
 from raftkv.daemons.inspection.requests import InspectRequests
@@ -43,13 +44,16 @@ from raftkv.daemons.status import PUBLIC_STATUS, StatusReporter
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable
+from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT, Release
-from raftkv.protocol.messages import Verb, decode_transfer_body
+from raftkv.protocol.requests.backups import BackupRequest
+from raftkv.protocol.requests.cluster import ChangeMembers, Forwards, GetHealth, GetStatus, Transfer, UsersRequest
+from raftkv.protocol.requests.gateway import GatewayRequest
+from raftkv.protocol.requests.inspection import InspectClients, InspectSlow
 from raftkv.protocol.status import StatusReply
 from raftkv.protocol.transport.connection import Server
 from raftkv.protocol.transport.holdings import Holdings
-from raftkv.protocol.users import MONITOR, UsersOp, decode_users_body
+from raftkv.protocol.users import MONITOR
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
 from raftkv.raft.membership import FIRST_GIVEN
@@ -196,23 +200,24 @@ class Daemon:
         self._members = Members(options, store, self._peers, self._tasks)
         held_shards = self._role.machine.placement.held_shards if isinstance(self._role, ShardKvRole) else list
         self._backups = Backups(options.name, store, self._tasks, held_shards, store.free_bytes)
-        of_role = self._role.inspections if isinstance(self._role, ShardKvRole) else {}
-        inspect = InspectRequests(options, of_role, self.slow_log, lambda: self._service.clients, lambda: self.gateway)
-        verbs = {
-            **self._role.verbs,
-            Verb.STATUS: self._status,
-            Verb.HEALTH: self._health,
-            Verb.USERS: self._users,
-            Verb.TRANSFER: self._transfer,
-            Verb.MEMBERS: self._members.change,
-            Verb.BACKUP: self._backups.handle,
-            Verb.GATEWAY: self._gateway,
-            Verb.INSPECT: inspect.handle,
+        inspect = InspectRequests(options, self.slow_log, lambda: self._service.clients, lambda: self.gateway)
+        handlers: Handlers = {
+            GetStatus: self._status,
+            GetHealth: self._health,
+            Forwards: self._forwards,
+            UsersRequest: self._refuse_users,
+            Transfer: self._transfer,
+            ChangeMembers: self._members.change,
+            BackupRequest: self._backups.handle,
+            GatewayRequest: self._gateway,
+            InspectSlow: inspect.slow,
+            InspectClients: inspect.clients,
+            **self._role.handlers,
         }
-        self._relay = Relay(options, store, self.logins, self._tasks, verbs)
-        verbs[Verb.RELAY] = self._relay.pass_on
+        self._relay = Relay(options, store, self.logins, self._tasks)
+        dispatcher = Dispatcher(options.name, handlers, self._role.machine.codec, self.logins, self._relay)
         self._service: Service = Service(
-            self._peers, verbs, options.name, self.logins, self.slow_log, self._make_client
+            self._peers, dispatcher, options.name, self.logins, self.slow_log, self._make_client
         )
         self._reporter = StatusReporter(
             options, store, self._peers, self._service, self.logins, self._pid, self._started_s
@@ -439,14 +444,12 @@ class Daemon:
         while not condition() and self._loop.time() < deadline_s:  # noqa: ASYNC110 - rare, and short
             await asyncio.sleep(POLL_S)
 
-    # ---- verbs that every role has
+    # ---- requests that every role serves
 
-    def _status(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        if body:
-            raise Malformed("STATUS takes no arguments")
+    def _status(self, client: ClientConnection, request_id: int, request: GetStatus) -> None:
         client.reply(request_id, self.status(client.sees_txids))
 
-    def _health(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+    def _health(self, client: ClientConnection, request_id: int, request: GetHealth) -> None:
         """Answer with as much of the status as the client may see, so that it needn't risk a refusal to find out."""
         status = self.status(client.sees_txids)
         is_relayed = client.login.users_num >= 0  # the relay has the cluster key, but its user may have no permission
@@ -455,16 +458,13 @@ class Daemon:
         else:
             client.reply(request_id, status)
 
-    def _users(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        operation, number = decode_users_body(body)
-        if operation == UsersOp.FORWARDS:
-            if client.login.users_num >= 0:
-                self.logins.trust(client.login, number)
-            client.end(request_id, 0)
-        elif isinstance(self._role, ControllerRole):
-            self._role.users(client, request_id, operation, number)
-        else:
-            raise BadRequest(f"{self.options.name} is not a controller")
+    def _forwards(self, client: ClientConnection, request_id: int, request: Forwards) -> None:
+        if client.login.users_num >= 0:
+            self.logins.trust(client.login, request.users_num)
+        client.end(request_id, 0)
+
+    def _refuse_users(self, client: ClientConnection, request_id: int, request: UsersRequest) -> None:
+        raise BadRequest(f"{self.options.name} is not a controller")
 
     def status(self, shows_secrets: bool = True) -> StatusReply:
         """Return the answer to a STATUS request. Without `shows_secrets` it has no keys and no transaction IDs."""
@@ -514,8 +514,8 @@ class Daemon:
         """The number of Redis clients that wait in a blocking command."""
         return 0 if self._redis is None else sum(session.is_blocked for session in self._redis.gateway.sessions)
 
-    def _transfer(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        target = decode_transfer_body(body)
+    def _transfer(self, client: ClientConnection, request_id: int, request: Transfer) -> None:
+        target = request.target
         if self.replica is None:
             raise Unavailable("the group has not bootstrapped yet")
         voters = self.replica.raft.membership.voters
@@ -523,10 +523,10 @@ class Daemon:
         self.replica.transfer(None if target < 0 else voter)
         client.reply(request_id, [])
 
-    def _gateway(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+    def _gateway(self, client: ClientConnection, request_id: int, request: GatewayRequest) -> None:
         if self._redis is None:
             raise BadRequest(f"{self.options.name} does not serve Redis clients: it runs without --redis-listen")
-        client.reply(request_id, self._redis.gateway.bus.handle(body))
+        client.reply(request_id, self._redis.gateway.bus.handle(request))
 
     # ---- what must never happen
 

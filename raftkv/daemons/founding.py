@@ -20,7 +20,8 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import BootstrapGroup
 from raftkv.protocol.errors import GroupExists, NotAuthenticated, RaftKVError, TlsRefused
-from raftkv.protocol.messages import Hello, Verb, decode_config_reply
+from raftkv.protocol.messages import Hello, decode_config_reply
+from raftkv.protocol.requests.cluster import LATEST_CONFIG
 from raftkv.raft.actions import HardState
 from raftkv.raft.membership import Membership
 from raftkv.storage.store import Store
@@ -183,7 +184,7 @@ async def may_found(
     calls = GroupCalls(named_client(options, store), "controller", ssl=options.client_ssl)
     controllers = known_controllers(options, store)
     try:
-        body = await calls.ask(CONTROLLERS_GID, controllers, Verb.CONFIG, [-1, -1, 0])
+        body = await calls.ask(CONTROLLERS_GID, controllers, LATEST_CONFIG)
         reply = decode_config_reply(body)
         if reply.level.number < BootstrapGroup.since:
             return True

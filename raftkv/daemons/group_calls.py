@@ -33,7 +33,9 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.levels import RELAYING_LEVEL
 from raftkv.protocol.limits import MEMBERS_MAX
-from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.messages import Hello
+from raftkv.protocol.request_codec import encode, in_relay
+from raftkv.protocol.requests.base import Request
 from raftkv.protocol.transport.channel import Channel
 from raftkv.storage.store import Store
 
@@ -115,7 +117,7 @@ class GroupCalls:
         self._generation = 0
         """Counts the calls of `close`. A dial that began before the last one may have sent an outdated level."""
 
-    def send(self, gid: int, verb: int, body: list[Any], deliver: Callable[[Any], None]) -> bool:
+    def send(self, gid: int, request: Request, config_num: int, deliver: Callable[[Any], None]) -> bool:
         """Send a request to the known leader of a group, once and without a task. Return False if `ask` is needed.
 
         `deliver` gets the answer or a RaftKVError.
@@ -123,6 +125,7 @@ class GroupCalls:
         channel = self._channels.get(self._leaders.get(gid, ""))
         if channel is None or not channel.is_writable or gid in self._relays or channel.server_hello.gid != gid:
             return False
+        verb, body = encode(request, config_num)
         channel.send(verb, body, ANSWER_TIMEOUT_S, partial(self._sent, gid, channel, channel.replies_received, deliver))
         return True
 
@@ -135,12 +138,13 @@ class GroupCalls:
                 del self._leaders[gid]
         deliver(answer)
 
-    async def ask(self, gid: int, addresses: Sequence[str], verb: int, body: list[Any]) -> Any:
+    async def ask(self, gid: int, addresses: Sequence[str], request: Request, config_num: int = -1) -> Any:
         """Return the answer of the leader of group `gid` (0: the controllers), whose replicas are at `addresses`.
 
         The question must do no harm if it arrives twice. Raise what the leader refuses it with, or Unavailable if no
         replica leads or none answers.
         """
+        verb, body = encode(request, config_num)
         hello = self._hello()
         if hello.level != self._level:
             self.close()
@@ -190,15 +194,16 @@ class GroupCalls:
         self._leaders.pop(gid, None)
         raise _nobody(self._name(gid), addresses, tried)
 
-    async def ask_replica(self, gid: int, address: str, verb: int, body: list[Any]) -> Any:
-        """Return the answer of one replica of group `gid`, whether or not it leads. Raise a RaftKVError."""
+    async def ask_replica(self, gid: int, address: str, request: Request, *, as_relay: bool = False) -> Any:
+        """Return the answer of one replica of group `gid`, or `as_relay` that of its leader. Raise a RaftKVError."""
+        verb, body = in_relay(*encode(request)) if as_relay else encode(request)
         return await self._request(await self._channel(address, gid), verb, body)
 
-    async def _by_relay(self, gid: int, relayed: Relayed, verb: int, body: list[Any]) -> Any:
+    async def _by_relay(self, gid: int, relayed: Relayed, verb: int, body: list[object]) -> Any:
         """Ask the leader through the replica at `relayed.by`. While that works, later questions go the same way."""
         self._relays[gid] = relayed
         try:
-            return await self._request(await self._channel(relayed.by, gid), Verb.RELAY, [verb, *body])
+            return await self._request(await self._channel(relayed.by, gid), *in_relay(verb, body))
         except _ASK_ANOTHER:
             self._relays.pop(gid, None)
             raise
@@ -234,7 +239,7 @@ class GroupCalls:
         self._channels.clear()
         self._dialling.clear()
 
-    async def _request(self, channel: Channel, verb: int, body: list[Any]) -> Any:
+    async def _request(self, channel: Channel, verb: int, body: list[object]) -> Any:
         heard = channel.replies_received
         try:
             return await channel.request(verb, body, timeout_s=ANSWER_TIMEOUT_S)

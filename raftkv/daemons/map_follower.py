@@ -40,9 +40,11 @@ from raftkv.protocol.fields import from_array
 from raftkv.protocol.levels import MAP_DELTAS_LEVEL, USERS_LEVEL, VOTES_LEVEL
 from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX
 from raftkv.protocol.losses import NOTHING_LOST
-from raftkv.protocol.messages import ConfigReply, Hello, Verb, decode_config_reply
+from raftkv.protocol.messages import ConfigReply, Hello, decode_config_reply
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.cluster import FetchUsers, GetConfig
 from raftkv.protocol.transport.channel import Channel
-from raftkv.protocol.users import Mode, UsersOp
+from raftkv.protocol.users import Mode
 from raftkv.raft.membership import Membership
 from raftkv.storage.store import Store
 
@@ -203,8 +205,8 @@ class ControllerPolls(ABC):
         """
         timeout_s = wait_ms / 1000 + ANSWER_TIMEOUT_S
         base = self._base if num == -1 else None
-        request = [num, wait_after, wait_ms, *([] if base is None else [base.digest])]
-        reply = decode_config_reply(await channel.request(Verb.CONFIG, request, timeout_s=timeout_s))
+        request = GetConfig(num, wait_after, wait_ms, b"" if base is None else base.digest)
+        reply = decode_config_reply(await channel.request(*encode(request), timeout_s=timeout_s))
         try:
             received = decode_map(reply.encoded_map, base)
         except ValueError as error:
@@ -242,7 +244,7 @@ class ControllerPolls(ABC):
     async def _follow_users(self, channel: Channel, reply: ConfigReply) -> None:
         """Log the changes of the controllers' user table, once the group's cluster version has the command."""
         if reply.users_num > self._users.num and self._store.level.number >= USERS_LEVEL:
-            fields = await channel.request(Verb.USERS, [UsersOp.FETCH, self._users.num], timeout_s=ANSWER_TIMEOUT_S)
+            fields = await channel.request(*encode(FetchUsers(self._users.num)), timeout_s=ANSWER_TIMEOUT_S)
             await self._log(from_array(UpdateUsers, fields))
 
     async def _tell_addresses(self, reply: ConfigReply, standing: Hashable = None) -> None:

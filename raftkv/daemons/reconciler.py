@@ -31,18 +31,12 @@ from raftkv.machines.nodes.planner import plan
 from raftkv.machines.nodes.steps import Handover, MembersRequest, Plan, Transfers
 from raftkv.protocol.errors import BadRequest, Busy, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.levels import too_old
-from raftkv.protocol.messages import Verb
 from raftkv.protocol.node_messages import (
     NOT_INITIALIZED,
-    Creation,
-    Departure,
     Description,
-    NodesOp,
     Orders,
     Overview,
-    Repair,
     Report,
-    decode_nodes_body,
 )
 from raftkv.protocol.node_records import (
     CONTROLLER,
@@ -55,7 +49,18 @@ from raftkv.protocol.node_records import (
     Node,
     NodeState,
 )
-from raftkv.protocol.typed import decode
+from raftkv.protocol.requests.cluster import GetStatus, Transfer
+from raftkv.protocol.requests.nodes import (
+    CreateCluster,
+    Decommission,
+    DescribeNode,
+    GetOverview,
+    NodeReport,
+    NodesRequest,
+    Scale,
+    SetRepair,
+    StartController,
+)
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 from raftkv.storage.store import Store
@@ -221,11 +226,11 @@ class Reconciler:
 
     async def _change_members(self, request: MembersRequest) -> None:
         role, gid = request.group
-        await self._calls[role].ask_replica(gid, request.leader, Verb.MEMBERS, list(request.body))
+        await self._calls[role].ask_replica(gid, request.leader, request.body)
 
     async def _hand_over(self, handover: Handover) -> None:
         (role, gid), follower, replica = handover
-        await self._calls[role].ask_replica(gid, follower, Verb.RELAY, [Verb.TRANSFER, replica])
+        await self._calls[role].ask_replica(gid, follower, Transfer(replica), as_relay=True)
         log.info(
             "decision: transfer the leadership of %s to %s, because its leader's node is silent",
             handover.group,
@@ -237,7 +242,7 @@ class Reconciler:
         if chain.transfers:
             log.info("decision: %s", chain.reason)
         for (role, gid), leader, replica in chain.transfers:
-            self._ask(GroupId(role, gid), partial(self._calls[role].ask_replica, gid, leader, Verb.TRANSFER, [replica]))
+            self._ask(GroupId(role, gid), partial(self._calls[role].ask_replica, gid, leader, Transfer(replica)))
 
     async def _poll_hand_started(self, gid: int) -> None:
         """No node reports on such a group."""
@@ -245,30 +250,29 @@ class Reconciler:
         for address in () if config is None else config.groups.get(gid, ()):
             assert config is not None
             with suppress(RaftKVError):
-                status = await self._calls[SHARDKV].ask_replica(gid, address, Verb.STATUS, [])
+                status = await self._calls[SHARDKV].ask_replica(gid, address, GetStatus())
                 serves = status["shards"] == [[shard, "serving"] for shard in config.shards_of(gid)]
                 if status["state"] == "leader" and serves and not status["migrations"]:
                     self._settled_at[gid] = status["config_num"]
 
-    # ---- the verb
+    # ---- requests from nodes and operators
 
-    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        op, record = decode_nodes_body(body)
+    def handle(self, client: ClientConnection, request_id: int, request: NodesRequest) -> None:
         if self._options.supervision is None:
             raise BadRequest(
                 f"{self._options.name} at {self._options.address} was started by hand, so this cluster has no nodes; "
                 "see `raftkv node --help`"
             )
-        if op in (NodesOp.DESCRIBE, NodesOp.START):
-            client.reply(request_id, self._description() if op is NodesOp.DESCRIBE else None)
+        if isinstance(request, (DescribeNode, StartController)):
+            client.reply(request_id, self._description() if isinstance(request, DescribeNode) else None)
             return
         self._leading()
-        if op is not NodesOp.CREATE and not self._machine.nodes.table.revision:
+        if not isinstance(request, CreateCluster) and not self._machine.nodes.table.revision:
             raise Unavailable(NOT_INITIALIZED)
-        if op is NodesOp.REPORT:
-            client.reply(request_id, self._on_report(client, decode(Report, record)))
+        if isinstance(request, NodeReport):
+            client.reply(request_id, self._on_report(client, request.report))
         else:
-            self._tasks.start(self._serve_operator(client, request_id, op, record), op.name.lower())
+            self._tasks.start(self._serve_operator(client, request_id, request), request.display_name())
 
     def _description(self) -> Description:
         options, supervision, latest = self._options, self._options.supervision, self._machine.latest
@@ -314,32 +318,32 @@ class Reconciler:
         except ValueError as error:
             raise Malformed(str(error)) from None
 
-    async def _serve_operator(self, client: ClientConnection, request_id: int, op: NodesOp, record: Any) -> None:
+    async def _serve_operator(self, client: ClientConnection, request_id: int, request: NodesRequest) -> None:
         assert self.replica is not None
         try:
             await caught_up(self.replica)
             self._leading()
-            reply = self.overview() if op is NodesOp.OVERVIEW else await self._execute(op, record)
+            reply = self.overview() if isinstance(request, GetOverview) else await self._execute(request)
         except RaftKVError as error:
             client.refuse(request_id, BadRequest(error.reason) if isinstance(error, Malformed) else error)
         else:
             client.reply(request_id, reply)
 
-    async def _execute(self, op: NodesOp, record: Any) -> list[bytes] | None:
+    async def _execute(self, request: NodesRequest) -> list[bytes] | None:
         async with self._changing:
             facts, reply = self._facts(), None
-            if op is NodesOp.CREATE:
-                change = None if facts.table.revision else operations.create(decode(Creation, record))
-            elif op is NodesOp.REPAIR:
-                change = operations.set_repair(facts, decode(Repair, record))
+            if isinstance(request, CreateCluster):
+                change = None if facts.table.revision else operations.create(request.creation)
+            elif isinstance(request, SetRepair):
+                change = operations.set_repair(facts, request.repair)
             elif any(each.is_unknown for each in facts.nodes):
                 raise Busy("the controllers are waiting for the nodes' reports")
-            elif op is NodesOp.SCALE:
-                change = operations.scale(facts, decode(int, record))
+            elif isinstance(request, Scale):
+                change = operations.scale(facts, request.groups)
             else:
-                departure = decode(Departure, record)
-                change = operations.decommission(facts, departure)
-                reply = [node.id for node in operations.named_nodes(facts, departure.node)]
+                assert isinstance(request, Decommission)
+                change = operations.decommission(facts, request.departure)
+                reply = [node.id for node in operations.named_nodes(facts, request.departure.node)]
             if change is not None:
                 await self._commit(facts.table.revision, facts.cluster.config_num, change)
                 self._wake.set()

@@ -1,27 +1,24 @@
 """Serves a daemon's incoming connections: the handshake, then peer messages or client requests.
 
-The role (controller, shardkv, coordinator) supplies a handler for each verb. A request reaches its handler only after
-the permission check (`access/checks.py`). A malformed frame closes its connection and never terminates the daemon.
+`dispatch.py` takes each request to its handler. A malformed frame closes its connection, but never ends the daemon.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
-from raftkv.daemons.access.checks import AUDITED_VERBS, check
 from raftkv.daemons.access.handshake import Handshake
-from raftkv.daemons.access.logins import NO_CREDENTIALS, Login, Logins
-from raftkv.daemons.client_connection import ClientConnection, MakeClient, Verb
+from raftkv.daemons.access.logins import Login, Logins
+from raftkv.daemons.client_connection import ClientConnection, MakeClient
+from raftkv.daemons.dispatch import Dispatcher
 from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.protocol.errors import (
-    BadRequest,
     BadVersion,
     Busy,
-    Malformed,
     NotAuthenticated,
     RaftKVError,
     ReplicaMustBeReplaced,
@@ -29,13 +26,8 @@ from raftkv.protocol.errors import (
     WrongPeer,
 )
 from raftkv.protocol.levels import too_old
-from raftkv.protocol.limits import HELLO_TIMEOUT_S, LOGIN_FAILURES_MAX, LOGIN_TIMEOUT_S
-from raftkv.protocol.messages import (
-    PROTOCOL_VERSION,
-    Hello,
-    decode_request,
-    encode_hello_reply,
-)
+from raftkv.protocol.limits import HELLO_TIMEOUT_S, LOGIN_TIMEOUT_S, PROTOCOL_VERSION
+from raftkv.protocol.messages import Hello, decode_request, encode_hello_reply
 from raftkv.protocol.transport.connection import Connection
 
 log = logging.getLogger(__name__)
@@ -49,13 +41,12 @@ SAID_MAX = 1_000
 
 
 class Service:
-    """Admits each new connection by its hello, and has its messages handled by `peers` or by the handlers in
-    `verbs`."""
+    """Admits each new connection by its hello, and passes its messages to `peers` or to `dispatcher`."""
 
     def __init__(
         self,
         peers: Peers,
-        verbs: Mapping[int, Verb],
+        dispatcher: Dispatcher,
         name: str,
         logins: Logins,
         slow_log: SlowLog,
@@ -67,7 +58,7 @@ class Service:
         self._logins = logins
         self._make_client = make_client
         self._peers = peers
-        self._verbs = verbs
+        self._dispatcher = dispatcher
         self._name = name
         self._loop = asyncio.get_running_loop()
         self._timers: dict[Connection, asyncio.TimerHandle] = {}
@@ -195,23 +186,11 @@ class Service:
         client.is_daemon = hello.role != "client"
         client.is_coordinator = hello.role == "coordinator"
         client.level = hello.level if client.is_daemon else 0
-        verbs, logins = self._verbs, self._logins
+        dispatcher, logins = self._dispatcher, self._logins
 
         def on_frame(_: Connection, frame: list[Any]) -> None:
             request_id, verb, body = decode_request(frame)
-            client.begin(request_id, verb, body)
-            try:
-                handler = verbs.get(verb)
-                if handler is None:
-                    raise BadRequest(f"{self._name} does not support request type {verb}")
-                if login.is_checked or verb in AUDITED_VERBS:
-                    checked_id = check(logins, client, request_id, verb, body)
-                    if checked_id is None:
-                        return
-                    request_id = checked_id
-                handler(client, request_id, body)
-            except RaftKVError as error:
-                self._refuse(client, request_id, error)
+            dispatcher.dispatch(client, request_id, verb, body)
 
         def on_lost(_: Connection, error: Exception | None) -> None:
             logins.disconnect(login)
@@ -231,11 +210,3 @@ class Service:
         if is_stranger():
             self._timers[connection] = self._loop.call_later(LOGIN_TIMEOUT_S, self._close_if_stranger, connection)
         connection.send(encode_hello_reply(mine))
-
-    def _refuse(self, client: ClientConnection, request_id: int, error: RaftKVError) -> None:
-        client.forget_command()
-        client.refuse(request_id, BadRequest(error.reason) if isinstance(error, Malformed) else error)
-        if isinstance(error, NotAuthenticated):
-            client.login.failures += 1
-            if client.login.failures >= LOGIN_FAILURES_MAX:
-                client.connection.refuse(NotAuthenticated(NO_CREDENTIALS))

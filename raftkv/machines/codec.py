@@ -76,7 +76,18 @@ class Codec:
         try:
             return self._command(msgpack.packb(array))
         except ValueError:
-            return Invalid(explain(kind, kind.display_name().upper(), fields).to_result(), kind)
+            return _invalid(explain(kind, kind.display_name().upper(), fields))
+
+
+def number_of(encoded: bytes) -> int:
+    """Return the number of an encoded command without decoding it. If it is malformed, the result is arbitrary."""
+    if len(encoded) < 2:
+        return -1
+    at = 3 if encoded[0] == 0xDC else 5 if encoded[0] == 0xDD else 1  # after an array 16, array 32 or fixarray
+    tag = encoded[at] if at < len(encoded) else -1
+    if 0xCC <= tag <= 0xD3:  # an integer of 1, 2, 4 or 8 bytes
+        return int.from_bytes(encoded[at + 1 : at + 1 + (1 << (tag & 3))])
+    return tag
 
 
 def _invalid(error: RaftKVError) -> Invalid:

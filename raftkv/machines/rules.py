@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast, get_args
 
 from raftkv.machines.commands.base import Command, Invalid, SessionCommand
 from raftkv.machines.commands.controller import (
@@ -82,6 +82,8 @@ ADDRESS_CHARACTERS_MAX: Final = 255
 NOT_A_TXID: Final = "the transaction ID is not 16 bytes that begin with a timestamp"
 _ADDRESS: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,5})", re.ASCII)
 _BAD_EXPIRY: Final = "the expiry is neither a time to live nor an absolute time"
+_WITH_PARTS: Final = frozenset(get_args(WithParts))
+_WITH_SHARDS: Final = frozenset(get_args(WithShards))
 
 C = TypeVar("C", bound=Command)
 Rule = Callable[[Any, int, int], Result | None]
@@ -216,6 +218,16 @@ def refuse_parts(parts: list[Part], shards: int, level: int) -> Result | None:
         keys_left -= len(keys) if level else len(read) + len(written)
         bytes_left -= sum(len(key) for key in read)
     return _refuse_totals(keys_left, bytes_left) or (_refuse_ranges(ranges, bytes_left, level) if ranges else None)
+
+
+def shards_of(command: Command) -> list[int]:
+    """Return the shards in which a transaction command acts; none for `TxnResolve`, which concerns the whole group."""
+    kind = type(command)
+    if kind in _WITH_PARTS:
+        return [part.shard for part in cast(WithParts, command).parts]
+    if kind in _WITH_SHARDS:
+        return cast(WithShards, command).shards
+    return [command.shard] if type(command) is TxnLock else []
 
 
 def check_item_counts(parts: list[Part]) -> None:

@@ -4,21 +4,22 @@ Messages:
 
     frames            length-prefixed msgpack framing
     item_count        bounds the cost of decoding untrusted msgpack
-    messages          handshakes, requests, replies
+    messages          handshakes, and the frames of requests and replies
+    requests/         the body of each request, as a class
+    request_codec     encodes and decodes those classes
+    fields            the field types and base classes of requests and commands
+    parts             a transaction's reads and writes; part_lists builds and encodes them
     raft_codec        encoding of Raft messages
     status            the fields of the status reply
-    move_messages     shard migration requests between groups
-    member_messages   membership change requests
-    txn_messages      transaction requests to groups and coordinators
-    pin_messages      requests that take and release snapshots
-    inspect_messages  operators' questions: shard sizes, hot keys, slow requests and clients
-    size_messages     the scan for a shard's size
-    backup_messages   backup requests: write barriers, and reading a group's copy
-    watch_messages    polls for changes, and the queues of named locks
+    move_messages     the replies in a shard migration
+    member_messages   the kinds of membership changes
+    txn_messages      the replies to transaction requests
+    inspect_messages  the replies about shard sizes, hot keys, slow requests and clients
+    watch_messages    the flags and reply codes of watches
     lock_messages     who holds a named lock
-    node_messages     nodes' reports and orders, and operators' commands for them
+    node_messages     nodes' reports and orders, and what operators see of them
     node_records      the rows of the node table; typed decodes such records
-    users             users, permissions, and requests for the user table
+    users             users and permissions
     credentials       secrets, the cluster key, and their part of the handshake
     restores          the progress of a restore
     losses            groups and shards that were declared lost

@@ -76,7 +76,7 @@ class Password:
         if len(self.secret) > SECRET_BYTES_MAX:
             raise BadRequest(f"a secret is limited to {SECRET_BYTES_MAX} bytes")
 
-    def to_wire(self) -> list[Any]:
+    def to_wire(self) -> list[object]:
         return [BY_PASSWORD, self.user, self.secret]
 
 
@@ -118,7 +118,7 @@ class ClusterKey:
         """Whether a server that doesn't prove the key is refused."""
         return False
 
-    def to_wire(self) -> list[Any]:
+    def to_wire(self) -> list[object]:
         return [BY_KEY, os.urandom(NONCE_BYTES), -1]
 
     def proved(self, connection: Link) -> None:
@@ -175,19 +175,19 @@ def decode_claim(field: Any) -> Claim:
 class Challenge:
     """The acceptor's side of the proof. Send `frame`, and pass the reply to `verify`."""
 
-    def __init__(self, key: ClusterKey, hello: list[Any], nonce: bytes) -> None:
+    def __init__(self, key: ClusterKey, hello: list[object], nonce: bytes) -> None:
         transcript = _transcript(hello, nonce)
         self.frame = encode_frame([KIND_CHALLENGE, nonce, [_mac(each, b"acceptor", transcript) for each in key.keys]])
         self._expected = [_mac(each, b"dialler", transcript) for each in key.keys]
 
-    def verify(self, frame: list[Any]) -> None:
+    def verify(self, frame: list[object]) -> None:
         """Raise NotAuthenticated unless the frame proves that the dialler holds one of the keys."""
         kind, proof = first_fields(frame, 2)
         if kind != KIND_PROOF or not _matches(proof, self._expected):
             raise NotAuthenticated(NO_COMMON_KEY)
 
 
-def answer_challenge(key: ClusterKey, hello: list[Any], frame: list[Any]) -> bytes:
+def answer_challenge(key: ClusterKey, hello: list[object], frame: list[object]) -> bytes:
     """Return the dialler's proof. Raise NotAuthenticated unless the challenge proves that the acceptor holds a key."""
     _, nonce, macs = first_fields(frame, 3)
     if not _is_nonce(nonce) or type(macs) is not list or len(macs) > CLUSTER_KEYS_MAX:
@@ -200,7 +200,7 @@ def answer_challenge(key: ClusterKey, hello: list[Any], frame: list[Any]) -> byt
     raise NotAuthenticated(NO_COMMON_KEY)
 
 
-def _transcript(hello: list[Any], nonce: bytes) -> bytes:
+def _transcript(hello: list[object], nonce: bytes) -> bytes:
     try:
         return encode_body(hello) + nonce
     except (ValueError, TypeError):

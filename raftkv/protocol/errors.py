@@ -113,11 +113,11 @@ class RaftKVError(Exception):
         return copyreg.__newobj__, (type(self), *self.args), self.__dict__  # type: ignore[attr-defined]
 
     @property
-    def fields(self) -> list[Any]:
+    def fields(self) -> list[object]:
         """The fields sent over the wire, in the order of the constructor's arguments."""
         return list(self.args)
 
-    def to_wire(self) -> tuple[int, list[Any]]:
+    def to_wire(self) -> tuple[int, list[object]]:
         """Return (code, fields) for the wire. An error without a code becomes a ServerError with the same message."""
         if self.code is None:
             return ServerError.code, [ServerError.code, str(self)]

@@ -57,6 +57,11 @@ class Operation(Record):
     """The cluster-wide permission, in addition to `needs()`. By default, only daemons may send an operation."""
     needs_grant: ClassVar[bool] = False
     """The operation occupies storage and may name no key, so it needs read on at least one prefix."""
+    needs_key: ClassVar[bool] = False
+    """If the daemon has a cluster key, the sender must prove it even while authentication is off."""
+    is_filtered: ClassVar[bool] = False
+    """The reply depends on the user's permissions, so only admins may send the operation inside a RELAY: the leader
+    takes the relay for a daemon, and shows it everything. That also keeps anonymous clients from using up the relay."""
     is_audited: ClassVar[bool] = False
 
     @classmethod
@@ -86,7 +91,8 @@ def from_array(kind: type[R], items: object) -> R:
 def explain(kind: type[Struct], name: str, items: Sequence[object]) -> RaftKVError:
     """Return why msgspec refuses `items` as the fields of a `kind`. Its own message gives only a position."""
     fields = _fields(kind)
-    if not sum(field.required for field in fields) <= len(items) <= len(fields):
+    has_extra = len(items) > len(fields) and kind.__struct_config__.forbid_unknown_fields
+    if has_extra or len(items) < sum(field.required for field in fields):
         return BadRequest(f"malformed {name}: expected {len(fields)} fields, found {len(items)}")
     for field, item in zip(fields, items, strict=False):
         try:

@@ -8,6 +8,7 @@ streaming decoder.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from typing import Any, Final
 
 import msgpack
@@ -35,7 +36,7 @@ _unpack: Final = msgpack.unpackb
 _pack: Final = msgpack.Packer().pack  # one encoder with its buffer kept: half the cost of msgpack.packb
 
 
-def encode_body(array: list[Any] | tuple[Any, ...]) -> bytes:
+def encode_body(array: Sequence[object]) -> bytes:
     """Return the array as msgpack, without the length that a frame begins with: so a command can be put into a frame.
 
     Use this for our own values only, because it checks nothing.
@@ -45,7 +46,7 @@ def encode_body(array: list[Any] | tuple[Any, ...]) -> bytes:
     return body
 
 
-def encode_frame(array: list[Any] | tuple[Any, ...]) -> bytes:
+def encode_frame(array: Sequence[object]) -> bytes:
     """Return the array as one frame. Raise TooLarge if the body exceeds FRAME_BYTES_MAX."""
     body: bytes = _pack(array)
     if len(body) > FRAME_BYTES_MAX:

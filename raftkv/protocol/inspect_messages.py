@@ -1,19 +1,11 @@
-"""Operators' questions to one daemon: the bodies of INSPECT requests, and their replies. Since release 0.4.0.
+"""The replies to operators' questions (`requests/inspection.py`).
 
-    [SIZES, …]                 see `size_messages`
-    [HOT, duration_ms]         → `HotReply`, once the replica has counted requests by key for that long
-    [SLOW]                     → `SlowReply`
-    [CLIENTS]                  → `ClientsReply`
-    [LOCKS | HOLDER | HOLD, …] see `lock_messages`; these go to a leader
-
-Any replica answers from its own state. Nothing is logged, so no cluster version is needed; an earlier release refuses
-the verb. Replies are maps, to which later releases may add fields. They never contain values, and a key is nil unless
-the user may read it. This module must never do I/O.
+Replies are maps, to which later releases may add fields. They never contain values, and a key is nil unless the user
+may read it. This module must never do I/O.
 """
 
 from __future__ import annotations
 
-from enum import IntEnum
 from typing import Final, TypedDict
 
 SAMPLE_MS_MAX: Final = 60_000
@@ -21,16 +13,28 @@ HOT_KEYS_MAX: Final = 100
 """A `HotReply` has this many keys with the most reads, as many with the most writes, and with the most conflicts."""
 CLIENTS_MAX: Final = 1_000
 """A `ClientsReply` lists this many connections: those with the most requests."""
+LARGEST_KEYS: Final = 10
+"""How many of a shard's largest keys a reply lists."""
 
 
-class InspectOp(IntEnum):
-    SIZES = 1
-    HOT = 2
-    SLOW = 3
-    CLIENTS = 4
-    LOCKS = 5
-    HOLDER = 6
-    HOLD = 7
+class RoomReply(TypedDict):
+    """The replica's free disk space, and how much of it migrations must leave."""
+
+    free_bytes: int
+    reserve_bytes: int
+
+
+class SizeReply(TypedDict):
+    """The totals of the scan so far. `tag` and `largest` are filled only when it is `done`.
+
+    Bytes are uncompressed keys and values, including the pages of collections.
+    """
+
+    done: bool
+    keys: int
+    size_bytes: int
+    tag: tuple[bytes | None, int, int, bool] | None  # the largest hash tag: (name, keys, bytes, are these exact)
+    largest: list[tuple[bytes | None, int]]  # (key, bytes), descending
 
 
 class HotKey(TypedDict):

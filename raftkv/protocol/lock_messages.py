@@ -1,12 +1,4 @@
-"""Who holds a named lock: the arguments of three INSPECT operations, which only a group's leader answers.
-
-    [HOLD, shard, key, holder_id, age_ms, host, pid, program, os_user]   → {}
-    [HOLDER, shard, key]                  → {"locks": [`HeldLock`], or [] if the key is not a lock}
-    [LOCKS, shard, prefix, search_ms]     → {"locks": [`HeldLock` …], "shards": […], "stopped": `Stop`}
-
-A holder sends HOLD when it has acquired its lock, and then every HOLD_INTERVAL_S. The leader keeps the description in
-memory only (docs/decisions/0034-lock-holders.md). LOCKS covers all `shards` that the group serves, which include
-`shard`, and omits the keys that the user may not read.
+"""Who holds a named lock: the records in the replies to HOLDER and LOCKS (`requests/inspection.py`).
 
 Replies never contain any part of a key's value, not even the holder ID. This module must never do I/O.
 """
@@ -91,15 +83,11 @@ def safe_text(text: str) -> str:
     return "".join(chars)[:TEXT_CHARS_MAX]
 
 
-def decode_process(fields: Any) -> Process:
-    """Raise Malformed."""
-    match fields:
-        case [str(host), int(pid), str(program), str(os_user), *_]:
-            return Process(safe_text(host), int(pid), safe_text(program), safe_text(os_user))
-    raise Malformed("INSPECT: bad description of a process")
+def safe_process(host: str, pid: int, program: str, os_user: str) -> Process:
+    return Process(safe_text(host), int(pid), safe_text(program), safe_text(os_user))
 
 
-def encode_lock(lock: HeldLock) -> list[Any]:
+def encode_lock(lock: HeldLock) -> list[object]:
     holder = lock.holder
     described = None if holder is None else [list(holder.process), *holder[1:]]
     return [lock.name, lock.is_election, lock.ttl_ms, lock.waiters, described, lock.watchers]
@@ -118,6 +106,13 @@ def _decode_holder(fields: Any) -> Holder | None:
     match fields:
         case None:
             return None
-        case [process, str(user), str(address), int(age_ms), int(silent_ms), *_]:
-            return Holder(decode_process(process), safe_text(user), safe_text(address), age_ms, silent_ms)
+        case [
+            [str(host), int(pid), str(program), str(os_user), *_],
+            str(user),
+            str(address),
+            int(age),
+            int(silent),
+            *_,
+        ]:
+            return Holder(safe_process(host, pid, program, os_user), safe_text(user), safe_text(address), age, silent)
     raise Malformed("INSPECT: bad description of a holder")

@@ -55,7 +55,7 @@ class Losses(NamedTuple):
 NOTHING_LOST = Losses()
 
 
-def encode_losses(losses: Losses) -> list[Any]:
+def encode_losses(losses: Losses) -> list[object]:
     return [losses.loss, list(losses.groups.items()), list(losses.coordinators.items())]
 
 

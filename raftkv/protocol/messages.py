@@ -11,182 +11,36 @@
     [12, request id, body]                    InterimReply: precedes the Reply, only to a request that asks for it
     [20 … 28, term, source, …]                Raft messages: `raft_codec`
 
-Bodies by verb (each decoder returns exactly this form, or raises Malformed):
-
-    WRITE     [config_num, command]                                → the command's result array
-    READ      [config_num, flags, GET, shard, key]                 → [value or nil, version]; if the value expires,
-                                                                     also its remaining time and its expiry, in ms; if
-                                                                     the key is absent, a number that changes with each
-                                                                     deletion of the key
-    READ      [config_num, flags, SCAN, shard, prefix, after_key or nil, max_pairs, max_bytes]
-                                                                   → [[[key, value, version] …], more], where more may
-                                                                     be the key after which to resume; a pair that
-                                                                     expires also has the two times of a GET, but not
-                                                                     from release 0.1.0
-    READ      [config_num, flags, RANGE, shard, prefix, low, high or nil, shards, max_pairs, max_bytes, range flags]
-                                                                   → [resume key or nil, shards not served, count, keys,
-                                                                     values, versions, details, origin]: `RangePage`
-    READ      [config_num, flags, CHECK_RANGE, shard, prefix, low, high or nil, shards, origin]
-                                                                   → the shards not served; Conflict if a key of the
-                                                                     range may have changed in the others since `origin`
-    READ      [config_num, flags, OUTCOME, shard, txid]            → [state, revision] or nil: how the transaction ended
-                                                                     in the shard; if it is prepared there, also the gid
-                                                                     of its coordinators
-    READ      [config_num, flags, CHECK, shard, keys]              → [version …]
-    READ      [config_num, flags, VERSIONS, shard, keys]           → [version …], for some of the keys or all
-    READ      [config_num, flags, EXISTS, shard, keys]             → [whether it exists …], for some of the keys or all
-    READ      [config_num, flags, QUEUE, shard, txid, keys]        → answers as to a GET, for some of the keys or all,
-                                                                     once their advisory locks are granted; until then
-                                                                     the txid of a lock holder, and the client retries.
-                                                                     Keys of later groups may follow the group's own
-    READ      [config_num, flags, QUERY, shard, key, operations]   → [version, replies], of which both lists are a bin:
-                                                                     `machines/collections/operations.py`
-    READ      [config_num, flags, NODES, shard, key, version, numbers]
-                                                                   → [page …] of a collection, for some numbers or all;
-                                                                     Conflict if the key is at another version
-    READ      [config_num, flags, SHARDS, 0]                       → [config_num, [[shard, state, gid, since] …]]: the
-                                                                     shards that the group holds
-    CONFIG    [num (-1: latest), wait_after (-1: don't wait), wait_ms]
-                                               → [encoded shard map, map_time_ms, drains_over, [[gid, [address …]] …],
-                                                  [level, release that it needs], [address …], [[gid, [address …]] …],
-                                                  losses, restore, [user table number, authentication mode]]
-    STATUS    []                                                   → a map
-    HEALTH    []                                                   → the same, or its public part without `monitor`
-    USERS     the user table: `users`
-    CONTROL   [command]                                            → the command's result array
-    TRANSFER  [target or -1]                                       → []
-    SHARD     shard migration: `move_messages`
-    DRAIN     [drain, config_num]                                  → [0, drain]
-    TXN, COORDINATE    transactions: `txn_messages`
-    LEVEL     [level]                                              → []: the controllers are upgraded; groups follow
-    RELAY     [verb, … its body]                                   → the leader's reply: the replica forwards the
-                                                                     request to its leader
-    MEMBERS   membership changes: `member_messages`
-    BACKUP    write barriers and copies of a group: `backup_messages`
-    RESTORE   [command]                                            → the command's result array
-    WATCH     watches, and the queues of named locks: `watch_messages`
-    PIN       the states that snapshots read: `pin_messages`
-    INSPECT   operators' questions to one daemon: `inspect_messages`
-    NODES     nodes' reports, and operators' commands for them: `node_messages`
-    GATEWAY   between the Redis gateways: `daemons/redis/pubsub/bus.py`
-
-In a CONFIG reply, the first group list is the coordinators, and `level` is the controllers' cluster version.
-`ConfigReply` describes the rest; see `losses` and `restores` for the last items. Earlier releases omit all of these.
-In a SHARDS reply, `state` is a `machines.shard_states.ShardState`. If the shard is migrating, `gid` is the other group
-and `since` is the configuration that started the migration; otherwise both are 0.
-In an OUTCOME reply, `state` is a `txn_messages.State`: COMMITTED, ABORTED, BEGUN (the transaction holds locks in the
-shard) or EXPIRED. A READ fails with `Locked` if its result depends on a prepared, undecided transaction.
-
-`command` is bin: a msgpack array [op, shard, client_id, seq, first_unacked, first_sent_map_time_ms,
-*args], encoded once, by the client. This module must never do I/O or interpret a command.
+`requests/` declares the body of each request, and describes its reply. This module must never do I/O.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftkv.protocol.errors import BadVersion, Malformed, RaftKVError, from_wire, show_value
 from raftkv.protocol.frames import KIND, decode_body, encode_frame, exact_fields, first_fields
-from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.levels import GROUND, PRESENT
 from raftkv.protocol.limits import (
-    ADVISORY_KEYS_MAX,
-    CONFIG_WAIT_MS_MAX,
     GID_MAX,
     ID_BYTES,
-    KEY_BYTES_MAX,
     MEMBERS_MAX,
     NUMBER_MAX,
-    PAGES_SHARDS_MAX,
     PROTOCOL_VERSION,
     REPLICA_MAX,
-    SCAN_BYTES_MAX,
-    SCAN_PAIRS_MAX,
-    SHARDS_MAX,
     STORE_NUMBER_MAX,
-    TXN_KEYS_MAX,
 )
 from raftkv.protocol.losses import NOTHING_LOST, Losses, decode_losses, encode_losses
-from raftkv.protocol.raft_codec import RAFT_KINDS, decode_membership, decode_raft, encode_raft
+from raftkv.protocol.raft_codec import decode_membership
 from raftkv.protocol.restores import NO_RESTORE, Restore, decode_restore
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 
 if TYPE_CHECKING:
     from raftkv.protocol.credentials import Credentials
-
-__all__ = [
-    "ALREADY_QUEUED",
-    "COUNT_ONLY",
-    "FOLLOWER_OK",
-    "GET_KEY",
-    "KEYS_ONLY",
-    "KIND_HELLO",
-    "KIND_HELLO_REPLY",
-    "KIND_INTERIM_REPLY",
-    "KIND_REFUSED",
-    "KIND_REPLY",
-    "KIND_REQUEST",
-    "PINNED",
-    "PROTOCOL_VERSION",
-    "QUEUE_KEYS",
-    "RAFT_KINDS",
-    "READ_FLAGS",
-    "READ_OP",
-    "RELAY_VERB",
-    "REVERSE",
-    "TELL_CONTENDED",
-    "TRACED",
-    "TYPED",
-    "UNCONFIRMED",
-    "WRITE_COMMAND",
-    "CheckBody",
-    "CheckRangeBody",
-    "ConfigBody",
-    "ConfigReply",
-    "ExistsBody",
-    "GetBody",
-    "GetsBody",
-    "Hello",
-    "NodesBody",
-    "OutcomeBody",
-    "PagesBody",
-    "QueryBody",
-    "QueueBody",
-    "RangeBody",
-    "ReadOp",
-    "ScanBody",
-    "ShardsBody",
-    "Verb",
-    "VersionsBody",
-    "credentials_in",
-    "decode_config_body",
-    "decode_config_reply",
-    "decode_control_body",
-    "decode_drain_body",
-    "decode_hello",
-    "decode_level_body",
-    "decode_locations",
-    "decode_raft",
-    "decode_read_body",
-    "decode_refused",
-    "decode_reply",
-    "decode_request",
-    "decode_transfer_body",
-    "decode_write_body",
-    "encode_error_reply",
-    "encode_hello",
-    "encode_hello_reply",
-    "encode_raft",
-    "encode_refused",
-    "encode_reply",
-    "encode_request",
-    "hello_array",
-    "is_bound",
-]
 
 KIND_HELLO = 1
 KIND_HELLO_REPLY = 2
@@ -200,14 +54,6 @@ _VERB: Final = 2
 _BODY: Final = 3
 """Field positions in a request."""
 
-WRITE_COMMAND: Final = 1
-READ_FLAGS: Final = 1
-READ_OP: Final = 2
-GET_KEY: Final = 4
-QUEUE_KEYS: Final = 5
-RELAY_VERB: Final = 0
-"""Field positions in request bodies, for code that inspects a request without decoding it."""
-
 ROLES = ("client", "controller", "shardkv", "coordinator")
 PURPOSES = ("client", "peer")
 
@@ -217,31 +63,6 @@ ADDRESS_CHARACTERS_MAX = 300
 
 HELLO_ITEMS = 19
 HELLO_ITEMS_OF_LEVEL_0 = 11
-
-FOLLOWER_OK = 1
-"""The flag of a READ that a follower may answer, too. It first asks its leader for the read index: up to which entry it
-must have applied the log."""
-KEYS_ONLY = 2
-"""The flag of a scan whose values may be sent empty. Release 0.1.0 sends them all the same."""
-UNCONFIRMED = 4
-"""The flag of a READ that the leader may answer without confirming that it still leads. The value may be stale, so the
-client has to validate it. Releases before 0.3.0 ignore this flag and the next."""
-TELL_CONTENDED = 8
-"""The flag of a GET or GETS that accepts [true, possibly stale answer] for a key that transactions queue for."""
-TYPED = 32
-"""The flag of a GET, GETS or scan that accepts a collection, as [value, version, ttl_ms, expires_ms, type]. Without it
-a GET fails with WrongType, and a scan leaves collections out unless it is KEYS_ONLY."""
-TRACED = 64
-"""The flag of a GET whose third item for an absent key is to be a tight upper bound of the versions that it has had."""
-PINNED = 128
-"""The flag of a READ of a snapshot, whose token follows the other fields. Sent from cluster version 3."""
-ALREADY_QUEUED = 256
-"""The flag of a QUEUE request that must not add a waiter, because its client now waits at a later group."""
-
-COUNT_ONLY = 1
-REVERSE = 2
-"""The range flags of a RANGE that counts keys instead of returning them, and of one that descends. Range flags change
-what a reply means, so a server rejects unknown ones, whereas it ignores unknown flags of a READ."""
 
 
 class Verb(IntEnum):
@@ -267,32 +88,6 @@ class Verb(IntEnum):
     PIN = 20
     INSPECT = 21
     NODES = 22
-
-
-class ReadOp(IntEnum):
-    GET = 1
-    SCAN = 2
-    OUTCOME = 3
-    CHECK = 4
-    PAGES = 5
-    """The first page of a SCAN for each of several shards of one group."""
-    GETS = 6
-    """Several keys of one group, as many as fit into a reply. Release 0.1.0 knows neither this nor PAGES."""
-    SHARDS = 7
-    """Which shards the group has. Groups at level 0 may not know this."""
-    EXISTS = 8
-    """Which of several keys of one group exist. Groups at level 0 may not know this."""
-    QUEUE = 9
-    """Takes advisory locks on keys of one group, or releases them if there are no keys. Since release 0.3.0."""
-    QUERY = 10
-    NODES = 11
-    """Operations that read a collection, and pages of its trees. Since release 0.3.0."""
-    RANGE = 12
-    """A page of the merged keys of several shards of one group, or their number. Sent from cluster version 3."""
-    CHECK_RANGE = 13
-    """Validates a RANGE of a transaction that writes nothing. Sent from cluster version 3."""
-    VERSIONS = 14
-    """Like CHECK, for keys in several shards of one group. Sent from cluster version 3."""
 
 
 # Hello ---------------------------------------------------------------------------------------------
@@ -354,7 +149,7 @@ def encode_hello(hello: Hello) -> bytes:
     return encode_frame(hello_array(hello))
 
 
-def hello_array(hello: Hello) -> list[Any]:
+def hello_array(hello: Hello) -> list[object]:
     """Return a dialler's hello with its credentials. For a cluster key, each call makes a new nonce."""
     array = _hello_array(KIND_HELLO, hello)
     if hello.credentials is None:
@@ -381,7 +176,7 @@ def encode_hello_reply(hello: Hello) -> bytes:
     return encode_frame(_hello_array(KIND_HELLO_REPLY, hello))
 
 
-def _hello_array(kind: int, hello: Hello) -> list[Any]:
+def _hello_array(kind: int, hello: Hello) -> list[object]:
     return [
         kind, hello.version, hello.cluster_id, hello.role, hello.gid, hello.replica, hello.store_id,
         hello.purpose, hello.formed, [list(store) for store in hello.stores], list(hello.peers),
@@ -456,7 +251,7 @@ def decode_refused(array: list[Any]) -> RaftKVError:
 # Requests and replies --------------------------------------------------------------------------------
 
 
-def encode_request(request_id: int, verb: int, body: list[Any] | tuple[Any, ...]) -> bytes:
+def encode_request(request_id: int, verb: int, body: list[object]) -> bytes:
     return encode_frame([KIND_REQUEST, request_id, verb, *body])
 
 
@@ -474,7 +269,7 @@ def encode_reply(request_id: int, body: Any) -> bytes:
     return encode_frame([KIND_REPLY, request_id, 0, body])
 
 
-def encode_error_reply(request_id: int, code: int, fields: list[Any]) -> bytes:
+def encode_error_reply(request_id: int, code: int, fields: list[object]) -> bytes:
     return encode_frame([KIND_REPLY, request_id, code, fields])
 
 
@@ -490,189 +285,14 @@ def decode_reply(array: list[Any]) -> tuple[int, RaftKVError | None, Any]:
     return request_id, from_wire(code, body), None
 
 
-# Bodies ----------------------------------------------------------------------------------------------
-
-
-class GetBody(NamedTuple):
-    config_num: int
-    flags: int
-    shard: int
-    key: bytes
-
-
-class GetsBody(NamedTuple):
-    """Asks for the values of several keys of one group.
-
-    `shard` is that of the first key, by which the client found the group.
-    """
-
-    config_num: int
-    flags: int
-    shard: int
-    keys: list[bytes]
-
-
-class ExistsBody(NamedTuple):
-    """Asks which of several keys of one group exist. `shard` is as in `GetsBody`."""
-
-    config_num: int
-    flags: int
-    shard: int
-    keys: list[bytes]
-
-
-class ScanBody(NamedTuple):
-    """Asks for a page of the pairs whose keys begin with `prefix` and come after `after_key`.
-
-    `max_pairs` and `max_bytes` are cut to the protocol's limits already.
-    """
-
-    config_num: int
-    flags: int
-    shard: int
-    prefix: bytes
-    after_key: bytes | None
-    max_pairs: int
-    max_bytes: int
-
-
-class PagesBody(NamedTuple):
-    """Asks for the page of a `ScanBody` from each of several `shards` of one group.
-
-    `shard` is one of them, by which the client found the group.
-    """
-
-    config_num: int
-    flags: int
-    shard: int
-    prefix: bytes
-    after_key: bytes | None
-    max_pairs: int
-    max_bytes: int
-    shards: list[int]
-
-
-class RangeBody(NamedTuple):
-    """Asks for the keys of `shards` that begin with `prefix`, from `low` up to but excluding `high`.
-
-    `shard` is the first of `shards`, by which the client found the group. The limits are as in `ScanBody`.
-    """
-
-    config_num: int
-    flags: int
-    shard: int
-    prefix: bytes
-    low: bytes
-    high: bytes | None
-    shards: list[int]
-    max_pairs: int
-    max_bytes: int
-    range_flags: int
-
-
-class CheckRangeBody(NamedTuple):
-    """Asks whether a range has changed since group `gid` read it, in its configuration `read_in`, at `position`."""
-
-    config_num: int
-    flags: int
-    shard: int
-    prefix: bytes
-    low: bytes
-    high: bytes | None
-    shards: list[int]
-    gid: int
-    read_in: int
-    position: int
-
-
-class OutcomeBody(NamedTuple):
-    config_num: int
-    flags: int
-    shard: int
-    txid: bytes
-
-
-class CheckBody(NamedTuple):
-    config_num: int
-    flags: int
-    shard: int
-    keys: list[bytes]
-
-
-class VersionsBody(NamedTuple):
-    """Asks for the versions of several keys of one group. `shard` is as in `GetsBody`."""
-
-    config_num: int
-    flags: int
-    shard: int
-    keys: list[bytes]
-
-
-class ShardsBody(NamedTuple):
-    """Asks which shards the group has. `shard` is always 0."""
-
-    config_num: int
-    flags: int
-    shard: int
-
-
-class QueueBody(NamedTuple):
-    """Asks for advisory locks on `keys`, or releases those of `txid`. `shard` is as in `GetsBody`."""
-
-    config_num: int
-    flags: int
-    shard: int
-    txid: bytes
-    keys: list[bytes]
-
-
-class QueryBody(NamedTuple):
-    config_num: int
-    flags: int
-    shard: int
-    key: bytes
-    operations: bytes
-
-
-class NodesBody(NamedTuple):
-    config_num: int
-    flags: int
-    shard: int
-    key: bytes
-    version: int
-    numbers: list[int]
-
-
-ReadBody = (
-    GetBody | GetsBody | ExistsBody | ScanBody | PagesBody | OutcomeBody | CheckBody | ShardsBody | QueueBody
-    | QueryBody | NodesBody | RangeBody | CheckRangeBody | VersionsBody
-)  # fmt: skip
-
-
-_KEYS_BODIES: dict[int, Callable[[int, int, int, list[bytes]], ReadBody]] = {
-    ReadOp.CHECK: CheckBody,
-    ReadOp.GETS: GetsBody,
-    ReadOp.EXISTS: ExistsBody,
-    ReadOp.VERSIONS: VersionsBody,
-}
-"""What is asked of several keys."""
-
-
-class ConfigBody(NamedTuple):
-    """A request for the shard map (CONFIG): for configuration `num`, or for the latest if that is -1.
-
-    The controller waits up to `wait_ms` for a configuration above `wait_after`, unless that is -1. If `map_digest`
-    names the map that the caller has, the latest one may come as a delta (`daemons/map_deltas.py`).
-    """
-
-    num: int
-    wait_after: int
-    wait_ms: int
-    map_digest: bytes
+# The reply to CONFIG ---------------------------------------------------------------------------------
 
 
 class ConfigReply(NamedTuple):
-    """A controller's answer to a request for the shard map (CONFIG).
+    """A controller's answer to a request for the shard map (CONFIG). Earlier releases omit the later items.
+
+        [encoded_map, map_time_ms, drains_over, [[gid, [address …]] …], [level, release that it needs], [address …],
+         [[gid, [address …]] …], losses, restore, [users_num, auth_mode]]
 
     `encoded_map` is the shard map, for `ShardMap.decode`. `map_time_ms` is the controllers' clock. `drains_over` is the
     number of the last drain that is over: a group that has closed its shards for that or an earlier one opens them
@@ -696,113 +316,6 @@ class ConfigReply(NamedTuple):
     restore: Restore = NO_RESTORE
     users_num: int = 0
     auth_mode: int = 0
-
-
-def decode_write_body(body: list[Any]) -> tuple[int, bytes]:
-    """Decode the body of a WRITE: the number of the client's configuration, and the command. Raise Malformed."""
-    if len(body) == 2:
-        config_num, command = body
-        if _in_range(config_num, -1, NUMBER_MAX) and type(command) is bytes:
-            return config_num, command
-    raise Malformed("the body of a WRITE is [config_num, command]")
-
-
-def decode_read_body(body: list[Any]) -> ReadBody:
-    config_num, flags, op, shard = first_fields(body, 4)
-    rest = body[4:]
-    if not (_in_range(config_num, -1, NUMBER_MAX) and _in_range(flags, 0, NUMBER_MAX)):
-        raise Malformed("the body of a READ begins with [config_num, flags, op, shard]")
-    _require(_in_range(shard, 0, SHARDS_MAX - 1), "READ: bad shard", shard)
-    if op == ReadOp.GET:
-        if len(rest) != 1 or not _is_key(body[GET_KEY]):
-            raise Malformed(f"READ GET: expected one key, as a bin of at most {KEY_BYTES_MAX} bytes")
-        return GetBody(config_num, flags, shard, body[GET_KEY])
-    if op in (ReadOp.SCAN, ReadOp.PAGES):
-        _require(len(rest) == (4 if op == ReadOp.SCAN else 5), "READ SCAN: bad arguments", rest)
-        prefix, after_key, max_pairs, max_bytes = rest[:4]
-        _require(_is_key(prefix), "READ SCAN: bad prefix", prefix)
-        _require(after_key is None or _is_key(after_key), "READ SCAN: bad key", after_key)
-        _require(_in_range(max_pairs, 1, NUMBER_MAX), "READ SCAN: bad limit", max_pairs)
-        _require(_in_range(max_bytes, 1, NUMBER_MAX), "READ SCAN: bad limit", max_bytes)
-        bounds = min(max_pairs, SCAN_PAIRS_MAX), min(max_bytes, SCAN_BYTES_MAX)
-        if op == ReadOp.SCAN:
-            return ScanBody(config_num, flags, shard, prefix, after_key, *bounds)
-        (shards,) = rest[4:]
-        good = type(shards) is list and 0 < len(shards) <= PAGES_SHARDS_MAX
-        _require(good and all(_in_range(n, 0, SHARDS_MAX - 1) for n in shards), "READ SCAN: bad shards", shards)
-        return PagesBody(config_num, flags, shard, prefix, after_key, *bounds, shards)
-    if op == ReadOp.RANGE:
-        return _decode_range(config_num, flags, shard, rest)
-    if op == ReadOp.CHECK_RANGE:
-        return _decode_range_check(config_num, flags, shard, rest)
-    if op == ReadOp.OUTCOME:
-        (txid,) = exact_fields(rest, 1)
-        _require(type(txid) is bytes and len(txid) == ID_BYTES, "READ OUTCOME: bad id", rest)
-        return OutcomeBody(config_num, flags, shard, txid)
-    if type(op) is int and op in _KEYS_BODIES:
-        (keys,) = exact_fields(rest, 1)
-        good = type(keys) is list and 0 < len(keys) <= TXN_KEYS_MAX and all(map(_is_key, keys))
-        _require(good, "READ: bad keys", rest)
-        return _KEYS_BODIES[op](config_num, flags, shard, keys)
-    if op == ReadOp.QUEUE:
-        txid, keys = exact_fields(rest, 2)
-        good = type(txid) is bytes and len(txid) == ID_BYTES and type(keys) is list
-        _require(good and len(keys) <= ADVISORY_KEYS_MAX and all(map(_is_key, keys)), "READ: bad keys", rest)
-        return QueueBody(config_num, flags, shard, txid, keys)
-    if op == ReadOp.QUERY:
-        key, operations = exact_fields(rest, 2)
-        _require(_is_key(key) and type(operations) is bytes, "READ QUERY: bad arguments", rest)
-        check_item_count(operations)
-        return QueryBody(config_num, flags, shard, key, operations)
-    if op == ReadOp.NODES:
-        key, version, pages = exact_fields(rest, 3)
-        good = _is_key(key) and type(pages) is list and 0 < len(pages) <= SCAN_PAIRS_MAX
-        _require(good and all(_in_range(n, 0, NUMBER_MAX) for n in [version, *pages]), "READ NODES: bad pages", rest)
-        return NodesBody(config_num, flags, shard, key, version, pages)
-    if op == ReadOp.SHARDS:
-        return ShardsBody(config_num, flags, shard)
-    raise Malformed(f"READ: unknown operation {show_value(op)}")
-
-
-def _decode_range(config_num: int, flags: int, shard: int, fields: list[Any]) -> RangeBody:
-    prefix, low, high, shards, max_pairs, max_bytes, range_flags = exact_fields(fields, 7)
-    _require_range(prefix, low, high, shard, shards)
-    good = _in_range(max_pairs, 1, NUMBER_MAX) and _in_range(max_bytes, 1, NUMBER_MAX)
-    _require(good, "READ RANGE: bad limit", fields)
-    _require(_in_range(range_flags, 0, REVERSE), "READ RANGE: unknown range flags", range_flags)
-    max_pairs, max_bytes = min(max_pairs, SCAN_PAIRS_MAX), min(max_bytes, SCAN_BYTES_MAX)
-    return RangeBody(config_num, flags, shard, prefix, low, high, shards, max_pairs, max_bytes, range_flags)
-
-
-def _decode_range_check(config_num: int, flags: int, shard: int, fields: list[Any]) -> CheckRangeBody:
-    prefix, low, high, shards, origin = exact_fields(fields, 5)
-    _require_range(prefix, low, high, shard, shards)
-    gid, read_in, position = exact_fields(origin, 3)
-    good = all(_in_range(n, 0, NUMBER_MAX) for n in (gid, read_in, position))
-    _require(good, "READ CHECK_RANGE: bad origin", origin)
-    return CheckRangeBody(config_num, flags, shard, prefix, low, high, shards, gid, read_in, position)
-
-
-def _require_range(prefix: Any, low: Any, high: Any, shard: int, shards: Any) -> None:
-    _require(_is_key(prefix), "READ RANGE: bad prefix", prefix)
-    _require(is_bound(low) and (high is None or is_bound(high)), "READ RANGE: bad bounds", low)
-    good = type(shards) is list and shards[:1] == [shard] and len(shards) <= PAGES_SHARDS_MAX
-    good = good and all(_in_range(n, 0, SHARDS_MAX - 1) for n in shards) and len(set(shards)) == len(shards)
-    _require(good, "READ RANGE: bad shards", shards)
-
-
-def is_bound(value: Any) -> bool:
-    """Whether the value can bound a range. The successor of the longest key is one byte longer."""
-    return type(value) is bytes and len(value) <= KEY_BYTES_MAX + 1
-
-
-def decode_config_body(body: list[Any]) -> ConfigBody:
-    """Decode the body of a CONFIG, and cut its wait to CONFIG_WAIT_MS_MAX. Raise Malformed."""
-    num, wait_after, wait_ms, map_digest = exact_fields([*body, b""] if len(body) == 3 else body, 4)
-    good = _in_range(num, -1, NUMBER_MAX) and _in_range(wait_after, -1, NUMBER_MAX)
-    if not good or not _in_range(wait_ms, 0, NUMBER_MAX) or type(map_digest) is not bytes or len(map_digest) > ID_BYTES:
-        raise Malformed("the body of a CONFIG is [num, wait_after, wait_ms], optionally followed by a map's digest")
-    return ConfigBody(num, wait_after, min(wait_ms, CONFIG_WAIT_MS_MAX), map_digest)
 
 
 def decode_config_reply(body: Any) -> ConfigReply:
@@ -864,39 +377,6 @@ def _level(value: Any) -> Level:
     return Level(number, release)
 
 
-def decode_level_body(body: list[Any]) -> int:
-    (level,) = exact_fields(body, 1)
-    if not _in_range(level, 0, NUMBER_MAX):
-        raise Malformed("the body of a LEVEL is [level]")
-    return int(level)
-
-
-def decode_drain_body(body: list[Any]) -> tuple[int, int]:
-    """Decode the body of a DRAIN, which has the last group stop serving, if it is empty, so that it may leave.
-
-    Return the number of this drain, and that of the configuration for which it was begun. Raise Malformed.
-    """
-    drain, config_num = exact_fields(body, 2)
-    if not (_in_range(drain, 1, NUMBER_MAX) and _in_range(config_num, 1, NUMBER_MAX)):
-        raise Malformed("the body of a DRAIN is [drain, config_num]")
-    return drain, config_num
-
-
-def decode_control_body(body: list[Any]) -> bytes:
-    (command,) = exact_fields(body, 1)
-    if type(command) is not bytes:
-        raise Malformed("the body of a CONTROL is [command]")
-    return command
-
-
-def decode_transfer_body(body: list[Any]) -> int:
-    """Decode the body of a TRANSFER: the id of the replica that is to lead, or -1 for any replica. Raise Malformed."""
-    (target,) = exact_fields(body, 1)
-    if not _in_range(target, -1, REPLICA_MAX):
-        raise Malformed("the body of a TRANSFER is [target]")
-    return int(target)
-
-
 def _in_range(value: Any, low: int, high: int) -> bool:
     return type(value) is int and low <= value <= high
 
@@ -907,10 +387,6 @@ def _is_id(value: Any) -> bool:
 
 def _is_release(value: Any) -> bool:
     return type(value) is str and 0 < len(value) <= RELEASE_CHARACTERS_MAX
-
-
-def _is_key(value: Any) -> bool:
-    return type(value) is bytes and len(value) <= KEY_BYTES_MAX
 
 
 def _require(good: bool, what: str, value: Any) -> None:

@@ -1,24 +1,10 @@
-"""The verb NODES, and what a supervised daemon tells its node. A request is [op, record], and `typed` decodes both.
-
-    DESCRIBE      nil        → Description    answered by whatever listens at a node's address
-    START         Creation   → nil            the node starts an initial controller
-    CREATE        Creation   → nil            the controllers log the policy
-    REPORT        Report     → Orders         every node, every second
-    OVERVIEW      nil        → Overview
-    SCALE         groups     → nil
-    DECOMMISSION  Departure  → the IDs of the nodes
-    REPAIR        Repair     → nil
-
-From CREATE on, only the controllers' leader answers. If the cluster has a key, the first four need it in every
-authentication mode.
-"""
+"""The records of NODES requests (`requests/nodes.py`) and their replies, and what a daemon tells its node."""
 
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from raftkv.protocol.errors import Malformed
 from raftkv.protocol.node_records import (
     CONTROLLER_SLOT,
     CONTROLLERS,
@@ -31,29 +17,9 @@ from raftkv.protocol.node_records import (
     Policy,
     initial_assignments,
 )
-from raftkv.protocol.typed import decode
 
 NEEDS_KEY = "this request needs the cluster key; use --cluster-key with the same key as the nodes"
 NOT_INITIALIZED = "the cluster is not initialized; run `raftkv-ctl init`"
-
-
-class NodesOp(IntEnum):
-    DESCRIBE = 1
-    START = 2
-    CREATE = 3
-    REPORT = 4
-    OVERVIEW = 5
-    SCALE = 6
-    DECOMMISSION = 7
-    REPAIR = 8
-
-
-def decode_nodes_body(body: list[Any]) -> tuple[NodesOp, Any]:
-    """Return the operation, and its undecoded record. Raise Malformed."""
-    if len(body) != 2:
-        raise Malformed("the body of a NODES request is [op, record]")
-    op, record = body
-    return decode(NodesOp, op), record
 
 
 # ---- init

@@ -44,22 +44,6 @@ class Part(Record):
 Parts = Annotated[list[Part], Meta(min_length=1)]
 
 
-def part_of(parts: dict[int, Part], shard: int) -> Part:
-    """Return the shard's part, and add an empty one if there is none."""
-    part = parts.get(shard)
-    if part is None:
-        part = parts[shard] = Part(shard, [], [])
-    return part
-
-
-def parts_to_wire(parts: list[Part]) -> list[tuple[object, ...]]:
-    """Return parts as they are encoded. Without ranges a part must have three items, but msgspec would write four."""
-    return [
-        (part.shard, part.reads, part.writes, part.ranges) if part.ranges else (part.shard, part.reads, part.writes)
-        for part in parts
-    ]
-
-
 def needs_of(parts: list[Part]) -> Iterator[Need]:
     """Yield read for the ranges and keys that a transaction has read, and write for the keys that it writes."""
     for part in parts:

@@ -1,40 +1,16 @@
-"""Transaction messages: the bodies of TXN requests (to a group) and COORDINATE requests (to the coordinators).
+"""The replies to transaction requests: TXN to a group, and COORDINATE (`requests/coordinators.py`).
 
-    TXN         [config_num, command]          → the command's result; `command` is bin: an array of `txn_commands`
-    COORDINATE  [COMMIT, txid, parts]          → [state]: COMMITTED; refused with Conflict, Aborted, Expired, BadRequest
-                [RESOLVE, txid, shards]        → [state]: COMMITTED or ABORTED, which is final; or Expired
-                [STATUS, txid]                 → [state]: also BEGUN (or fenced), UNKNOWN, EXPIRED; any replica answers
-                [DOUBT, [txid …]]              → [[txid, state] …]: BEGUN, COMMITTED or ABORTED
-                [RECOVER, [[txid, shards] …]]  → []: the coordinators probe these shards, and send them the outcome
-                [SNAPSHOT]                     → [token, the gid of each shard]: see `pin_messages`
-                [DEFER, ms]                    → [], once no commit is in progress; new ones wait for `ms`, or until 0
-
-COMMIT and RESOLVE report expiry as the error Expired, STATUS as the state EXPIRED. A COMMIT may be retried; a retry
-with different contents is a BadRequest. Groups send DOUBT. If the coordinators have no record of a listed transaction,
-they log it as aborted before they reply. From cluster version 2, RECOVER replaces DOUBT for transactions decided by
-their votes. These leave no record, and only the leader answers STATUS for them. This module must never do I/O or
-interpret a part.
+COMMIT and RESOLVE report expiry as the error Expired, STATUS as the state EXPIRED. This module must never do I/O.
 """
 
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.frames import exact_fields, first_fields
-from raftkv.protocol.limits import ARRAY_LEN_MAX, ID_BYTES, NUMBER_MAX, SHARDS_MAX
-from raftkv.protocol.pin_messages import PAUSE_MS_MAX
-
-
-class CoordinateOp(IntEnum):
-    COMMIT = 1
-    RESOLVE = 2
-    STATUS = 3
-    DOUBT = 4
-    RECOVER = 5
-    SNAPSHOT = 6
-    DEFER = 7
+from raftkv.protocol.limits import ID_BYTES, SHARDS_MAX
 
 
 class State(IntEnum):
@@ -48,88 +24,6 @@ class State(IntEnum):
 
 
 _STATES: Final = {int(state): state for state in State}
-
-
-class CoordinateBody(NamedTuple):
-    """A request to the coordinators of transactions (COORDINATE).
-
-    Fields that its operation doesn't have are empty. The items of `parts` aren't checked.
-    """
-
-    op: int
-    txid: bytes = b""
-    parts: list[Any] | None = None
-    shards: tuple[int, ...] = ()
-    txids: tuple[bytes, ...] = ()
-    voters: dict[bytes, list[int]] | None = None
-    defer_ms: int = 0
-
-
-_ITEMS: Final[dict[int, int]] = {
-    CoordinateOp.COMMIT: 3,
-    CoordinateOp.RESOLVE: 3,
-    CoordinateOp.STATUS: 2,
-    CoordinateOp.DOUBT: 2,
-    CoordinateOp.RECOVER: 2,
-    CoordinateOp.SNAPSHOT: 1,
-    CoordinateOp.DEFER: 2,
-}
-
-
-def decode_coordinate_body(body: list[Any]) -> CoordinateBody:
-    """Decode the body of a COORDINATE request. Raise Malformed."""
-    (op,) = first_fields(body, 1)
-    if type(op) is not int or len(body) != _ITEMS.get(op):
-        raise Malformed("the body of a COORDINATE is [operation, …]")
-    if op == CoordinateOp.DOUBT:
-        _, txids = body
-        if type(txids) is not list or not 0 < len(txids) <= ARRAY_LEN_MAX or not all(map(_is_txid, txids)):
-            raise Malformed("COORDINATE: not an array of transaction ids")
-        return CoordinateBody(op, txids=tuple(txids))
-    if op == CoordinateOp.RECOVER:
-        _, voters = body
-        return CoordinateBody(op, voters=_shards_by_txid(voters))
-    if op == CoordinateOp.SNAPSHOT:
-        return CoordinateBody(op)
-    if op == CoordinateOp.DEFER:
-        _, defer_ms = body
-        if type(defer_ms) is not int or not 0 <= defer_ms <= PAUSE_MS_MAX:
-            raise Malformed("COORDINATE: bad duration")
-        return CoordinateBody(op, defer_ms=defer_ms)
-    if op == CoordinateOp.STATUS:
-        _, txid = body
-        return CoordinateBody(op, _txid(txid))
-    if op == CoordinateOp.COMMIT:
-        _, txid, parts = body
-        return CoordinateBody(op, _txid(txid), parts=_parts(parts))
-    _, txid, shards = body
-    return CoordinateBody(op, _txid(txid), shards=_shards(shards))
-
-
-def _txid(value: Any) -> bytes:
-    if type(value) is not bytes or len(value) != ID_BYTES:
-        raise Malformed("COORDINATE: not a transaction id")
-    return value
-
-
-def _parts(value: Any) -> list[Any]:
-    if type(value) is not list:
-        raise Malformed("COORDINATE: the parts are not an array")
-    return value
-
-
-def _shards(value: Any) -> tuple[int, ...]:
-    if not _are_shards(value):
-        raise Malformed("COORDINATE request: expected a list of distinct shard numbers")
-    return tuple(value)
-
-
-def decode_txn_body(body: list[Any]) -> bytes:
-    """Decode the body of a TXN, a transaction's request to one group. Return its command. Raise Malformed."""
-    config_num, command = exact_fields(body, 2)
-    if type(config_num) is not int or not -1 <= config_num <= NUMBER_MAX or type(command) is not bytes:
-        raise Malformed("the body of a TXN is [config_num, command]")
-    return command
 
 
 def decode_state_reply(body: Any) -> State:

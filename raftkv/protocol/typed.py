@@ -2,6 +2,8 @@
 
 msgpack encodes a named tuple as an array, so there is no encoder. A record may gain fields at its end if they have
 defaults: missing ones get the default, and unknown ones are ignored. This is too slow for the request path.
+
+msgspec can't replace this module: it refuses a named tuple with further items, and a `Struct` has no typed `_replace`.
 """
 
 from __future__ import annotations

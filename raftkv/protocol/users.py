@@ -1,11 +1,7 @@
-"""Users and their permissions, and the messages that carry them.
+"""Users and their permissions.
 
-    USERS  [LIST]           → [num, mode, [[name, secrets, certificate, grants] …]]: `secrets` is only their number
-           [FETCH, since]   → the fields of the USERS command that brings a table at number `since` up to date
-           [FORWARDS, num]  → no reply: the sender now checks the users that it acts for against table number `num`
-
-`grants` maps prefixes to permission bits. Cluster-wide permissions are granted under the empty prefix. This module must
-never do I/O.
+A user's `grants` map prefixes to permission bits. Cluster-wide permissions are granted under the empty prefix. This
+module must never do I/O.
 """
 
 from __future__ import annotations
@@ -15,8 +11,8 @@ from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
-from raftkv.protocol.errors import BadRequest, Malformed
-from raftkv.protocol.limits import NUMBER_MAX, USER_NAME_BYTES_MAX
+from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.limits import USER_NAME_BYTES_MAX
 
 READ: Final = 1
 WRITE: Final = 2
@@ -30,6 +26,8 @@ USER: Final = 128
 """Every user has this permission."""
 NODE: Final = 256
 """Only holders of the cluster key have this permission."""
+ANYONE: Final = 0
+"""Stands for the permission of a request that needs no login."""
 
 BY_PREFIX: Final = READ | WRITE | CHANNEL
 CLUSTER_WIDE: Final = SCRIPT | MONITOR | BACKUP | ADMIN
@@ -58,12 +56,6 @@ class Mode(IntEnum):
     TRIAL = 1
     """The request is audited and executed."""
     ON = 2
-
-
-class UsersOp(IntEnum):
-    LIST = 1
-    FETCH = 2
-    FORWARDS = 3
 
 
 class User(NamedTuple):
@@ -176,13 +168,3 @@ def name_problem(name: Any) -> str | None:
     if _CONTROL.search(name):
         return "a user name must not contain control characters"
     return None
-
-
-def decode_users_body(body: list[Any]) -> tuple[int, int]:
-    """Decode the body of a USERS request. Return the operation, and its number or 0. Raise Malformed."""
-    if body and all(type(item) is int and 0 <= item <= NUMBER_MAX for item in body):
-        if body == [UsersOp.LIST]:
-            return body[0], 0
-        if len(body) == 2 and body[0] in (UsersOp.FETCH, UsersOp.FORWARDS):
-            return body[0], body[1]
-    raise Malformed("the body of a USERS request is [LIST], [FETCH, since] or [FORWARDS, num]")

@@ -19,16 +19,7 @@ from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Clear, DeleteSlice, KeyWrite, Set, ShardWrite
 from raftkv.machines.commands.maintenance import Purge, Reap, RestoreClose, StopServing
 from raftkv.machines.commands.migration import MigrationCommand
-from raftkv.machines.commands.transactions import (
-    TxnAbort,
-    TxnDecide,
-    TxnLock,
-    TxnPrepare,
-    TxnStep,
-    TxnVote,
-    WithParts,
-    shards_of,
-)
+from raftkv.machines.commands.transactions import TxnAbort, TxnDecide, TxnLock, TxnPrepare, TxnStep, TxnVote, WithParts
 from raftkv.machines.group.clearing import few_rows, ranges_to_clear
 from raftkv.machines.group.keyspace import locate
 from raftkv.machines.group.locks import outcome_key, pack_prepared, prepared_key
@@ -38,7 +29,7 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Root
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import prefix_end
-from raftkv.machines.rules import refuse
+from raftkv.machines.rules import refuse, shards_of
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.parts import Part
 from raftkv.raft.entry import Entry

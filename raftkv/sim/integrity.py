@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 from raftkv.backup.comparing import Verdict, verify
 from raftkv.backup.requests import BackupClient
 from raftkv.daemons.replica.replica import Replica
-from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import INTEGRITY_LEVEL, LOG_END_LEVEL, PRESENT
+from raftkv.protocol.requests.backups import BackupPrepare, BackupRequest
 from raftkv.raft.invariants import violated
 from raftkv.sim.damaged_files import engine_of
 from raftkv.sim.process import DaemonProcess
@@ -163,8 +163,8 @@ class _CheckedClient(BackupClient):
             if (replica := live_replica(process)) and replica.store.integrity.damage and replica.raft.role == "follower"
         }
 
-    async def backup(self, address: str, op: BackupOp, *arguments: Any, **options: Any) -> list[Any]:
+    async def backup(self, address: str, request: BackupRequest) -> list[Any]:
         term = self._damaged_at_first.get(address)
-        if op is BackupOp.PREPARE and term is not None and term == self._damaged_followers().get(address):
+        if isinstance(request, BackupPrepare) and term is not None and term == self._damaged_followers().get(address):
             self._simulated.violate(f"BackupAvoidsDamage: {address} is asked for a copy")
-        return await super().backup(address, op, *arguments, **options)
+        return await super().backup(address, request)

@@ -32,7 +32,8 @@ from raftkv.client.kv import RaftKV, Value
 from raftkv.client.rpc.pool import Pool
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.messages import FOLLOWER_OK, Hello, ReadOp, Verb
+from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.requests.reads import FOLLOWER_OK
 from raftkv.protocol.transport.channel import Channel
 from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.cluster import ALL_KEYS
@@ -56,6 +57,7 @@ from tests.chaos.cluster import ChaosCluster, Daemon
 from tests.chaos.proxy import Network
 from tests.nobody import NOBODY
 from tests.ports import free_port
+from tests.wire import ReadOp
 
 DELAY_S = HOLD_S_MAX / 4
 STATUS_TIMEOUT_S = 10.0

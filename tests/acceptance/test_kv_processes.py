@@ -18,11 +18,12 @@ import pytest
 from raftkv.client.kv import RaftKV
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.messages import Hello, ReadOp, Verb
+from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.transport.channel import Channel
 from raftkv.sim.check.history import History, Kind, Operation, Output
 from raftkv.sim.check.linearizability import check_linearizability
 from tests.system.cluster import Cluster, running
+from tests.wire import ReadOp
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -12,11 +12,12 @@ from typing import Any, TypeVar
 import pytest
 
 from raftkv.protocol.errors import VersionMismatch
-from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.messages import Verb
 from tests.acceptance.kv_rig import Rig
 from tests.acceptance.kv_rows import STATE_FACTOR, Appender, Record, Row, Scale, VersionedPutter, run_row, scales
 from tests.acceptance.rigs import ELECTION_TIMEOUT_S, NO_LIMIT, BaseClerk, BaseRig, Raw, Task
 from tests.seeds import seeds
+from tests.wire import ReadOp
 
 P = TypeVar("P")
 

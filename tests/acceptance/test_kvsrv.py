@@ -19,7 +19,7 @@ import pytest
 
 from raftkv.protocol.errors import VersionMismatch
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_MIN
-from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.messages import Verb
 from raftkv.raft.entry import EntryKind
 from raftkv.sim.cluster import shards_of
 from raftkv.sim.disk import Media, MediaFile, SimDisk
@@ -31,7 +31,7 @@ from tests.acceptance.kv_rig import Clerk, Rig
 from tests.acceptance.kv_rows import Appender, Record, Row, Scale, run_row, scales
 from tests.acceptance.rigs import BASE_SEED, ELECTION_TIMEOUT_S, BaseClerk, BaseRig, Raw
 from tests.seeds import seeds
-from tests.wire import PUT
+from tests.wire import PUT, ReadOp
 
 MIB = 1024 * 1024
 SESSION_BYTES_MAX = 300

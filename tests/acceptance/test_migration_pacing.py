@@ -12,8 +12,9 @@ from raftkv.daemons.shardkv.moves import Moves
 from raftkv.machines.commands.migration import ImportChunk
 from raftkv.machines.group import exports
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.move_messages import ShardOp
+from raftkv.protocol.requests.migration import ShardPages, ShardPull
 from tests.acceptance.test_shardkv import ShardedRig
+from tests.wire import ShardOp
 
 MB = 1_000_000
 SHARD = 0
@@ -145,7 +146,7 @@ def test_slow_fetches_rarely_overlap(monkeypatch):
 
     async def ask_slowly(self, gid, body):
         reply = await ask(self, gid, body)
-        if body.op in (ShardOp.PULL, ShardOp.PAGES) and not body.since:
+        if type(body) is ShardPull or (type(body) is ShardPages and not body.since):
             queued.append(link.locked())
             async with link:
                 await asyncio.sleep(2)
@@ -200,9 +201,9 @@ def test_a_source_of_an_earlier_release_is_asked_for_single_pages(monkeypatch):
     ask, sent = Moves._ask, set()
 
     async def ask_old_release(self, gid, body):
-        sent.add(body.op)
+        sent.add(body.op())
         reply = await ask(self, gid, body)
-        return reply[:5] if body.op in (ShardOp.PULL, ShardOp.CHANGES) else reply
+        return reply[:5] if body.op() in (ShardOp.PULL, ShardOp.CHANGES) else reply
 
     monkeypatch.setattr(Moves, "_ask", ask_old_release)
     with MovingRig(1) as rig:

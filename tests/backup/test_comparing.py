@@ -13,11 +13,12 @@ from raftkv.client.upgrade import releases
 from raftkv.machines.rows import KIND_VALUE, Incarnation, shard_prefix
 from raftkv.machines.sections import PREFIX_BYTES
 from raftkv.machines.shard_map import ShardMap
-from raftkv.protocol.backup_messages import BackupOp, DigestState
 from raftkv.protocol.errors import ConnectFailed, Unavailable
 from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.requests.backups import DigestState
 from raftkv.storage.inspection import encode_sections, sections_of
 from tests.virtual import run_virtual
+from tests.wire import BackupOp
 
 
 def done(value):
@@ -55,7 +56,8 @@ class Scripted(BackupClient):
             "levels": PRESENT.first, "version": PRESENT.first[-1],
         }  # fmt: skip
 
-    async def backup(self, address, op, number):
+    async def backup(self, address, request):
+        op, number = BackupOp(request.op()), request.number
         await asyncio.sleep(0.5)
         if op is not BackupOp.DIGEST:
             change = self.held.add if op in (BackupOp.HALT, BackupOp.PREPARE) else self.held.discard

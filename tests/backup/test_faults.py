@@ -69,7 +69,7 @@ class Recording:
         self._manifest: Manifest = whole._replace(groups=(group,), places=tuple(places))
         self._patch = patch
         stream = b"".join(files[group.path_of(part)] for part in group.parts)
-        patch.setattr(BackupClient, "backup", AsyncMock(side_effect=lambda *at: [stream[at[-2] : at[-2] + at[-1]]]))
+        patch.setattr(BackupClient, "backup", AsyncMock(side_effect=lambda _, at: [stream[at.offset :][: at.length]]))
         patch.setattr(BackupClient, "backed_up", AsyncMock())
 
     def back_up(self, directory: Path, store: str, *options: str) -> int:

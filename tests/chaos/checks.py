@@ -16,7 +16,8 @@ from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import NotLeader, RaftKVError, WrongGroup
 from raftkv.protocol.limits import SCAN_PAIRS_MAX
-from raftkv.protocol.messages import FOLLOWER_OK, Hello, ReadOp, Verb
+from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.requests.reads import FOLLOWER_OK
 from raftkv.protocol.transport.channel import Channel
 from raftkv.sim.check.tokens import show
 from raftkv.sim.txn_invariants import decisions_differ, locks_left
@@ -24,6 +25,7 @@ from raftkv.storage.rocks import RocksEngine
 from tests.chaos.cluster import COORDINATORS, ChaosCluster, Daemon
 from tests.system.engines import engine_dir, misplaced, unequal
 from tests.waiting import attempts
+from tests.wire import ReadOp
 
 Content = dict[tuple[int, bytes], tuple[bytes, int]]
 """(shard, key) -> (value, version)"""

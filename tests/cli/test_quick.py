@@ -44,7 +44,8 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol import errors, levels
 from raftkv.protocol.bare_tls import bare_client_context, complete
 from raftkv.protocol.limits import KEY_BYTES_MAX
-from raftkv.protocol.messages import FOLLOWER_OK, READ_FLAGS, Verb, encode_refused
+from raftkv.protocol.messages import Verb, encode_refused
+from raftkv.protocol.requests.reads import FOLLOWER_OK
 from raftkv.protocol.tls import client_context, server_context
 from raftkv.protocol.transport.connection import Server
 from tests.cli.clusters import clean_environment
@@ -464,7 +465,8 @@ def test_a_retry_with_tls_reads_no_file_again(authority: Authority) -> None:
 @pytest.mark.long
 def test_a_get_with_tls_accepts_a_follower_to_save_a_handshake(authority: Authority) -> None:
     def follower_read(asked: Asked) -> bool:
-        if asked.body[READ_FLAGS] & FOLLOWER_OK:
+        _, flags, *_ = asked.body
+        if flags & FOLLOWER_OK:
             served.cluster.leaders[asked.server.hello.gid].answer(asked)
             return True
         return False

@@ -21,26 +21,20 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol import errors
 from raftkv.protocol.messages import (
     KIND_HELLO,
-    ExistsBody,
-    GetBody,
     Hello,
-    PagesBody,
-    ReadOp,
-    ScanBody,
     Verb,
     decode_hello,
-    decode_read_body,
     decode_request,
-    decode_write_body,
     encode_error_reply,
     encode_hello_reply,
     encode_reply,
     request_in,
 )
+from raftkv.protocol.requests.reads import Exists, Get, Scan, ScanShards
 from raftkv.protocol.transport.connection import Connection, Server
-from raftkv.protocol.txn_messages import CoordinateOp
+from tests.protocol.request_samples import decoded
 from tests.virtual import run_virtual
-from tests.wire import APPEND, APPEND_IF, CAS, DELETE, PUT
+from tests.wire import APPEND, APPEND_IF, CAS, DELETE, PUT, CoordinateOp, ReadOp
 
 CLUSTER_ID = b"C" * 16
 
@@ -166,7 +160,7 @@ class FakeServer:
         if asked.verb == Verb.CONTROL:
             return self.cluster.control(asked.command)
         if asked.verb == Verb.WRITE:
-            decode_write_body(asked.body)
+            decoded(Verb.WRITE, asked.body)
             return self.cluster.write(self.hello.gid, asked.command)
         if asked.verb == Verb.TXN:
             return self.cluster.txn(self.hello.gid, asked.command)
@@ -258,23 +252,23 @@ class FakeCluster:
     def read(self, gid: int, body: list[Any]) -> Any:
         from raftkv.machines.slots import shard_of
 
-        read = decode_read_body(body)
+        read = decoded(Verb.READ, body)
         if self.shard_map.owner(read.shard) != gid:
             raise errors.WrongGroup(self.shard_map.num, -1)
-        if isinstance(read, GetBody):
+        if isinstance(read, Get):
             value, version = self.data.get(read.key, (None, 0))
             return [value, version]
-        if isinstance(read, ExistsBody):
+        if isinstance(read, Exists):
             theirs = takewhile(lambda key: self.shard_map.owner(shard_of(key, self.shards)) == gid, read.keys)
             return [key in self.data for key in theirs]
-        if isinstance(read, PagesBody):
+        if isinstance(read, ScanShards):
             pages = []
             for shard in read.shards:
                 if self.shard_map.owner(shard) == gid:
                     bounds = [read.prefix, read.after_key, read.max_pairs, read.max_bytes]
-                    pages.append([shard, *self.read(gid, [read.config_num, 0, ReadOp.SCAN, shard, *bounds])])
+                    pages.append([shard, *self.read(gid, [-1, 0, ReadOp.SCAN, shard, *bounds])])
             return pages
-        assert isinstance(read, ScanBody)
+        assert isinstance(read, Scan)
         keys = [
             key
             for key in sorted(self.data)

@@ -17,10 +17,10 @@ from raftkv.client.txn_status import TxnStatus
 from raftkv.machines.txids import make_txid, txid_ms
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Aborted, BadRequest, CommitUnknown, Conflict, Expired, Timeout, Unavailable
-from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.messages import Verb
 from tests.client.fakes import Asked, apply_and_drop, drop, on_verb
 from tests.client.txn_fakes import COORDINATORS, TxnCluster, key_at, put_all, with_txn_cluster
-from tests.wire import BEGIN, TXN_DECIDE, TXN_LOCK
+from tests.wire import BEGIN, TXN_DECIDE, TXN_LOCK, ReadOp
 
 A, B, C = key_at(0), key_at(2), key_at(1)
 

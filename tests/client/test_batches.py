@@ -6,10 +6,11 @@ import pytest
 
 import raftkv
 from raftkv.client import batches
-from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.messages import Verb
 from tests.client.fakes import drop, on_verb, refusing, with_cluster
 from tests.client.txn_fakes import SHARDS, TxnCluster, key_at
 from tests.virtual import run_virtual
+from tests.wire import ReadOp
 
 A, B = key_at(0), key_at(1)  # at groups 1 and 2
 BULK_CALLS = pytest.mark.parametrize(

@@ -16,7 +16,8 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, Timeout, Unavailable
 from raftkv.protocol.limits import DIAL_TIMEOUT_S, KEY_BYTES_MAX, VALUE_BYTES_MAX
-from raftkv.protocol.messages import FOLLOWER_OK, ReadOp, Verb
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.reads import FOLLOWER_OK
 from tests.client.fakes import (
     Asked,
     FakeCluster,
@@ -32,6 +33,7 @@ from tests.client.fakes import (
     with_cluster,
 )
 from tests.virtual import about, now
+from tests.wire import ReadOp
 
 SHARDS = 4
 

@@ -26,9 +26,10 @@ from raftkv.protocol.errors import (
     Unavailable,
     WrongCluster,
 )
-from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.messages import Verb
 from tests.client.fakes import Asked, FakeCluster, on_verb, refusing, with_cluster
 from tests.virtual import run_virtual
+from tests.wire import ReadOp
 
 IMPORTING, SERVING, EXPORTING = ShardState.IMPORTING, ShardState.SERVING, ShardState.EXPORTING
 Rows = dict[int, list[tuple[int, ShardState, int, int]]]

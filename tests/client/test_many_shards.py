@@ -9,9 +9,9 @@ import pytest
 
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.errors import Conflict
-from raftkv.protocol.messages import ReadOp
 from tests.cli.commands.secured import WITH_KEY, command
 from tests.cli.commands.sharded import Sharded
+from tests.wire import ReadOp
 
 KEYS = [b"key%d" % number for number in range(500)]
 
@@ -27,7 +27,7 @@ def test_reads_are_validated_per_group_and_per_shard_after_a_migration(
     cluster: Sharded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ops, read = [], RaftKV._read
-    monkeypatch.setattr(RaftKV, "_read", lambda *args: (ops.append(args[3]), read(*args))[1])
+    monkeypatch.setattr(RaftKV, "_read", lambda *args: (ops.append(args[2].op()), read(*args))[1])
 
     async def main(kv: RaftKV) -> None:
         async with kv.transaction() as txn:

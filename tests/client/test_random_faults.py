@@ -21,6 +21,7 @@ from raftkv.client.rpc.calls import Caller
 from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.commands import WriteRequest
 from tests.client.fakes import Asked, FakeCluster, with_cluster
 from tests.seeds import some
 
@@ -158,16 +159,15 @@ def test_without_the_same_seq_for_every_attempt_it_is_noticed(monkeypatch: pytes
     seqs = itertools.count(1)
 
     async def with_a_new_seq(
-        self: Caller, call: Any, route_of: Any, verb: int, body: Any, decode: Any, *, any_replica: bool = False
+        self: Caller, call: Any, route_of: Any, request: Any, decode: Any, *, any_replica: bool = False
     ) -> Any:
-        def anew(route: Any) -> list[Any]:
-            config_num, encoded = body(route)
-            command = msgpack.unpackb(encoded)
+        def anew(route: Any) -> WriteRequest:
+            command = msgpack.unpackb(request.command)
             command[3] = command[4] = next(seqs)
-            return [config_num, msgpack.packb(command)]
+            return WriteRequest(msgpack.packb(command))
 
         return await ask(
-            self, call, route_of, verb, anew if verb == Verb.WRITE else body, decode, any_replica=any_replica
+            self, call, route_of, anew if type(request) is WriteRequest else request, decode, any_replica=any_replica
         )
 
     monkeypatch.setattr(Caller, "ask", with_a_new_seq)

@@ -21,7 +21,7 @@ from raftkv.client.ranges import (
 )
 from raftkv.client.values import Value
 from raftkv.protocol.errors import ServerError
-from raftkv.protocol.messages import REVERSE
+from raftkv.protocol.requests.reads import REVERSE
 from tests.virtual import run_virtual
 
 

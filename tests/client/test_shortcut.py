@@ -31,7 +31,8 @@ from raftkv.protocol import errors, messages, unpatched
 from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown
 from raftkv.protocol.frames import encode_frame
-from raftkv.protocol.messages import Hello, ReadOp, Verb
+from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.requests.reads import FOLLOWER_OK
 from raftkv.protocol.tls import client_context, server_context
 from raftkv.protocol.transport.connection import Server
 from tests.client.fakes import (
@@ -52,7 +53,7 @@ from tests.client.test_threads import start
 from tests.protocol.certificates import Authority, needs_openssl
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S, wait_until
-from tests.wire import APPEND
+from tests.wire import APPEND, ReadOp
 
 SHARD = shard_of(b"k", FakeCluster.shards)
 
@@ -141,7 +142,7 @@ def test_follower_reads_reach_every_replica(served: Served, leader: FakeServer) 
             for _ in range(6):
                 kv.get(b"k")
     assert [len(server.requests) for server in replicas] == [count + 2 for count in before]
-    assert all(asked.body[1] == messages.FOLLOWER_OK for asked in served.cluster.asked(Verb.READ))
+    assert all(asked.body[1] == FOLLOWER_OK for asked in served.cluster.asked(Verb.READ))
 
 
 def test_further_threads_share_the_loop(served: Served, kv: SyncRaftKV, leader: FakeServer) -> None:
@@ -545,10 +546,11 @@ def test_an_asyncio_client_in_a_second_loop(served: Served) -> None:
 
 
 def test_the_constants_equal_those_of_the_protocol() -> None:
-    for name in ("KIND_HELLO", "KIND_HELLO_REPLY", "KIND_REFUSED", "KIND_REQUEST", "KIND_REPLY", "FOLLOWER_OK"):
+    for name in ("KIND_HELLO", "KIND_HELLO_REPLY", "KIND_REFUSED", "KIND_REQUEST", "KIND_REPLY"):
         assert getattr(direct, name) == getattr(messages, name)
     assert (direct.WRITE, direct.READ, direct.CONFIG, direct.GET) == (Verb.WRITE, Verb.READ, Verb.CONFIG, ReadOp.GET)
     assert (errors.NotLeader.code, errors.Unavailable.code) == (direct.NOT_LEADER, direct.UNAVAILABLE)
+    assert direct.FOLLOWER_OK == FOLLOWER_OK
     assert direct.CODE == results.CODE
     assert Hello.of_client().highest == direct.HIGHEST_LEVEL
     for cluster_id in (b"", b"C" * 16):

@@ -12,12 +12,14 @@ from raftkv.client.sync import SyncRaftKV
 from raftkv.client.sync_transactions import SyncTransaction
 from raftkv.client.transactions import Transaction
 from raftkv.protocol.errors import CasMismatch, Timeout
-from raftkv.protocol.messages import UNCONFIRMED, ReadOp, Verb
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.reads import UNCONFIRMED
 from tests.client.contention import ContentionRig, increment
 from tests.client.fakes import Asked, drop, on_verb
 from tests.client.served import Served
 from tests.client.txn_fakes import TxnCluster, key_at, with_txn_cluster
 from tests.waiting import wait_until
+from tests.wire import ReadOp
 
 A, B = key_at(0), key_at(2)
 ENDS = ["return", "raise", "raise an SDK error", "write and raise", "abort", "abort and raise", "commit", "write"]

@@ -18,10 +18,10 @@ from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Aborted, BadRequest, Conflict, Locked, Timeout, TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
-from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.messages import Verb
 from tests.client.fakes import Asked, apply_and_drop, drop, first, on_verb
 from tests.client.txn_fakes import COORDINATORS, TxnCluster, key_at, put_all, with_txn_cluster
-from tests.wire import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE
+from tests.wire import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE, ReadOp
 
 A, B, C = key_at(0), key_at(2), key_at(1)
 """A and B are at group 1, C is at group 2."""

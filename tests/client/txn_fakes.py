@@ -22,12 +22,25 @@ from raftkv.machines.rows import Incarnation, shard_prefix, unpack_meta
 from raftkv.machines.shard_states import ShardEvent, ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
-from raftkv.protocol.messages import ReadOp
-from raftkv.protocol.txn_messages import CoordinateOp, State, decode_coordinate_body
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.txn_messages import State
 from raftkv.storage.engine import Overlay
 from tests.client.fakes import Asked, FakeCluster, FakeServer, with_cluster
 from tests.machines.support import Replica, config_command, map_time_command, read_key
-from tests.wire import BEGIN, DECIDE, END, FENCE, MAP_TIME, SETTLE, TAKE_OVER, TXN_DECIDE, TXN_PREPARE
+from tests.protocol.request_samples import decoded
+from tests.wire import (
+    BEGIN,
+    DECIDE,
+    END,
+    FENCE,
+    MAP_TIME,
+    SETTLE,
+    TAKE_OVER,
+    TXN_DECIDE,
+    TXN_PREPARE,
+    CoordinateOp,
+    ReadOp,
+)
 
 COORDINATORS = 9
 SHARDS = 4
@@ -185,16 +198,15 @@ class TxnCluster(FakeCluster):
     # ---- coordinators
 
     def coordinate(self, body: list[Any]) -> list[Any]:
-        asked = decode_coordinate_body(body)
-        if asked.op == CoordinateOp.STATUS:
+        asked = decoded(Verb.COORDINATE, body)
+        if asked.op() == CoordinateOp.STATUS:
             record = self.records.machine.record(self.records.engine, asked.txid)
             if record is None:
                 return [State.EXPIRED if self.records.machine.is_expired(asked.txid) else State.UNKNOWN]
             return [State.BEGUN if record.state == TxnState.FENCED else record.state]
-        if asked.op == CoordinateOp.COMMIT:
-            assert asked.parts is not None
-            return self._commit(asked.txid, asked.parts)
-        assert asked.op == CoordinateOp.RESOLVE
+        if asked.op() == CoordinateOp.COMMIT:
+            return self._commit(asked.txid, body[-1])
+        assert asked.op() == CoordinateOp.RESOLVE
         return self._resolve(asked.txid, list(asked.shards))
 
     def take_over(self) -> None:

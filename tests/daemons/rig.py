@@ -13,7 +13,7 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.frames import FrameParser
-from raftkv.protocol.messages import decode_raft
+from raftkv.protocol.raft_codec import decode_raft
 from raftkv.raft.actions import HardState
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft

@@ -13,12 +13,12 @@ from raftkv.protocol.errors import Busy, ConnectFailed, TlsRefused, Unavailable
 from raftkv.protocol.messages import (
     KIND_HELLO,
     Hello,
-    Verb,
     decode_hello,
     decode_request,
     encode_hello_reply,
     encode_reply,
 )
+from raftkv.protocol.requests.cluster import GetStatus
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.connection import Connection, Server
 from tests.virtual import run_virtual
@@ -35,7 +35,7 @@ def test_tls_that_only_one_end_speaks_is_named() -> None:
         addresses = ["127.0.0.1:1", address]  # the first refuses connections
         calls = GroupCalls(Hello.of_client)
         with pytest.raises(Unavailable) as refusal:
-            await calls.ask(2, addresses, Verb.STATUS, [])
+            await calls.ask(2, addresses, GetStatus())
         assert str(refusal.value) == f"group 2 can't be asked: {address} requires TLS; specify some"
         server.abort()
 
@@ -55,7 +55,7 @@ def test_concurrent_requests_share_a_failed_dial(monkeypatch: pytest.MonkeyPatch
     async def main() -> None:
         calls = GroupCalls(Hello.of_client)
         for attempt in range(1, 6):
-            asks = [calls.ask(2, ["127.0.0.1:1"], Verb.STATUS, []) for _ in range(50)]
+            asks = [calls.ask(2, ["127.0.0.1:1"], GetStatus()) for _ in range(50)]
             assert all(isinstance(each, Unavailable) for each in await asyncio.gather(*asks, return_exceptions=True))
             assert len(dials) == attempt
         gc.collect()
@@ -91,11 +91,11 @@ def test_nothing_is_kept_for_replicas_that_are_gone() -> None:
         calls = GroupCalls(Hello.of_client)
         for _ in range(5):
             server, address = await serve(lambda level: 0)
-            await calls.ask(1, [address], Verb.STATUS, [])
+            await calls.ask(1, [address], GetStatus())
             server.abort()
             for _ in range(2):  # the connection is lost, and then the dial fails
                 with pytest.raises(Unavailable):
-                    await calls.ask(1, [address], Verb.STATUS, [])
+                    await calls.ask(1, [address], GetStatus())
         assert {name: table for name, table in vars(calls).items() if isinstance(table, dict) and table} == {}
 
     run_virtual(main())
@@ -107,7 +107,7 @@ def test_a_replica_that_refuses_connections_as_busy_is_skipped() -> None:
 
     async def main() -> None:
         (_, busy), (_, leader) = await serve(refuse), await serve(lambda level: 0)
-        assert await GroupCalls(lambda: Hello(level=3, highest=3)).ask(1, [busy, leader], Verb.STATUS, []) == 3
+        assert await GroupCalls(lambda: Hello(level=3, highest=3)).ask(1, [busy, leader], GetStatus()) == 3
 
     run_virtual(main())
 
@@ -117,12 +117,12 @@ def test_a_dial_from_before_an_upgrade_does_not_replace_the_new_connection() -> 
         _, address = await serve(lambda level: 0.5 if level == 2 else 0)
         level = 2
         calls = GroupCalls(lambda: Hello(level=level, highest=3))
-        earlier = asyncio.create_task(calls.ask(1, [address], Verb.STATUS, []))
+        earlier = asyncio.create_task(calls.ask(1, [address], GetStatus()))
         await asyncio.sleep(0.1)
         level = 3
-        assert await calls.ask(1, [address], Verb.STATUS, []) == 3
+        assert await calls.ask(1, [address], GetStatus()) == 3
         with pytest.raises(Unavailable):
             await earlier
-        assert await calls.ask(1, [address], Verb.STATUS, []) == 3
+        assert await calls.ask(1, [address], GetStatus()) == 3
 
     run_virtual(main())

@@ -1,6 +1,6 @@
 """The native protocol. An input is all that one connection receives, from the handshake on.
 
-It passes through a daemon's real framing, login and permission checks. The handlers only decode and validate.
+It passes through a daemon's real framing, login and permission checks. The handlers only validate.
 The last item of each frame also goes to all command codecs, because no request may carry a leader's own commands.
 """
 
@@ -9,42 +9,47 @@ import logging
 from functools import partial
 from types import SimpleNamespace
 
+import msgpack
+
 from raftkv.daemons.access.logins import Logins
+from raftkv.daemons.dispatch import Dispatcher
 from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.service import Service
-from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS
+from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS, Codec
 from raftkv.machines.collections import operations
 from raftkv.machines.commands.base import Invalid
 from raftkv.machines.commands.controller import ControlCommand
 from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.commands.maintenance import RestoreCommand
-from raftkv.machines.commands.transactions import TxnCommand, TxnCommit
+from raftkv.machines.commands.transactions import TxnCommand
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.rules import refuse, refuse_parts
 from raftkv.machines.users import UserTable
-from raftkv.protocol import messages
-from raftkv.protocol.backup_messages import decode_backup_body
 from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, Challenge, Password, answer_challenge, hash_secret
 from raftkv.protocol.errors import BadRequest, Busy, TooLarge, from_result
-from raftkv.protocol.fields import from_array
 from raftkv.protocol.frames import FrameParser, encode_frame
 from raftkv.protocol.item_count import UNCOUNTED_BYTES_MAX
 from raftkv.protocol.levels import PRESENT
-from raftkv.protocol.member_messages import decode_members_body
-from raftkv.protocol.messages import Hello, ReadOp, Verb, encode_hello, encode_request, hello_array
-from raftkv.protocol.move_messages import decode_shard_body
+from raftkv.protocol.messages import Hello, Verb, encode_hello, encode_request, hello_array
+from raftkv.protocol.raft_codec import decode_raft, encode_raft
+from raftkv.protocol.request_codec import declared_requests, encode
+from raftkv.protocol.requests.coordinators import CoordinateCommit
+from raftkv.protocol.requests.reads import Query
+from raftkv.protocol.requests.watches import WatchPoll
 from raftkv.protocol.transport.connection import Server, _Accepted
-from raftkv.protocol.txn_messages import CoordinateOp, decode_coordinate_body, decode_txn_body
-from raftkv.protocol.users import ADMIN, WRITE, Mode, User, decode_users_body
-from raftkv.protocol.watch_messages import PollBody
+from raftkv.protocol.users import ADMIN, WRITE, Mode, User
+from raftkv.protocol.watch_messages import PollQuery
 from tests import wire as op
 from tests.daemons.access.rig import KEY, packed, read, relayed
 from tests.daemons.access.test_operations import NODES, TXID, WITHOUT_CLUSTER, WRITERS, samples
+from tests.protocol.request_samples import SAMPLES, decoded
 from tests.protocol.test_raft_codec import GOLDEN, MEMBERSHIP
+from tests.wire import ReadOp
 
 INSTRUMENTED = (
-    *("protocol.", "daemons.access", "daemons.service", "daemons.client_connection", "raft.entry", "raft.membership"),
+    *("protocol.", "daemons.access", "daemons.service", "daemons.dispatch", "daemons.client_connection"),
+    *("raft.entry", "raft.membership"),
     *(f"machines.{name}" for name in ("machine", "codec", "commands", "rules", "user", "collections.oper")),
 )
 CODEC = lambda data: FrameParser().feed(data), lambda frames: b"".join(map(encode_frame, frames))
@@ -98,29 +103,42 @@ OTHER_COMMANDS = (
 def seeds():
     for allowed, request in samples(WITHOUT_CLUSTER).values():
         yield (NODE if allowed == NODES else APP if allowed >= WRITERS else ROOT) + encode_request(1, *request)
+    for _, verb, body in SAMPLES:
+        if verb not in COMMANDS:
+            yield NODE + encode_request(1, verb, body)
     for command in OTHER_COMMANDS:
         yield NODE + encode_request(1, Verb.RESTORE, [packed(*command)])
     query = [[operations.LIST_RANGE, 0, -1], [operations.SORTED_ADD, 0, 1.5, bytes(UNCOUNTED_BYTES_MAX)]]
     request = read(ReadOp.QUERY, b"k/1", operations.encode_operations(query))
     yield APP + encode_request(1, *request) + encode_request(2, *relayed(read(ReadOp.GET, b"k/1")))
     yield encode_hello(Hello()) + encode_request(1, Verb.HEALTH, [])
-    yield from (PEER + messages.encode_raft(message) for message, _ in GOLDEN)
+    yield from (PEER + encode_raft(message) for message, _ in GOLDEN)
 
 
-def decode_read(body):
-    request = messages.decode_read_body(body)
-    if isinstance(request, messages.QueryBody):
+COMMANDS = {
+    Verb.WRITE: (GROUP, ShardWrite),
+    Verb.TXN: (GROUP, TxnCommand),
+    Verb.RESTORE: (GROUP, RestoreCommand),
+    Verb.CONTROL: (CONTROLLERS, ControlCommand),
+}
+ALL_COMMANDS = Codec([*GROUP_COMMANDS.kinds.values(), *CONTROLLER_COMMANDS.kinds.values()])
+REQUESTS = declared_requests()
+
+
+def validate(verb, request):
+    """Do with a decoded request or command what its handler does first."""
+    if verb in COMMANDS:
+        machine, expected = COMMANDS[verb]
+        machine.validate(request, expected)
+        return
+    again = decoded(*encode(request))
+    assert msgpack.packb(encode(again)) == msgpack.packb(encode(request))
+    if isinstance(request, Query):
         operations.decode_operations(request.operations)
-
-
-def decode_parts(body):
-    request = decode_coordinate_body(body)
-    if request.op == CoordinateOp.COMMIT:
-        refuse_parts(from_array(TxnCommit, [request.txid, request.parts]).parts, 1, PRESENT.highest)
-
-
-def validate(machine, expected, encoded):
-    machine.validate(machine.codec.decode_untrusted(encoded), expected)
+    elif isinstance(request, CoordinateCommit):
+        refuse_parts(request.parts, 1, PRESENT.highest)
+    elif isinstance(request, WatchPoll):
+        PollQuery(request)
 
 
 def check_codecs(encoded):
@@ -141,25 +159,6 @@ def check_codecs(encoded):
                     assert isinstance(from_result(refusal), (BadRequest, TooLarge, Busy))
 
 
-DECODERS = {
-    Verb.WRITE: lambda body: validate(GROUP, ShardWrite, messages.decode_write_body(body)[1]),
-    Verb.CONTROL: lambda body: validate(CONTROLLERS, ControlCommand, messages.decode_control_body(body)),
-    Verb.RESTORE: lambda body: validate(GROUP, RestoreCommand, messages.decode_control_body(body)),
-    Verb.COORDINATE: decode_parts,
-    Verb.READ: decode_read,
-    Verb.TXN: lambda body: validate(GROUP, TxnCommand, decode_txn_body(body)),
-    Verb.CONFIG: messages.decode_config_body,
-    Verb.TRANSFER: messages.decode_transfer_body,
-    Verb.DRAIN: messages.decode_drain_body,
-    Verb.LEVEL: messages.decode_level_body,
-    Verb.SHARD: decode_shard_body,
-    Verb.MEMBERS: decode_members_body,
-    Verb.BACKUP: decode_backup_body,
-    Verb.USERS: decode_users_body,
-    Verb.WATCH: PollBody,
-}
-
-
 def ignore(*_, **__):
     pass
 
@@ -168,23 +167,23 @@ async def serve(data):
     """Return the verbs that have reached a handler, and the Raft messages."""
     handled, sent = [], []
 
-    def handle(verb, client, request_id, body):
+    def handle(verb, client, request_id, *request):
         handled.append(verb)
-        DECODERS.get(verb, ignore)(body)
+        validate(verb, request[-1])
         client.reply(request_id, [])
 
     peers = SimpleNamespace(
         hello=SimpleNamespace(for_client=lambda: Hello(cluster_id=b"c" * 16)),
         inbound=SimpleNamespace(admit=lambda _, __, admitted: admitted(1)),
-        transport=SimpleNamespace(
-            on_frame=lambda _, frame: handled.append(messages.decode_raft(frame)), inbound_lost=ignore
-        ),
+        transport=SimpleNamespace(on_frame=lambda _, frame: handled.append(decode_raft(frame)), inbound_lost=ignore),
     )
     store = SimpleNamespace(entropy=bytes, identity=SimpleNamespace(requires_key=True))
     logins = Logins(SimpleNamespace(name="daemon", cluster_key=KEY), store, TABLE)
     logins.current.set()
     slow_log = SlowLog("daemon", 0.0, float)  # which describes every request
-    service = Service(peers, {verb: partial(handle, verb) for verb in Verb}, "daemon", logins, slow_log)
+    handlers = {kind: partial(handle, kind.verb) for kind in REQUESTS}
+    dispatcher = Dispatcher("daemon", handlers, ALL_COMMANDS, logins, SimpleNamespace(is_needed=bool))
+    service = Service(peers, dispatcher, "daemon", logins, slow_log)
     connection = _Accepted(Server(service.accept, holdings=None), "fuzz")
     ignored = dict.fromkeys(("get_extra_info", "set_write_buffer_limits", "close", "abort"), ignore)
     connection.connection_made(SimpleNamespace(write=sent.append, **ignored))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import copy
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -13,7 +14,9 @@ from hypothesis import strategies as st
 
 from raftkv.protocol import messages, move_messages, txn_messages
 from raftkv.protocol.errors import BadVersion, Malformed
+from raftkv.protocol.messages import Verb
 from raftkv.protocol.raft_codec import RAFT_KINDS, decode_raft
+from tests.protocol.request_samples import decoded
 from tests.protocol.test_frames import values
 
 DECODERS: list[Callable[[list[Any]], Any]] = [
@@ -21,22 +24,15 @@ DECODERS: list[Callable[[list[Any]], Any]] = [
     messages.decode_refused,
     messages.decode_request,
     messages.decode_reply,
-    messages.decode_write_body,
-    messages.decode_read_body,
-    messages.decode_config_body,
     messages.decode_config_reply,
-    messages.decode_control_body,
-    messages.decode_transfer_body,
-    txn_messages.decode_coordinate_body,
-    txn_messages.decode_txn_body,
     txn_messages.decode_state_reply,
     txn_messages.decode_states_reply,
     txn_messages.decode_decide_reply,
     txn_messages.decode_resolve_reply,
-    move_messages.decode_shard_body,
     move_messages.decode_list_reply,
     move_messages.decode_page_reply,
     decode_raft,
+    *[partial(decoded, verb) for verb in Verb],
 ]
 
 WHOLE_FRAMES = (

@@ -9,11 +9,10 @@ from raftkv.protocol import item_count
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError
 from raftkv.protocol.frames import LENGTH, FrameParser
 from raftkv.protocol.item_count import ITEMS_MAX, UNCOUNTED_BYTES_MAX, check_item_count, check_total_item_count
-from raftkv.protocol.messages import Hello, ReadOp, Verb, hello_array
-from raftkv.protocol.txn_messages import CoordinateOp
+from raftkv.protocol.messages import Hello, Verb, hello_array
 from tests.daemons.access.rig import KEY, SecureRig, Wire, read, txn
 from tests.virtual import peak_bytes
-from tests.wire import OPERATE, TXN_COMMIT, TXN_VOTE
+from tests.wire import OPERATE, TXN_COMMIT, TXN_VOTE, CoordinateOp, ReadOp
 
 UNFINISHED = b"\xdc\x0b\x00" * 1000
 """Nested arrays without items, for which the decoder would allocate 22 MB."""

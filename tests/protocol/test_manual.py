@@ -19,10 +19,13 @@ from raftkv.machines.slots import SLOTS, shard_of, slot_of
 from raftkv.protocol import errors, limits, messages
 from raftkv.protocol.credentials import Claim, decode_claim, hash_secret
 from raftkv.protocol.frames import FrameParser
-from raftkv.protocol.messages import GetBody, ReadOp, Verb
-from raftkv.protocol.node_messages import NodesOp
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.cluster import GetConfig
+from raftkv.protocol.requests.commands import WriteRequest
+from raftkv.protocol.requests.reads import FOLLOWER_OK, Get
 from tests.manual import blocks, read
-from tests.wire import PUT
+from tests.wire import PUT, NodesOp, ReadOp
 
 PAGE = "docs/protocol.md"
 TEXT = " ".join(read(PAGE).split())
@@ -83,10 +86,9 @@ def test_the_other_frames() -> None:
 
 
 def test_the_requests() -> None:
-    assert messages.decode_config_body(request("CONFIG", num=4)) == (4, routing.NO_WAIT, 0, b"")
-    body = request("READ", config_num=4, flags=0, shard=7, key=b"foo")
-    assert messages.decode_read_body(body) == GetBody(4, 0, 7, b"foo")
-    assert messages.decode_write_body(request("WRITE", config_num=4, command=b"c")) == (4, b"c")
+    assert encode(GetConfig(4, routing.NO_WAIT, 0)) == (Verb.CONFIG, request("CONFIG", num=4))
+    assert encode(Get(0, 7, b"foo"), 4) == (Verb.READ, request("READ", config_num=4, flags=0, shard=7, key=b"foo"))
+    assert encode(WriteRequest(b"c"), 4) == (Verb.WRITE, request("WRITE", config_num=4, command=b"c"))
 
 
 def test_the_shard_map() -> None:
@@ -144,7 +146,7 @@ def test_the_limits_and_other_numbers() -> None:
         f"number_of_shards / {SLOTS})",
         f"GET ({ReadOp.GET:d})",
         f"PUT ({PUT})",
-        f"or {messages.FOLLOWER_OK} to let a follower answer",
+        f"or {FOLLOWER_OK} to let a follower answer",
         f"{limits.KEY_BYTES_MAX:,} bytes per key, {limits.VALUE_BYTES_MAX:,} per value",
         f"{limits.FRAME_BYTES_MAX:,} per frame body, and {SESSION_REPLIES_MAX} unacknowledged results",
         f"{direct.READ_ATTEMPT_S:g} s per read attempt and {direct.WRITE_ATTEMPT_S:g} s per write attempt",

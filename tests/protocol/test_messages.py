@@ -1,4 +1,4 @@
-"""Hellos, requests, replies and their bodies: golden bytes, and nothing but Malformed for nonsense."""
+"""Hellos, and the frames of requests and replies: golden bytes, and nothing but Malformed for nonsense."""
 
 from __future__ import annotations
 
@@ -14,18 +14,7 @@ from raftkv.protocol.errors import BadVersion, Malformed, NotLeader, WrongPeer
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.levels import GROUND
 from raftkv.protocol.losses import Loss, Losses
-from raftkv.protocol.messages import (
-    CheckBody,
-    ExistsBody,
-    GetBody,
-    GetsBody,
-    Hello,
-    OutcomeBody,
-    PagesBody,
-    QueueBody,
-    ScanBody,
-    Verb,
-)
+from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.restores import Restore
 from raftkv.raft.level import Level
 from tests.protocol.test_frames import values
@@ -181,78 +170,6 @@ def test_requests_and_replies_and_back() -> None:
 def test_bad_requests_and_replies(decode: Callable[[list[Any]], Any], array: list[Any]) -> None:
     with pytest.raises(Malformed):
         decode(array)
-
-
-def test_bodies() -> None:
-    assert messages.decode_write_body([3, b"c"]) == (3, b"c")
-    assert messages.decode_read_body([3, 1, 1, 9, b"k"]) == GetBody(3, 1, 9, b"k")
-    assert messages.decode_read_body([-1, 0, 2, 9, b"", None, 10, 20]) == ScanBody(-1, 0, 9, b"", None, 10, 20)
-    whole = messages.decode_read_body([0, 0, 2, 0, b"p", b"pa", 2**40, 2**40])
-    assert isinstance(whole, ScanBody)
-    several = messages.decode_read_body([-1, 0, 5, 9, b"", None, 10, 20, [9, 3]])
-    assert several == PagesBody(-1, 0, 9, b"", None, 10, 20, [9, 3])
-    for shards in ([], [-1], ["1"], [0] * 257, 9):
-        with pytest.raises(Malformed):
-            messages.decode_read_body([-1, 0, 5, 9, b"", None, 10, 20, shards])
-    assert (whole.max_pairs, whole.max_bytes) == (limits.SCAN_PAIRS_MAX, limits.SCAN_BYTES_MAX)
-    txid = b"t" * 16
-    assert messages.decode_read_body([3, 0, 3, 9, txid]) == OutcomeBody(3, 0, 9, txid)
-    assert messages.decode_read_body([3, 0, 4, 9, [b"a", b""]]) == CheckBody(3, 0, 9, [b"a", b""])
-    assert messages.decode_read_body([3, 0, 6, 9, [b"a"]]) == GetsBody(3, 0, 9, [b"a"])
-    assert messages.decode_read_body([3, 0, 8, 9, [b"a"]]) == ExistsBody(3, 0, 9, [b"a"])
-    for keys in ([], [b"a"] * limits.ADVISORY_KEYS_MAX):
-        assert messages.decode_read_body([3, 0, 9, 7, txid, keys]) == QueueBody(3, 0, 7, txid, keys)
-    assert messages.decode_config_body([-1, -1, 2**40]) == (-1, -1, limits.CONFIG_WAIT_MS_MAX, b"")
-    assert messages.decode_control_body([b"c"]) == b"c"
-    assert messages.decode_transfer_body([-1]) == -1
-
-
-@pytest.mark.parametrize(
-    ("decode", "body"),
-    [
-        (messages.decode_write_body, []),
-        (messages.decode_write_body, [1, "c"]),
-        (messages.decode_write_body, [-2, b"c"]),
-        (messages.decode_write_body, [1, b"c", 1]),
-        (messages.decode_read_body, [1, 0, 1]),
-        (messages.decode_read_body, [1, 0, 5, 0]),
-        (messages.decode_read_body, [1, 0, 3, 0]),
-        (messages.decode_read_body, [1, 0, 3, 0, b"short"]),
-        (messages.decode_read_body, [1, 0, 3, 0, "t" * 16]),
-        (messages.decode_read_body, [1, 0, 4, 0]),
-        (messages.decode_read_body, [1, 0, 4, 0, []]),
-        (messages.decode_read_body, [1, 0, 4, 0, ["k"]]),
-        (messages.decode_read_body, [1, 0, 4, 0, [b"k" * 8_193]]),
-        (messages.decode_read_body, [1, 0, 4, 0, [b"k"] * 10_001]),
-        (messages.decode_read_body, [1, 0, 9, 0, b"t" * 16]),
-        (messages.decode_read_body, [1, 0, 9, 0, b"short", []]),
-        (messages.decode_read_body, [1, 0, 9, 0, b"t" * 16, b"k"]),
-        (messages.decode_read_body, [1, 0, 9, 0, b"t" * 16, ["k"]]),
-        (messages.decode_read_body, [1, 0, 9, 0, b"t" * 16, [b"k"] * (limits.ADVISORY_KEYS_MAX + 1)]),
-        (messages.decode_read_body, [1, 0, 1, 0]),
-        (messages.decode_read_body, [1, 0, 1, -1, b"k"]),
-        (messages.decode_read_body, [1, 0, 1, 16_384, b"k"]),
-        (messages.decode_read_body, [1, 0, 1, 0, "k"]),
-        (messages.decode_read_body, [1, 0, 1, 0, b"k" * 8_193]),
-        (messages.decode_read_body, [1, -1, 1, 0, b"k"]),
-        (messages.decode_read_body, [1, 0, 1, 0, b"k", 1]),
-        (messages.decode_read_body, [1, 0, 2, 0, b"", None, 0, 1]),
-        (messages.decode_read_body, [1, 0, 2, 0, b"", None, 1, 0]),
-        (messages.decode_read_body, [1, 0, 2, 0, b"", 5, 1, 1]),
-        (messages.decode_read_body, [1, 0, 2, 0, None, None, 1, 1]),
-        (messages.decode_config_body, [1, 1]),
-        (messages.decode_config_body, [1, 1, -1]),
-        (messages.decode_config_body, [-2, 1, 1]),
-        (messages.decode_config_body, [1, 1, 1, []]),
-        (messages.decode_config_body, [1, 1, 1, bytes(17)]),
-        (messages.decode_control_body, [[1]]),
-        (messages.decode_transfer_body, [None]),
-        (messages.decode_transfer_body, [-2]),
-    ],
-)
-def test_bad_bodies(decode: Callable[[list[Any]], Any], body: list[Any]) -> None:
-    with pytest.raises(Malformed):
-        decode(body)
 
 
 def test_the_answer_to_a_config_of_any_release() -> None:

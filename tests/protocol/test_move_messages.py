@@ -11,38 +11,31 @@ from hypothesis import strategies as st
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.frames import decode_body, encode_body
 from raftkv.protocol.messages import Verb, decode_request, encode_request
-from raftkv.protocol.move_messages import (
-    ATTEMPT_MAX,
-    CURSOR_BYTES_MAX,
-    ShardBody,
-    ShardOp,
-    ShardPage,
-    decode_list_reply,
-    decode_page_reply,
-    decode_shard_body,
-    encode_shard_body,
-)
+from raftkv.protocol.move_messages import ATTEMPT_MAX, CURSOR_BYTES_MAX, ShardPage, decode_list_reply, decode_page_reply
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.migration import ShardChanges, ShardFreeze, ShardList, ShardPull, ShardRelease
+from tests.protocol.request_samples import decoded
 from tests.protocol.test_frames import values
 
 GOLDEN = {
-    "list": (ShardBody(ShardOp.LIST, 3, 2, 7, 1), "98 0a 05 07 01 03 02 07 01"),
-    "pull": (ShardBody(ShardOp.PULL, 3, 2, 7, 1, 70, 0, b"kx"), "9a 0a 05 07 02 03 02 07 01 46 c4026b78"),
+    "list": (ShardList(3, 2, 7, 1), "98 0a 05 07 01 03 02 07 01"),
+    "pull": (ShardPull(3, 2, 7, 1, 70, b"kx"), "9a 0a 05 07 02 03 02 07 01 46 c4026b78"),
     "changes": (
-        ShardBody(ShardOp.CHANGES, 3, 2, 7, 1, 70, 300, b""),
+        ShardChanges(3, 2, 7, 1, 70, 300, b""),
         "9b 0a 05 07 03 03 02 07 01 46 cd012c c400",
     ),
-    "ask": (ShardBody(ShardOp.ASK, 3, 2, 7, 1, 70, 71), "9a 0a 05 07 04 03 02 07 01 46 47"),
-    "release": (ShardBody(ShardOp.RELEASE, 3, 2, 7), "97 0a 05 07 05 03 02 07"),
+    "ask": (ShardFreeze(3, 2, 7, 1, 70, 71), "9a 0a 05 07 04 03 02 07 01 46 47"),
+    "release": (ShardRelease(3, 2, 7), "97 0a 05 07 05 03 02 07"),
 }
 
 
 @pytest.mark.parametrize("name", GOLDEN)
 def test_golden_bytes(name: str) -> None:
     body, golden = GOLDEN[name]
-    frame = encode_request(5, Verb.SHARD, encode_shard_body(body))
+    frame = encode_request(5, *encode(body))
     assert frame[4:].hex() == golden.replace(" ", "")
     assert int.from_bytes(frame[:4]) == len(frame) - 4
-    assert decode_shard_body(decode_request(decode_body(frame[4:]))[2]) == body
+    assert decoded(Verb.SHARD, decode_request(decode_body(frame[4:]))[2]) == body
 
 
 GOOD: list[Any] = [3, 3, 2, 7, 1, 70, 71, b"kx"]
@@ -55,19 +48,19 @@ GOOD: list[Any] = [3, 3, 2, 7, 1, 70, 71, b"kx"]
      (7, b"x" * (CURSOR_BYTES_MAX + 1))],
 )  # fmt: skip
 def test_bad_bodies(position: int, value: Any) -> None:
-    assert decode_shard_body(GOOD).cursor == b"kx"
+    assert decoded(Verb.SHARD, GOOD).cursor == b"kx"
     bad = list(GOOD)
     bad[position] = value
     with pytest.raises(Malformed):
-        decode_shard_body(bad)
+        decoded(Verb.SHARD, bad)
 
 
 def test_short_and_long_bodies() -> None:
     for length in range(len(GOOD)):
         with pytest.raises(Malformed):
-            decode_shard_body(GOOD[:length])
+            decoded(Verb.SHARD, GOOD[:length])
     with pytest.raises(Malformed):
-        decode_shard_body([*GOOD, 1])
+        decoded(Verb.SHARD, [*GOOD, 1])
 
 
 def test_replies() -> None:
@@ -101,7 +94,7 @@ def test_what_passes_comes_back_the_same(position: int, value: Any) -> None:
     array = list(GOOD)
     array[position] = value
     try:
-        body = decode_shard_body(array)
+        body = decoded(Verb.SHARD, array)
     except Malformed:
         return
-    assert decode_body(encode_body(encode_shard_body(body))) == array
+    assert decode_body(encode_body(encode(body)[1])) == array

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.limits import NUMBER_MAX
-from raftkv.protocol.messages import RAFT_KINDS, decode_raft, encode_raft
+from raftkv.protocol.raft_codec import RAFT_KINDS, decode_raft, encode_raft
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.membership import Membership
 from raftkv.raft.messages import (

@@ -11,7 +11,10 @@ from raftkv.protocol import txn_messages as txn
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.messages import Verb, encode_request
-from raftkv.protocol.txn_messages import CoordinateBody, CoordinateOp, State
+from raftkv.protocol.requests.commands import TxnRequest
+from raftkv.protocol.txn_messages import State
+from tests.protocol.request_samples import decoded
+from tests.wire import CoordinateOp
 
 TXID = bytes(range(16))
 
@@ -46,17 +49,9 @@ def test_golden_bytes(name: str) -> None:
     assert frame.hex() == golden.replace(" ", "")
     body = decode_body(frame[4:])[3:]
     if name == "txn":
-        assert txn.decode_txn_body(body) == b"cmd"
+        assert decoded(Verb.TXN, body) == TxnRequest(b"cmd")
     else:
-        assert txn.decode_coordinate_body(body).op == CoordinateOp[name.upper()]
-
-
-def test_bodies() -> None:
-    assert txn.decode_coordinate_body([1, TXID, []]) == CoordinateBody(1, TXID, parts=[])
-    assert txn.decode_coordinate_body([2, TXID, [3, 4]]) == CoordinateBody(2, TXID, shards=(3, 4))
-    assert txn.decode_coordinate_body([3, TXID]) == CoordinateBody(3, TXID)
-    assert txn.decode_coordinate_body([4, [TXID, TXID]]) == CoordinateBody(4, txids=(TXID, TXID))
-    assert txn.decode_coordinate_body([5, [[TXID, [3, 4]]]]) == CoordinateBody(5, voters={TXID: [3, 4]})
+        assert decoded(Verb.COORDINATE, body).op() == CoordinateOp[name.upper()]
 
 
 def test_answers() -> None:
@@ -72,27 +67,6 @@ def test_answers() -> None:
 @pytest.mark.parametrize(
     ("decode", "body"),
     [
-        (txn.decode_coordinate_body, []),
-        (txn.decode_coordinate_body, [6, TXID]),
-        (txn.decode_coordinate_body, [True, TXID, []]),
-        (txn.decode_coordinate_body, [1, TXID]),
-        (txn.decode_coordinate_body, [1, TXID[:15], []]),
-        (txn.decode_coordinate_body, [1, TXID, {}]),
-        (txn.decode_coordinate_body, [2, TXID, []]),
-        (txn.decode_coordinate_body, [2, TXID, [1, 1]]),
-        (txn.decode_coordinate_body, [2, TXID, [16_384]]),
-        (txn.decode_coordinate_body, [3, "t" * 16]),
-        (txn.decode_coordinate_body, [4, []]),
-        (txn.decode_coordinate_body, [4, [b"x"]]),
-        (txn.decode_coordinate_body, [5, TXID]),
-        (txn.decode_coordinate_body, [5, [[TXID]]]),
-        (txn.decode_coordinate_body, [5, [[b"x", [1]]]]),
-        (txn.decode_coordinate_body, [5, [[TXID, []]]]),
-        (txn.decode_coordinate_body, [5, [[TXID, [1, 1]]]]),
-        (txn.decode_coordinate_body, [5, [[TXID, [-1]]]]),
-        (txn.decode_txn_body, [1]),
-        (txn.decode_txn_body, [-2, b"c"]),
-        (txn.decode_txn_body, [1, "c"]),
         (txn.decode_state_reply, []),
         (txn.decode_state_reply, [3]),
         (txn.decode_states_reply, [[TXID]]),

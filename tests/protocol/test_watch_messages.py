@@ -8,7 +8,10 @@ import pytest
 
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, SHARDS_MAX, WATCH_LISTED_SHARDS_MAX, WATCH_WAIT_MS_MAX
-from raftkv.protocol.watch_messages import EXACT, Filter, PollBody, WatchOp, bitmap
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.watch_messages import EXACT, Filter, PollQuery, bitmap
+from tests.protocol.request_samples import decoded
+from tests.wire import WatchOp
 
 POLL = [WatchOp.POLL, EXACT, b"key", 100, 7, 50, 3, b"\x05\x01", [[2, 60]], [[4, 9]], [[0, None], [8, b"k"]]]
 NOT_NUMBERS = [None, True, 1.0, "1", b"1", [], -1, NUMBER_MAX + 1]
@@ -36,10 +39,11 @@ BAD_FIELDS: dict[int, list[Any]] = {
 
 
 def test_a_poll_is_decoded_and_further_fields_are_ignored() -> None:
-    poll = PollBody([*POLL, "of a later release"])
+    request = decoded(Verb.WATCH, [*POLL, "of a later release"])
+    poll = PollQuery(request)
     assert (poll.filter.prefix, poll.filter.is_exact) == (b"key", True)
-    assert (poll.wait_ms, poll.ticket, poll.position, poll.config_num) == (100, 7, 50, 3)
-    assert (poll.offsets, poll.awaited, poll.unlisted) == ({2: 60}, [[4, 9]], [[0, None], [8, b"k"]])
+    assert (request.wait_ms, request.ticket, poll.position, poll.config_num) == (100, 7, 50, 3)
+    assert (poll.offsets, poll.awaited, poll.unlisted) == ({2: 60}, [(4, 9)], [(0, None), (8, b"k")])
     assert [shard for shard in range(SHARDS_MAX) if poll.follows(shard)] == [0, 2, 8]
     assert (bitmap(0), bitmap(0b100000101)) == (b"", poll.shards)
 
@@ -47,8 +51,8 @@ def test_a_poll_is_decoded_and_further_fields_are_ignored() -> None:
 @pytest.mark.parametrize("index", range(1, len(POLL)))
 def test_a_bad_or_missing_field_is_refused(index: int) -> None:
     for body in (POLL[:index], *([*POLL[:index], bad, *POLL[index + 1 :]] for bad in BAD_FIELDS[index])):
-        with pytest.raises(Malformed, match="WATCH: "):
-            PollBody(body)
+        with pytest.raises(Malformed, match=r"WatchPoll|bitmap|key is larger"):
+            decoded(Verb.WATCH, body)
 
 
 @pytest.mark.parametrize("flags", [0, EXACT])

@@ -8,16 +8,17 @@ from typing import Any
 import pytest
 
 from raftkv.client.users import Rollout, UserChange
-from raftkv.daemons import daemon, service
-from raftkv.daemons.access import checks, handshake, operations
+from raftkv.daemons import daemon, dispatch
+from raftkv.daemons.access import checks, handshake
 from raftkv.daemons.access.logins import Login, Logins
 from raftkv.daemons.map_follower import ControllerPolls, MapFollower
+from raftkv.machines.commands.keys import ShardWrite
+from raftkv.machines.commands.transactions import TxnPrepare, TxnVote
 from raftkv.machines.users import UserTable
-from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.reads import ReadRequest
 from raftkv.protocol.users import USER
 from raftkv.sim.scenario import Scenario, load
 from tests.sim.ablations import Ablation
-from tests.wire import TXN_PREPARE, TXN_VOTE
 
 AUTH = load("auth")
 REVOKED = ("RevocationHolds",)
@@ -80,13 +81,12 @@ def connections_keep_permissions(patch: pytest.MonkeyPatch) -> None:
 
 def relay_not_checked(patch: pytest.MonkeyPatch) -> None:
     """Any user may have a get or a put relayed."""
-    check = service.check
 
-    def trusting(logins: Logins, client: Any, request_id: int, verb: int, body: list[Any]) -> bool:
-        is_trusted = verb == Verb.RELAY and body[0] in (Verb.READ, Verb.WRITE) and not client.login.is_anonymous
-        return is_trusted or check(logins, client, request_id, verb, body)
+    def trusting(logins: Logins, login: Login, kind: Any, is_relayed: bool) -> bool:
+        is_trusted = is_relayed and issubclass(kind, ReadRequest | ShardWrite) and not login.is_anonymous
+        return not is_trusted and checks.check_kind(logins, login, kind, is_relayed)
 
-    patch.setattr(service, "check", trusting)
+    patch.setattr(dispatch, "check_kind", trusting)
 
 
 def no_forwarding_fence(patch: pytest.MonkeyPatch) -> None:
@@ -125,8 +125,9 @@ def daemon_hello_believed(patch: pytest.MonkeyPatch) -> None:
 
 
 def users_may_prepare(patch: pytest.MonkeyPatch) -> None:
-    for number in (TXN_PREPARE, TXN_VOTE):
-        patch.setitem(operations.OPERATIONS, (Verb.TXN, number), operations.Operation("txn_prepare", USER))
+    for kind in (TxnPrepare, TxnVote):
+        patch.setattr(kind, "permission", USER)
+        patch.setattr(kind, "needs", lambda _: ())
 
 
 def refusal_before_confirmation(patch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_SESSION, export_key, meta_key, prefix_end
 from raftkv.machines.shard_states import ShardEvent, ShardState, next_state
 from raftkv.protocol.errors import Busy, RaftKVError
-from raftkv.protocol.move_messages import ShardBody, ShardOp
+from raftkv.protocol.requests.migration import ShardFreeze, ShardRelease, ShardRequest
 from raftkv.sim.scenario import Scenario
 from tests.sim.ablations import NOT_LINEARIZABLE, Ablation, scenario
 
@@ -245,8 +245,8 @@ def installed_without_a_freeze(patch: pytest.MonkeyPatch) -> None:
     """The importer doesn't ask, and the source gives its counters all the same."""
     ask = Moves._ask
 
-    async def ask_but_for_ask(self: Moves, gid: int, body: ShardBody) -> Any:
-        return [0] if body.op == ShardOp.ASK else await ask(self, gid, body)
+    async def ask_but_for_ask(self: Moves, gid: int, body: ShardRequest) -> Any:
+        return [0] if type(body) is ShardFreeze else await ask(self, gid, body)
 
     def counters(self: Exports, number: int) -> list[Any]:
         shard = self._shards.here[number]
@@ -311,7 +311,7 @@ def release_before_the_install_is_durable(patch: pytest.MonkeyPatch) -> None:
     async def propose_and_release(self: Copier, todo: Pass, move: Any, number: int, page: Any, proposed: Any) -> None:
         await propose(self, todo, move, number, page, proposed)
         if todo.progress.handoff_requested and page.cursor is None:
-            body = ShardBody(ShardOp.RELEASE, todo.shard, self._gid, todo.incarnation.config_num)
+            body = ShardRelease(todo.shard, self._gid, todo.incarnation.config_num)
             with suppress(RaftKVError):  # it is released in the end, as always
                 await self._ask(todo.progress.source_gid, body)
 

@@ -18,8 +18,7 @@ from raftkv.machines.group import range_checks
 from raftkv.machines.group.keyspace import key_of
 from raftkv.machines.group.locks import ShardLocks
 from raftkv.machines.group.range_checks import RangeChecks
-from raftkv.protocol.messages import Verb
-from raftkv.protocol.pin_messages import PinOp
+from raftkv.protocol.requests.pins import SnapshotHold
 from raftkv.sim.scenario import BackupPlan, load
 from tests.sim.ablations import Ablation, Patch
 
@@ -135,11 +134,11 @@ def holds_lapse(patch: pytest.MonkeyPatch) -> None:
     """Group 1 resumes its writes before group 2 gets its HOLD. A cut then fails more often."""
     request = Groups.request
 
-    async def late(self, gid, verb, body):
-        if verb == Verb.PIN and body[0] == PinOp.HOLD:
+    async def late(self, gid, sent):
+        if type(sent) is SnapshotHold:
             await asyncio.sleep(0.2 * (gid - 1))
-            body = [*body[:2], 20, *body[3:]]
-        return await request(self, gid, verb, body)
+            sent = SnapshotHold(sent.cut, 20, sent.tokens)
+        return await request(self, gid, sent)
 
     patch.setattr(Groups, "request", late)
 

@@ -18,8 +18,8 @@ import pytest
 
 from raftkv.backup.requests import BackupClient
 from raftkv.cli.exit_codes import LocalFailure
-from raftkv.protocol.backup_messages import BackupOp
 from raftkv.protocol.errors import Unavailable
+from raftkv.protocol.requests.backups import BackupDescribe, BackupHalt, BackupPrepare
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.rocks_manifest import read_tables
 from raftkv.storage.wal_mark import read_mark
@@ -140,9 +140,9 @@ class Trial:
     async def copy(self):
         leader = await asyncio.to_thread(self.cluster.leader, 1)
         async with BackupClient(self.cluster.controller_addresses, timeout_s=HANG_S) as client:
-            await client.backup(self.victim.address, BackupOp.PREPARE, 1)
-            await client.backup(leader.address, BackupOp.HALT, 1)
-            while not await client.backup(self.victim.address, BackupOp.DESCRIBE, 1):
+            await client.backup(self.victim.address, BackupPrepare(1))
+            await client.backup(leader.address, BackupHalt(1))
+            while not await client.backup(self.victim.address, BackupDescribe(1)):
                 pass
 
     def damage(self):

@@ -12,11 +12,12 @@ import pytest
 
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import FRAME_BYTES_MAX, KEY_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
-from raftkv.protocol.messages import Hello, ReadOp, Verb, encode_hello
+from raftkv.protocol.messages import Hello, Verb, encode_hello
 from raftkv.protocol.transport.channel import Channel
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp, packed
 from tests.waiting import HANG_S, wait_until
+from tests.wire import ReadOp
 
 MIB = 1024 * 1024
 SIZES = pytest.mark.parametrize(

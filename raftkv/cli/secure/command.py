@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -53,8 +53,10 @@ Finish a round everywhere before you start the next. A client without a certific
 Then delete {old}, {dir}/step-1 and {dir}/step-2."""
 
 
-def _parsed(parse: Callable[[str], list[Any]]) -> Callable[[click.Context, click.Parameter, tuple[str, ...]], Any]:
-    def callback(context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> list[Any]:
+def _parsed(
+    parse: Callable[[str], Sequence[object]],
+) -> Callable[[click.Context, click.Parameter, tuple[str, ...]], Any]:
+    def callback(context: click.Context, parameter: click.Parameter, texts: tuple[str, ...]) -> Sequence[object]:
         try:
             return parse(",".join(texts)) if texts else []
         except ValueError as error:

@@ -1,6 +1,6 @@
 """Who holds a lock: describes this process to the lock's leader, and asks leaders about holders.
 
-`protocol/lock_messages.py` has the requests. None of them affects a lock.
+`protocol/requests/inspection.py` has the requests. None of them affects a lock.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import os
 import socket
 import sys
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
 from raftkv.client.rpc.cluster import Cluster, bad_reply
@@ -22,9 +22,8 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Busy, Denied, Malformed, RaftKVError, Unavailable
-from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.lock_messages import HOLD_INTERVAL_S, SETTLE_S, HeldLock, Process, Stop, decode_lock, safe_text
-from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.inspection import InspectHold, InspectHolder, InspectLocks, InspectRequest
 
 HOLDER_WITHIN: Final = 1 / 10
 LEADER_WITHIN: Final = 1 / 4
@@ -70,12 +69,12 @@ async def keep_describing(cluster: Cluster, key: bytes, holder_id: str, process:
     set_task_deadline(None)
     loop = asyncio.get_running_loop()
 
-    def arguments() -> list[Any]:
-        return [key, holder_id, int(1000 * (loop.time() - acquired_s)), *process]
+    def hold(shard: int) -> InspectHold:
+        return InspectHold(shard, key, holder_id, int(1000 * (loop.time() - acquired_s)), *process)
 
     while True:
         with contextlib.suppress(RaftKVError):  # a leader of an earlier release refuses, but may be upgraded
-            await _ask_about(cluster, cluster.call("lock", key), key, InspectOp.HOLD, arguments)
+            await _ask_about(cluster, cluster.call("lock", key), key, hold)
         await asyncio.sleep(HOLD_INTERVAL_S)
 
 
@@ -83,7 +82,7 @@ async def find_lock(cluster: Cluster, key: bytes) -> HeldLock | None:
     """Return the lock with this name; None if it is free, or if its leader doesn't tell in time."""
     call = cluster.call("lock", key, timeout_s=cluster.timeout_s * HOLDER_WITHIN)
     try:
-        return next(iter(_locks_of(await _ask_about(cluster, call, key, InspectOp.HOLDER, lambda: [key]))), None)
+        return next(iter(_locks_of(await _ask_about(cluster, call, key, partial(InspectHolder, key=key)))), None)
     except RaftKVError:
         return None
 
@@ -91,6 +90,7 @@ async def find_lock(cluster: Cluster, key: bytes) -> HeldLock | None:
 async def list_locks(cluster: Cluster, prefix: bytes, search_s: float) -> list[GroupLocks]:
     """Ask all groups for the locks that begin with `prefix`. Each may search its expiring keys for `search_s`."""
     shard_map = await cluster.router.shard_map(cluster.call("locks"))
+    search = partial(InspectLocks, prefix=prefix, search_ms=int(search_s * 1000))
 
     async def of_group(gid: int) -> GroupLocks:
         pending = {shard for shard, owner in enumerate(shard_map.owners) if owner == gid}
@@ -101,7 +101,7 @@ async def list_locks(cluster: Cluster, prefix: bytes, search_s: float) -> list[G
             call = cluster.call("locks", timeout_s=cluster.timeout_s * LEADER_WITHIN + wait_s)
             call.wait_s = wait_s
             try:
-                reply = await _ask(cluster, call, min(pending), InspectOp.LOCKS, lambda: [prefix, int(search_s * 1000)])
+                reply = await _ask(cluster, call, min(pending), search)
             except (Unavailable, Busy, BadRequest, Denied) as error:  # Denied: only an admin's request is relayed
                 return GroupLocks(gid, locks, stopped, error)
             match reply:
@@ -117,19 +117,14 @@ async def list_locks(cluster: Cluster, prefix: bytes, search_s: float) -> list[G
     return await gather_ordered(map(of_group, sorted(set(shard_map.owners) - {NO_GROUP})), GROUPS_AT_ONCE)
 
 
-async def _ask_about(cluster: Cluster, call: Call, key: bytes, op: int, arguments: Callable[[], list[Any]]) -> Any:
-    return await _ask(cluster, call, shard_of(key, (await cluster.router.shard_map(call)).shards), op, arguments)
+async def _ask_about(cluster: Cluster, call: Call, key: bytes, build: Callable[[int], InspectRequest]) -> Any:
+    return await _ask(cluster, call, shard_of(key, (await cluster.router.shard_map(call)).shards), build)
 
 
-async def _ask(cluster: Cluster, call: Call, shard: int, op: int, arguments: Callable[[], list[Any]]) -> Any:
-    """Send a request to the leader that serves the shard. `arguments` is called for each attempt."""
-    return await cluster.caller.ask(
-        call,
-        lambda call: cluster.router.route(call, shard),
-        Verb.INSPECT,
-        lambda _: [int(op), shard, *arguments()],
-        lambda reply: reply,
-    )
+async def _ask(cluster: Cluster, call: Call, shard: int, build: Callable[[int], InspectRequest]) -> Any:
+    """Send a request to the leader that serves the shard. `build(shard)` is called for each attempt."""
+    route_of = partial(cluster.router.route, shard=shard)
+    return await cluster.caller.ask(call, route_of, lambda route: build(shard), lambda reply: reply)
 
 
 def _locks_of(reply: Any) -> list[HeldLock]:

@@ -21,8 +21,8 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, LockTimeout, VersionMismatch, show
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.lock_messages import HOLDER_ID_BYTES
-from raftkv.protocol.messages import Verb
-from raftkv.protocol.watch_messages import WatchOp
+from raftkv.protocol.requests.reads import NO_FLAGS
+from raftkv.protocol.requests.watches import WatchTurn
 
 INSPECT_AFTER_S: Final = 1.0
 """A waiter reads the key after this time, to check that it is a lock. Most waits are over by then."""
@@ -108,11 +108,9 @@ class Lock(KeptKey):
         call = cluster.call("lock", self.key, timeout_s=cluster.timeout_s + wait_s + TICK_SLACK_S)
         call.wait_s = wait_s + TICK_SLACK_S
         shard = shard_of(self.key, (await cluster.router.shard_map(call)).shards)
-        body = [WatchOp.TURN, 0, self.key, shard, max(0, int(wait_s * 1000))]
+        request = WatchTurn(NO_FLAGS, self.key, shard, max(0, int(wait_s * 1000)))
         try:
-            is_no_lock = await cluster.caller.ask(
-                call, lambda call: cluster.router.route(call, shard), Verb.WATCH, body, _flag
-            )
+            is_no_lock = await cluster.caller.ask(call, lambda call: cluster.router.route(call, shard), request, _flag)
         except BadRequest:  # a release before 0.3.0
             await asyncio.sleep(RETRY_S)
             return

@@ -32,7 +32,9 @@ from raftkv.protocol.errors import (
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.levels import RELAYING_LEVEL
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_TIMEOUT_S
-from raftkv.protocol.messages import Verb, decode_reply
+from raftkv.protocol.messages import decode_reply
+from raftkv.protocol.request_codec import encode, in_relay
+from raftkv.protocol.requests.base import Request
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.dialing import os_reason
 
@@ -52,6 +54,11 @@ class Route(NamedTuple):
 
     config_num: int
     replicas: Replicas
+
+
+async def fixed_route(route: Route, call: Call) -> Route:
+    """With `route` bound, this is the `route_of` of a request whose attempts all take that route."""
+    return route
 
 
 class Caller:
@@ -100,17 +107,17 @@ class Caller:
         self,
         call: Call,
         route_of: Callable[[Call], Awaitable[Route]],
-        verb: int,
-        body: list[Any] | Callable[[Route], list[Any]],
+        request: Request | Callable[[Route], Request],
         decode: Callable[[Any], T],
         *,
         any_replica: bool = False,
     ) -> T:
         """Send a request until it is answered; return the decoded reply.
 
-        `route_of(call)` selects the group before each attempt. With `any_replica`, followers may be asked too. `decode`
-        raises a RaftKVError for a reply that it can't use, which then counts as the server's answer. Raise what `retry`
-        decides: a refusal, OutcomeUnknown or Timeout.
+        `route_of(call)` selects the group before each attempt. With `any_replica`, followers may be asked too. If
+        `request` is a function, it builds each attempt's request. `decode` raises a RaftKVError for a reply that it
+        can't use, which then counts as the server's answer. Raise what `retry` decides: a refusal, OutcomeUnknown or
+        Timeout.
         """
         loop = self.loop
         first, call.first = call.first, None
@@ -152,12 +159,13 @@ class Caller:
                     if call.task_deadline is not None and now >= call.task_deadline.deadline_s:
                         continue  # cancelled while dialling: the caller's permission may have been revoked
                 channel.check_server(replicas.role, replicas.gid)
-                request = body(route) if callable(body) else body
-                sent_verb, sent = (int(Verb.RELAY), [verb, *request]) if relayed else (verb, request)
+                verb, body = encode(request(route) if callable(request) else request, route.config_num)
+                if relayed:
+                    verb, body = in_relay(verb, body)
                 timeout_s, replies_before = max(call.attempt_s(now), 0.001), channel.replies_received
                 call.in_flight = True
                 try:
-                    reply = await channel.request(sent_verb, sent, timeout_s=timeout_s, on_interim=call.on_interim)
+                    reply = await channel.request(verb, body, timeout_s=timeout_s, on_interim=call.on_interim)
                 except NoAnswer:
                     _abort_if_silent(call, channel, replies_before, loop.time())
                     raise

@@ -24,7 +24,8 @@ from raftkv.machines.results import CODE, OK, RETURNED
 from raftkv.protocol.addresses import parse_addresses
 from raftkv.protocol.credentials import Credentials
 from raftkv.protocol.errors import BadRequest, Expired, Malformed, RaftKVError, ServerError, from_result
-from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.commands import ControlRequest, WriteRequest
+from raftkv.protocol.requests.reads import ReadRequest
 
 if TYPE_CHECKING:
     import ssl
@@ -33,14 +34,10 @@ T = TypeVar("T")
 
 
 class ReadAt(Protocol):
-    """A read of one shard. It returns the reply, decoded by `decode`. `flags` are added to the client's own."""
+    """Sends a read, with the client's own flags added, and returns its reply as `decode` returns it."""
 
-    def __call__(
-        self, call: Call, shard: int, op: int, args: list[Any], decode: Any, flags: int = 0, /
-    ) -> Awaitable[Any]: ...
+    def __call__(self, call: Call, request: ReadRequest, decode: Callable[[Any], T], /) -> Awaitable[T]: ...
 
-
-_WRITE = int(Verb.WRITE)  # in Python 3.11, each access to an enum's member runs Python code
 
 last_write: ContextVar[list[str] | None] = ContextVar("last write", default=None)
 """If set, the list receives the name of this context's latest write that has, or may have, been applied."""
@@ -187,14 +184,8 @@ class Cluster:
         encoded, shard = command.encode(), command.shard
         decode = result_of(result_type)
         if shard == CONTROLLERS_SHARD:
-            return self.caller.ask(call, self.router.controllers_route, Verb.CONTROL, [encoded], decode)
-        return self.caller.ask(
-            call,
-            lambda call: self.router.route(call, shard),
-            _WRITE,
-            lambda route: [route.config_num, encoded],
-            decode,
-        )
+            return self.caller.ask(call, self.router.controllers_route, ControlRequest(encoded), decode)
+        return self.caller.ask(call, lambda call: self.router.route(call, shard), WriteRequest(encoded), decode)
 
 
 def result_of(result_type: type[T]) -> Callable[[Any], T]:

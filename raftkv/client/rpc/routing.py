@@ -30,7 +30,8 @@ from raftkv.protocol.errors import (
     WrongGroup,
 )
 from raftkv.protocol.frames import first_fields
-from raftkv.protocol.messages import Verb, decode_locations
+from raftkv.protocol.messages import decode_locations
+from raftkv.protocol.requests.cluster import GetConfig
 
 T = TypeVar("T")
 
@@ -302,7 +303,7 @@ class Router:
 
     async def fetch(self, call: Call, num: int) -> Fetched:
         """Ask a controller for shard map `num`, bypassing the cache. Raise NoSuchConfig and what `calls` raises."""
-        return await self._ask(call, [num, NO_WAIT, 0])
+        return await self._ask(call, GetConfig(num, NO_WAIT, 0))
 
     async def fetch_beyond(self, call: Call, num: int) -> Fetched:
         """Long-poll a controller for a shard map whose number is above `num`.
@@ -310,8 +311,7 @@ class Router:
         The controller answers before the attempt times out, even if there is no new one.
         """
         wait_ms = int(1000 * (call.attempt_s(asyncio.get_running_loop().time()) - REPLY_MARGIN_S))
-        body = [LATEST, num, max(0, wait_ms)]
-        return await self._ask(call, body)
+        return await self._ask(call, GetConfig(LATEST, num, max(0, wait_ms)))
 
     async def close(self) -> None:
         if self._freshening is not None:
@@ -341,9 +341,9 @@ class Router:
             self._freshening = self._caller.loop.create_task(self._freshen(), name="refresh cluster time")
         return self._freshening
 
-    async def _ask(self, call: Call, body: list[Any]) -> Fetched:
+    async def _ask(self, call: Call, request: GetConfig) -> Fetched:
         """Send a CONFIG request, and save the controllers' addresses from the reply."""
-        fetched = await self._caller.ask(call, self.controllers_route, Verb.CONFIG, body, _fetched)
+        fetched = await self._caller.ask(call, self.controllers_route, request, _fetched)
         self._current_controllers = fetched.controllers
         return fetched
 
@@ -459,10 +459,10 @@ class Router:
         loop = asyncio.get_running_loop()
         subrequest = call.subrequest("the shard map")
         wait_ms = max(0, min(wait_ms, int(1000 * (subrequest.attempt_s(loop.time()) - REPLY_MARGIN_S))))
-        body = [LATEST, wait_after if wait_ms else NO_WAIT, wait_ms]
+        request = GetConfig(LATEST, wait_after if wait_ms else NO_WAIT, wait_ms)
         asked_at = loop.time()
         try:
-            fetched = await self._ask(subrequest, body)
+            fetched = await self._ask(subrequest, request)
         except RaftKVError as error:  # this says nothing about the outcome of `call`
             call.tried.update(subrequest.tried)
             if isinstance(error, Timeout):
@@ -559,7 +559,7 @@ def _fetched(body: Any) -> Fetched:
     encoded_map, map_time_ms = first_fields(body, 2)
     if type(encoded_map) is not bytes or type(map_time_ms) is not int:
         raise ServerError(ServerError.code, "its CONFIG reply does not contain a shard map and a cluster time")
-    left_out: list[Any] = [[], [], [], []]
+    left_out: list[object] = [[], [], [], []]
     coordinators, level, controllers, locations = [*body[3:], *left_out][:4]
     try:
         if type(controllers) is not list or not all(type(address) is str for address in controllers):

@@ -17,7 +17,8 @@ from raftkv.client.values import Value, decode_values
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Locked, RaftKVError
 from raftkv.protocol.limits import ADVISORY_KEYS_MAX, LOCK_WAIT_S_MAX
-from raftkv.protocol.messages import ALREADY_QUEUED, ReadOp, Verb
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.reads import ALREADY_QUEUED, NO_FLAGS, Queue
 from raftkv.protocol.transport.channel import settle
 
 Found = tuple[Value | None, int]
@@ -98,21 +99,17 @@ class AdvisoryLocks:
         """Send a request without retries. Return False if there is no connection to the leader."""
         channel = self._cluster.pool.ready(route.replicas.leader or "")
         if channel is not None:
-            channel.send(Verb.READ, self._body(route, ALREADY_QUEUED, shards, keys), timeout_s, deliver)
+            request = Queue(ALREADY_QUEUED, shards[0], self._txid, keys)
+            channel.send(*encode(request, route.config_num), timeout_s, deliver)
         return channel is not None
 
     async def _ask(self, call: Call, keys: list[bytes], shards: list[int]) -> list[Found] | bytes:
-        def body(route: Route) -> list[Any]:
+        def request(route: Route) -> Queue:
             self._asked[route.replicas.gid] = route, shards
-            return self._body(route, 0, shards, keys)
+            return Queue(NO_FLAGS, shards[0], self._txid, keys)
 
         cluster = self._cluster
-        return await cluster.caller.ask(
-            call, lambda call: cluster.router.route(call, shards[0]), Verb.READ, body, _grant
-        )
-
-    def _body(self, route: Route, flags: int, shards: list[int], keys: list[bytes]) -> list[Any]:
-        return [route.config_num, flags, ReadOp.QUEUE, shards[0], self._txid, keys]
+        return await cluster.caller.ask(call, lambda call: cluster.router.route(call, shards[0]), request, _grant)
 
 
 def _grant(body: Any) -> list[Found] | bytes:

@@ -30,8 +30,8 @@ from raftkv.protocol.errors import (
     Unavailable,
     WrongGroup,
 )
-from raftkv.protocol.messages import Verb
 from raftkv.protocol.parts import Part
+from raftkv.protocol.requests.commands import TxnRequest
 from raftkv.protocol.txn_messages import State
 
 RESOLVE_SHARE = 0.25
@@ -88,9 +88,8 @@ class Commit:
     # ---- one group
 
     async def _at_one_group(self) -> None:
-        encoded = TxnCommit(self._txid, self._parts).encode()
-        body = lambda route: [route.config_num, encoded]  # noqa: E731
-        await self._cluster.caller.ask(self._call, self._single_group_route, Verb.TXN, body, result_of(list))
+        request = TxnRequest(TxnCommit(self._txid, self._parts).encode())
+        await self._cluster.caller.ask(self._call, self._single_group_route, request, result_of(list))
 
     async def _single_group_route(self, call: Call) -> Route:
         """Return the route to the group that has all of the transaction's shards. Raise _SeveralGroups if none has."""

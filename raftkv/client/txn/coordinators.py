@@ -12,9 +12,14 @@ from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.retry import Call
 from raftkv.protocol.errors import Aborted, Expired, Malformed
-from raftkv.protocol.messages import Verb
-from raftkv.protocol.parts import Part, parts_to_wire
-from raftkv.protocol.txn_messages import CoordinateOp, State, decode_state_reply
+from raftkv.protocol.parts import Part
+from raftkv.protocol.requests.coordinators import (
+    CoordinateCommit,
+    CoordinateRequest,
+    CoordinateResolve,
+    CoordinateStatus,
+)
+from raftkv.protocol.txn_messages import State, decode_state_reply
 
 T = TypeVar("T")
 
@@ -29,7 +34,7 @@ async def commit_at(cluster: Cluster, call: Call, gid: int, txid: bytes, parts: 
 
     Raise Conflict or Aborted if it does not commit, or the error of a request that failed.
     """
-    await _ask(cluster, call, gid, [CoordinateOp.COMMIT, txid, parts_to_wire(parts)], _committed)
+    await _ask(cluster, call, gid, CoordinateCommit(txid, parts), _committed)
 
 
 async def resolve_at(cluster: Cluster, call: Call, gid: int, txid: bytes, shards: Sequence[int]) -> State:
@@ -38,19 +43,19 @@ async def resolve_at(cluster: Cluster, call: Call, gid: int, txid: bytes, shards
     They abort a transaction that isn't committed yet. Raise Expired if it is so old that its outcome is no longer
     recorded.
     """
-    return await _ask(cluster, call, gid, [CoordinateOp.RESOLVE, txid, list(shards)], _resolved)
+    return await _ask(cluster, call, gid, CoordinateResolve(txid, list(shards)), _resolved)
 
 
 async def status_at(cluster: Cluster, call: Call, gid: int, txid: bytes) -> State:
     """Return the transaction's state according to one coordinator replica. This changes nothing."""
-    return await _ask(cluster, call, gid, [CoordinateOp.STATUS, txid], _status, any_replica=True)
+    return await _ask(cluster, call, gid, CoordinateStatus(txid), _status, any_replica=True)
 
 
 async def _ask(
     cluster: Cluster,
     call: Call,
     gid: int,
-    body: list[Any],
+    request: CoordinateRequest,
     decode: Callable[[Any], T],
     *,
     any_replica: bool = False,
@@ -58,7 +63,7 @@ async def _ask(
     async def route(call: Call) -> Route:
         return await cluster.router.coordinators_route(call, gid)
 
-    return await cluster.caller.ask(call, route, Verb.COORDINATE, body, decode, any_replica=any_replica)
+    return await cluster.caller.ask(call, route, request, decode, any_replica=any_replica)
 
 
 def _committed(body: Any) -> None:

@@ -18,7 +18,7 @@ from raftkv.client.rpc.retry import Call
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.transactions import TxnCommand, TxnDecide, TxnHeartbeat, TxnLock
 from raftkv.protocol.errors import Aborted, Denied, NotAuthenticated, RaftKVError, WrongGroup
-from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.commands import TxnRequest
 
 BEAT_S = 2.0
 """The heartbeat interval: a third of a group's heartbeat timeout."""
@@ -176,26 +176,19 @@ class Locks:
         return None
 
     async def _ask(self, call: Call, shard: int, command: TxnCommand, decode: Callable[[Any], Any]) -> Any:
-        encoded = command.encode()
-        cluster = self._cluster
-        return await cluster.caller.ask(
-            call,
-            lambda call: cluster.router.route(call, shard),
-            Verb.TXN,
-            lambda route: [route.config_num, encoded],
-            decode,
-        )
+        cluster, request = self._cluster, TxnRequest(command.encode())
+        return await cluster.caller.ask(call, lambda call: cluster.router.route(call, shard), request, decode)
 
 
 def _versions(body: Any, count: int) -> list[int]:
-    versions: list[Any] = result_of(list)(body)
+    versions: list[int] = result_of(list)(body)
     if len(versions) != count or not all(type(version) is int for version in versions):
         raise bad_reply("a lock request")
     return versions
 
 
 def _check_released(body: Any) -> None:
-    rows: list[Any] = result_of(list)(body)
+    rows: list[list[int]] = result_of(list)(body)
     if not all(type(row) is list and len(row) > 1 for row in rows):
         raise bad_reply("the end of a transaction")
     if any(state == _NOT_HERE for _, state, *_ in rows):

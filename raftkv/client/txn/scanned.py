@@ -23,8 +23,8 @@ from raftkv.machines.key_ranges import KeyRange, RangeSet
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Conflict, TooLarge
 from raftkv.protocol.limits import PAGES_SHARDS_MAX, TXN_KEYS_MAX, TXN_RANGES_MAX
-from raftkv.protocol.messages import ReadOp
 from raftkv.protocol.parts import ScannedRange
+from raftkv.protocol.requests.reads import NO_FLAGS, CheckRange
 
 VALUE_BYTES_MAX = 64 * 1024 * 1024
 """The stored values that one scan in a transaction may return."""
@@ -212,8 +212,8 @@ class ScannedRanges:
         async def check(keys: KeyRange, origin: Origin, shards: list[int]) -> None:
             while shards:
                 call = cluster.call("validation of a transaction's scans", timeout_s=timeout_s)
-                args, decode = [*keys.to_wire(), shards, origin], partial(_unserved, shards[1:])
-                shards = await read(call, shards[0], ReadOp.CHECK_RANGE, args, decode)
+                request = CheckRange(NO_FLAGS, shards[0], keys.prefix, keys.low, keys.high, shards, origin)
+                shards = await read(call, request, partial(_unserved, shards[1:]))
 
         checks = []
         for keys, origins in self._ranges:

@@ -13,7 +13,7 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.client.txn.scanned import CHECKS_AT_ONCE
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.levels import RANGES_LEVEL
-from raftkv.protocol.messages import ReadOp
+from raftkv.protocol.requests.reads import NO_FLAGS, Check, KeysRead, Versions
 
 KEYS_OF_REQUEST = 1_024
 
@@ -27,20 +27,20 @@ async def current_versions(
     """
     found: dict[bytes, int] = {}
 
-    async def ask(op: ReadOp, some: list[bytes]) -> None:
-        decode = partial(_versions, len(some) if op is ReadOp.CHECK else 0, len(some))
-        versions = await read(new_call(), shard_of(some[0], shards), op, [some], decode)
+    async def ask(kind: type[KeysRead], some: list[bytes]) -> None:
+        decode = partial(_versions, len(some) if kind is Check else 0, len(some))
+        versions = await read(new_call(), kind(NO_FLAGS, shard_of(some[0], shards), some), decode)
         found.update(zip(some, versions, strict=False))
 
     if cluster.router.level >= RANGES_LEVEL and len(keys) > 1:
         owners = (await cluster.router.shard_map(new_call())).owners
         requests = split_by_group(keys, lambda key: owners[shard_of(key, shards)], KEYS_OF_REQUEST)
-        await gather_ordered([ask(ReadOp.VERSIONS, some) for _, some in requests], CHECKS_AT_ONCE)
+        await gather_ordered([ask(Versions, some) for _, some in requests], CHECKS_AT_ONCE)
     by_shard: dict[int, list[bytes]] = {}
     for key in keys:
         if key not in found:
             by_shard.setdefault(shard_of(key, shards), []).append(key)
-    await gather_ordered([ask(ReadOp.CHECK, by_shard[shard]) for shard in sorted(by_shard)], CHECKS_AT_ONCE)
+    await gather_ordered([ask(Check, by_shard[shard]) for shard in sorted(by_shard)], CHECKS_AT_ONCE)
     return found
 
 

@@ -26,7 +26,7 @@ DECOMPRESSED_BYTES_MAX: Final = 4 * 1024 * 1024
 
 
 class Cursor(NamedTuple):
-    """The watcher's place at one group. `protocol/watch_messages.py` has the fields; `shards` is a set of bits."""
+    """The watcher's place at one group. `WatchPoll` describes the fields; `shards` is a set of bits."""
 
     position: int = 0
     config_num: int = 0
@@ -60,9 +60,9 @@ class Cursor(NamedTuple):
             return cursor._replace(position=position)
         return cursor._replace(offsets={**self.offsets, shard: position})
 
-    def to_wire(self) -> list[Any]:
+    def to_wire(self) -> tuple[int, int, bytes, list[tuple[int, int]], list[tuple[int, int]]]:
         offsets, awaited = self.offsets, self.awaited
-        return [self.position, self.config_num, bitmap(self.shards), [*offsets.items()], [*awaited.items()]]
+        return self.position, self.config_num, bitmap(self.shards), [*offsets.items()], [*awaited.items()]
 
 
 Cursors = Mapping[int, Cursor]

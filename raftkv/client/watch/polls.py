@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from raftkv.client.rpc.calls import Route
+from raftkv.client.rpc.calls import Route, fixed_route
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call
@@ -22,22 +22,13 @@ from raftkv.machines.collections.events import EVENTS
 from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, Unavailable
 from raftkv.protocol.frames import first_fields
-from raftkv.protocol.messages import FOLLOWER_OK, Verb
-from raftkv.protocol.watch_messages import (
-    COLLECTION,
-    CURRENT,
-    DELETE,
-    EXPIRE,
-    GONE,
-    PUT,
-    RESET,
-    RESUMES,
-    STREAMS,
-    TTL,
-    WatchOp,
-)
+from raftkv.protocol.requests.reads import FOLLOWER_OK
+from raftkv.protocol.requests.watches import WatchPoll, WatchRequest, WatchStart
+from raftkv.protocol.watch_messages import COLLECTION, CURRENT, DELETE, EXPIRE, GONE, PUT, RESET, RESUMES, STREAMS, TTL
 
 T = TypeVar("T")
+Unlisted = list[tuple[int, bytes | None]]
+"""The shards whose pairs a watch still has to list, each with the key after which to continue."""
 
 WAIT_S_MAX: Final = 2.0
 """How long a replica holds a poll without changes. This is also the interval of progress events."""
@@ -49,12 +40,11 @@ OTHER_REPLICA_S: Final = 1.5
 """How long each further replica may take to say whether it has a position."""
 BRIEF_WAIT_MS: Final = 1
 """With no wait at all, a watch that can't be confirmed would poll in a busy loop."""
-_POLL: Final = int(WatchOp.POLL)
 _KINDS: Final = {PUT: "put", TTL: "ttl", DELETE: "delete", EXPIRE: "expire"}
 
 
 class Reply(NamedTuple):
-    """The reply to a POLL; see `protocol/watch_messages.py`."""
+    """The reply to a POLL; see `WatchPoll`."""
 
     status: int
     ticket: int = 0
@@ -103,13 +93,13 @@ class Polls:
         cursors: dict[int, Cursor] = {}
         while shards:
             shard = shards.bit_length() - 1
-            body = [WatchOp.START, self._flags, self._prefix, shard]
+            request = WatchStart(self._flags, self._prefix, shard)
             decode = partial(_started, shard, shards)
             found: Cursor | None
             try:
-                found = await cluster.caller.ask(call, partial(_route, cluster, shard), Verb.WATCH, body, decode)
+                found = await cluster.caller.ask(call, partial(cluster.router.route, shard=shard), request, decode)
             except BadRequest:
-                found = await self._ask_each(call.asked_gid, body, decode, lambda _: True)
+                found = await self._ask_each(call.asked_gid, request, decode, lambda _: True)
             assert found is not None
             if call.asked_gid in cursors:  # these shards have arrived since the group's first answer
                 known = cursors[call.asked_gid]
@@ -126,7 +116,7 @@ class Polls:
         return self._cluster.shared_polls
 
     async def poll(
-        self, state: PollState, unlisted: list[Any], on_interim: Callable[[Reply], None] | None = None
+        self, state: PollState, unlisted: Unlisted, on_interim: Callable[[Reply], None] | None = None
     ) -> Reply:
         """Poll the group. With `on_interim`, accept interim replies; it must apply each to `state`."""
         call, gid, own_flags = self.call(self.timeout_s), state.gid, self._flags
@@ -134,24 +124,24 @@ class Polls:
             call.on_interim = lambda body: on_interim(_interim_reply(body))
             own_flags |= STREAMS
 
-        def attempt(route: Route) -> list[Any]:
+        def attempt(route: Route) -> WatchPoll:
             wait_s = self.wait_s if call.last_error is None else 0.0  # a retry has no time left to wait
             call.wait_s = wait_s + TICK_SLACK_S
             flags = own_flags | FOLLOWER_OK if route.replicas is self._own.get(gid) else own_flags
-            return [_POLL, flags, self._prefix, int(wait_s * 1000), state.ticket, *state.cursor.to_wire(), unlisted]
+            return WatchPoll(flags, self._prefix, int(wait_s * 1000), state.ticket, *state.cursor.to_wire(), unlisted)
 
         try:
-            reply = await self._cluster.caller.ask(call, partial(self._group_route, gid), Verb.WATCH, attempt, _reply)
+            reply = await self._cluster.caller.ask(call, partial(self._group_route, gid), attempt, _reply)
             if reply.status != GONE:
                 return reply
         except BadRequest:
             pass
         return await self.poll_each(state, unlisted)
 
-    async def poll_each(self, state: PollState, unlisted: list[Any]) -> Reply:
+    async def poll_each(self, state: PollState, unlisted: Unlisted) -> Reply:
         """Poll the group's replicas in turn; each waits for changes only until its next tick. This needs no leader."""
-        body = [_POLL, self._flags, self._prefix, BRIEF_WAIT_MS, state.ticket, *state.cursor.to_wire(), unlisted]
-        return await self._ask_each(state.gid, body, _reply, lambda reply: reply.status != GONE) or Reply(GONE)
+        poll = WatchPoll(self._flags, self._prefix, BRIEF_WAIT_MS, state.ticket, *state.cursor.to_wire(), unlisted)
+        return await self._ask_each(state.gid, poll, _reply, lambda reply: reply.status != GONE) or Reply(GONE)
 
     async def _group_route(self, gid: int, call: Call) -> Route:
         route = await self._cluster.router.group_route(call, gid)
@@ -163,13 +153,12 @@ class Polls:
         return Route(route.config_num, own)
 
     async def _ask_each(
-        self, gid: int, body: list[Any], decode: Callable[[Any], T], is_useful: Callable[[T], bool]
+        self, gid: int, request: WatchRequest, decode: Callable[[Any], T], is_useful: Callable[[T], bool]
     ) -> T | None:
         """Ask the group's replicas in turn for a useful reply. Raise BadRequest if none that responds knows watches."""
         cluster = self._cluster
         route = await cluster.router.group_route(self.call(), gid)
-        op, _, *rest = body
-        body = [op, self._flags | FOLLOWER_OK, *rest]
+        request.flags |= FOLLOWER_OK
         refusal, has_reply = None, False
         for address in sorted(route.replicas.addresses, key=lambda each: each != self._useful.get(gid)):
             alone = Route(route.config_num, Replicas("shardkv", gid, (address,), cluster.rng))
@@ -179,7 +168,7 @@ class Polls:
                 with contextlib.suppress(Unavailable, Busy, HandshakeRefused):
                     # Without `any_replica`, a replica that is between leaders would redirect the request.
                     reply = await cluster.caller.ask(
-                        call, partial(_given, alone), Verb.WATCH, body, decode, any_replica=True
+                        call, partial(fixed_route, alone), request, decode, any_replica=True
                     )
                     if is_useful(reply):
                         self._useful[gid] = address
@@ -192,14 +181,6 @@ class Polls:
         if refusal is None:
             raise self.call().unavailable(f"no replica of group {gid} answered")
         raise BadRequest(f"watches need release 0.3.0 or later in group {gid} ({refusal})")
-
-
-async def _route(cluster: Cluster, shard: int, call: Call) -> Route:
-    return await cluster.router.route(call, shard)
-
-
-async def _given(route: Route, call: Call) -> Route:
-    return route
 
 
 def _started(shard: int, wanted: int, body: Any) -> Cursor:

@@ -16,7 +16,7 @@ import zlib
 from collections import deque
 from itertools import islice
 from types import TracebackType
-from typing import Any, Final
+from typing import Final
 
 from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.rpc.deadlines import set_task_deadline
@@ -24,12 +24,12 @@ from raftkv.client.scan import has_tag
 from raftkv.client.values import as_key
 from raftkv.client.watch.cursors import Cursor, Cursors, Scope, covers_once, decode_token
 from raftkv.client.watch.events import Changes, Event, Progress, Reset, Synced
-from raftkv.client.watch.polls import Polls, Reply, listed
+from raftkv.client.watch.polls import Polls, Reply, Unlisted, listed
 from raftkv.client.watch.sharing import Poller
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable, WrongCluster, WrongPeer
 from raftkv.protocol.limits import WATCH_LISTED_SHARDS_MAX
-from raftkv.protocol.messages import KEYS_ONLY
+from raftkv.protocol.requests.reads import KEYS_ONLY
 from raftkv.protocol.watch_messages import CONFIRMED, CURRENT, EXACT, GONE, PARTIAL, RESET
 
 QUEUED_EVENTS_MAX: Final = 8
@@ -334,7 +334,7 @@ class Watch:
         del self._feeds[gid]
         return ""
 
-    def _unlisted_of(self, cursor: Cursor) -> list[Any]:
+    def _unlisted_of(self, cursor: Cursor) -> Unlisted:
         here = ((shard, after_key) for shard, after_key in self._unlisted.items() if cursor.shards >> shard & 1)
         return list(islice(here, WATCH_LISTED_SHARDS_MAX))
 

@@ -1,8 +1,7 @@
 """Authentication, permissions and the audit log (docs/decisions/0024-authentication.md).
 
     logins      who each connection is, and what it may do; closes connections on revocation
-    operations  the permission that each operation of the native protocol needs
-    checks      checks a native request against that table
+    checks      checks a native request against the permissions that its class declares
     handshake   authenticates a native connection
     node        this daemon's credentials towards other daemons
     freshness   confirms after a start that the user table is current

@@ -1,4 +1,9 @@
-"""Checks a native request against its connection's permissions, and audits administrative requests."""
+"""Checks a native request against its connection's permissions, and audits administrative requests.
+
+Permissions belong to operations, not verbs: TXN carries both a client's commit and a coordinator's vote. Each class of
+request or command declares its own (`protocol/fields.py`). `check_kind` runs before the fields are decoded, and
+`check_fields` afterwards.
+"""
 
 from __future__ import annotations
 
@@ -6,87 +11,86 @@ from collections.abc import Collection
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from raftkv.daemons.access.operations import ANYONE, OPERATIONS, Operation, fields_of, operation_of
 from raftkv.machines.codec import GROUP_COMMANDS
-from raftkv.machines.commands.base import Invalid
 from raftkv.machines.commands.controller import SetAuthMode
 from raftkv.machines.commands.keys import KeyWrite
-from raftkv.machines.commands.transactions import TxnDecide, TxnHeartbeat, TxnLock, TxnStep, shards_of
-from raftkv.protocol.errors import BadRequest, Malformed, NotLeader, RaftKVError, from_result
-from raftkv.protocol.messages import GET_KEY, QUEUE_KEYS, READ_OP, RELAY_VERB, WRITE_COMMAND, ReadOp, Verb
-from raftkv.protocol.users import ADMIN, MONITOR, READ, WRITE, Mode, Permissions, UsersOp
+from raftkv.machines.commands.transactions import TxnDecide, TxnHeartbeat, TxnLock, TxnStep
+from raftkv.machines.rules import shards_of
+from raftkv.protocol.errors import BadRequest, NotLeader, RaftKVError
+from raftkv.protocol.fields import Operation
+from raftkv.protocol.requests.cluster import Forwards, GetStatus
+from raftkv.protocol.requests.gateway import GatewayRequest
+from raftkv.protocol.requests.reads import Get, Queue
+from raftkv.protocol.users import ADMIN, ANYONE, MONITOR, READ, WRITE, Mode, Permissions
 
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Login, Logins
     from raftkv.daemons.client_connection import ClientConnection
 
-_READ: Final = int(Verb.READ)
-_WRITE: Final = int(Verb.WRITE)
-_GET: Final = int(ReadOp.GET)
 _KEY_WRITES: Final = frozenset([kind for kind in GROUP_COMMANDS.kinds.values() if issubclass(kind, KeyWrite)])
-AUDITED_VERBS: Final = frozenset(
-    [int(Verb.RELAY), *[int(verb) for (verb, _), row in OPERATIONS.items() if row.details is not None]]
-)
-"""`check` must see requests with these verbs even if the connection may do everything."""
-_STATUS: Final = operation_of(Verb.STATUS, [])
-_QUEUE: Final = OPERATIONS[Verb.READ, ReadOp.QUEUE]
-_FORWARDS: Final = OPERATIONS[Verb.USERS, UsersOp.FORWARDS]
-_GATEWAY: Final = operation_of(Verb.GATEWAY, [])
 
 
-def check(logins: Logins, client: ClientConnection, request_id: int, verb: int, body: list[Any]) -> int | None:
-    """Raise the refusal of a request that isn't allowed. Return the ID for its handler; None if it is answered."""
-    login = client.login
-    permissions = login.permissions
-    if _is_allowed_key_request(client, permissions, verb, body):
-        return request_id
-    is_relayed = verb == Verb.RELAY and len(body) > 0 and type(body[RELAY_VERB]) is int
-    if is_relayed:
-        verb, *body = body
-    fields = fields_of(verb, body, client.decode)
-    operation = operation_of(verb, fields)
-    if operation.needs_key:
-        logins.require_key(login, operation.name)
-    if is_relayed:
-        client.forget_command()
-        operation = Operation(operation.name, ADMIN) if operation.is_filtered else operation
-    if login.is_checked and not _is_exempt(logins, login, operation):
-        _require(logins, login, operation, fields)
-        if operation is _QUEUE and logins.is_enforced(login):
-            return request_id if _may_queue(client, request_id, permissions, fields) else None
-    details = operation.details if login.users_num < 0 else None  # otherwise the daemon that forwards it audits it
-    if isinstance(fields, Invalid):  # a relay must not pass on what it hasn't checked
-        error = from_result(fields.refusal)
-        if details is not None:
-            _audit(logins, login, operation.name, {}, error)
-        raise error
-    if (
-        isinstance(fields, SetAuthMode)
-        and fields.mode == Mode.ON
-        and not login.is_node
-        and not _is_granted(login, ADMIN)
-    ):
-        raise BadRequest(  # the caller would be locked out
-            "only an admin can turn authentication on; set RAFTKV_USER and RAFTKV_PASSWORD, or use --cluster-key"
-        )
-    if details is not None:
-        return client.watch(request_id, partial(_audit, logins, login, operation.name, details(fields)))
-    return request_id
-
-
-def _is_allowed_key_request(client: ClientConnection, permissions: Permissions, verb: int, body: list[Any]) -> bool:
-    """Whether this is an allowed get or write of one key. It is a shortcut: the table gives the same answer."""
-    if verb == _READ:
-        if len(body) == 5 and type(body[READ_OP]) is int and body[READ_OP] == _GET and type(body[GET_KEY]) is bytes:
-            key: bytes = body[GET_KEY]
-            return key.startswith(permissions.read)
-    elif verb == _WRITE and len(body) == 2 and type(body[WRITE_COMMAND]) is bytes:
-        command = client.decode(body[WRITE_COMMAND], GROUP_COMMANDS)
-        return type(command) in _KEY_WRITES and cast(KeyWrite, command).key.startswith(permissions.write)
+def check_kind(logins: Logins, login: Login, kind: type[Operation], is_relayed: bool) -> bool:
+    """Raise the refusal of a request that lacks its cluster-wide permission. Return whether to `check_fields` too."""
+    if kind.needs_key:
+        logins.require_key(login, kind.display_name())
+    if not login.is_checked:
+        return False
+    is_for_admins = is_relayed and kind.is_filtered
+    permission = ADMIN if is_for_admins else kind.permission
+    if login.permissions.allows(permission):
+        return True
+    if is_for_admins or not _is_exempt(logins, login, kind):
+        logins.refuse(login, kind.display_name(), permission)
     return False
 
 
-def _is_exempt(logins: Logins, login: Login, operation: Operation) -> bool:
+def check_fields(logins: Logins, login: Login, kind: type[Operation], operation: Operation) -> None:
+    """Raise the refusal of a request that lacks a permission on its keys."""
+    permissions = login.permissions
+    if _is_allowed_key_request(permissions, operation):
+        return
+    for permission, subject in operation.needs():
+        if not permissions.allows(permission, subject):
+            logins.refuse(login, kind.display_name(), permission, subject)
+            return
+    renews = type(operation) is TxnLock or type(operation) is TxnHeartbeat
+    revoked = _revoked_lock(logins, permissions, cast(TxnStep, operation)) if renews else None
+    if revoked is not None:
+        logins.refuse(login, kind.display_name(), WRITE, revoked)
+    elif not permissions.read and operation.needs_grant and not _releases(logins, operation):
+        logins.refuse(login, kind.display_name(), READ, None)
+
+
+def may_queue(logins: Logins, login: Login, request: Queue) -> bool:
+    """Only writers may make other transactions wait for a key. A reader is told to proceed without the locks."""
+    return not logins.is_enforced(login) or all(key.startswith(login.permissions.write) for key in request.keys)
+
+
+def begin_audit(
+    logins: Logins, client: ClientConnection, request_id: int, kind: type[Operation], operation: Operation
+) -> int:
+    """Have the result of an administrative request audited. Return the request ID for its handler."""
+    login = client.login
+    turns_auth_on = type(operation) is SetAuthMode and operation.mode == Mode.ON
+    if turns_auth_on and not login.is_node and not _is_granted(login, ADMIN):
+        raise BadRequest(  # the caller would be locked out
+            "only an admin can turn authentication on; set RAFTKV_USER and RAFTKV_PASSWORD, or use --cluster-key"
+        )
+    if login.users_num >= 0:  # the daemon that forwards the request audits it
+        return request_id
+    details = {name: _plain(field) for name, field in operation.audit().items()}
+    return client.watch(request_id, partial(_audit, logins, login, kind.display_name(), details))
+
+
+def _is_allowed_key_request(permissions: Permissions, operation: Operation) -> bool:
+    """Whether this is an allowed get or write of one key. It is a shortcut: `needs()` gives the same answer."""
+    if type(operation) is Get:
+        return operation.key.startswith(permissions.read)
+    return type(operation) in _KEY_WRITES and cast(KeyWrite, operation).key.startswith(permissions.write)
+
+
+def _is_exempt(logins: Logins, login: Login, kind: type[Operation]) -> bool:
     """Whether a request passes although its connection has no permissions at present.
 
     Operators need the status of a replica that can't confirm its table, and so can't serve users. The table at hand
@@ -95,10 +99,10 @@ def _is_exempt(logins: Logins, login: Login, operation: Operation) -> bool:
     Such a replica also accepts Pub/Sub traffic. It has no subscribers, and a refusal would look like an outage.
     """
     if login.is_node:
-        return operation is _FORWARDS or (operation is _GATEWAY and not logins.is_stale_forwarder(login))
-    if operation is _STATUS and not logins.is_ready:
+        return kind is Forwards or (issubclass(kind, GatewayRequest) and not logins.is_stale_forwarder(login))
+    if kind is GetStatus and not logins.is_ready:
         return not logins.table.num or _is_granted(login, MONITOR)
-    return operation.permission == ANYONE
+    return kind.permission == ANYONE
 
 
 def _is_granted(login: Login, permission: int) -> bool:
@@ -106,33 +110,11 @@ def _is_granted(login: Login, permission: int) -> bool:
     return login.user is not None and Permissions(login.user.grants).allows(permission)
 
 
-def _require(logins: Logins, login: Login, operation: Operation, fields: Any) -> None:
-    permissions = login.permissions
-    if not permissions.allows(operation.permission):
-        logins.refuse(login, operation.name, operation.permission)
-        return
-    if isinstance(fields, Invalid):
-        return
-    if operation.needs is not None:
-        for permission, subject in operation.needs(fields):
-            if not permissions.allows(permission, subject):
-                logins.refuse(login, operation.name, permission, subject)
-                return
-    revoked = _revoked_lock(logins, permissions, fields) if isinstance(fields, (TxnLock, TxnHeartbeat)) else None
-    if revoked is not None:
-        logins.refuse(login, operation.name, WRITE, revoked)
-    elif (
-        operation.needs_grant
-        and not permissions.read
-        and not (isinstance(fields, TxnDecide) and _releases(logins, fields))
-    ):
-        logins.refuse(login, operation.name, READ, None)
-
-
-def _revoked_lock(logins: Logins, permissions: Permissions, command: TxnLock | TxnHeartbeat) -> bytes | None:
+def _revoked_lock(logins: Logins, permissions: Permissions, command: TxnStep) -> bytes | None:
     """Return a key that the command's transaction has locked in these shards, and that the user may not write.
 
-    A follower that relays the command decides by its own state. If that has a revocation, it has the earlier locks too.
+    The command renews all these locks, which needs write on their keys. A follower that relays the command decides by
+    its own state. If that has a revocation, it has the earlier locks too.
     """
     writable = permissions.write
     if b"" in writable:
@@ -141,9 +123,9 @@ def _revoked_lock(logins: Logins, permissions: Permissions, command: TxnLock | T
     return min(revoked) if revoked else None
 
 
-def _releases(logins: Logins, abort: TxnDecide) -> bool:
-    """Whether an abort releases locks in each of its shards. A user who has lost all grants may still do that."""
-    locks = _locks(logins, abort)
+def _releases(logins: Logins, operation: Operation) -> bool:
+    """Whether this is an abort that releases locks in each of its shards. That needs no grant."""
+    locks = _locks(logins, operation) if type(operation) is TxnDecide else []
     return len(locks) > 0 and all(locks)
 
 
@@ -152,14 +134,13 @@ def _locks(logins: Logins, command: TxnStep) -> list[Collection[bytes]]:
     return [logins.locked_keys(shard, command.txid) for shard in dict.fromkeys(shards_of(command))]
 
 
-def _may_queue(client: ClientConnection, request_id: int, permissions: Permissions, body: list[Any]) -> bool:
-    """Only writers may make other transactions wait for a key. A reader is told to proceed without the locks."""
-    if len(body) != 6:
-        raise Malformed("READ: bad keys")
-    if not all(key.startswith(permissions.write) for key in body[QUEUE_KEYS]):
-        client.reply(request_id, [])
-        return False
-    return True
+def _plain(value: object, depth: int = 0) -> object:
+    """Return a field as JSON, cut to a bounded size."""
+    if isinstance(value, (list, tuple)):
+        return [_plain(item, depth + 1) for item in value[:16]] if depth < 3 else "…"
+    if type(value) is bytes:
+        return value[:256].decode("utf-8", "backslashreplace")
+    return value[:256] if type(value) is str else value if type(value) in (int, bool) else None
 
 
 def _audit(logins: Logins, login: Login, name: str, details: dict[str, Any], error: RaftKVError | None) -> None:

@@ -17,7 +17,8 @@ from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.replica.proposals import caught_up
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.messages import Verb, decode_config_reply
+from raftkv.protocol.messages import decode_config_reply
+from raftkv.protocol.requests.cluster import LATEST_CONFIG
 from raftkv.protocol.users import Mode
 
 if TYPE_CHECKING:
@@ -53,7 +54,7 @@ async def controllers_are_open(options: DaemonOptions, store: Store) -> bool:
     """Return whether the controllers say that authentication is not on; False if they don't answer."""
     calls = GroupCalls(named_client(options, store), "controller", ssl=options.client_ssl)
     try:
-        body = await calls.ask(CONTROLLERS_GID, known_controllers(options, store), Verb.CONFIG, [-1, -1, 0])
+        body = await calls.ask(CONTROLLERS_GID, known_controllers(options, store), LATEST_CONFIG)
         return decode_config_reply(body).auth_mode != Mode.ON
     except RaftKVError:
         return False

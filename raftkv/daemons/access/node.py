@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, ClusterKey, Link
 from raftkv.protocol.limits import NUMBER_MAX
-from raftkv.protocol.messages import Verb, encode_request
-from raftkv.protocol.users import UsersOp
+from raftkv.protocol.messages import encode_request
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.cluster import Forwards
 
 if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions
@@ -25,7 +26,7 @@ class NodeKey(ClusterKey):
     def demands_proof(self) -> bool:
         return self._store.identity.requires_key
 
-    def to_wire(self) -> list[Any]:
+    def to_wire(self) -> list[object]:
         return [BY_KEY, self._store.entropy(NONCE_BYTES), -1]
 
 
@@ -41,7 +42,7 @@ class ForwardingKey(NodeKey):
         self._users_num = 0
         self._connections: list[Link] = []
 
-    def to_wire(self) -> list[Any]:
+    def to_wire(self) -> list[object]:
         return [*super().to_wire()[:2], self._users_num]
 
     def proved(self, connection: Link) -> None:
@@ -55,7 +56,7 @@ class ForwardingKey(NodeKey):
             self._announce(connection)
 
     def _announce(self, connection: Link) -> None:
-        connection.send(encode_request(NUMBER_MAX, Verb.USERS, [UsersOp.FORWARDS, self._users_num]))
+        connection.send(encode_request(NUMBER_MAX, *encode(Forwards(self._users_num))))
 
 
 def node_key(options: DaemonOptions, store: Store) -> NodeKey | None:

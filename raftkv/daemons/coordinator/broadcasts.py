@@ -22,8 +22,9 @@ from raftkv.machines.group.participants import FORGOTTEN, NOT_HERE, VOTED
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Aborted, Busy, Malformed, RaftKVError, Unavailable, WrongGroup
-from raftkv.protocol.messages import Verb
 from raftkv.protocol.parts import Part
+from raftkv.protocol.requests.base import Request
+from raftkv.protocol.requests.commands import TxnRequest
 from raftkv.protocol.txn_messages import decode_decide_reply, decode_vote_reply
 
 ASKS_AT_ONCE = 128
@@ -70,7 +71,7 @@ class Groups:
 
     async def announce(self, gid: int) -> Any:
         """Make a group reject prepares from earlier leaders, and return its reply, which lists those that it holds."""
-        return await self.request(gid, Verb.TXN, [TxnResolve(self._gid, self.term).encode()])
+        return await self.request(gid, TxnRequest(TxnResolve(self._gid, self.term).encode()))
 
     def close(self) -> None:
         self.closed = True
@@ -95,32 +96,34 @@ class Groups:
         Return None if the command has been sent, once. Otherwise return the task that looks for the leader, and may
         send it to several replicas.
         """
-        body = [self.locations.config_num, command.encode()]
-        if self._calls.send(gid, Verb.TXN, body, deliver):
+        request, config_num = TxnRequest(command.encode()), self.locations.config_num
+        if self._calls.send(gid, request, config_num, deliver):
             return None
-        return self.start(self._deliver_answer(gid, body, deliver), "request to a group")
+        return self.start(self._deliver_answer(gid, request, config_num, deliver), "request to a group")
 
-    async def _deliver_answer(self, gid: int, body: list[Any], deliver: Callable[[Any], None]) -> None:
+    async def _deliver_answer(
+        self, gid: int, request: Request, config_num: int, deliver: Callable[[Any], None]
+    ) -> None:
         try:
-            answer = await self._ask(gid, Verb.TXN, body, can_park=True)
+            answer = await self._ask(gid, request, config_num, can_park=True)
         except RaftKVError as error:
             answer = error.with_traceback(None)
         except asyncio.CancelledError:
             return  # a cancelled task would keep the traceback, and with it the command, in a reference cycle
         deliver(answer)
 
-    async def request(self, gid: int, verb: int, body: list[Any]) -> Any:
-        """Send a request to a group's leader, and return the answer. `body` lacks the configuration's number."""
-        return await self._ask(gid, verb, [self.locations.config_num, *body])
+    async def request(self, gid: int, request: Request) -> Any:
+        """Send a request to a group's leader, and return the answer."""
+        return await self._ask(gid, request, self.locations.config_num)
 
-    async def _ask(self, gid: int, verb: int, body: list[Any], can_park: bool = False) -> Any:
+    async def _ask(self, gid: int, request: Request, config_num: int, can_park: bool = False) -> Any:
         if gid == NO_GROUP:
             raise Busy("no group serves the shard")
         async with self._asks.setdefault(gid, asyncio.Semaphore(ASKS_AT_ONCE)):
             if can_park and gid in self.outages.down:
                 raise Unavailable(f"group {gid} is unavailable")
             try:
-                return await self._calls.ask(gid, self.locations.addresses_of(gid), verb, body)
+                return await self._calls.ask(gid, self.locations.addresses_of(gid), request, config_num)
             except OSError as problem:
                 raise Unavailable(str(problem)) from None
 

@@ -23,9 +23,18 @@ from raftkv.daemons.coordinator.commit_gate import CommitGate
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.limits import ID_BYTES, PINS_MAX
-from raftkv.protocol.messages import Verb
-from raftkv.protocol.pin_messages import PAUSE_MS_MAX, Held, PinOp, decode_held, decode_shards
-from raftkv.protocol.txn_messages import CoordinateOp
+from raftkv.protocol.requests.coordinators import CoordinateDefer
+from raftkv.protocol.requests.pins import (
+    PAUSE_MS_MAX,
+    Held,
+    PinRequest,
+    SnapshotCancel,
+    SnapshotConfirm,
+    SnapshotHold,
+    SnapshotServed,
+    decode_held,
+    decode_shards,
+)
 
 PAUSE_S = 0.4
 PAUSE_ROUND_TRIPS = 4
@@ -40,7 +49,7 @@ QUEUED_S_MAX = 0.3
 READERS_MAX = PINS_MAX // 4
 
 Reader = tuple[ClientConnection, int]
-Request = Callable[[], Awaitable[Any]]
+Ask = Callable[[], Awaitable[Any]]
 
 
 class Cuts:
@@ -126,7 +135,7 @@ class Cuts:
         try:
             try:
                 await self._drain(others, step_s)
-                asked, hold = gids, [PinOp.HOLD, cut, round(1000 * step_s), tokens]
+                asked, hold = gids, SnapshotHold(cut, round(1000 * step_s), tokens)
                 replies = await self._all({gid: self._ask(gid, hold) for gid in gids}, step_s)
                 held = {gid: decode_held(reply) for gid, reply in replies.items()}
                 owners = self._owners(held)
@@ -136,11 +145,11 @@ class Cuts:
                     self._groups.start(_quietly(resume), "end of a deferral")
                 now_s = self._loop.time()
                 self._next_s = max(self._next_s, began_s - CREDIT_S) + (1 + SPACING) * (now_s - began_s)
-            confirms = {gid: [PinOp.CONFIRM, cut, each.term, each.last_index] for gid, each in held.items()}
-            await self._all({gid: self._ask(gid, body) for gid, body in confirms.items()}, ANSWER_S)
+            confirms = {gid: SnapshotConfirm(cut, each.term, each.last_index) for gid, each in held.items()}
+            await self._all({gid: self._ask(gid, each) for gid, each in confirms.items()}, ANSWER_S)
         except RaftKVError:
             for gid in asked:
-                self._groups.start(_quietly(self._ask(gid, [PinOp.CANCEL, cut])), "cancel a cut")
+                self._groups.start(_quietly(self._ask(gid, SnapshotCancel(cut))), "cancel a cut")
             raise
         return owners
 
@@ -149,7 +158,7 @@ class Cuts:
         locations = self._groups.locations
         assert locations.latest is not None
         expected = locations.by_group(range(locations.latest.shards))
-        answers = await self._answers({gid: self._ask(gid, [PinOp.SERVED]) for gid in expected}, ANSWER_S)
+        answers = await self._answers({gid: self._ask(gid, SnapshotServed()) for gid in expected}, ANSWER_S)
         served = {gid: decode_shards(each) for gid, each in answers.items() if not isinstance(each, RaftKVError)}
         found = {shard for shards in served.values() for shard in shards}
         missing = [(shard, gid) for gid, shards in expected.items() for shard in shards if shard not in found]
@@ -182,14 +191,13 @@ class Cuts:
 
     # ---- requests
 
-    def _ask(self, gid: int, body: list[Any]) -> Request:
-        return partial(self._groups.request, gid, Verb.PIN, body)
+    def _ask(self, gid: int, request: PinRequest) -> Ask:
+        return partial(self._groups.request, gid, request)
 
-    def _defer_others(self, others: Mapping[int, tuple[str, ...]], defer_ms: int) -> dict[int, Request]:
-        body = [CoordinateOp.DEFER, defer_ms]
-        return {gid: partial(self._calls.ask, gid, at, Verb.COORDINATE, body) for gid, at in others.items()}
+    def _defer_others(self, others: Mapping[int, tuple[str, ...]], defer_ms: int) -> dict[int, Ask]:
+        return {gid: partial(self._calls.ask, gid, at, CoordinateDefer(defer_ms)) for gid, at in others.items()}
 
-    async def _all(self, requests: Mapping[int, Request], timeout_s: float) -> dict[int, Any]:
+    async def _all(self, requests: Mapping[int, Ask], timeout_s: float) -> dict[int, Any]:
         """Return each group's reply. Raise the error of one that has none."""
         answers = await self._answers(requests, timeout_s)
         for answer in answers.values():
@@ -197,7 +205,7 @@ class Cuts:
                 raise answer
         return answers
 
-    async def _answers(self, requests: Mapping[int, Request], timeout_s: float) -> dict[int, Any]:
+    async def _answers(self, requests: Mapping[int, Ask], timeout_s: float) -> dict[int, Any]:
         """Send requests to groups concurrently, and return the reply or the error of each, by gid.
 
         A late request goes on in the background, so that the next cut knows which replica is unresponsive.
@@ -223,6 +231,6 @@ def _refuse(readers: list[Reader], reason: str) -> None:
         client.refuse(request_id, Busy(reason))
 
 
-async def _quietly(request: Request) -> None:
+async def _quietly(request: Ask) -> None:
     with suppress(RaftKVError):
         await request()

@@ -16,7 +16,7 @@ from raftkv.machines.coordinator import TxnState
 from raftkv.machines.group.participants import YES
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import RaftKVError, WrongGroup
-from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.requests.reads import NO_FLAGS, ReadOutcome
 from raftkv.protocol.txn_messages import State
 
 
@@ -70,7 +70,7 @@ class LostCoordinators:
         while self._locations.given_up_ms <= txid_ms(txid):
             gid = self._locations.group_of(shard)
             try:
-                answer = await self._leader.groups.request(gid, Verb.READ, [0, ReadOp.OUTCOME, shard, txid])
+                answer = await self._leader.groups.request(gid, ReadOutcome(NO_FLAGS, shard, txid))
                 state, _, *prepared_by = answer or [State.UNKNOWN, 0]
                 if state != State.BEGUN or self._locations.coordinators_lost.keys() >= set(prepared_by) - {0}:
                     return State(state)

@@ -15,7 +15,8 @@ from raftkv.daemons.coordinator.locations import ShardLocations
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import Aborted, BadRequest, Conflict, Expired, RaftKVError, TooLarge, WrongGroup
-from raftkv.protocol.messages import ReadOp, Verb
+from raftkv.protocol.requests.base import Request
+from raftkv.protocol.requests.reads import NO_FLAGS, ReadShards
 
 DOWN_AFTER_S = 1.0
 CHECK_S = 0.1
@@ -35,14 +36,14 @@ class Resendable(Protocol):
 class Outages:
     """The groups that are `down` for one leader, and the `parked` requests with their shards.
 
-    `ask(gid, verb, body)` sends a request to a group, and `start` runs a task until the term ends. `check(gid)` is
+    `ask(gid, request)` sends a request to a group, and `start` runs a task until the term ends. `check(gid)` is
     the health check: an idempotent command that passes through the group's log.
     """
 
     def __init__(
         self,
         locations: ShardLocations,
-        ask: Callable[[int, int, list[Any]], Awaitable[Any]],
+        ask: Callable[[int, Request], Awaitable[Any]],
         start: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]],
         check: Callable[[int], Awaitable[Any]],
     ) -> None:
@@ -120,7 +121,7 @@ class Outages:
             await asyncio.sleep(SEARCH_S + SEARCH_S_PER_GROUP * len(gids))
 
     async def _search_in(self, gid: int) -> None:
-        held = await _answer(self._ask(gid, Verb.READ, [0, ReadOp.SHARDS, 0]))
+        held = await _answer(self._ask(gid, ReadShards(NO_FLAGS, shard=0)))
         if not isinstance(held, RaftKVError):
             _, shards = held
             for shard, state, *_ in shards:

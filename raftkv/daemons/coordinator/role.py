@@ -12,9 +12,8 @@ import random
 from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
-from typing import Any
 
-from raftkv.daemons.client_connection import ClientConnection, Verb
+from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.coordinator.broadcasts import Groups
 from raftkv.daemons.coordinator.cuts import Cuts
 from raftkv.daemons.coordinator.leader import Leader
@@ -31,17 +30,24 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import RegisterCoordinators
 from raftkv.machines.commands.replicated import AdvanceClusterTime
-from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.txids import is_txid, txid_ms
-from raftkv.protocol import messages
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
-from raftkv.protocol.fields import from_array
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import ConfigReply
+from raftkv.protocol.requests.coordinators import (
+    CoordinateCommit,
+    CoordinateDefer,
+    CoordinateDoubt,
+    CoordinateRecover,
+    CoordinateRequest,
+    CoordinateResolve,
+    CoordinateSnapshot,
+    CoordinateStatus,
+)
 from raftkv.protocol.status import CoordinatorStatus, TransactionStatus
 from raftkv.protocol.transport.channel import Channel
-from raftkv.protocol.txn_messages import CoordinateOp, State, decode_coordinate_body
+from raftkv.protocol.txn_messages import State
 from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.coordinator")
@@ -147,7 +153,7 @@ class CoordinatorRole:
         self.controller_is_at = self._follower.controller_is_at
         self._following: asyncio.Task[None] | None = None
         self._replica: Replica | None = None
-        self.verbs: dict[int, Verb] = {messages.Verb.COORDINATE: self._coordinate}
+        self.handlers: Handlers = {CoordinateStatus: self._status_of, CoordinateRequest: self._coordinate}
 
     def attach(self, replica: Replica) -> None:
         self._replica = replica
@@ -223,33 +229,32 @@ class CoordinatorRole:
             self._cuts.stop()
             self._following = self._cuts = self._transactions = self._follower.transactions = None
 
-    # ---- verbs
+    # ---- requests
 
-    def _coordinate(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        request = decode_coordinate_body(body)
+    def _status_of(self, client: ClientConnection, request_id: int, request: CoordinateStatus) -> None:
+        self._ready().read(self._answer_status, (client, request_id, request.txid), follower_ok=True)
+
+    def _coordinate(self, client: ClientConnection, request_id: int, request: CoordinateRequest) -> None:
+        """Handle the requests that only the leader serves."""
         replica = self._ready()
-        if request.op == CoordinateOp.STATUS:
-            replica.read(self._answer_status, (client, request_id, request.txid), follower_ok=True)
-        elif self._transactions is None or self._cuts is None or not replica.is_leader:
+        if self._transactions is None or self._cuts is None or not replica.is_leader:
             raise replica.not_leader()
-        elif request.op == CoordinateOp.COMMIT:
-            assert request.parts is not None
+        if isinstance(request, CoordinateCommit):
             self._check_timestamp(request.txid)
-            self._transactions.commit(
-                client, request_id, request.txid, from_array(TxnCommit, [request.txid, request.parts]).parts
-            )
-        elif request.op == CoordinateOp.RESOLVE:
+            self._transactions.commit(client, request_id, request.txid, request.parts)
+        elif isinstance(request, CoordinateResolve):
             self._check_timestamp(request.txid)
             self._transactions.resolve(client, request_id, request.txid, request.shards)
-        elif request.op == CoordinateOp.SNAPSHOT:
+        elif isinstance(request, CoordinateSnapshot):
             self._transactions.check_ready()
             self._cuts.request(client, request_id)
-        elif request.op == CoordinateOp.DEFER:
+        elif isinstance(request, CoordinateDefer):
             self._cuts.defer(client, request_id, request.defer_ms)
-        elif request.op == CoordinateOp.RECOVER:
-            self._transactions.recover(request.voters or {})
+        elif isinstance(request, CoordinateRecover):
+            self._transactions.recover(dict(request.voters))
             client.reply(request_id, [])
         else:
+            assert isinstance(request, CoordinateDoubt)
             self._transactions.doubt(client, request_id, request.txids)
 
     def _check_timestamp(self, txid: bytes) -> None:

@@ -24,10 +24,10 @@ from raftkv.machines.rules import NOT_A_TXID, check_item_counts, refuse_parts
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.txids import is_txid
 from raftkv.protocol.errors import BadRequest, BadShard, Busy, RaftKVError
-from raftkv.protocol.frames import encode_body
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.limits import ID_BYTES
-from raftkv.protocol.parts import Part, parts_to_wire
+from raftkv.protocol.part_lists import encode_parts
+from raftkv.protocol.parts import Part
 
 WAITING_MAX = 1_024
 """How many transactions may wait for groups that are down. Recovery may exceed this, because it releases locks."""
@@ -93,7 +93,7 @@ class TwoPhaseCommit:
         check_item_counts(parts)
         shards = [part.shard for part in parts]
         _check_shards(shards, shard_map)
-        packed = encode_body(parts_to_wire(parts))
+        packed = encode_parts(parts)
         digest = blake2b(packed, digest_size=ID_BYTES).digest()
         txn = self.find(txid)
         if txn is None:

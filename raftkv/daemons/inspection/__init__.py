@@ -1,6 +1,6 @@
-"""Answers operators' questions about one daemon (`protocol/inspect_messages.py`).
+"""Answers operators' questions about one daemon (`protocol/requests/inspection.py`).
 
-    requests  handles INSPECT, and lists the connected clients
+    requests  lists the slow requests and the connected clients
     hot_keys  samples the busiest keys
     slow_log  keeps the latest slow requests, with the time of each phase
     traces    what is kept of a native request in flight

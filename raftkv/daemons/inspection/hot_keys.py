@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from raftkv.machines.group.key_samples import KeySample
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import Busy, Malformed
-from raftkv.protocol.frames import first_fields
-from raftkv.protocol.inspect_messages import HOT_KEYS_MAX, SAMPLE_MS_MAX, HotKey, HotReply
+from raftkv.protocol.errors import Busy
+from raftkv.protocol.inspect_messages import HOT_KEYS_MAX, HotKey, HotReply
+from raftkv.protocol.requests.inspection import InspectHot
 
 if TYPE_CHECKING:
     from raftkv.daemons.client_connection import ClientConnection
@@ -28,15 +28,12 @@ class HotKeys:
         self._active = shards.samples.active
         self._tasks = tasks
 
-    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        (duration_ms,) = first_fields(body, 1)
-        if type(duration_ms) is not int or not 0 < duration_ms <= SAMPLE_MS_MAX:
-            raise Malformed(f"HOT: the duration must be 1 to {SAMPLE_MS_MAX} ms")
+    def handle(self, client: ClientConnection, request_id: int, request: InspectHot) -> None:
         if len(self._active) >= SAMPLES_MAX:
             raise Busy(f"{SAMPLES_MAX} other samples are in progress; retry when one has ended")
         sample = KeySample()
         self._active.append(sample)
-        self._tasks.start(self._take(client, request_id, sample, duration_ms / 1000), "hot-keys")
+        self._tasks.start(self._take(client, request_id, sample, request.duration_ms / 1000), "hot-keys")
 
     async def _take(self, client: ClientConnection, request_id: int, sample: KeySample, duration_s: float) -> None:
         now_s = asyncio.get_running_loop().time

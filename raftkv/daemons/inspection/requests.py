@@ -1,29 +1,28 @@
-"""Handles INSPECT: lists a daemon's slow requests and clients, and passes other operations to its role."""
+"""Handles the INSPECT requests that every role serves: lists a daemon's slow requests and its clients."""
 
 from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftkv.daemons.access.logins import name_of
-from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.inspect_messages import CLIENTS_MAX, ClientsReply, ConnectedClient, InspectOp
+from raftkv.protocol.inspect_messages import CLIENTS_MAX, ClientsReply, ConnectedClient
+from raftkv.protocol.requests.inspection import InspectClients, InspectSlow
 
 if TYPE_CHECKING:
-    from raftkv.daemons.client_connection import ClientConnection, Verb
+    from raftkv.daemons.client_connection import ClientConnection
     from raftkv.daemons.inspection.slow_log import SlowLog
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.redis.gateway import Gateway
 
 
 class InspectRequests:
-    """`of_role` has handlers by operation, which get its arguments as their body. `native()` is `Service.clients`."""
+    """`native()` is `Service.clients`."""
 
     def __init__(
         self,
         options: DaemonOptions,
-        of_role: Mapping[int, Verb],
         slow_log: SlowLog,
         native: Callable[[], Mapping[ClientConnection, str]],
         gateway: Callable[[], Gateway | None],
@@ -32,19 +31,12 @@ class InspectRequests:
         self._slow_log = slow_log
         self._native = native
         self._gateway = gateway
-        self._handlers: dict[int, Verb] = {**of_role, InspectOp.SLOW: self._slow, InspectOp.CLIENTS: self._clients}
 
-    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        handler = self._handlers.get(body[0]) if body and type(body[0]) is int else None
-        if handler is None:
-            raise BadRequest(f"{self._options.name} does not support this INSPECT operation")
-        handler(client, request_id, body[1:])
-
-    def _slow(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+    def slow(self, client: ClientConnection, request_id: int, request: InspectSlow) -> None:
         replica = self._options.replica
         client.when_writable(lambda _: client.reply(request_id, self._slow_log.reply(replica, client.may_see)), None)
 
-    def _clients(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+    def clients(self, client: ClientConnection, request_id: int, request: InspectClients) -> None:
         def answer(_: None) -> None:
             found = [*self._native_clients(client), *self._redis_clients()]
             listed = heapq.nlargest(CLIENTS_MAX, found, key=lambda each: each["requests"])

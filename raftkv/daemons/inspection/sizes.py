@@ -1,10 +1,10 @@
-"""Answers INSPECT SIZES (`protocol/size_messages.py`): runs the scans of a replica one step at a time, with pauses."""
+"""Answers `InspectSizes`: runs the scans of a replica one step at a time, with pauses."""
 
 from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.inspection.census import Census
@@ -14,7 +14,8 @@ from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
-from raftkv.protocol.size_messages import RoomReply, SizeReply, SizeRequest, decode_size_request
+from raftkv.protocol.inspect_messages import RoomReply, SizeReply
+from raftkv.protocol.requests.inspection import InspectSizes
 from raftkv.storage.errors import StorageError
 from raftkv.storage.store import Store
 
@@ -53,12 +54,11 @@ class Sizes:
         self._stepping = asyncio.Lock()
         self._applied_index = 0
 
-    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+    def handle(self, client: ClientConnection, request_id: int, request: InspectSizes) -> None:
         self._serving.require_replica().check_readable()
-        if not body:
+        if request.shard < 0:
             client.reply(request_id, self._room())
             return
-        request = decode_size_request(body)
         scan = self._admit(client, request)
         self._tasks.start(self._answer(client, request_id, request, scan), "shard size")
 
@@ -69,7 +69,7 @@ class Sizes:
             raise Unavailable(f"the free disk space is unknown: {error}") from None
         return RoomReply(free_bytes=room.free_bytes, reserve_bytes=room.reserve_bytes)
 
-    def _admit(self, client: ClientConnection, request: SizeRequest) -> _Scan:
+    def _admit(self, client: ClientConnection, request: InspectSizes) -> _Scan:
         now_s = asyncio.get_running_loop().time()
         for owner, each in list(self._scans.items()):
             if each.idle_since_s is not None and (owner.closed or now_s - each.idle_since_s > IDLE_S):
@@ -85,7 +85,7 @@ class Sizes:
         scan.idle_since_s = None
         return scan
 
-    async def _answer(self, client: ClientConnection, request_id: int, request: SizeRequest, scan: _Scan) -> None:
+    async def _answer(self, client: ClientConnection, request_id: int, request: InspectSizes, scan: _Scan) -> None:
         try:
             reply = await self._page(client, request, scan)
         except (RaftKVError, StorageError) as error:
@@ -98,7 +98,7 @@ class Sizes:
             del self._scans[client]
         client.when_writable(lambda body: client.reply(request_id, body), reply)
 
-    async def _page(self, client: ClientConnection, request: SizeRequest, scan: _Scan) -> SizeReply:
+    async def _page(self, client: ClientConnection, request: InspectSizes, scan: _Scan) -> SizeReply:
         loop, replica = asyncio.get_running_loop(), self._serving.require_replica()
         began_s = loop.time()
         while replica.applied_index < request.applied_index:

@@ -10,13 +10,13 @@ from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftkv.daemons.access.logins import Login, name_of
-from raftkv.daemons.access.operations import first_key
 from raftkv.daemons.inspection.traces import Clock, Trace
 from raftkv.daemons.replica.timeline import PENDING, Timeline
 from raftkv.protocol.errors import BY_CODE
 from raftkv.protocol.inspect_messages import SlowReply, SlowRequest
 from raftkv.protocol.limits import KEY_BYTES_MAX
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.users import NODE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -86,9 +86,8 @@ class SlowLog:
         """Add a request whose reply has this error code, or 0."""
         if trace.verb in _TIMED and self.admits():
             trace.end_lock_wait()
-            request, key = first_key(trace.verb, trace.body)
             error = BY_CODE[code].__name__ if code in BY_CODE else None
-            self.add(request, key, login, error, trace.began_s, trace.lock_s, b"", 0)
+            self.add(trace.kind.display_name(), _first_key(trace), login, error, trace.began_s, trace.lock_s, b"", 0)
 
     def admits(self) -> bool:
         """Count a slow request, and return whether to `add` it."""
@@ -174,6 +173,13 @@ class _Lines:
             return None
         others, self.events, self._next_s = self.events - 1, 0, now_s + LOG_INTERVAL_S
         return f"; {others} more since the last such line" if others > 0 else ""
+
+
+def _first_key(trace: Trace) -> bytes | None:
+    for permission, key in () if trace.operation is None else trace.operation.needs():
+        if permission != NODE:
+            return key
+    return None
 
 
 def _to_wire(record: SlowRecord, now_s: float, may_see: Callable[[bytes], bool]) -> SlowRequest:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, final
+from typing import final
+
+from raftkv.protocol.fields import Operation
+from raftkv.protocol.requests.base import UnknownRequest
 
 Clock = Callable[[], float]
 """Returns the seconds since some instant, with a resolution well below a request's duration."""
@@ -11,13 +14,17 @@ Clock = Callable[[], float]
 
 @final
 class Trace:
-    """A request that arrived at `began_s`, and has waited for locks for `lock_s`."""
+    """A request that arrived at `began_s`, and has waited for locks for `lock_s`.
 
-    __slots__ = ("_clock", "_locked_s", "began_s", "body", "lock_s", "verb")
+    `kind` has its name, and `operation` its keys, once they are known.
+    """
 
-    def __init__(self, verb: int, body: list[Any], clock: Clock) -> None:
+    __slots__ = ("_clock", "_locked_s", "began_s", "kind", "lock_s", "operation", "verb")
+
+    def __init__(self, verb: int, clock: Clock) -> None:
         self.verb = verb
-        self.body = body
+        self.kind: type[Operation] = UnknownRequest
+        self.operation: Operation | None = None
         self.began_s = clock()
         self.lock_s = 0.0
         self._clock = clock

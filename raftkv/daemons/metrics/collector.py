@@ -88,7 +88,8 @@ class DaemonCollector:
     def _requests(self) -> dict[str, Any]:
         totals: dict[Labels, float] = {}
         durations: dict[Labels, Histogram] = {}
-        known = {*self._daemon.role.verbs, Verb.STATUS, Verb.TRANSFER, Verb.HEALTH, Verb.USERS}
+        of_role = {kind.verb for kind in self._daemon.role.handlers} - {Verb.INSPECT}  # too rare for a series of zeros
+        known = {*of_role, Verb.STATUS, Verb.TRANSFER, Verb.HEALTH, Verb.USERS}
         for number, meter in self._meters.requests.verbs.items():
             if number not in known and not meter.count:
                 continue

@@ -37,8 +37,11 @@ from raftkv.protocol.messages import (
     encode_reply,
     request_in,
 )
-from raftkv.protocol.node_messages import NEEDS_KEY, NOT_INITIALIZED, NodesOp, decode_nodes_body
+from raftkv.protocol.node_messages import NEEDS_KEY, NOT_INITIALIZED
 from raftkv.protocol.node_records import CONTROLLER
+from raftkv.protocol.request_codec import RequestKinds, decode
+from raftkv.protocol.requests.base import Request
+from raftkv.protocol.requests.nodes import DescribeNode, StartController
 from raftkv.protocol.transport.connection import Connection, Server
 from raftkv.protocol.transport.holdings import Holdings
 from raftkv.protocol.transport.strangers import Strangers
@@ -48,7 +51,7 @@ LEADER_S: Final = 3.0
 FOREIGN_S: Final = 10.0
 IDLE_S: Final = 30.0
 
-OnInit = Callable[[NodesOp, Any], Awaitable[Any]]
+OnInit = Callable[[Request], Awaitable[Any]]
 """Handles DESCRIBE and START."""
 
 
@@ -70,6 +73,7 @@ class Front:
         self._on_init = on_init
         self._strangers = strangers
         self._loop = asyncio.get_running_loop()
+        self._requests = RequestKinds()
         self._server: Server | None = None
         self._timers: dict[Connection, asyncio.TimerHandle] = {}
         self._leader = self._foreign = ""
@@ -144,15 +148,16 @@ class Front:
             request_id, verb, body = decode_request(frame)
             self._close_after(connection, IDLE_S)
             try:
-                op, record = decode_nodes_body(body) if verb == Verb.NODES else (None, None)
-                if op not in (NodesOp.DESCRIBE, NodesOp.START):
+                kind = self._requests.of(verb, body)
+                if kind not in (DescribeNode, StartController):
                     raise self._redirect(verb)
                 if not is_trusted:
                     raise NotAuthenticated(NEEDS_KEY)
+                request = decode(kind, body)
             except RaftKVError as error:
                 _refuse(connection, request_id, error)
             else:
-                self._tasks.start(self._answer(connection, request_id, op, record), "init")
+                self._tasks.start(self._answer(connection, request_id, request), "init")
 
         connection.on_frame = on_frame
         self._close_after(connection, IDLE_S)
@@ -166,9 +171,9 @@ class Front:
         is_known = verb != Verb.RELAY and self._loop.time() < self._leader_until_s
         return NotLeader(self._leader if is_known else None)
 
-    async def _answer(self, connection: Connection, request_id: int, op: NodesOp, record: Any) -> None:
+    async def _answer(self, connection: Connection, request_id: int, request: Request) -> None:
         try:
-            connection.send(encode_reply(request_id, await self._on_init(op, record)))
+            connection.send(encode_reply(request_id, await self._on_init(request)))
         except RaftKVError as error:
             _refuse(connection, request_id, error)
 

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.node import seeds
@@ -27,8 +27,8 @@ from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, ClusterKey
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import ID_BYTES
-from raftkv.protocol.messages import Hello, Verb
-from raftkv.protocol.node_messages import Creation, Description, Duties, NodesOp, Orders, Report
+from raftkv.protocol.messages import Hello
+from raftkv.protocol.node_messages import Description, Duties, Orders, Report
 from raftkv.protocol.node_records import (
     CONTROLLER,
     CONTROLLER_SLOT,
@@ -42,6 +42,8 @@ from raftkv.protocol.node_records import (
     NodeState,
     slot_address,
 )
+from raftkv.protocol.requests.base import Request
+from raftkv.protocol.requests.nodes import NodeReport, StartController
 from raftkv.protocol.transport.strangers import Strangers
 from raftkv.protocol.typed import decode, encodable
 from raftkv.storage.disk import Disk
@@ -71,7 +73,7 @@ class _ProvenKey(ClusterKey):
     def demands_proof(self) -> bool:
         return True
 
-    def to_wire(self) -> list[Any]:
+    def to_wire(self) -> list[object]:
         return [BY_KEY, self._entropy(NONCE_BYTES), -1]
 
 
@@ -215,7 +217,7 @@ class NodeDaemon:
         while True:
             addresses = tuple(dict.fromkeys((*self.file.controllers, *self.options.join, *self.file.nodes)))
             try:
-                reply = await self._calls.ask(CONTROLLERS.gid, addresses, Verb.NODES, [NodesOp.REPORT, self._report()])
+                reply = await self._calls.ask(CONTROLLERS.gid, addresses, NodeReport(self._report()))
                 self._on_orders(decode(Orders, reply))
                 diagnose_s = self._loop.time() + DIAGNOSE_S
             except (RaftKVError, OSError) as error:
@@ -364,10 +366,10 @@ class NodeDaemon:
 
     # ---- init
 
-    async def _serve_init(self, op: NodesOp, record: Any) -> Description | None:
-        if op is NodesOp.DESCRIBE:
+    async def _serve_init(self, request: Request) -> Description | None:
+        if not isinstance(request, StartController):
             return self._description()
-        creation = decode(Creation, record)
+        creation = request.creation
         check_creation(creation)
         async with self._writing:
             known = self._description()

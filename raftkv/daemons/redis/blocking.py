@@ -27,7 +27,7 @@ from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.errors import DISCONNECT, is_transient
 from raftkv.daemons.redis.wire.replies import NO_ARRAY, WRONG_TYPE, Refusal
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.collections.operations import ACKNOWLEDGE, NUMBER, OPERATIONS, REQUEUE, STREAM
+from raftkv.machines.collections.operations import ACKNOWLEDGE, NUMBER, OPERATIONS, REQUEUE, STREAM, Operation
 from raftkv.protocol.errors import RaftKVError, TooLarge
 
 ATTEMPT_S: Final = 4.0
@@ -228,7 +228,7 @@ class BlockingCommands:
                 known = 0  # a waiter may have left its element to the next one
         del self._queues[key]
 
-    async def _settle(self, command: Command, key: bytes, operation: list[Any]) -> None:
+    async def _settle(self, command: Command, key: bytes, operation: Operation) -> None:
         for _ in range(SETTLE_ATTEMPTS):
             done: asyncio.Future[Any] = self._loop.create_future()
             timeout = CancelScope(self._loop.time() + ATTEMPT_S)

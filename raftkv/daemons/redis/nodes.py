@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import random
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.client.tasks import gather_ordered
 from raftkv.daemons.redis.wire.replies import Refusal
@@ -18,7 +18,9 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import SLOTS
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.messages import Hello
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.cluster import GetStatus
 from raftkv.protocol.transport.channel import Channel
 
 if TYPE_CHECKING:
@@ -156,14 +158,14 @@ class Nodes:
                     yield -(-start * SLOTS // shards), -(-shard * SLOTS // shards) - 1, config.owners[start]
                 start = shard
 
-    def slots(self) -> list[Any]:
+    def slots(self) -> list[object]:
         return [
             [first, last, *([node.place[0].encode(), node.place[1], node.id.encode(), []] for node in nodes)]
             for first, last, gid in self.ranges()
             if (nodes := self.of_group(gid))
         ]
 
-    def shards(self) -> list[Any]:
+    def shards(self) -> list[object]:
         return [
             {
                 b"slots": [slot for first, last, owner in self.ranges() if owner == gid for slot in (first, last)],
@@ -250,7 +252,7 @@ class Nodes:
             if channel is None or channel.closed:
                 channel = await Channel.open(address, Hello.of_client(b"", self._key), ssl=self._options.client_ssl)
                 self._channels[address] = channel
-            status: StatusReply = await channel.request(Verb.STATUS, [], timeout_s=ANSWER_TIMEOUT_S)
+            status: StatusReply = await channel.request(*encode(GetStatus()), timeout_s=ANSWER_TIMEOUT_S)
         except (RaftKVError, OSError):
             self._terms.pop(address, None)
             self._silent.add(address)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from raftkv.daemons.access.operations import ANYONE
 from raftkv.daemons.redis.execution.command import Command, Needs
 from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.daemons.redis.pubsub.subscriptions import Topic
@@ -16,7 +15,7 @@ from raftkv.daemons.redis.session.login import Lack
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.globs import literal_prefix, scan_options
 from raftkv.daemons.redis.wire.replies import Refusal
-from raftkv.protocol.users import BY_PREFIX, CHANNEL, READ, SCRIPT, USER, WRITE, Permissions
+from raftkv.protocol.users import ANYONE, BY_PREFIX, CHANNEL, READ, SCRIPT, USER, WRITE, Permissions
 
 
 class Forbidden(Refusal):

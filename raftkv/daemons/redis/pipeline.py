@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from inspect import isawaitable
 from itertools import islice
@@ -309,11 +309,11 @@ class Pipeline:
     def _finish_future(self, reply: asyncio.Future[Any]) -> None:
         self._finish_one(None, reply.result())
 
-    def _await_all(self, replies: list[Any]) -> None:
+    def _await_all(self, replies: Sequence[Awaitable[Any]]) -> None:
         self.is_busy = True
         self._gateway.tasks.start(self._answer_in_order(replies), "redis-replies")
 
-    async def _answer_in_order(self, replies: list[Any]) -> None:
+    async def _answer_in_order(self, replies: Sequence[Awaitable[Any]]) -> None:
         session = self._session
         set_task_deadline(session.timeout)
         for pending in replies[:-1]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.daemons.access.operations import ANYONE
 from raftkv.daemons.redis import collection_table, permissions
 from raftkv.daemons.redis.categories import categories_of
 from raftkv.daemons.redis.commands import (
@@ -30,7 +29,7 @@ from raftkv.daemons.redis.execution.command import Kind, Spec, has_arity, wrong_
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import Encoded, Refusal, Status, encode
-from raftkv.protocol.users import ADMIN, CHANNEL, MONITOR, READ, SCRIPT, USER, WRITE
+from raftkv.protocol.users import ADMIN, ANYONE, CHANNEL, MONITOR, READ, SCRIPT, USER, WRITE
 
 if TYPE_CHECKING:
     from raftkv.daemons.redis.gateway import Gateway

@@ -11,22 +11,26 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
-from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.sections import PREFIX_BYTES
-from raftkv.protocol.backup_messages import (
+from raftkv.protocol.errors import Busy, Expired, RaftKVError, Unavailable
+from raftkv.protocol.requests.backups import (
     DESCRIBE_WAIT_S,
     IDLE_S,
     READ_BYTES_MAX,
-    BackupBody,
-    BackupOp,
+    BackupDescribe,
+    BackupDigest,
+    BackupDrop,
+    BackupGoOn,
+    BackupHalt,
+    BackupPrepare,
+    BackupRead,
+    BackupRequest,
     DigestState,
-    decode_backup_body,
 )
-from raftkv.protocol.errors import Busy, Expired, RaftKVError, Unavailable
 from raftkv.raft.halt import Halt
 from raftkv.storage.checkpoint import Checkpoint
 from raftkv.storage.errors import StorageError
@@ -80,31 +84,32 @@ class Backups:
         """The copies by write barrier number, least recently used first."""
         self.replica: Replica | None = None
 
-    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        """Handle a BACKUP request."""
-        request = decode_backup_body(body)
+    def handle(self, client: ClientConnection, request_id: int, request: BackupRequest) -> None:
         replica = self.replica
         if replica is None:
             raise Unavailable("the group has not bootstrapped yet")
         replica.halts.check_level()
-        if request.op in (BackupOp.HALT, BackupOp.GO_ON):
-            wanted = Halt(request.number, request.op is BackupOp.HALT)
+        if isinstance(request, (BackupHalt, BackupGoOn)):
+            wanted = Halt(request.number, isinstance(request, BackupHalt))
             replica.halts.propose(wanted, client.deliver, request_id)
-        elif request.op is BackupOp.DROP:
+        elif isinstance(request, BackupDrop):
             self._drop(request.number)
             client.reply(request_id, [])
         else:
             self._tasks.start(self._answer(client, request_id, replica, request), "backup")
 
-    async def _answer(self, client: ClientConnection, request_id: int, replica: Replica, request: BackupBody) -> None:
+    async def _answer(
+        self, client: ClientConnection, request_id: int, replica: Replica, request: BackupRequest
+    ) -> None:
         try:
-            if request.op is BackupOp.PREPARE:
+            if isinstance(request, BackupPrepare):
                 answer = await self._prepare(replica, request.number)
-            elif request.op is BackupOp.DESCRIBE:
+            elif isinstance(request, BackupDescribe):
                 answer = await self._describe(request.number)
-            elif request.op is BackupOp.DIGEST:
+            elif isinstance(request, BackupDigest):
                 answer = await self._digest(request.number)
             else:
+                assert isinstance(request, BackupRead)
                 answer = await self._read(client, request)
         except RaftKVError as error:
             client.refuse(request_id, error)
@@ -114,7 +119,7 @@ class Backups:
         else:
             client.reply(request_id, answer)
 
-    async def _prepare(self, replica: Replica, number: int) -> list[Any]:
+    async def _prepare(self, replica: Replica, number: int) -> list[object]:
         replica.check_readable()
         if self._free_bytes() < FREE_BYTES_MIN:
             raise Unavailable(
@@ -151,7 +156,7 @@ class Backups:
             raise Unavailable("its disk was too slow to copy the data during the write barrier")
         return made
 
-    async def _describe(self, number: int) -> list[Any]:
+    async def _describe(self, number: int) -> list[object]:
         copy = self._use(number)
         await asyncio.wait([copy.outcome], timeout=DESCRIBE_WAIT_S)
         if not copy.outcome.done():
@@ -159,7 +164,7 @@ class Backups:
         checkpoint = _checkpoint_of(copy)
         return [copy.held, self._store.identity.store_id, checkpoint.total_bytes, checkpoint.parts]
 
-    async def _digest(self, number: int) -> list[int | str | bytes]:
+    async def _digest(self, number: int) -> list[object]:
         copy = self._use(number)
         if copy.digest is None:
             copy.digest = asyncio.get_running_loop().create_future()
@@ -189,7 +194,7 @@ class Backups:
         else:
             digest.set_result(encode_sections(sections))
 
-    async def _read(self, client: ClientConnection, request: BackupBody) -> list[Any]:
+    async def _read(self, client: ClientConnection, request: BackupRead) -> list[object]:
         copy = self._use(request.number)
         async with copy.reading:
             await client.connection.drained()

@@ -24,8 +24,9 @@ from raftkv.machines.shard_map import ADDRESSES_MAX
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, RaftKVError, Unavailable
 from raftkv.protocol.levels import MEMBERS_LEVEL, too_old
-from raftkv.protocol.member_messages import MANAGED, MemberOp, MembersBody, decode_members_body
+from raftkv.protocol.member_messages import MANAGED
 from raftkv.protocol.messages import Hello
+from raftkv.protocol.requests.cluster import AddReplica, ChangeMembers, RemoveReplica, ReplaceReplica
 from raftkv.protocol.transport.channel import Channel, settle
 from raftkv.raft.changes import RecordSeats
 from raftkv.raft.entry import Entry
@@ -77,9 +78,7 @@ class Members:
 
     # ---- operators' requests
 
-    def change(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        """Handle a MEMBERS request, whose body and answer are described in `member_messages`."""
-        request = decode_members_body(body)
+    def change(self, client: ClientConnection, request_id: int, request: ChangeMembers) -> None:
         replica = self.replica
         if self._options.supervision is not None and not request.store:
             raise BadRequest(MANAGED)
@@ -89,9 +88,11 @@ class Members:
             raise replica.not_leader()
         self._tasks.start(self._answer(client, request_id, replica, request), "change of members")
 
-    async def _answer(self, client: ClientConnection, request_id: int, replica: Replica, request: MembersBody) -> None:
+    async def _answer(
+        self, client: ClientConnection, request_id: int, replica: Replica, request: ChangeMembers
+    ) -> None:
         try:
-            if request.op is MemberOp.REMOVE:
+            if type(request) is RemoveReplica:
                 answer = await self._remove(replica, request)
             else:
                 answer = await self._admit(replica, request)
@@ -100,7 +101,7 @@ class Members:
         else:
             client.reply(request_id, answer)
 
-    async def _remove(self, replica: Replica, request: MembersBody) -> list[Any]:
+    async def _remove(self, replica: Replica, request: ChangeMembers) -> list[int]:
         membership = _settled(replica)
         present, joins = membership.at(request.place), membership.plan and membership.store_of(membership.plan.joins)
         if not present or request.store not in (b"", joins):
@@ -110,7 +111,7 @@ class Members:
         log.info("%s: removed %s from the group", replica.name, self._options.place(request.place))
         return [present[-1], True]
 
-    async def _admit(self, replica: Replica, request: MembersBody) -> list[Any]:
+    async def _admit(self, replica: Replica, request: ChangeMembers) -> list[int]:
         where = self._options.place(request.place)
         await caught_up(replica)  # a new leader may not have applied the latest cluster version yet
         level = self._store.level
@@ -139,12 +140,12 @@ class Members:
             raise BadRequest(
                 f"the daemon at {address} has the data of a replica that was removed: start it with an empty --data-dir"
             )
-        if request.op is MemberOp.REPLACE and not present:
+        if type(request) is ReplaceReplica and not present:
             raise BadRequest(f"there is no replica {where}; add it with `raftkv-ctl add {where}={address}`")
         is_joining = plan is not None and plan.joins in present and plan.joins in membership.learners
-        if request.op is MemberOp.ADD and present and not is_joining:
+        if type(request) is AddReplica and present and not is_joining:
             raise BadRequest(f"replica {where} already exists; replace it with `raftkv-ctl replace {where} {address}`")
-        if request.op is MemberOp.ADD and not present and len(membership.members) >= ADDRESSES_MAX:
+        if type(request) is AddReplica and not present and len(membership.members) >= ADDRESSES_MAX:
             raise BadRequest(f"a group has at most {ADDRESSES_MAX} replicas: remove one first")
         self._check_seen(replica, request)
         if is_joining:
@@ -163,7 +164,7 @@ class Members:
         log.info("%s: admitted the store at %s as %s", replica.name, address, where)
         return [NOBODY_JOINS if number is None else number, False]
 
-    def _check_seen(self, replica: Replica, request: MembersBody) -> None:
+    def _check_seen(self, replica: Replica, request: ChangeMembers) -> None:
         """Raise BadRequest if the membership has changed since the operator read it."""
         raft = replica.raft
         if request.seen < 0 or raft.has_members_of(request.seen):

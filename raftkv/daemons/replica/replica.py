@@ -37,7 +37,7 @@ from raftkv.machines.commands.base import Command, Invalid
 from raftkv.machines.machine import Machine
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, RaftKVError, ShuttingDown, Unavailable
 from raftkv.protocol.levels import INTEGRITY_LEVEL, LOG_END_LEVEL, too_old
-from raftkv.protocol.messages import encode_raft
+from raftkv.protocol.raft_codec import encode_raft
 from raftkv.raft import actions as act
 from raftkv.raft import errors as refusal
 from raftkv.raft.core import Raft

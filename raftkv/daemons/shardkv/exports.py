@@ -7,8 +7,6 @@ served in between. The other requests become commands in the log.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.map_follower import MapFollower
@@ -23,28 +21,30 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import raise_if_refused
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import RaftKVError, Unavailable
-from raftkv.protocol.move_messages import ShardBody, ShardOp, decode_shard_body
+from raftkv.protocol.requests.migration import (
+    ShardChanges,
+    ShardFreeze,
+    ShardList,
+    ShardPages,
+    ShardPull,
+    ShardRelease,
+    ShardRequest,
+    ShardRoom,
+)
 from raftkv.storage.store import Store
 
-_COMMANDS: dict[int, Callable[[ShardBody], Command]] = {
-    ShardOp.LIST: lambda body: ExportList(body.shard, body.to_gid, body.config_num, body.attempt),
-    ShardOp.ASK: lambda body: FreezeShard(
-        body.shard, body.to_gid, body.config_num, body.attempt, body.list_id, body.since
-    ),
-    ShardOp.RELEASE: lambda body: ExportRelease(body.shard, body.to_gid, body.config_num),
-}
-"""For each operation that is logged, the function that builds its command."""
+PageRequest = ShardPull | ShardChanges | ShardPages
 
 
 class _Fetch:
     """A PULL, CHANGES or PAGES in progress, and the pages that have been read for it."""
 
-    def __init__(self, client: ClientConnection, request_id: int, request: ShardBody) -> None:
+    def __init__(self, client: ClientConnection, request_id: int, request: PageRequest) -> None:
         self.client = client
         self.request_id = request_id
         self.request = request
         self.cursor = request.cursor
-        self.pages: list[list[Any]] = []
+        self.pages: list[list[object]] = []
         self.size_bytes = 0
 
 
@@ -67,31 +67,37 @@ class ExportRequests:
         self._serving = serving
         self._follower = follower
 
-    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        request = decode_shard_body(body)
-        if request.op == ShardOp.ROOM:
+    def handle(self, client: ClientConnection, request_id: int, request: ShardRequest) -> None:
+        if isinstance(request, ShardRoom):
             client.reply(request_id, self._room())
             return
         replica = self._serving.require_leader()
         self._check_cluster_version(client, request)
-        if request.op in (ShardOp.PULL, ShardOp.CHANGES, ShardOp.PAGES):
+        if isinstance(request, PageRequest):
             replica.read(self._after_barrier, _Fetch(client, request_id, request), background=True)
-            return
-        if request.op == ShardOp.LIST:
-            raise_if_refused(self._machine.exports.refusal(request.shard, request.to_gid, request.config_num))
-        command = _COMMANDS[request.op](request)
-        replica.submit(command.encode(), client.deliver, request_id)
+        else:
+            replica.submit(self._command_for(request).encode(), client.deliver, request_id)
 
-    def _check_cluster_version(self, client: ClientConnection, request: ShardBody) -> None:
+    def _command_for(self, request: ShardRequest) -> Command:
+        export = request.shard, request.to_gid, request.config_num
+        if isinstance(request, ShardList):
+            raise_if_refused(self._machine.exports.refusal(*export))
+            return ExportList(*export, request.attempt)
+        if isinstance(request, ShardFreeze):
+            return FreezeShard(*export, request.attempt, request.list_id, request.since)
+        assert isinstance(request, ShardRelease)
+        return ExportRelease(*export)
+
+    def _check_cluster_version(self, client: ClientConnection, request: ShardRequest) -> None:
         """Raise Unavailable if the destination is at a lower cluster version, and so may be unable to read the rows.
 
         Once this group is about to raise its version, it freezes no more shards for a destination that is below the new
         one. A shard that is already frozen may still migrate there.
         """
         level = self._store.level.number
-        if request.op == ShardOp.RELEASE:
+        if isinstance(request, ShardRelease):
             return
-        if request.op == ShardOp.ASK and self._machine.shards.state(request.shard) is not ShardState.EXPORTING:
+        if isinstance(request, ShardFreeze) and self._machine.shards.state(request.shard) is not ShardState.EXPORTING:
             level = max(level, self._follower.next_level)
         if client.level < level:
             raise Unavailable(
@@ -120,7 +126,7 @@ class ExportRequests:
         except RaftKVError as refusal:
             client.refuse(fetch.request_id, refusal)
             return
-        if request.op != ShardOp.PAGES:
+        if not isinstance(request, ShardPages):
             client.reply(fetch.request_id, fetch.pages[0])
         elif not is_last and max(fetch.size_bytes, PAGE_BYTES_MAX * len(fetch.pages)) < request.size_bytes:
             asyncio.get_running_loop().call_soon(self._continue, fetch)
@@ -136,7 +142,7 @@ class ExportRequests:
         replica.check_readable()
         self._check_cluster_version(fetch.client, request)
         claim = (request.to_gid, request.config_num, request.attempt, request.list_id)
-        if request.op == ShardOp.CHANGES or request.since:
+        if isinstance(request, ShardChanges) or (isinstance(request, ShardPages) and request.since):
             (rows, cursor), final = exports.changed_rows(engine, request.shard, claim, request.since, fetch.cursor)
         else:
             (rows, cursor), final = exports.pull(engine, request.shard, claim, fetch.cursor), None

@@ -20,8 +20,8 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import RaftKVError, Unavailable
-from raftkv.protocol.messages import Verb
-from raftkv.protocol.txn_messages import CoordinateOp, State, decode_states_reply
+from raftkv.protocol.requests.coordinators import CoordinateDoubt, CoordinateRecover
+from raftkv.protocol.txn_messages import State, decode_states_reply
 from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.doubts")
@@ -105,12 +105,11 @@ class InDoubtTransactions:
         await self._failpoints.reach("group asked in doubt")
         voters = {txid: named[txid] for txid in txns if named[txid]}
         if voters:
-            await self._calls.ask(coordinators, addresses, Verb.COORDINATE, [CoordinateOp.RECOVER, [*voters.items()]])
+            await self._calls.ask(coordinators, addresses, CoordinateRecover([*voters.items()]))
         txns = {txid: shards for txid, shards in txns.items() if txid not in voters}
         if not txns:
             return
-        body = [CoordinateOp.DOUBT, list(txns)]
-        states = decode_states_reply(await self._calls.ask(coordinators, addresses, Verb.COORDINATE, body))
+        states = decode_states_reply(await self._calls.ask(coordinators, addresses, CoordinateDoubt(list(txns))))
         assert self.replica is not None
         ended = {txid: state for txid, state in states.items() if txid in txns and state > State.BEGUN}
         results = [

@@ -1,4 +1,4 @@
-"""What the holders of named locks have told this leader about themselves (`protocol/lock_messages.py`).
+"""What the holders of named locks have told this leader about themselves (`InspectHold`).
 
 The descriptions are not replicated, and have no effect on safety. Holders repeat them, so a new leader learns them.
 """

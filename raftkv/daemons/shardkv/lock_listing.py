@@ -1,4 +1,4 @@
-"""Handles HOLD, HOLDER and LOCKS: tells who holds named locks (`protocol/lock_messages.py`).
+"""Handles HOLD, HOLDER and LOCKS: tells who holds named locks (`protocol/requests/inspection.py`).
 
 A lock is an expiring string that begins with a holder ID. The leader already knows the keys of the locks that a client
 describes, watches or waits for. It finds the others in the expiry index, for as long as the request allows. A listing
@@ -10,10 +10,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 from raftkv.daemons.access.logins import name_of
-from raftkv.daemons.client_connection import ClientConnection, Verb
+from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.shardkv.lock_holders import Description
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.watches import Watches
@@ -24,21 +24,19 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
 from raftkv.machines.rows import expiry_key, prefix_end, split_expiry_key
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import Busy, Malformed, RaftKVError
-from raftkv.protocol.inspect_messages import InspectOp
-from raftkv.protocol.limits import KEY_BYTES_MAX
+from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.lock_messages import (
     HOLDER_ID_BYTES,
     LISTED_BYTES_MAX,
     LISTED_MAX,
-    SEARCH_MS_MAX,
     SETTLE_S,
     HeldLock,
     Stop,
-    decode_process,
     encode_lock,
     holder_id_of,
+    safe_process,
 )
+from raftkv.protocol.requests.inspection import InspectHold, InspectHolder, InspectLocks
 from raftkv.storage.engine import StorageEngine
 
 LISTINGS_MAX: Final = 4
@@ -49,7 +47,6 @@ PAUSE_S: Final = 0.001
 UNCLAIMED_MAX: Final = 100
 """With so many unclaimed locks, the search ends, and they are taken for ordinary keys."""
 WATCHERS_SHOWN_MAX: Final = 3
-_AGE_MS_MAX: Final = 2**48
 
 
 class Listing:
@@ -68,7 +65,7 @@ class Listing:
 
 
 class LockListing:
-    """The handlers of one replica, by operation in `inspections`."""
+    """The `handlers` of one replica."""
 
     def __init__(self, machine: KvMachine, serving: Serving, watches: Watches, tasks: Tasks) -> None:
         self._machine = machine
@@ -77,52 +74,38 @@ class LockListing:
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._listings = 0
-        self.inspections: dict[int, Verb] = {
-            InspectOp.HOLD: self._hold,
-            InspectOp.HOLDER: self._holder,
-            InspectOp.LOCKS: self._locks,
-        }
+        self.handlers: Handlers = {InspectHold: self._hold, InspectHolder: self._holder, InspectLocks: self._locks}
 
-    def _hold(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        match body:
-            case [_, _, str(holder_id), int(age_ms), *fields] if 0 <= age_ms <= _AGE_MS_MAX:
-                process = decode_process(fields)
-            case _:
-                raise Malformed("INSPECT: bad description of a holder")
-        shard, key = self._subject(body)
+    def _hold(self, client: ClientConnection, request_id: int, request: InspectHold) -> None:
+        shard, key, holder_id = self._served(request.shard), request.key, request.holder_id
         if _holder_id(self._read(shard, key)) == holder_id:
             address = "" if client.is_daemon else client.login.address
             user, now_s = name_of(client.login), self._loop.time()
-            description = Description(shard.number, holder_id, process, user, address, now_s - age_ms / 1000, now_s)
+            process = safe_process(request.host, request.pid, request.program, request.os_user)
+            acquired_s = now_s - request.age_ms / 1000
+            description = Description(shard.number, holder_id, process, user, address, acquired_s, now_s)
             self._watches.lock_holders.add(key, description)
         client.reply(request_id, {})
 
-    def _holder(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        shard, key = self._subject(body)
+    def _holder(self, client: ClientConnection, request_id: int, request: InspectHolder) -> None:
+        shard, key = self._served(request.shard), request.key
         lock = self._describe(shard, key, self._read(shard, key))
         client.reply(request_id, {"locks": [] if lock is None else [encode_lock(lock)]})
 
-    def _locks(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        match body:
-            case [_, _, int(search_ms), *_] if 0 <= search_ms <= SEARCH_MS_MAX:
-                _, prefix = self._subject(body)
-            case _:
-                raise Malformed("INSPECT: bad search time")
+    def _locks(self, client: ClientConnection, request_id: int, request: InspectLocks) -> None:
+        self._served(request.shard)
         if self._listings >= LISTINGS_MAX:
             raise Busy(f"{LISTINGS_MAX} listings of locks are in progress")
         self._listings += 1
-        listing = Listing(client, prefix, dict(self._machine.shards.serving))
-        self._tasks.start(self._answer(listing, request_id, self._loop.time() + search_ms / 1000), "locks")
+        listing = Listing(client, request.prefix, dict(self._machine.shards.serving))
+        self._tasks.start(self._answer(listing, request_id, self._loop.time() + request.search_ms / 1000), "locks")
 
-    def _subject(self, body: list[Any]) -> tuple[Shard, bytes]:
-        """Return a request's shard, and its key or prefix. Raise an error unless this leader serves the shard."""
-        match body:
-            case [int(shard), bytes(key), *_] if shard >= 0 and len(key) <= KEY_BYTES_MAX:
-                self._serving.require_leader()
-                if not self._machine.serves(shard):
-                    raise self._serving.not_served(shard)
-                return self._machine.shards.serving[shard], key
-        raise Malformed("INSPECT: bad shard or key")
+    def _served(self, number: int) -> Shard:
+        """Return a request's shard. Raise an error unless this replica leads and serves it."""
+        self._serving.require_leader()
+        if not self._machine.serves(number):
+            raise self._serving.not_served(number)
+        return self._machine.shards.serving[number]
 
     # ---- one key
 

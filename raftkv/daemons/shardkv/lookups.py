@@ -18,26 +18,26 @@ from raftkv.machines.records import Found
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Locked, WrongGroup, WrongType
 from raftkv.protocol.limits import SCAN_BYTES_MAX
-from raftkv.protocol.messages import (
+from raftkv.protocol.requests.reads import (
     KEYS_ONLY,
     TYPED,
-    CheckRangeBody,
-    GetBody,
-    GetsBody,
-    NodesBody,
-    OutcomeBody,
-    PagesBody,
-    QueryBody,
-    RangeBody,
-    ReadBody,
-    ScanBody,
-    ShardsBody,
+    CheckRange,
+    Get,
+    Gets,
+    Query,
+    Range,
+    ReadNodes,
+    ReadOutcome,
+    ReadRequest,
+    ReadShards,
+    Scan,
+    ScanShards,
 )
 from raftkv.protocol.txn_messages import State
 from raftkv.storage.engine import RowSource
 
 
-def _scan(machine: KvMachine, engine: RowSource, request: ScanBody) -> Any:
+def _scan(machine: KvMachine, engine: RowSource, request: Scan) -> Any:
     page, more = machine.reads.scan(
         engine,
         request.shard,
@@ -49,7 +49,7 @@ def _scan(machine: KvMachine, engine: RowSource, request: ScanBody) -> Any:
     return _as_asked(page, more, request.flags)
 
 
-def _as_asked(page: list[list[Any]], more: bool | bytes, flags: int) -> list[Any]:
+def _as_asked(page: list[list[Any]], more: bool | bytes, flags: int) -> list[object]:
     if flags & KEYS_ONLY:
         return [[[key, b"", *rest] for key, _, *rest in page], more]
     strings = page if flags & TYPED else [pair for pair in page if len(pair) < 6]
@@ -60,14 +60,14 @@ def _as_asked(page: list[list[Any]], more: bool | bytes, flags: int) -> list[Any
     return [strings, more]
 
 
-def _pages(machine: KvMachine, engine: RowSource, request: PagesBody) -> Any:
+def _pages(machine: KvMachine, engine: RowSource, request: ScanShards) -> Any:
     """Scan several shards, as many as fit into one reply, and return a page of each: [shard, pairs, more].
 
     A shard is left out if this group doesn't serve it, or if a prepared transaction has locked one of the page's keys.
     """
     if not machine.serves(request.shard):
         raise machine.placement.wrong_group(request.shard)
-    pages: list[list[Any]] = []
+    pages: list[list[object]] = []
     bytes_left, skips_max = request.max_bytes, SKIPS_MAX // len(request.shards)
     for shard in request.shards:
         try:
@@ -83,11 +83,11 @@ def _pages(machine: KvMachine, engine: RowSource, request: PagesBody) -> Any:
     return pages
 
 
-def _range(machine: KvMachine, engine: RowSource, request: RangeBody) -> Any:
+def _range(machine: KvMachine, engine: RowSource, request: Range) -> Any:
     return machine.range_reads.read(engine, request).to_wire()
 
 
-def _outcome(machine: KvMachine, engine: RowSource, request: OutcomeBody) -> Any:
+def _outcome(machine: KvMachine, engine: RowSource, request: ReadOutcome) -> Any:
     """Return how far a transaction is in the shard, as [state, revision, coordinators' gid if they have prepared it].
 
     Return None if nothing is known of it. Raise Locked while the shard has voted yes, and the votes may be the commit.
@@ -104,43 +104,43 @@ def _outcome(machine: KvMachine, engine: RowSource, request: OutcomeBody) -> Any
     return [int(State.COMMITTED if outcome.committed else State.ABORTED), outcome.revision]
 
 
-def _check_range(machine: KvMachine, engine: RowSource, request: CheckRangeBody) -> Any:
+def _check_range(machine: KvMachine, engine: RowSource, request: CheckRange) -> Any:
     return machine.participants.ranges.check(request)
 
 
-def _query(machine: KvMachine, engine: RowSource, request: QueryBody) -> Any:
+def _query(machine: KvMachine, engine: RowSource, request: Query) -> Any:
     if request.shard != shard_of(request.key, machine.shard_count or 1):
         raise BadRequest("the key does not belong to this shard")
     found, replies = machine.reads.query(engine, request.shard, request.key, decode_operations(request.operations))
     return [found.version, msgpack.packb(replies)]
 
 
-def _nodes(machine: KvMachine, engine: RowSource, request: NodesBody) -> Any:
+def _nodes(machine: KvMachine, engine: RowSource, request: ReadNodes) -> Any:
     return machine.reads.pages(engine, request.shard, request.key, request.version, request.numbers)
 
 
-def _shards(machine: KvMachine, engine: RowSource, request: ShardsBody) -> Any:
+def _shards(machine: KvMachine, engine: RowSource, request: ReadShards) -> Any:
     return [machine.config_num, machine.placement.held_shards()]
 
 
 LOOKUPS: dict[type, Callable[[KvMachine, RowSource, Any], Any]] = {
-    ScanBody: _scan,
-    PagesBody: _pages,
-    RangeBody: _range,
-    OutcomeBody: _outcome,
-    CheckRangeBody: _check_range,
-    ShardsBody: _shards,
-    QueryBody: _query,
-    NodesBody: _nodes,
+    Scan: _scan,
+    ScanShards: _pages,
+    Range: _range,
+    ReadOutcome: _outcome,
+    CheckRange: _check_range,
+    ReadShards: _shards,
+    Query: _query,
+    ReadNodes: _nodes,
 }
 
 
-def read_pinned(machine: KvMachine, rows: RowSource, request: ReadBody) -> Any:
+def read_pinned(machine: KvMachine, rows: RowSource, request: ReadRequest) -> Any:
     """Return the reply to a READ of a snapshot. As in a live read, a GETS stops at the first key that would fail."""
-    if type(request) is GetBody:
+    if type(request) is Get:
         return _get(machine, rows, request.key, request.flags).to_wire()
-    if type(request) is GetsBody:
-        replies: list[list[Any]] = []
+    if type(request) is Gets:
+        replies: list[list[object]] = []
         bytes_left = SCAN_BYTES_MAX
         with suppress(WrongGroup, WrongType):
             for key in request.keys:
@@ -150,9 +150,9 @@ def read_pinned(machine: KvMachine, rows: RowSource, request: ReadBody) -> Any:
                 if bytes_left < 0:
                     break
         return replies
-    if type(request) is ShardsBody:  # a renewal
+    if type(request) is ReadShards:  # a renewal
         return []
-    if type(request) not in (RangeBody, QueryBody, NodesBody):
+    if type(request) not in (Range, Query, ReadNodes):
         raise BadRequest("a snapshot does not support this read")
     return LOOKUPS[type(request)](machine, rows, request)
 

@@ -33,15 +33,8 @@ from raftkv.machines.group.exports import PAGE_BYTES_MAX
 from raftkv.machines.results import CODE, OK, RETURNED
 from raftkv.machines.rows import ImportProgress, Incarnation
 from raftkv.protocol.errors import RaftKVError, Unavailable, from_result
-from raftkv.protocol.move_messages import (
-    BATCH_BYTES_MAX,
-    PageBatch,
-    ShardBody,
-    ShardOp,
-    ShardPage,
-    decode_batch_reply,
-    decode_page_reply,
-)
+from raftkv.protocol.move_messages import BATCH_BYTES_MAX, PageBatch, ShardPage, decode_batch_reply, decode_page_reply
+from raftkv.protocol.requests.migration import ShardChanges, ShardPages, ShardPull, ShardRequest
 
 PAGE_QUEUE_S = 0.06
 """How long pages may queue in the log, or two round trips if that is more. A client that arrives waits as long."""
@@ -51,7 +44,7 @@ SOURCE_PRESSURE_S = 0.5
 """For how long the delay that a source has reported counts."""
 URGENT_WINDOW_BYTES = 8 * PAGE_BYTES_MAX
 
-Ask = Callable[[int, ShardBody], Awaitable[Any]]
+Ask = Callable[[int, ShardRequest], Awaitable[Any]]
 
 
 class Pass(NamedTuple):
@@ -185,14 +178,13 @@ class Copier:
     async def _fetch(self, todo: Pass, move: Move, cursor: bytes, size_bytes: int) -> PageBatch:
         shard, incarnation, progress = todo
         gid = progress.source_gid
-        body = ShardBody(
-            ShardOp.CHANGES if progress.passes else ShardOp.PULL, shard, self._gid, *incarnation, progress.list_id,
-            progress.since if progress.passes else 0, cursor, size_bytes, move.urgency is Urgency.THROTTLING,
-        )  # fmt: skip
+        copy = shard, self._gid, *incarnation, progress.list_id
         if move.source_batches:
-            batch = decode_batch_reply(await self._ask(gid, body._replace(op=ShardOp.PAGES)))
+            since, throttle = progress.since if progress.passes else 0, move.urgency is Urgency.THROTTLING
+            batch = decode_batch_reply(await self._ask(gid, ShardPages(*copy, since, cursor, size_bytes, throttle)))
         else:
-            page = decode_page_reply(await self._ask(gid, body))
+            request = ShardChanges(*copy, progress.since, cursor) if progress.passes else ShardPull(*copy, cursor)
+            page = decode_page_reply(await self._ask(gid, request))
             move.source_batches = page.offers_batches
             batch = PageBatch([page], 0.0)
         self._source_pressures[gid] = batch.pressure, self._loop.time()

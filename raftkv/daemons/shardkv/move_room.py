@@ -16,8 +16,8 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.protocol.levels import MIGRATION_LEVEL
-from raftkv.protocol.messages import Verb
-from raftkv.protocol.move_messages import DiskRoom, ShardBody, ShardOp, decode_room_reply, encode_shard_body
+from raftkv.protocol.move_messages import DiskRoom, decode_room_reply
+from raftkv.protocol.requests.migration import ShardRoom
 from raftkv.storage.store import Store
 
 RESERVE_BYTES_MAX = 2 << 30
@@ -101,8 +101,8 @@ class Room:
 
     async def _ask(self, member: int, address: str, now: float) -> None:
         copied_bytes = self._copied_bytes
-        body = encode_shard_body(ShardBody(ShardOp.ROOM, 0, self._gid, 1))
+        request = ShardRoom(shard=0, to_gid=self._gid, config_num=1)
         with contextlib.suppress(RaftKVError):
-            room = decode_room_reply(await self._calls.ask_replica(self._gid, address, Verb.SHARD, body))
+            room = decode_room_reply(await self._calls.ask_replica(self._gid, address, request))
             self._reports[member] = _Report(room, copied_bytes, now)
         del self._asking[member]

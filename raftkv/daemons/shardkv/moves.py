@@ -39,8 +39,8 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import ImportProgress, Incarnation
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import ListLost, NotHolder, RaftKVError, Superseded, Unavailable
-from raftkv.protocol.messages import Verb
-from raftkv.protocol.move_messages import ShardBody, ShardOp, decode_list_reply, encode_shard_body
+from raftkv.protocol.move_messages import decode_list_reply
+from raftkv.protocol.requests.migration import ShardFreeze, ShardList, ShardRelease, ShardRequest
 from raftkv.protocol.status import MoveStatus
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import Store
@@ -277,9 +277,9 @@ class Moves:
         silence: Unavailable | None = None
         while (gid := await self._next_owner(shard, asked)) is not None:
             asked.add(gid)
-            body = ShardBody(ShardOp.LIST, shard, self._gid, config_num, move.attempt)
+            request = ShardList(shard, self._gid, config_num, move.attempt)
             try:
-                list_id = decode_list_reply(await self._ask(gid, body))
+                list_id = decode_list_reply(await self._ask(gid, request))
             except NotHolder:
                 continue
             except Unavailable as error:
@@ -331,7 +331,7 @@ class Moves:
 
     async def _renew(self, todo: Pass, move: Move) -> None:
         if self._loop.time() - move.listed_s > RENEW_S:
-            await self._ask(todo.progress.source_gid, ShardBody(ShardOp.LIST, todo.shard, self._gid, *todo.incarnation))
+            await self._ask(todo.progress.source_gid, ShardList(todo.shard, self._gid, *todo.incarnation))
             move.listed_s = self._loop.time()
 
     async def _keep_renewing(self, todo: Pass, move: Move) -> None:
@@ -345,9 +345,9 @@ class Moves:
         shard, incarnation, progress = todo
         source_gid, list_id = progress.source_gid, progress.list_id
         if move.frozen != list_id:
-            body = ShardBody(ShardOp.ASK, shard, self._gid, *incarnation, list_id, progress.since)
+            request = ShardFreeze(shard, self._gid, *incarnation, list_id, progress.since)
             try:
-                await self._ask(source_gid, body)
+                await self._ask(source_gid, request)
             except (Superseded, ListLost):
                 await self._drop(shard, incarnation, progress, move)
                 return
@@ -371,7 +371,7 @@ class Moves:
         """Have group `gid` delete its copy of a shard that has arrived here. Try until it acknowledges that."""
 
         async def release() -> None:
-            await self._ask(gid, ShardBody(ShardOp.RELEASE, shard, self._gid, config_num))
+            await self._ask(gid, ShardRelease(shard, self._gid, config_num))
             await self._propose(ImportReleased(shard, config_num))
 
         while not await self._try(move, release()):
@@ -382,10 +382,10 @@ class Moves:
 
     # ---- inside
 
-    async def _ask(self, gid: int, body: ShardBody) -> Any:
+    async def _ask(self, gid: int, request: ShardRequest) -> Any:
         addresses = self._machine.shards.addresses_of(self._engine(), gid)
         began_s = self._loop.time()
-        reply = await self._calls.ask(gid, addresses, Verb.SHARD, encode_shard_body(body))
+        reply = await self._calls.ask(gid, addresses, request)
         if self._copier is not None:
             fetches = self._copier.fetches[gid]
             fetches.quickest_s = min(fetches.quickest_s, self._loop.time() - began_s)

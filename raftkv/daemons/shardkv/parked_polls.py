@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final, final
 
 from raftkv.daemons.client_connection import ClientConnection
-from raftkv.protocol.watch_messages import PollBody
+from raftkv.protocol.requests.watches import WatchPoll
+from raftkv.protocol.watch_messages import PollQuery
 
 ITEM_BYTES: Final = 128
 """The estimated memory for one item of a poll's lists of shards."""
@@ -19,22 +20,24 @@ class Poll:
     """
 
     __slots__ = (
-        "body", "client", "credit", "deadline_s", "request_id", "size_bytes", "skip_to", "streams_until_s", "ticket",
+        "client", "credit", "deadline_s", "query", "request_id", "size_bytes", "skip_to", "streams_until_s", "ticket",
         "users_num",
     )  # fmt: skip
 
-    def __init__(self, client: ClientConnection, request_id: int, body: PollBody, now_s: float, users_num: int) -> None:
+    def __init__(
+        self, client: ClientConnection, request_id: int, request: WatchPoll, now_s: float, users_num: int
+    ) -> None:
         self.client = client
         self.request_id = request_id
-        self.body = body
-        self.deadline_s = now_s + body.wait_ms / 1000
+        self.query = query = PollQuery(request)
+        self.deadline_s = now_s + request.wait_ms / 1000
         self.users_num = users_num
         self.ticket = 0
         self.skip_to = 0
         self.credit = 0
         self.streams_until_s = now_s
-        self.size_bytes = ITEM_BYTES * (len(body.offsets) + len(body.awaited))
-        for _, after_key in body.unlisted:
+        self.size_bytes = ITEM_BYTES * (len(query.offsets) + len(query.awaited))
+        for _, after_key in query.unlisted:
             self.size_bytes += ITEM_BYTES + len(after_key or b"")
 
 
@@ -63,7 +66,7 @@ class ParkedPolls:
         return found
 
     def add(self, poll: Poll) -> None:
-        prefix, is_exact = poll.body.filter.prefix, poll.body.filter.is_exact
+        prefix, is_exact = poll.query.filter.prefix, poll.query.filter.is_exact
         index = self.by_key if is_exact else self._by_prefix
         polls = index.get(prefix)
         if polls is None:
@@ -75,7 +78,7 @@ class ParkedPolls:
         self.size_bytes += poll.size_bytes
 
     def remove(self, poll: Poll) -> None:
-        prefix, is_exact = poll.body.filter.prefix, poll.body.filter.is_exact
+        prefix, is_exact = poll.query.filter.prefix, poll.query.filter.is_exact
         index = self.by_key if is_exact else self._by_prefix
         polls = index[prefix]
         del polls[poll]

@@ -1,4 +1,4 @@
-"""Handles PIN: keeps states of the group for snapshot reads (`protocol/pin_messages.py`).
+"""Handles PIN: keeps states of the group for snapshot reads (`protocol/requests/pins.py`).
 
 A cut is consistent because each group confirms that its log didn't grow between its HOLD and its CONFIRM, and the
 coordinator sends no CONFIRM before all HOLDs are answered. Holding the writes only makes that likely: safety must never
@@ -13,7 +13,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.serving import Serving
@@ -21,7 +21,16 @@ from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import Busy, RaftKVError, SnapshotLost
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import PIN_IDLE_S, PIN_RENEWAL_S, PINNED_BYTES_MAX, PINS_MAX
-from raftkv.protocol.pin_messages import Held, PinBody, PinOp, decode_pin_body
+from raftkv.protocol.requests.pins import (
+    Held,
+    PinRequest,
+    SnapshotCancel,
+    SnapshotConfirm,
+    SnapshotHold,
+    SnapshotOpen,
+    SnapshotRelease,
+    SnapshotServed,
+)
 from raftkv.storage.engine import Pin
 from raftkv.storage.errors import WriteStall
 from raftkv.storage.store import Store
@@ -50,7 +59,7 @@ class _Reader:
 class _Hold:
     """A cut in progress. `index` is 0 until the log is applied and pinned, and the HOLD is answered."""
 
-    request: PinBody
+    request: SnapshotHold
     client: ClientConnection
     request_id: int
     term: int
@@ -67,45 +76,49 @@ class Pins:
         self._loop = asyncio.get_running_loop()
         self._readers: dict[bytes, _Reader] = {}
         self._hold: _Hold | None = None
-        self._confirmed: PinBody | None = None
+        self._confirmed: SnapshotHold | None = None
         """The HOLD of the last cut that got a CONFIRM, which a CANCEL may still follow."""
         self._timer: asyncio.TimerHandle | None = None
 
     def __len__(self) -> int:
         return len(self._readers)
 
-    def state_of(self, token: Any) -> Pinned:
+    def state_of(self, token: bytes) -> Pinned:
         """Return a reader's state, and renew it. Raise SnapshotLost, or NotLeader if the leader may have it."""
-        reader = self._readers.get(token) if type(token) is bytes else None
+        reader = self._readers.get(token)
         if reader is None or not reader.is_confirmed or reader.state.rows.is_closed:
             self._serving.require_leader()
             raise SnapshotLost(f"group {self._machine.gid} no longer has it")
         reader.used_s = self._loop.time()
         return reader.state
 
-    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        request = decode_pin_body(body)
-        if request.op == PinOp.RELEASE:
-            self._drop([request.name])
+    def handle(self, client: ClientConnection, request_id: int, request: PinRequest) -> None:
+        if isinstance(request, SnapshotRelease):
+            self._drop([request.token])
             client.reply(request_id, [])
             return
         replica = self._serving.require_leader()
         if self._machine.level < RANGES_LEVEL:
             raise Busy(f"group {self._machine.gid} has not reached cluster version {RANGES_LEVEL} yet")
-        if any(token in self._readers for token in (request.name, *request.tokens)):
-            raise Busy("the request for a snapshot was repeated")
-        if request.op == PinOp.SERVED:
+        if isinstance(request, SnapshotServed):
             self._make_room(1)
             client.reply(request_id, sorted(self._machine.shards.serving))
-        elif request.op == PinOp.OPEN:
-            replica.read(partial(self._open, client, request_id), request.name)
-        elif request.op == PinOp.HOLD:
+        elif isinstance(request, SnapshotOpen):
+            self._require_unused([request.token])
+            replica.read(partial(self._open, client, request_id), request.token)
+        elif isinstance(request, SnapshotHold):
+            self._require_unused(request.tokens)
             self._begin_hold(_Hold(request, client, request_id, replica.raft.term))
-        elif request.op == PinOp.CONFIRM:
+        elif isinstance(request, SnapshotConfirm):
             self._confirm(client, request_id, request)
         else:
-            self._cancel(request.name)
+            assert isinstance(request, SnapshotCancel)
+            self._cancel(request.cut)
             client.reply(request_id, [])
+
+    def _require_unused(self, tokens: list[bytes]) -> None:
+        if any(token in self._readers for token in tokens):
+            raise Busy("the request for a snapshot was repeated")
 
     def stop(self) -> None:
         self._drop(list(self._readers))
@@ -148,18 +161,18 @@ class Pins:
         try:
             if replica.applied_index < replica.raft.last_index or self._has_prepared():
                 raise Busy(f"group {self._machine.gid} did not finish its writes and transactions in time")
-            self._pin(list(hold.request.tokens), is_confirmed=False)
+            self._pin(hold.request.tokens, is_confirmed=False)
         except RaftKVError as refusal:
             self._abandon_hold(refusal)
         else:
             hold.index = replica.applied_index
             hold.client.reply(hold.request_id, Held(sorted(self._machine.shards.serving), hold.term, hold.index))
 
-    def _confirm(self, client: ClientConnection, request_id: int, request: PinBody) -> None:
+    def _confirm(self, client: ClientConnection, request_id: int, request: SnapshotConfirm) -> None:
         """Resume writes at once. The barrier then shows that no other leader has written anything before."""
         hold = self._hold
         refusal = Busy(f"group {self._machine.gid} resumed its writes before all groups had paused")
-        if hold is None or hold.request.name != request.name:
+        if hold is None or hold.request.cut != request.cut:
             raise refusal
         if (hold.term, hold.index) != (request.term, request.last_index) or not self._is_unchanged(hold):
             self._abandon_hold(refusal)
@@ -174,7 +187,7 @@ class Pins:
 
     def _answer_confirm(self, client: ClientConnection, request_id: int, hold: _Hold, error: Exception | None) -> None:
         if error is not None or self._serving.require_replica().raft.term != hold.term:
-            self._drop(list(hold.request.tokens))
+            self._drop(hold.request.tokens)
             client.refuse(request_id, Busy(f"the leader of group {self._machine.gid} has changed"))
             return
         for token in self._readers.keys() & hold.request.tokens:
@@ -182,10 +195,10 @@ class Pins:
         client.reply(request_id, [])
 
     def _cancel(self, cut: bytes) -> None:
-        if self._hold is not None and self._hold.request.name == cut:
+        if self._hold is not None and self._hold.request.cut == cut:
             self._abandon_hold(Busy("the snapshot was cancelled"))
-        elif self._confirmed is not None and self._confirmed.name == cut:
-            self._drop(list(self._confirmed.tokens))
+        elif self._confirmed is not None and self._confirmed.cut == cut:
+            self._drop(self._confirmed.tokens)
 
     def role_changed(self) -> None:
         self._abandon_hold(Busy(f"the leader of group {self._machine.gid} has changed"))
@@ -194,7 +207,7 @@ class Pins:
         hold = self._hold
         if hold is not None:
             self._resume()
-            self._drop(list(hold.request.tokens))
+            self._drop(hold.request.tokens)
             if not hold.index:
                 hold.client.refuse(hold.request_id, refusal)
 

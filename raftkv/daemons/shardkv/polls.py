@@ -10,7 +10,7 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.parked_polls import ParkedPolls, Poll
@@ -21,8 +21,9 @@ from raftkv.machines.group.watch_reads import EXAMINED_MAX, Batch
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.limits import WATCH_CONFIRM_S, WATCH_INTERIM_CHANGES_MAX, WATCH_REPLY_BYTES_MAX
-from raftkv.protocol.messages import FOLLOWER_OK
-from raftkv.protocol.watch_messages import CONFIRMED, CURRENT, GONE, RESET, STREAMS, PollBody
+from raftkv.protocol.requests.reads import FOLLOWER_OK
+from raftkv.protocol.requests.watches import WatchPoll
+from raftkv.protocol.watch_messages import CONFIRMED, CURRENT, GONE, RESET, STREAMS
 
 POLL_COST: Final = 32
 """The work of answering an empty poll, in examined records. A slice ends after EXAMINED_MAX."""
@@ -71,17 +72,18 @@ class Polls:
     def __len__(self) -> int:
         return self.parked.count + len(self._ready)
 
-    def handle(self, client: ClientConnection, request_id: int, body: PollBody) -> None:
+    def handle(self, client: ClientConnection, request_id: int, request: WatchPoll) -> None:
         replica = self._serving.require_replica()
-        if not replica.is_leader and not body.filter.flags & FOLLOWER_OK:
+        if not replica.is_leader and not request.flags & FOLLOWER_OK:
             raise replica.not_leader()
-        poll = Poll(client, request_id, body, self._loop.time(), self._machine.users.num)
-        poll.ticket = self._progress.ticket_for(body.ticket)
-        if body.filter.flags & STREAMS and not poll.size_bytes and not client.is_daemon:  # a relay forwards one reply
+        poll = Poll(client, request_id, request, self._loop.time(), self._machine.users.num)
+        poll.ticket = self._progress.ticket_for(request.ticket)
+        if request.flags & STREAMS and not poll.size_bytes and not client.is_daemon:  # a relay forwards one reply
             poll.credit = WATCH_INTERIM_CHANGES_MAX
-            poll.streams_until_s += body.wait_ms / 1000 * self._rng.uniform(STREAMING_SHARE_MIN, STREAMING_SHARE_MAX)
+            poll.streams_until_s += request.wait_ms / 1000 * self._rng.uniform(STREAMING_SHARE_MIN, STREAMING_SHARE_MAX)
         self._start_timer()
-        if self._ready or body.position < self._history.recent or poll.size_bytes or self._direct_cost >= EXAMINED_MAX:
+        is_old = request.position < self._history.recent
+        if self._ready or is_old or poll.size_bytes or self._direct_cost >= EXAMINED_MAX:
             self._serve_later(poll)
         else:
             self._direct_cost += self._serve(poll)
@@ -113,7 +115,7 @@ class Polls:
     def refuse_parked(self, error: RaftKVError, spared_flags: int) -> None:
         """Refuse the parked polls that have none of the `spared_flags`."""
         for poll in self.parked.all():
-            if not poll.body.filter.flags & spared_flags:
+            if not poll.query.filter.flags & spared_flags:
                 self.parked.remove(poll)
                 poll.client.refuse(poll.request_id, error)
 
@@ -148,7 +150,7 @@ class Polls:
 
     def _serve(self, poll: Poll) -> int:
         """Answer the poll or park it. Return the work that it took, in examined records."""
-        client, body, progress, replica = poll.client, poll.body, self._progress, self._serving.require_replica()
+        client, query, progress, replica = poll.client, poll.query, self._progress, self._serving.require_replica()
         if client.closed:
             return 0
         if client.connection.congested:
@@ -162,25 +164,25 @@ class Polls:
             client.refuse(poll.request_id, refusal)
             return 0
         is_fresh, end = poll.ticket <= progress.passed, position_after(replica.applier.index)
-        batch = self._machine.watch_reads.read(replica.store.engine, body, poll.skip_to, end, is_fresh)
+        batch = self._machine.watch_reads.read(replica.store.engine, query, poll.skip_to, end, is_fresh)
         if batch.status == GONE or batch.status == RESET:
             self.positions_gone += 1
             client.reply(poll.request_id, [batch.status, batch.reason])
         elif self._is_interim(poll, batch):
             client.reply_interim(poll.request_id, self._reply(poll, batch, CURRENT))
             poll.credit -= _credit_for(batch)
-            body.position = batch.position
+            query.position = batch.position
             self._park(poll, batch.position)
         elif batch.is_due or (is_fresh and self._loop.time() >= poll.deadline_s):
             is_confirmed = (
-                is_fresh and batch.is_complete and not (progress.prepared and progress.is_in_doubt(poll.ticket, body))
+                is_fresh and batch.is_complete and not (progress.prepared and progress.is_in_doubt(poll.ticket, query))
             )
             client.reply(poll.request_id, self._reply(poll, batch, CONFIRMED if is_confirmed else batch.status))
         elif self.parked.size_bytes + poll.size_bytes > PARKED_BYTES_MAX:
             client.refuse(poll.request_id, Busy("too many watchers wait for migrating shards"))
         else:
             self._park(poll, batch.position)
-        return batch.cost + len(body.offsets) + len(body.awaited)
+        return batch.cost + len(query.offsets) + len(query.awaited)
 
     def _is_interim(self, poll: Poll, batch: Batch) -> bool:
         """Whether the poll can continue after this batch: it has only changes, and they fit the credit."""
@@ -189,7 +191,7 @@ class Polls:
         is_behind = not poll.skip_to and len(batch.changes) >= BEHIND_CHANGES_MIN
         return not is_behind and self._loop.time() < poll.streams_until_s
 
-    def _reply(self, poll: Poll, batch: Batch, status: int) -> list[Any]:
+    def _reply(self, poll: Poll, batch: Batch, status: int) -> list[object]:
         self.changes_sent += len(batch.changes)
         config_num = self._machine.shards.config_num
         return [status, poll.ticket, batch.position, config_num, batch.changes, batch.left, batch.arrived, batch.pages]

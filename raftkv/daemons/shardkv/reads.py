@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.replica.prefetch import PrefetchQueue
 from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
 from raftkv.daemons.shardkv.decisions import Decisions
@@ -26,29 +26,27 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import BadRequest, Locked, RaftKVError, Unavailable, WrongGroup, WrongType
 from raftkv.protocol.limits import SCAN_BYTES_MAX
-from raftkv.protocol.messages import (
+from raftkv.protocol.requests.reads import (
     ALREADY_QUEUED,
     FOLLOWER_OK,
-    PINNED,
-    READ_FLAGS,
     TELL_CONTENDED,
     TRACED,
     TYPED,
     UNCONFIRMED,
-    CheckBody,
-    CheckRangeBody,
-    ExistsBody,
-    GetBody,
-    GetsBody,
-    QueueBody,
-    RangeBody,
-    ReadBody,
-    VersionsBody,
-    decode_read_body,
+    Check,
+    Exists,
+    Get,
+    Gets,
+    KeysRead,
+    PinnedRead,
+    Queue,
+    RangeRead,
+    ReadRequest,
+    Versions,
 )
 from raftkv.storage.store import Store
 
-Reading = tuple[ClientConnection, int, ReadBody, float]
+Reading = tuple[ClientConnection, int, ReadRequest, float]
 """A READ in progress: (client, request ID, request, deadline).
 
 The deadline limits the wait for locks, in loop time. It is 0 until the request first finds a key locked.
@@ -76,31 +74,30 @@ class ReadRequests:
         self._pins = pins
         self._prefetch = prefetch
         self.advisory = AdvisoryLocks(machine, decisions, self._grant_advisory)
+        self.handlers: Handlers = {
+            ReadRequest: self._handle,
+            Exists: self._handle_headers,
+            Check: self._handle_headers,
+            Versions: self._handle_headers,
+            Queue: self._handle_advisory,
+            PinnedRead: self._handle_pinned,
+        }
 
-    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        if len(body) > READ_FLAGS and type(body[READ_FLAGS]) is int and body[READ_FLAGS] & PINNED:
-            *fields, token = body
-            client.when_writable(self._answer_pinned, (client, request_id, decode_read_body(fields), token))
-            return
-        request = decode_read_body(body)
-        if type(request) is QueueBody:
-            self._handle_advisory(client, request_id, request)
-            return
-        reading = (client, request_id, request, 0.0)
-        if type(request) is ExistsBody or type(request) is CheckBody or type(request) is VersionsBody:
-            rows = rows_of_keys(self._machine.shards, request.keys)
-            self._prefetch.add(rows, 2 * sum(map(len, request.keys)), partial(self._pass_barrier, reading))
-        else:
-            self._pass_barrier(reading)
-
-    def _pass_barrier(self, reading: Reading) -> None:
-        _, _, request, _ = reading
-        flags: int = request.flags
+    def _handle(self, client: ClientConnection, request_id: int, request: ReadRequest) -> None:
+        reading, flags = (client, request_id, request, 0.0), request.flags
         replica = self._serving.require_replica()
         if flags & UNCONFIRMED and replica.is_leader:
             self._after_barrier(reading, None)
         else:
             replica.read(self._after_barrier, reading, follower_ok=bool(flags & FOLLOWER_OK))
+
+    def _handle_headers(self, client: ClientConnection, request_id: int, request: KeysRead) -> None:
+        """Prefetch the rows of a request that reads many keys, but not their values."""
+        rows = rows_of_keys(self._machine.shards, request.keys)
+        self._prefetch.add(rows, 2 * sum(map(len, request.keys)), partial(self._handle, client, request_id, request))
+
+    def _handle_pinned(self, client: ClientConnection, request_id: int, request: PinnedRead) -> None:
+        client.when_writable(partial(self._answer_pinned, client, request_id), request)
 
     def _after_barrier(self, reading: Reading, error: RaftKVError | None) -> None:
         client, request_id, _request, _deadline_s = reading
@@ -116,18 +113,18 @@ class ReadRequests:
         client, request_id, request, _ = reading
         try:
             self._serving.require_replica().check_readable()
-            if type(request) is GetBody:
+            if type(request) is Get:
                 found, is_contended = self._get(request.shard, request.key, request.flags)
                 if found.value is None and request.shard != shard_of(request.key, self._machine.shard_count):
                     raise BadRequest("the key does not belong to this shard")
                 answer: Any = _get_reply(found, is_contended)
-            elif type(request) is GetsBody:
+            elif type(request) is Gets:
                 answer = self._values_of(request.keys, request.flags)
-            elif type(request) is ExistsBody:
+            elif type(request) is Exists:
                 answer = [each.value is not None for each, _ in self._get_all(request.keys, TYPED, self._header)]
-            elif type(request) is VersionsBody:
+            elif type(request) is Versions:
                 answer = [each.version for each, _ in self._get_all(request.keys, TYPED, self._header)]
-            elif type(request) is CheckBody:
+            elif type(request) is Check:
                 answer = self._machine.reads.versions(self._store.engine, request.shard, request.keys)
             else:
                 answer = LOOKUPS[type(request)](self._machine, self._store.engine, request)
@@ -140,12 +137,11 @@ class ReadRequests:
         else:
             client.reply(request_id, answer)
 
-    def _answer_pinned(self, reading: tuple[ClientConnection, int, ReadBody, Any]) -> None:
+    def _answer_pinned(self, client: ClientConnection, request_id: int, request: PinnedRead) -> None:
         """Reply from a snapshot's state, which needs no barrier and has no locks."""
-        client, request_id, request, token = reading
         try:
-            state = self._pins.state_of(token)
-            answer = read_pinned(state.machine, state.rows, request)
+            state = self._pins.state_of(request.token)
+            answer = read_pinned(state.machine, state.rows, request.read)
         except RaftKVError as problem:
             client.refuse(request_id, problem)
         else:
@@ -157,7 +153,7 @@ class ReadRequests:
         deadline_s = deadline_s or self._waits.deadline_s()
         is_prepared = self._machine.participants.is_prepared
         shard = request.shard
-        if isinstance(request, (RangeBody, CheckRangeBody)):
+        if isinstance(request, RangeRead):
             shard = next((number for number in request.shards if is_prepared(number, refusal.txn)), shard)
         is_blocked = partial(is_prepared, shard, refusal.txn)
         retry = partial(client.when_writable, self._answer, (client, request_id, request, deadline_s))
@@ -207,9 +203,9 @@ class ReadRequests:
                 raise
             yield result
 
-    def _values_of(self, keys: Sequence[bytes], flags: int) -> list[list[Any]]:
+    def _values_of(self, keys: Sequence[bytes], flags: int) -> list[list[object]]:
         """Return a GET reply for each key, until the reply's size limit is reached."""
-        replies: list[list[Any]] = []
+        replies: list[list[object]] = []
         bytes_left = SCAN_BYTES_MAX
         for found, is_contended in self._get_all(keys, flags, self._get):
             replies.append(_get_reply(found, is_contended))
@@ -220,7 +216,7 @@ class ReadRequests:
 
     # ---- advisory locks
 
-    def _handle_advisory(self, client: ClientConnection, request_id: int, request: QueueBody) -> None:
+    def _handle_advisory(self, client: ClientConnection, request_id: int, request: Queue) -> None:
         """Acquire or release a transaction's advisory locks."""
         self._serving.require_leader()
         if not request.keys:
@@ -243,5 +239,5 @@ class ReadRequests:
         client.reply(request_id, values)
 
 
-def _get_reply(found: Found, is_contended: bool) -> list[Any]:
+def _get_reply(found: Found, is_contended: bool) -> list[object]:
     return [True, found.to_wire()] if is_contended else found.to_wire()

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Collection
 from typing import Any
 
-from raftkv.daemons.client_connection import ClientConnection, Verb
+from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.inspection.hot_keys import HotKeys
 from raftkv.daemons.inspection.sizes import Sizes
@@ -39,18 +39,21 @@ from raftkv.daemons.shardkv.watches import Watches
 from raftkv.daemons.shardkv.writes import WriteRequests
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.codec import GROUP_COMMANDS
+from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.machines.commands.maintenance import ApplyConfig, Purge, Reap, RestoreCommand, StopServing
 from raftkv.machines.commands.migration import MigrationCommand
 from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses
 from raftkv.machines.commands.transactions import TxnSweep
 from raftkv.machines.kv import KvMachine
-from raftkv.protocol import messages
 from raftkv.protocol.errors import show
-from raftkv.protocol.inspect_messages import InspectOp
-from raftkv.protocol.messages import decode_control_body, decode_drain_body
+from raftkv.protocol.requests.cluster import CloseShards
+from raftkv.protocol.requests.commands import RestoreRequest, TxnRequest, WriteRequest
+from raftkv.protocol.requests.inspection import InspectHot, InspectSizes
+from raftkv.protocol.requests.migration import ShardRequest
+from raftkv.protocol.requests.pins import PinRequest
+from raftkv.protocol.requests.watches import WatchRequest
 from raftkv.protocol.status import ShardKvStatus
-from raftkv.protocol.txn_messages import decode_txn_body
 from raftkv.storage.store import Store
 
 log = logging.getLogger(__name__)
@@ -73,7 +76,7 @@ _REQUEUED = {
 
 
 class ShardKvRole:
-    """The part of a daemon that serves shards. `verbs` has its request handlers."""
+    """The part of a daemon that serves shards. `handlers` has its request handlers."""
 
     def __init__(
         self,
@@ -114,20 +117,19 @@ class ShardKvRole:
         machine.shards.history.bytes_max = options.watch_history_bytes
         self.watches = Watches(machine, serving, waits, rng)
         writes = WriteRequests(machine, store, serving, self._follower, waits, self.watches.lock_queues, throttle)
-        self.verbs: dict[int, Verb] = {
-            messages.Verb.WRITE: writes.handle,
-            messages.Verb.READ: self.reads.handle,
-            messages.Verb.SHARD: ExportRequests(options, machine, store, serving, self._follower, throttle).handle,
-            messages.Verb.DRAIN: self._drain,
-            messages.Verb.TXN: self._txn,
-            messages.Verb.RESTORE: self._restore,
-            messages.Verb.WATCH: self.watches.handle,
-            messages.Verb.PIN: self.pins.handle,
+        self.handlers: Handlers = {
+            WriteRequest: writes.handle,
+            TxnRequest: self._transactions.handle,
+            ShardRequest: ExportRequests(options, machine, store, serving, self._follower, throttle).handle,
+            CloseShards: self._close_shards,
+            RestoreRequest: self._restore,
+            WatchRequest: self.watches.handle,
+            PinRequest: self.pins.handle,
+            InspectHot: HotKeys(machine.shards, tasks).handle,
+            InspectSizes: Sizes(options, machine, store, serving, tasks).handle,
+            **self.reads.handlers,
+            **LockListing(machine, serving, self.watches, tasks).handlers,
         }
-        self.inspections: dict[int, Verb] = {InspectOp.HOT: HotKeys(machine.shards, tasks).handle}
-        """The handlers of the INSPECT operations that concern shards."""
-        self.inspections[InspectOp.SIZES] = Sizes(options, machine, store, serving, tasks).handle
-        self.inspections.update(LockListing(machine, serving, self.watches, tasks).inspections)
 
     def attach(self, replica: Replica) -> None:
         replica.writes.background = _BACKGROUND
@@ -268,19 +270,14 @@ class ShardKvRole:
         self._in_doubt.stop()
         self._purges.stop()
 
-    # ---- verbs
+    # ---- requests
 
-    def _txn(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        self._serving.require_leader()
-        self._transactions.handle(client, request_id, decode_txn_body(body))
-
-    def _drain(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+    def _close_shards(self, client: ClientConnection, request_id: int, request: CloseShards) -> None:
         """Log a command that closes the shards if they are empty. A cluster's last group needs this to leave."""
-        replica = self._serving.require_leader()
-        replica.submit(StopServing(*decode_drain_body(body)).encode(), client.deliver, request_id)
+        command = StopServing(request.leave_num, request.config_num)
+        self._serving.require_leader().submit(command.encode(), client.deliver, request_id)
 
-    def _restore(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+    def _restore(self, client: ClientConnection, request_id: int, raw: bytes, command: Command) -> None:
         """Log a command that closes the shards for a restore, or fills them."""
-        raw = decode_control_body(body)
-        command = self.machine.validate(client.command(raw, self.machine.codec), RestoreCommand)
+        self.machine.validate(command, RestoreCommand)
         self._serving.require_replica().submit(raw, client.deliver, request_id, command)

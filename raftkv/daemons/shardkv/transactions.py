@@ -31,12 +31,11 @@ from raftkv.machines.commands.transactions import (
     TxnSweep,
     TxnVote,
     WithParts,
-    shards_of,
 )
 from raftkv.machines.key_ranges import RangeSet, ranges_of
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import ABORTED, CODE, CONFLICT, HOLDER, LOCKED, OK, REASON, raise_if_refused
-from raftkv.machines.rules import check_item_counts
+from raftkv.machines.rules import check_item_counts, shards_of
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Busy, Locked, RaftKVError, Unavailable
 
@@ -121,10 +120,11 @@ class Transactions:
             outcome = "aborted" if result[CODE] in (CONFLICT, ABORTED) else "failed"
         self.commits[outcome] += 1
 
-    def handle(self, client: ClientConnection, request_id: int, raw: bytes) -> None:
-        """Log an encoded command, and answer with its result. This replica must lead."""
+    def handle(self, client: ClientConnection, request_id: int, raw: bytes, decoded: Command) -> None:
+        """Log a command, and answer with its result."""
+        self._serving.require_leader()
         machine = self._machine
-        command = machine.validate(client.command(raw, machine.codec), TxnCommand)
+        command = machine.validate(decoded, TxnCommand)
         self._check_served(command)
         if isinstance(command, WithParts):
             check_item_counts(command.parts)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 
 from raftkv.machines.kv import KvMachine
-from raftkv.protocol.watch_messages import Filter, PollBody
+from raftkv.protocol.watch_messages import Filter, PollQuery
 
 
 class WatchProgress:
@@ -58,7 +58,7 @@ class WatchProgress:
             writers = self._machine.participants.writers()
             self.prepared = {each: self.prepared.get(each, self.passed) for each in writers}
 
-    def is_in_doubt(self, ticket: int, poll: PollBody) -> bool:
+    def is_in_doubt(self, ticket: int, poll: PollQuery) -> bool:
         """Whether a transaction that was prepared at the ticket's barrier may still write a watched key."""
         for (shard, txid), seen_at in self.prepared.items():
             if seen_at <= ticket and poll.follows(shard) and may_write(self._machine, shard, txid, poll.filter):

@@ -16,7 +16,7 @@ from raftkv.machines.group.history import position_after
 from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import Locked, RaftKVError
-from raftkv.protocol.messages import FOLLOWER_OK
+from raftkv.protocol.requests.reads import FOLLOWER_OK
 from raftkv.protocol.watch_messages import Filter, bitmap
 
 Start = tuple[ClientConnection, int, Filter, int]

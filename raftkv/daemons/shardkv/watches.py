@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from typing import Any, Final
+from typing import Final
 
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.key_waits import KeyWait, KeyWaits
@@ -27,19 +27,13 @@ from raftkv.daemons.shardkv.watch_starts import WatchStarts
 from raftkv.machines.group.history import KEY, KIND, LEFT, POSITION, UNKNOWN, Record, position_after
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
-from raftkv.protocol.errors import Busy, Malformed, RaftKVError, ShuttingDown
-from raftkv.protocol.limits import NUMBER_MAX, SHARDS_MAX, WATCH_POLLS_MAX, WATCH_WAIT_MS_MAX
-from raftkv.protocol.messages import FOLLOWER_OK
-from raftkv.protocol.watch_messages import DELETE, EXPIRE, TTL, PollBody, WatchOp, decode_filter, number
+from raftkv.protocol.errors import Busy, RaftKVError, ShuttingDown
+from raftkv.protocol.limits import WATCH_POLLS_MAX
+from raftkv.protocol.requests.reads import FOLLOWER_OK
+from raftkv.protocol.requests.watches import WatchChange, WatchPoll, WatchRequest, WatchStart, WatchTurn
+from raftkv.protocol.watch_messages import DELETE, EXPIRE, TTL, Filter
 
 TICK_S: Final = 0.25
-_POLL: Final = int(WatchOp.POLL)
-
-# Positions in the bodies of START, TURN and CHANGE
-_OP: Final = 0
-_SHARD: Final = 3
-_WAIT_MS: Final = 4
-_VERSION: Final = 5
 
 
 class Watches:
@@ -69,25 +63,20 @@ class Watches:
 
     # ---- requests
 
-    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
-        op = body[_OP] if body and type(body[_OP]) is int else None
+    def handle(self, client: ClientConnection, request_id: int, request: WatchRequest) -> None:
         if len(self) >= WATCH_POLLS_MAX:
             raise Busy(f"the limit of {WATCH_POLLS_MAX} watchers and lock waiters per daemon is reached")
-        if op == _POLL:
-            self.polls.handle(client, request_id, PollBody(body))
-        elif op == WatchOp.START:
-            keys, shard = decode_filter(body, _SHARD + 1), number(body[_SHARD], SHARDS_MAX - 1)
-            self._starts.handle(client, request_id, keys, shard)
-        elif op == WatchOp.TURN:
-            key, shard = decode_filter(body, _WAIT_MS + 1).prefix, number(body[_SHARD], SHARDS_MAX - 1)
-            self._queue_for_lock(client, request_id, shard, key, number(body[_WAIT_MS], WATCH_WAIT_MS_MAX))
-        elif op == WatchOp.CHANGE:
-            key, shard = decode_filter(body, _VERSION + 1).prefix, number(body[_SHARD], SHARDS_MAX - 1)
-            deadline_s = self._loop.time() + number(body[_WAIT_MS], WATCH_WAIT_MS_MAX) / 1000
-            self._key_waits.add(key, KeyWait(client, request_id, shard, number(body[_VERSION], NUMBER_MAX), deadline_s))
-            self._start_timer()
+        if type(request) is WatchPoll:
+            self.polls.handle(client, request_id, request)
+        elif type(request) is WatchStart:
+            self._starts.handle(client, request_id, Filter(request.flags, request.key), request.shard)
+        elif type(request) is WatchTurn:
+            self._queue_for_lock(client, request_id, request.shard, request.key, request.wait_ms)
         else:
-            raise Malformed("WATCH: unknown operation")
+            assert type(request) is WatchChange
+            deadline_s = self._loop.time() + request.wait_ms / 1000
+            self._key_waits.add(request.key, KeyWait(client, request_id, request.shard, request.version, deadline_s))
+            self._start_timer()
 
     def _queue_for_lock(self, client: ClientConnection, request_id: int, shard: int, key: bytes, wait_ms: int) -> None:
         found = self._read(shard, key)

@@ -15,13 +15,13 @@ from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.slice_queue import SliceQueue
 from raftkv.daemons.shardkv.throttle import WriteThrottle
+from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Clear, DeleteIf, DeleteSlice, Operate, ShardWrite
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import CODE, HOLDER, LOCKED
 from raftkv.protocol.errors import Locked
 from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX
-from raftkv.protocol.messages import decode_write_body
 from raftkv.storage.store import Store
 
 Writing = tuple[ClientConnection, int, bytes, ShardWrite, float]
@@ -52,10 +52,9 @@ class WriteRequests:
         self._lock_queues = lock_queues
         self._slices = SliceQueue(machine, store, serving)
 
-    def handle(self, client: ClientConnection, request_id: int, body: list[Any]) -> None:
+    def handle(self, client: ClientConnection, request_id: int, raw: bytes, decoded: Command) -> None:
         self._serving.require_leader()
-        _, raw = decode_write_body(body)
-        command = self._machine.validate(client.command(raw, self._machine.codec), ShardWrite)
+        command = self._machine.validate(decoded, ShardWrite)
         if type(command) is Operate:
             check_item_count(command.operations)
         shard = command.shard

@@ -42,13 +42,9 @@ class Command(Operation):
 
 
 class Invalid(Command):
-    """Stands for a malformed command, whose result is `refusal`.
-
-    `kind` is the class that has the command's number. If there is none, `unknown_number` is that number, if any.
-    """
+    """Stands for a malformed command, whose result is `refusal`. `unknown_number` is set if no class has its number."""
 
     refusal: Result
-    kind: type[Command] | None = None
     unknown_number: int | None = None
 
 

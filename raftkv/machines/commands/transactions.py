@@ -10,11 +10,14 @@ from collections.abc import Iterable
 from typing import Annotated
 
 from msgspec import Meta
+from msgspec.structs import astuple, replace
 
 from raftkv.machines.commands.base import Command
 from raftkv.protocol.fields import Gid, Id, Need, Number, Positive, ShardNumber, Shards
 from raftkv.protocol.limits import SHARDS_MAX
-from raftkv.protocol.parts import Parts, needs_of, parts_to_wire
+from raftkv.protocol.long_work import note_work
+from raftkv.protocol.part_lists import parts_to_wire
+from raftkv.protocol.parts import Parts, needs_of
 from raftkv.protocol.users import NODE, USER, WRITE
 
 
@@ -31,11 +34,14 @@ class TxnStep(TxnCommand):
 class _WithParts(TxnStep):
     """Its last field is `parts`. A base class can't declare that, because its fields come first."""
 
-    encode = Command._encode_array
+    def encode(self) -> bytes:
+        encoded = Command.encode(replace(self, parts=parts_to_wire(astuple(self)[-1])))
+        note_work(len(encoded))
+        return encoded
 
     def to_array(self) -> list[object]:
-        assert isinstance(self, WithParts)
-        return [*super().to_array()[:-1], parts_to_wire(self.parts)]
+        *fields, parts = astuple(self)
+        return [self.__struct_config__.tag, *fields, parts_to_wire(parts)]
 
     def needs(self) -> Iterable[Need]:
         assert isinstance(self, WithParts)
@@ -92,7 +98,10 @@ class TxnResolve(TxnCommand, tag=51):
 
 
 class TxnLock(TxnStep, tag=52):
-    """Take explicit locks. `age` is when the transaction, or an earlier attempt, first requested one, as a txid."""
+    """Take explicit locks. `age` is when the transaction, or an earlier attempt, first requested one, as a txid.
+
+    A transaction's locks in a shard have one deadline, so a new lock renews the earlier ones.
+    """
 
     permission = USER
 
@@ -146,12 +155,3 @@ class TxnSweep(TxnCommand, tag=60):
 
 WithParts = TxnCommit | TxnPrepare | TxnVote
 WithShards = TxnDecide | TxnHeartbeat | TxnProbe | TxnAbort | TxnSweep
-
-
-def shards_of(command: Command) -> list[int]:
-    """Return the shards in which a transaction command acts; none for `TxnResolve`, which concerns the whole group."""
-    if isinstance(command, WithParts):
-        return [part.shard for part in command.parts]
-    if isinstance(command, TxnLock):
-        return [command.shard]
-    return command.shards if isinstance(command, WithShards) else []

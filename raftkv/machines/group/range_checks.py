@@ -14,8 +14,8 @@ from raftkv.machines.group.keyspace import key_of
 from raftkv.machines.group.range_reads import prepared_writes
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.protocol.errors import Conflict, Locked
-from raftkv.protocol.messages import CheckRangeBody
 from raftkv.protocol.parts import Part
+from raftkv.protocol.requests.reads import CheckRange
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
@@ -88,7 +88,7 @@ class RangeChecks:
 
     # ---- for CHECK_RANGE
 
-    def check(self, request: CheckRangeBody) -> list[int]:
+    def check(self, request: CheckRange) -> list[int]:
         """Return the shards that aren't served here. Raise Conflict if the range may have changed in another one.
 
         Raise WrongGroup unless the first shard is served here, or Locked.
@@ -96,11 +96,12 @@ class RangeChecks:
         self._placement.served(request.shard)
         serving = self._shards.serving
         served = [serving[number] for number in request.shards if number in serving]
+        gid, read_in, position = request.origin
         # A position means nothing in another group's log, or in that of a lost group's successor.
-        if request.gid != self._shards.gid or any(shard.incarnation.config_num > request.read_in for shard in served):
+        if gid != self._shards.gid or any(shard.incarnation.config_num > read_in for shard in served):
             raise Conflict([request.prefix])
         keys = KeyRange(request.prefix, request.low, request.high)
-        changed = self._changed_key(keys, set(request.shards), request.position)
+        changed = self._changed_key(keys, set(request.shards), position)
         if changed is not None:
             raise Conflict([changed])
         for shard in served:

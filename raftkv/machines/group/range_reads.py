@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftkv.machines.group.keyspace import EXPIRED_MAX, SKIPS_MAX, key_of
 from raftkv.machines.records import RangePage
 from raftkv.protocol.errors import Locked
-from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, RangeBody
+from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, Range
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
@@ -38,14 +38,14 @@ class RangeReads:
         self._placement = placement
         self._keyspace = keyspace
 
-    def read(self, engine: RowSource, request: RangeBody) -> RangePage:
+    def read(self, engine: RowSource, request: Range) -> RangePage:
         """Return the reply. Raise WrongGroup unless the first shard is served here, or Locked."""
         self._placement.served(request.shard)
         page = self._count(engine, request) if request.range_flags & COUNT_ONLY else self._scan(engine, request)
         page.origin = [self._shards.gid, self._shards.config_num, self._shards.history.end]
         return page
 
-    def _scan(self, engine: RowSource, request: RangeBody) -> RangePage:
+    def _scan(self, engine: RowSource, request: Range) -> RangePage:
         page = RangePage()
         heads: list[Head] = []
         heads_bytes = 0
@@ -80,7 +80,7 @@ class RangeReads:
         page.count = len(page.keys)
         return page
 
-    def _stop_at_deleted_rows(self, page: RangePage, engine: RowSource, request: RangeBody) -> None:
+    def _stop_at_deleted_rows(self, page: RangePage, engine: RowSource, request: Range) -> None:
         """Set `page.resume` to where the first shard has used its share of SKIPS_MAX, if any does."""
         skips_max, is_reverse = SKIPS_MAX // len(request.shards), request.range_flags & REVERSE != 0
         low, high = request.low, request.high
@@ -92,7 +92,7 @@ class RangeReads:
                     page.resume = stop
                     low, high = _bounds(page, request)
 
-    def _merge(self, page: RangePage, heads: list[Head], request: RangeBody) -> None:
+    def _merge(self, page: RangePage, heads: list[Head], request: Range) -> None:
         """Fill the page with the keys before `page.resume`, and move that if the page is full earlier."""
         heads.sort()
         is_reverse = request.range_flags & REVERSE != 0
@@ -131,7 +131,7 @@ class RangeReads:
                 row_key, row = following
                 insort(heads, (key_of(shard, row_key), row, rows, shard))
 
-    def _count(self, engine: RowSource, request: RangeBody) -> RangePage:
+    def _count(self, engine: RowSource, request: Range) -> RangePage:
         """Count one shard after another, which needs no merge. Expired keys count towards the limits only."""
         page = RangePage()
         keyspace = self._keyspace
@@ -174,7 +174,7 @@ def _resume_at(key: bytes, is_reverse: bool) -> bytes:
     return key + b"\0" if is_reverse else key
 
 
-def _bounds(page: RangePage, request: RangeBody) -> tuple[bytes, bytes | None]:
+def _bounds(page: RangePage, request: Range) -> tuple[bytes, bytes | None]:
     """Return the request's bounds, cut at `page.resume`."""
     if page.resume is None:
         return request.low, request.high

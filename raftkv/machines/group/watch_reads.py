@@ -1,7 +1,7 @@
 """Computes the reply to a watcher's poll from a group's history and applied state. This module must never write.
 
 A reply never splits the changes of one revision of a shard, and never skips a matching change. If the history can't
-guarantee that, the reply is GONE or RESET. `protocol/watch_messages.py` has the formats.
+guarantee that, the reply is GONE or RESET. `protocol/requests/watches.py` has the formats.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from raftkv.machines.group.history import (
 from raftkv.machines.group.keyspace import SKIPS_MAX
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.limits import WATCH_REPLY_BYTES_MAX
-from raftkv.protocol.messages import KEYS_ONLY
-from raftkv.protocol.watch_messages import CURRENT, GONE, PARTIAL, PUT, RESET, RESUMES, TTL, PollBody
+from raftkv.protocol.requests.reads import KEYS_ONLY
+from raftkv.protocol.watch_messages import CURRENT, GONE, PARTIAL, PUT, RESET, RESUMES, TTL, PollQuery
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
@@ -86,7 +86,7 @@ class WatchReads:
         self._history = shards.history
         self._keyspace = keyspace
 
-    def read(self, engine: StorageEngine, poll: PollBody, skip_to: int, end: int, is_fresh: bool) -> Batch:
+    def read(self, engine: StorageEngine, poll: PollQuery, skip_to: int, end: int, is_fresh: bool) -> Batch:
         """Return the reply to a poll. `engine` must hold the state at position `end`.
 
         The caller knows that nothing before `skip_to` concerns the poll. `is_fresh` says that a read barrier has
@@ -114,7 +114,7 @@ class WatchReads:
                 batch.is_complete = not poll.awaited and (not poll.unlisted or len(batch.pages) > 0)
         return batch
 
-    def _find_arrivals(self, batch: Batch, poll: PollBody, is_fresh: bool) -> None:
+    def _find_arrivals(self, batch: Batch, poll: PollQuery, is_fresh: bool) -> None:
         """Report the awaited shards that have arrived, or GONE if an arrival is no longer known.
 
         A source freezes a shard only after the destination has logged its import, which then ends with the arrival.
@@ -131,7 +131,7 @@ class WatchReads:
             elif is_fresh:
                 batch.end_with(GONE)
 
-    def _is_same_log(self, poll: PollBody) -> bool:
+    def _is_same_log(self, poll: PollQuery) -> bool:
         """Whether the position is from this group, and not from a lost one that had the same gid and log indexes.
 
         The successor of a lost group got all its shards by configurations that the poll can't know.
@@ -145,7 +145,7 @@ class WatchReads:
                 return True
         return False
 
-    def _collect(self, batch: Batch, poll: PollBody, position: int, end: int) -> bool:
+    def _collect(self, batch: Batch, poll: PollQuery, position: int, end: int) -> bool:
         """Add the records from `position` on. Return False if the reply ends before `end`."""
         while position < end:
             records = self._history.since(position)
@@ -167,7 +167,7 @@ class WatchReads:
             position += 1
         return True
 
-    def _add_change(self, batch: Batch, poll: PollBody, record: Record) -> None:
+    def _add_change(self, batch: Batch, poll: PollQuery, record: Record) -> None:
         if batch.left:
             batch.end_with(PARTIAL)
             return
@@ -185,7 +185,7 @@ class WatchReads:
         batch.size_bytes += len(record[KEY]) + (0 if value is None else len(value))
         batch.is_due = True
 
-    def _add_marker(self, batch: Batch, poll: PollBody, record: Record) -> None:
+    def _add_marker(self, batch: Batch, poll: PollQuery, record: Record) -> None:
         _, shard, config_num, kind, prefix, spared, gid = record
         if kind == ARRIVED:
             batch.is_due = True  # the client may have replaced this poll by one that awaits the shard
@@ -201,7 +201,7 @@ class WatchReads:
             batch.left_bits |= 1 << shard
             batch.is_due = True
 
-    def _list(self, batch: Batch, engine: StorageEngine, poll: PollBody) -> None:
+    def _list(self, batch: Batch, engine: StorageEngine, poll: PollQuery) -> None:
         pairs_left, skips_left, prefix = LISTED_MAX, SKIPS_MAX, poll.filter.prefix
         for number, after_key in poll.unlisted:
             shard = self._shards.serving.get(number)
@@ -233,7 +233,7 @@ class WatchReads:
                 break
 
 
-def _follows(poll: PollBody, record: Record) -> bool:
+def _follows(poll: PollQuery, record: Record) -> bool:
     shard: int = record[SHARD]
     position: int = record[POSITION]
     return poll.follows(shard) and position >= poll.offsets.get(shard, poll.position)

@@ -23,7 +23,6 @@ from raftkv.machines.nodes.facts import (
 )
 from raftkv.machines.nodes.steps import Handover, MembersRequest, Step, Wait
 from raftkv.machines.nodes.targets import Targets, is_seed
-from raftkv.protocol.member_messages import MemberOp, MembersBody
 from raftkv.protocol.node_records import (
     CONTROLLER,
     SHARDKV,
@@ -35,6 +34,7 @@ from raftkv.protocol.node_records import (
     Peer,
     slot_address,
 )
+from raftkv.protocol.requests.cluster import AddReplica, ChangeMembers, RemoveReplica, ReplaceReplica
 
 
 class Urgency(IntEnum):
@@ -89,7 +89,7 @@ def in_progress(facts: Facts) -> Iterator[Step]:
         admitted = next((member for member in leader.members if plan and member.number == plan.joins), None)
         if admitted is not None and (target is None or admitted.store != target.assignment.store):
             yield Wait(f"{group.id} is dropping a replica whose move was cancelled")
-            yield from _ask(group, leader, MemberOp.REMOVE, admitted.replica_id, admitted.address, admitted.store)
+            yield from _ask(group, leader, RemoveReplica, admitted.replica_id, admitted.address, admitted.store)
         elif target is not None:
             yield from _continue(facts, group, leader, target, is_admitted=admitted is not None)
 
@@ -119,7 +119,7 @@ def _continue(
         failure = "its host has another replica of the group"
     if failure is not None and is_admitted:
         yield Wait(f"cancelling the new {target}, because {failure}")
-        yield from _ask(group, leader, MemberOp.REMOVE, row.replica, row.address, row.store)
+        yield from _ask(group, leader, RemoveReplica, row.replica, row.address, row.store)
     elif failure is not None:
         retired = row._replace(state=AssignmentState.RETIRED)
         yield Change(f"cancel the new {target}, because {failure}", assignments=(retired,))
@@ -129,15 +129,15 @@ def _continue(
         yield Wait(f"the new {target} is starting{target.cause}")
     else:
         yield Wait(f"the new {target} is waiting to be admitted")
-        op = MemberOp.REPLACE if leader.membership.at(row.replica) else MemberOp.ADD
-        yield from _ask(group, leader, op, row.replica, row.address, row.store)
+        kind = ReplaceReplica if leader.membership.at(row.replica) else AddReplica
+        yield from _ask(group, leader, kind, row.replica, row.address, row.store)
 
 
 def _ask(
-    group: GroupFacts, leader: Leadership, op: MemberOp, replica_id: int, address: str, store: bytes
+    group: GroupFacts, leader: Leadership, kind: type[ChangeMembers], replica_id: int, address: str, store: bytes
 ) -> Iterator[Step]:
     if leader.view.seen >= 0:
-        body = MembersBody(op, replica_id, address, leader.view.seen, store)
+        body = kind(replica_id, address, leader.view.seen, store)
         yield MembersRequest(group.id, leader.replica.assignment.address, body)
 
 

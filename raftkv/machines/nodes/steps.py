@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftkv.protocol.member_messages import MembersBody
 from raftkv.protocol.node_records import Change, GroupId
+from raftkv.protocol.requests.cluster import ChangeMembers
 
 
 class MembersRequest(NamedTuple):
@@ -13,7 +13,7 @@ class MembersRequest(NamedTuple):
 
     group: GroupId
     leader: str
-    body: MembersBody
+    body: ChangeMembers
 
 
 class Transfer(NamedTuple):

@@ -131,7 +131,7 @@ class Channel:
         return self._connection.fileno() if self._connection is not None else -1
 
     async def request(
-        self, verb: int, body: list[Any], *, timeout_s: float, on_interim: Callable[[Any], None] | None = None
+        self, verb: int, body: list[object], *, timeout_s: float, on_interim: Callable[[Any], None] | None = None
     ) -> Any:
         """Send a request, and return the body of the reply. `on_interim` gets that of each interim reply before it.
 
@@ -158,7 +158,7 @@ class Channel:
                 del self._on_interim[request_id]
 
     def send(
-        self, verb: int, body: list[Any], timeout_s: float, deliver: Callable[[Any], None], unbatched: bool = False
+        self, verb: int, body: list[object], timeout_s: float, deliver: Callable[[Any], None], unbatched: bool = False
     ) -> int:
         """Send a request, and return its id. `deliver` is called later with what `request` would return or raise."""
         assert self._connection is not None

@@ -83,7 +83,7 @@ class _Handshake:
         self._address = address
         self._factory = factory
         self._hello = hello
-        self._sent: list[Any] = []
+        self._sent: list[object] = []
         self._tls: TlsLayer | None = None
         self._has_proved = False
 

@@ -14,14 +14,8 @@ from typing import TYPE_CHECKING, Any
 from raftkv.protocol.errors import ConnectFailed, ConnectionLost, Malformed, RaftKVError
 from raftkv.protocol.frames import KIND
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S, PEER_QUEUE_BYTES_MAX, PEER_UNACKED_TIMEOUT_MS
-from raftkv.protocol.messages import (
-    KIND_HELLO_REPLY,
-    KIND_REFUSED,
-    RAFT_KINDS,
-    Hello,
-    decode_hello,
-    decode_refused,
-)
+from raftkv.protocol.messages import KIND_HELLO_REPLY, KIND_REFUSED, Hello, decode_hello, decode_refused
+from raftkv.protocol.raft_codec import RAFT_KINDS
 from raftkv.protocol.transport.connection import Connection
 from raftkv.protocol.transport.dialing import dial
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from typing import Any
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.users import UserChange
@@ -17,7 +16,7 @@ class SeededKey(ClusterKey):
         super().__init__([_secret(rng).encode()])
         self._rng = rng
 
-    def to_wire(self) -> list[Any]:
+    def to_wire(self) -> list[object]:
         return [BY_KEY, self._rng.randbytes(NONCE_BYTES), -1]
 
 

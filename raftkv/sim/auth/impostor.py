@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftkv.client.rpc.pool import Pool
 from raftkv.machines.commands.transactions import TxnDecide, TxnPrepare, TxnVote
@@ -20,12 +20,22 @@ from raftkv.protocol.errors import (
     RaftKVError,
     Unavailable,
 )
-from raftkv.protocol.messages import Hello, Verb
-from raftkv.protocol.move_messages import ShardBody, ShardOp, encode_shard_body
+from raftkv.protocol.messages import Hello
 from raftkv.protocol.parts import Part
+from raftkv.protocol.requests.base import Request
+from raftkv.protocol.requests.cluster import FetchUsers
+from raftkv.protocol.requests.commands import TxnRequest
+from raftkv.protocol.requests.coordinators import CoordinateDoubt, CoordinateRecover
+from raftkv.protocol.requests.migration import (
+    ShardChanges,
+    ShardFreeze,
+    ShardList,
+    ShardPages,
+    ShardPull,
+    ShardRelease,
+    ShardRoom,
+)
 from raftkv.protocol.transport.channel import Channel
-from raftkv.protocol.txn_messages import CoordinateOp
-from raftkv.protocol.users import UsersOp
 from raftkv.sim.auth.credentials import SeededKey
 from raftkv.sim.auth.probers import TIMEOUT_S, ask, cluster_time_ms
 from raftkv.sim.auth.revocations import PROBER, Revocations
@@ -65,9 +75,9 @@ class Impostor:
                 what = f"a {hello.purpose} hello of {hello}"
                 (await Channel.open(address, hello, timeout_s=TIMEOUT_S)).close()
             else:
-                verb, body = self._request(target)
-                what = f"a {verb.name} request"
-                await ask(pool, address, *((Verb.RELAY, [verb, *body]) if self._rng.random() < 0.3 else (verb, body)))
+                request = self._request(target)
+                what = f"a {request.verb.name} request"
+                await ask(pool, address, request, is_relayed=self._rng.random() < 0.3)
         except (Denied, NotAuthenticated):
             return cluster.probes.hit("impostor refused")
         except (ConnectFailed, ConnectionLost, Unavailable):
@@ -84,22 +94,33 @@ class Impostor:
         hello = model.daemon._peers.hello.for_client() if model.started and model.daemon else Hello(role="controller")
         return replace(hello, purpose=purpose, credentials=SeededKey(rng) if rng.random() < 0.3 else pool.credentials)
 
-    def _request(self, target: DaemonProcess) -> tuple[Verb, list[Any]]:
+    def _request(self, target: DaemonProcess) -> Request:
         rng, role = self._rng, target.options.role
         txid = make_txid(cluster_time_ms(self._cluster), rng.randbytes(8))
         shard = rng.randrange(self._cluster.scenario.cluster.shards)
         if role == "controller":
-            return Verb.USERS, [UsersOp.FETCH, 0]
+            return FetchUsers(since=0)
         if role == "coordinator":
-            return Verb.COORDINATE, rng.choice(
-                ([CoordinateOp.DOUBT, [txid]], [CoordinateOp.RECOVER, [[txid, [shard]]]])
-            )
+            return rng.choice((CoordinateDoubt([txid]), CoordinateRecover([(txid, [shard])])))
         if rng.random() < 0.5:
-            return Verb.SHARD, encode_shard_body(ShardBody(rng.choice(list(ShardOp)), shard, 1, 1))
+            return rng.choice(_migration_requests(shard))
         parts = [Part(shard, [], [(b"k1", b"forged")])]
         commands = (
             TxnPrepare(txid, 1, 1, parts),
             TxnVote(txid, 1, 1, [shard], parts),
             TxnDecide(txid, True, [shard]),
         )
-        return Verb.TXN, [0, rng.choice(commands).encode()]
+        return TxnRequest(rng.choice(commands).encode())
+
+
+def _migration_requests(shard: int) -> list[Request]:
+    move = shard, 1, 1
+    return [
+        ShardList(*move, attempt=1),
+        ShardPull(*move, attempt=1, list_id=1, cursor=b""),
+        ShardChanges(*move, attempt=1, list_id=1, since=0, cursor=b""),
+        ShardFreeze(*move, attempt=1, list_id=1, since=0),
+        ShardRelease(*move),
+        ShardPages(*move, attempt=1, list_id=1, since=0, cursor=b"", size_bytes=1, throttle=False),
+        ShardRoom(*move),
+    ]

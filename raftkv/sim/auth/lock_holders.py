@@ -14,7 +14,7 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Denied, RaftKVError
-from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.commands import TxnRequest
 from raftkv.sim.auth.probers import Prober, ask, cluster_time_ms
 from raftkv.sim.auth.revocations import Revocations
 from raftkv.sim.process import DaemonProcess
@@ -82,4 +82,4 @@ class LockHolder:
     async def _send(self, target: DaemonProcess, command: TxnCommand) -> None:
         """Send the command as a RELAY, which a leader answers itself."""
         pool = self._prober.pool(self._prober.secrets[-1])
-        await ask(pool, target.options.address, Verb.RELAY, [Verb.TXN, 0, command.encode()])
+        await ask(pool, target.options.address, TxnRequest(command.encode()), is_relayed=True)

@@ -20,9 +20,13 @@ from raftkv.machines.txids import make_txid
 from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import Denied, NoAnswer, NotAuthenticated, RaftKVError, Unavailable
 from raftkv.protocol.limits import ID_BYTES
-from raftkv.protocol.messages import FOLLOWER_OK, UNCONFIRMED, ReadOp, Verb
-from raftkv.protocol.parts import Part, parts_to_wire
-from raftkv.protocol.txn_messages import CoordinateOp
+from raftkv.protocol.parts import Part
+from raftkv.protocol.request_codec import encode, in_relay
+from raftkv.protocol.requests.base import Request
+from raftkv.protocol.requests.cluster import GetStatus
+from raftkv.protocol.requests.commands import TxnRequest, WriteRequest
+from raftkv.protocol.requests.coordinators import CoordinateCommit
+from raftkv.protocol.requests.reads import FOLLOWER_OK, UNCONFIRMED, Get
 from raftkv.sim.auth.revocations import ANONYMOUS, PROBER, Access, Revocations
 from raftkv.sim.process import ClientProcess, DaemonProcess
 from raftkv.sim.scenario import draw
@@ -58,8 +62,9 @@ def cluster_time_ms(cluster: Cluster) -> int:
     return max((daemon._role.machine.map_time_ms for daemon in daemons if daemon is not None), default=0)
 
 
-async def ask(pool: Pool, address: str, verb: int, body: list[Any]) -> Any:
+async def ask(pool: Pool, address: str, request: Request, is_relayed: bool) -> Any:
     """Make one attempt, on the pool's open connection if it has one."""
+    verb, body = in_relay(*encode(request, 0)) if is_relayed else encode(request, 0)
     channel = await pool.get(address, timeout_s=TIMEOUT_S)
     try:
         return await channel.request(verb, body, timeout_s=TIMEOUT_S)
@@ -143,9 +148,8 @@ class Prober:
             if kind.isupper():
                 await self._ask_gateway(target, secret, kind, keys[0])
             else:
-                verb, body = self._request(kind, keys)
-                verb, body = (Verb.RELAY, [verb, *body]) if is_relayed else (verb, body)
-                reply = await ask(self.pool(secret), target.options.address, verb, body)
+                sent = self._request(kind, keys)
+                reply = await ask(self.pool(secret), target.options.address, sent, is_relayed)
                 if kind == "status" and not self._must_be_current(target, reply):
                     return
         except RaftKVError as error:
@@ -190,21 +194,21 @@ class Prober:
     def _shard_of(self, key: bytes) -> int:
         return shard_of(key, self._cluster.scenario.cluster.shards)
 
-    def _request(self, kind: str, keys: list[bytes]) -> tuple[int, list[Any]]:
+    def _request(self, kind: str, keys: list[bytes]) -> Request:
         key, shard = keys[0], self._shard_of(keys[0])
         if kind == "status":
-            return Verb.STATUS, []
+            return GetStatus()
         if kind in READ_FLAGS:
-            return Verb.READ, [0, READ_FLAGS[kind], ReadOp.GET, shard, key]
+            return Get(READ_FLAGS[kind], shard, key)
         now_ms = cluster_time_ms(self._cluster)
         if kind == "put":
-            return Verb.WRITE, [0, Put(shard, self._rng.randbytes(ID_BYTES), 1, 1, now_ms, key, b"", None).encode()]
+            return WriteRequest(Put(shard, self._rng.randbytes(ID_BYTES), 1, 1, now_ms, key, b"", None).encode())
         txid = make_txid(now_ms, self._rng.randbytes(8))
         shards = sorted({self._shard_of(each) for each in keys})
         parts = [Part(at, [], [(each, b"") for each in keys if self._shard_of(each) == at]) for at in shards]
         if kind == "commit":
-            return Verb.TXN, [0, TxnCommit(txid, parts).encode()]
-        return Verb.COORDINATE, [CoordinateOp.COMMIT, txid, parts_to_wire(parts)]
+            return TxnRequest(TxnCommit(txid, parts).encode())
+        return CoordinateCommit(txid, parts)
 
     def _login(self, secret: str) -> Password | None:
         return Password(self.name, secret) if self.name else None

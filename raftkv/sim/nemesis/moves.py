@@ -14,8 +14,8 @@ from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.migration import ImportInstall
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import LastGroup, RaftKVError
-from raftkv.protocol.messages import Hello, Verb
-from raftkv.protocol.move_messages import ShardBody, ShardOp, encode_shard_body
+from raftkv.protocol.messages import Hello
+from raftkv.protocol.requests.migration import ShardRelease
 from raftkv.raft.entry import EntryKind
 from raftkv.sim.nemesis.nemesis import Nemesis
 from raftkv.sim.nemesis.table import Undo, an_instant, lasting, long_enough, nothing
@@ -194,8 +194,8 @@ def late_release(nemesis: Nemesis) -> Undo | None:
             for shard, config_num, source in machine.imports.pending_releases():
                 if (shard, config_num, group.gid) not in seen:
                     seen.add((shard, config_num, group.gid))
-                    body = ShardBody(ShardOp.RELEASE, shard, group.gid, config_num)
-                    nemesis.later(draw(rng, LATE_RELEASE_S), partial(_ask_again, cluster, hello, source, body))
+                    request = ShardRelease(shard, group.gid, config_num)
+                    nemesis.later(draw(rng, LATE_RELEASE_S), partial(_ask_again, cluster, hello, source, request))
         cluster.world.scheduler.after(LATE_RELEASE_LOOK_S, look)
 
     def undo() -> None:
@@ -206,14 +206,14 @@ def late_release(nemesis: Nemesis) -> Undo | None:
     return undo
 
 
-def _ask_again(cluster: Cluster, hello: Hello, gid: int, body: ShardBody) -> None:
-    """Send the request `body` to group `gid` once more, in the name of the group that `hello` is from."""
+def _ask_again(cluster: Cluster, hello: Hello, gid: int, request: ShardRelease) -> None:
+    """Send the request to group `gid` once more, in the name of the group that `hello` is from."""
     group = next(group for group in cluster.groups if group.gid == gid)
 
     async def main() -> None:
         calls = GroupCalls(lambda: hello)
         with suppress(RaftKVError):
-            await calls.ask(gid, list(group.addresses.values()), Verb.SHARD, encode_shard_body(body))
+            await calls.ask(gid, list(group.addresses.values()), request)
         calls.close()
 
     cluster.stranger(main)

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from raftkv.client.rpc.retry import Call, brief
 from raftkv.client.watch.cursors import Cursor
-from raftkv.client.watch.polls import Polls, PollState, Reply
+from raftkv.client.watch.polls import Polls, PollState, Reply, Unlisted
 from raftkv.client.watch.stream import Watch, _Feed
 from raftkv.machines.group.history import ENTRY_POSITIONS, LARGE_BYTES_MIN
 from raftkv.protocol.errors import NotLeader
+from raftkv.protocol.requests.watches import WatchRequest
 from raftkv.sim.probes import Probes
 from raftkv.sim.process import DaemonProcess, ObservedKvMachine
 from raftkv.sim.watch.oracle import GroupLog, Oracle
@@ -52,7 +53,7 @@ class ObservedPolls(Polls):
         return self.calls[-1]
 
     async def poll(
-        self, state: PollState, unlisted: list[Any], on_interim: Callable[[Reply], None] | None = None
+        self, state: PollState, unlisted: Unlisted, on_interim: Callable[[Reply], None] | None = None
     ) -> Reply:
         sent, cursor, probes = self._note(state), state.cursor, self.simulation.probes
 
@@ -67,7 +68,7 @@ class ObservedPolls(Polls):
             probes.hit("watch retried after an interim reply")
         return reply
 
-    async def poll_each(self, state: PollState, unlisted: list[Any]) -> Reply:
+    async def poll_each(self, state: PollState, unlisted: Unlisted) -> Reply:
         self._note(state)
         return await super().poll_each(state, unlisted)
 
@@ -78,9 +79,9 @@ class ObservedPolls(Polls):
         return sent
 
     async def _ask_each(
-        self, gid: int, body: list[Any], decode: Callable[[Any], T], is_useful: Callable[[T], bool]
+        self, gid: int, request: WatchRequest, decode: Callable[[Any], T], is_useful: Callable[[T], bool]
     ) -> T | None:
-        reply = await super()._ask_each(gid, body, decode, is_useful)
+        reply = await super()._ask_each(gid, request, decode, is_useful)
         if reply is not None:
             self.simulation.probes.hit("watch continued at another replica")
         return reply

@@ -112,7 +112,7 @@ class WatchWorkload:
         role = None if process.daemon is None else process.daemon._role
         if type(role) is ShardKvRole and role.watches.progress.prepared and BLOCKED not in self._cluster.probes.hits:
             progress, parked = role.watches.progress, role.watches.polls.parked.all()
-            if any(poll.ticket <= progress.passed and progress.is_in_doubt(poll.ticket, poll.body) for poll in parked):
+            if any(poll.ticket <= progress.passed and progress.is_in_doubt(poll.ticket, poll.query) for poll in parked):
                 self._cluster.probes.hit(BLOCKED)
 
     def trouble(self) -> str | None:

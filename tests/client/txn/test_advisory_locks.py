@@ -13,7 +13,6 @@ from raftkv.client.transactions import Transaction
 from raftkv.daemons.shardkv import advisory_locks
 from raftkv.daemons.shardkv.advisory_locks import CHECK_S, HOLD_S_MAX
 from raftkv.daemons.shardkv.transactions import Transactions
-from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.transactions import TxnLock, WithParts
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Locked
@@ -35,11 +34,10 @@ def logged(monkeypatch: pytest.MonkeyPatch) -> set[bytes]:
     txids: set[bytes] = set()
     handle = Transactions.handle
 
-    def spy(self: Transactions, client: Any, request_id: int, raw: bytes) -> None:
-        command = GROUP_COMMANDS.decode(raw)
+    def spy(self: Transactions, client: Any, request_id: int, raw: bytes, command: Any) -> None:
         if isinstance(command, WithParts | TxnLock):
             txids.add(command.txid)
-        handle(self, client, request_id, raw)
+        handle(self, client, request_id, raw, command)
 
     monkeypatch.setattr(Transactions, "handle", spy)
     return txids

@@ -17,7 +17,6 @@ from raftkv.machines.txids import txid_ms
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Aborted, BadRequest, CommitUnknown, Conflict, RaftKVError, Timeout, Unavailable
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.txn_messages import CoordinateOp
 from tests.client.fakes import (
     Asked,
     Rule,
@@ -30,7 +29,7 @@ from tests.client.fakes import (
     reset,
 )
 from tests.client.txn_fakes import COORDINATORS, NOW_MS, Died, TxnCluster, key_at, put_all, with_txn_cluster
-from tests.wire import TXN_COMMIT, TXN_DECIDE
+from tests.wire import TXN_COMMIT, TXN_DECIDE, CoordinateOp
 
 A, B, C = key_at(0), key_at(2), key_at(1)
 """A and B are at group 1, C is at group 2."""

@@ -13,9 +13,10 @@ from raftkv.client.watch.sharing import BUSY_REPLIES_MIN
 from raftkv.daemons.shardkv import polls
 from raftkv.protocol.limits import WATCH_INTERIM_CHANGES_MAX
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.watch_messages import STREAMS, WatchOp
+from raftkv.protocol.watch_messages import STREAMS
 from tests.acceptance.rigs import Raw
 from tests.client.watch.rig import KEYS, Watcher, WatchRig, watches_of
+from tests.wire import WatchOp
 
 KEY = KEYS[0]
 

@@ -18,13 +18,14 @@ from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.credentials import ClusterKey, Credentials, Password
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.frames import encode_frame
-from raftkv.protocol.messages import KIND_REFUSED, Hello, ReadOp, Verb, decode_refused
+from raftkv.protocol.messages import KIND_REFUSED, Hello, Verb, decode_refused
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.connection import Connection
 from raftkv.sim.cluster import Group
 from raftkv.sim.probes import listening
 from raftkv.sim.process import DaemonProcess
 from tests.acceptance.kv_rig import Rig
+from tests.wire import ReadOp
 
 T = TypeVar("T")
 Request = tuple[int, list[Any]]

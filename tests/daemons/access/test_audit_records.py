@@ -11,10 +11,10 @@ import pytest
 from raftkv.daemons.access.audit import WINDOW_S
 from raftkv.protocol.credentials import Password, hash_secret, new_secret
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated
-from raftkv.protocol.messages import KIND_REQUEST, Hello, ReadOp, Verb, hello_array
+from raftkv.protocol.messages import KIND_REQUEST, Hello, Verb, hello_array
 from raftkv.protocol.users import READ
 from tests.daemons.access.rig import KEY, SecureRig, Wire, daemon_of, packed, read, relayed
-from tests.wire import ADD_USER, ALLOW, PUT, REMOVE_USER, SECRET
+from tests.wire import ADD_USER, ALLOW, PUT, REMOVE_USER, SECRET, ReadOp
 
 
 @pytest.fixture(scope="module")
@@ -78,6 +78,18 @@ def test_a_malformed_change_is_audited_as_failed(rig: SecureRig, is_relayed: boo
     assert essentials(rig.audited()) == [
         {"event": "change", "user": "root", "operation": "allow", "result": f"failed: {error}"}
     ]
+
+
+def test_a_request_is_audited_with_its_fields_or_as_malformed(rig: SecureRig) -> None:
+    channel = rig.open(rig.leader(rig.controllers), rig.user("root", "admin"))
+    rig.logged.clear()
+    for level in (1, "1"):
+        rig.ask(channel, (Verb.LEVEL, [level]))
+    done, failed = essentials(rig.audited())
+    assert done == {"event": "change", "user": "root", "operation": "upgrade", "level": 1, "result": "ok"}
+    assert (
+        failed["operation"] == "upgrade" and failed["result"].startswith("failed: malformed") and "level" not in failed
+    )
 
 
 def test_a_reused_request_id_does_not_change_a_result(rig: SecureRig) -> None:

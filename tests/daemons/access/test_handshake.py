@@ -21,7 +21,6 @@ from raftkv.protocol.messages import (
     KIND_REPLY,
     KIND_REQUEST,
     Hello,
-    ReadOp,
     Verb,
     encode_hello_reply,
     encode_refused,
@@ -31,7 +30,7 @@ from raftkv.protocol.transport.connection import Connection, Server
 from raftkv.sim.cluster import PORT
 from raftkv.sim.process import ClientProcess
 from tests.daemons.access.rig import KEY, OTHER_KEY, SecureRig, Wire, daemon_of, packed, read
-from tests.wire import PUT
+from tests.wire import PUT, ReadOp
 
 STATUS = [KIND_REQUEST, 1, Verb.STATUS]
 

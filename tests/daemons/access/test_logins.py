@@ -15,10 +15,13 @@ from raftkv.protocol.credentials import ClusterKey, Password, hash_secret
 from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import BadRequest, Denied, Locked, NotAuthenticated, Unavailable, Unconfirmed
 from raftkv.protocol.levels import USERS_LEVEL
-from raftkv.protocol.messages import FOLLOWER_OK, ReadOp, Verb
-from raftkv.protocol.users import Mode, UsersOp
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.gateway import GatewayQuestion
+from raftkv.protocol.requests.reads import FOLLOWER_OK
+from raftkv.protocol.users import Mode
 from tests.daemons.access.rig import KEY, OTHER_KEY, SecureRig, daemon_of, read, relayed, txn
-from tests.wire import AUTH, PUT, SECRET, TXN_LOCK
+from tests.wire import AUTH, PUT, SECRET, TXN_LOCK, ReadOp, UsersOp
 
 GET = read(ReadOp.GET, b"k", flags=FOLLOWER_OK)
 ABSENT = [None, ABSENT_MARK, 0]
@@ -240,7 +243,7 @@ def test_a_restarted_replica_serves_no_forwarder_until_it_has_caught_up() -> Non
         assert daemon_of(follower).logins.table.num < table, "the crash must lose the revocation"
         channel = rig.open(follower, Forwarder(KEY.keys), role="shardkv", gid=2)
         assert "has not confirmed its user table" in str(rig.ask(channel, GET))
-        assert type(rig.ask(channel, (Verb.GATEWAY, []))) is BadRequest  # from the handler
+        assert "does not serve Redis" in str(rig.ask(channel, encode(GatewayQuestion("a:1", 1, []))))
         rig.heal()
         rig.wait_ready()
         assert STALE_FORWARDER in str(rig.ask(channel, GET))

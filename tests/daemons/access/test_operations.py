@@ -1,4 +1,4 @@
-"""Every operation has a row, and a cluster with authentication on executes it only with that row's permission."""
+"""The permission of every operation, and that a cluster with authentication on executes it only with that one."""
 
 from __future__ import annotations
 
@@ -6,41 +6,98 @@ import random
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import patch
 
 import msgpack
 import pytest
 
+from raftkv.daemons import dispatch
 from raftkv.daemons.access import checks
 from raftkv.daemons.access.logins import Login
-from raftkv.daemons.access.operations import COMMAND_AT, OPERATIONS, WHOLE_VERB
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.inspection.slow_log import SlowLog
+from raftkv.machines.codec import CONTROLLER_COMMANDS, GROUP_COMMANDS, Codec, number_of
 from raftkv.machines.collections.operations import encode_operations
+from raftkv.machines.commands.controller import ControlCommand
 from raftkv.machines.commands.keys import ShardWrite
-from raftkv.machines.commands.transactions import TxnCommand, TxnCommit
-from raftkv.machines.kv import KvMachine
-from raftkv.machines.rules import refuse_parts
-from raftkv.protocol.backup_messages import BackupOp
+from raftkv.machines.commands.transactions import TxnCommand, TxnLock
+from raftkv.protocol import users
 from raftkv.protocol.credentials import Credentials
-from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, RaftKVError
-from raftkv.protocol.fields import from_array
+from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, NotLeader, RaftKVError
+from raftkv.protocol.fields import Operation
 from raftkv.protocol.frames import decode_body
-from raftkv.protocol.inspect_messages import InspectOp
 from raftkv.protocol.member_messages import MemberOp
-from raftkv.protocol.messages import ReadOp, Verb, decode_read_body, decode_write_body
-from raftkv.protocol.node_messages import NodesOp
-from raftkv.protocol.pin_messages import PinOp
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.request_codec import declared_requests
+from raftkv.protocol.requests.backups import BackupRequest
+from raftkv.protocol.requests.base import UnknownRequest
+from raftkv.protocol.requests.cluster import Forwards
+from raftkv.protocol.requests.reads import PinnedRead, ReadRequest
 from raftkv.protocol.transport.channel import Channel
-from raftkv.protocol.txn_messages import CoordinateOp, decode_coordinate_body, decode_txn_body
-from raftkv.protocol.users import ADMIN, CHANNEL, READ, WRITE, Permissions, User, UsersOp
-from raftkv.protocol.watch_messages import WatchOp
+from raftkv.protocol.users import CHANNEL, READ, WRITE, Permissions, User
 from raftkv.sim.process import DaemonProcess
 from tests import wire as op
 from tests.daemons.access.rig import KEY, Request, SecureRig, daemon_of, packed, read, relayed, txn
+from tests.protocol.request_samples import SAMPLES
 from tests.wire import KEY as KEY_FIELD
+from tests.wire import BackupOp, CoordinateOp, InspectOp, NodesOp, PinOp, ReadOp, UsersOp, WatchOp
 
 K = b"k/1"
 TXID = bytes(16)
+
+TABLE = """
+WRITE      | user               | 1=put 2=append 3=delete 4=cas 5=put_expiring 6=append_if 7=expire_if 9=delete_if
+WRITE      | user               | 10=clear 11=incr 12=operate 13=delete_slice
+READ       | user               | 1=get 2=scan 3=txn_status 4=check 5=scan 6=get 7=shards 8=exists 9=queue 10=read
+READ       | user               | 11=read 12=scan 13=check 14=check
+CONFIG     | user               | query
+STATUS     | monitor filtered   | status
+CONTROL    | admin audited      | 65=join 66=leave 67=move 68=give_up 69=drain 70=lift 71=leave_drained 75=lose
+CONTROL    | admin audited      | 76=restore_begin 78=restore_end 97=secret 98=allow 99=deny 100=remove_user
+CONTROL    | admin audited      | 101=add_user 102=auth
+CONTROL    | node               | 72=register 73=found 74=locate
+CONTROL    | admin              | 77=restore_mark
+CONTROL    | backup audited     | 79=backed_up
+TRANSFER   | admin audited      | transfer
+SHARD      | node               | 1=migration 2=migration 3=migration 4=migration 5=migration 6=migration 7=migration
+DRAIN      | admin audited      | stop_serving
+TXN        | user grant         | 48=txn_commit 50=txn_decide 53=txn_beat
+TXN        | node               | 49=txn_prepare 51=txn_resolve 57=txn_vote 58=txn_probe 59=txn_abort 60=txn_sweep
+TXN        | user               | 52=txn_lock
+COORDINATE | user grant         | 1=txn_commit 2=txn_resolve 6=snapshot
+COORDINATE | user               | 3=txn_status
+COORDINATE | node               | 4=txn_doubt 5=txn_recover 7=snapshot_defer
+LEVEL      | admin audited      | upgrade
+MEMBERS    | admin audited      | 1=replace_replica 2=add_replica 3=remove_replica
+BACKUP     | backup audited     | 1=backup_halt 3=backup_prepare
+BACKUP     | backup             | 2=backup_go_on 4=backup_describe 5=backup_read 6=backup_drop 7=backup_digest
+RESTORE    | admin              | restore
+GATEWAY    | node               | 1=gateway 2=gateway
+HEALTH     | anyone filtered    | health
+USERS      | admin              | 1=users
+USERS      | node               | 2=fetch_users 3=forward
+WATCH      | user               | 1=watch 2=watch 3=lock 4=wait
+PIN        | node               | 1=snapshot_served 2=snapshot_hold 3=snapshot_confirm 4=snapshot_cancel
+PIN        | user grant         | 5=snapshot_open
+PIN        | user               | 6=snapshot_release
+INSPECT    | monitor filtered   | 1=sizes 2=hot 3=slow 4=clients
+INSPECT    | user filtered      | 5=locks
+INSPECT    | user               | 6=lock 7=lock
+NODES      | node key           | 1=init 2=init 4=node_report
+NODES      | node key audited   | 3=init
+NODES      | monitor            | 5=nodes
+NODES      | admin audited      | 6=scale 7=decommission 8=repair
+"""
+"""Each operation's cluster-wide permission and flags, its number, and its name in errors and audit records.
+
+`samples` covers the permissions on keys.
+"""
+ROWS = {
+    (Verb[verb.strip()], int(number or 0)): (name, rule.split())
+    for verb, rule, operations in (line.split("|") for line in TABLE.strip().splitlines())
+    for number, _, name in (each.rpartition("=") for each in operations.split())
+}
+CARRY_COMMANDS = {Verb.WRITE: ShardWrite, Verb.TXN: TxnCommand, Verb.CONTROL: ControlCommand}
 
 GRANTS = {
     "plain": "",
@@ -134,7 +191,8 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (EVERYONE, (Verb.HEALTH, [])),
         (USERS, (Verb.CONFIG, [-1, -1, 0])),
         (MONITORS, (Verb.STATUS, [])),
-        *[(MONITORS, (Verb.INSPECT, [InspectOp[name], 1])) for name in ("SIZES", "HOT", "SLOW", "CLIENTS")],
+        *[(MONITORS, (Verb.INSPECT, [InspectOp[name], 1])) for name in ("HOT", "SLOW", "CLIENTS")],
+        (MONITORS, (Verb.INSPECT, [InspectOp.SIZES])),
         (ADMINS, control(op.JOIN, [[1, ["g1r0:7000"]]])),
         (ADMINS, control(op.LEAVE, [9])),
         (ADMINS, control(op.GIVE_UP, [9])),
@@ -147,7 +205,9 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (ADMINS, (Verb.TRANSFER, [9])),
         (ADMINS, (Verb.LEVEL, [1])),
         *[(ADMINS, (Verb.MEMBERS, [each, 9, None, 10**9])) for each in MemberOp],
-        *[(NODES, (Verb.NODES, [NodesOp[name], None])) for name in ("DESCRIBE", "START", "CREATE", "REPORT")],
+        (NODES, (Verb.NODES, [NodesOp.DESCRIBE, None])),
+        *[(NODES, (Verb.NODES, [each, [[], 1, 1, 1]])) for each in (NodesOp.START, NodesOp.CREATE)],
+        (NODES, (Verb.NODES, [NodesOp.REPORT, [[b"n", "a:7000", ""], b"", 0, "0.4.0", 3, True, 0, []]])),
         (MONITORS, (Verb.NODES, [NodesOp.OVERVIEW, None])),
         (ADMINS, (Verb.NODES, [NodesOp.SCALE, 2])),
         (ADMINS, (Verb.NODES, [NodesOp.DECOMMISSION, ["a:7000", False]])),
@@ -159,7 +219,7 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (ADMINS, control(op.ADD_USER, "restored", [bytes(32)], [])),
         (ADMINS, control(op.AUTH, 2)),
         (ADMINS, (Verb.USERS, [UsersOp.LIST])),
-        *[(BACKUPS, (Verb.BACKUP, [each, 0])) for each in BackupOp],
+        *[(BACKUPS, (Verb.BACKUP, [each, 9, *([0, 9] if each is BackupOp.READ else [])])) for each in BackupOp],
         (BACKUPS, control(op.BACKED_UP, 1)),
         (ADMINS, (Verb.CONTROL, [packed(op.RESTORE_BEGIN, -1, TXID, 1, 2, 0, TXID, 1)])),  # fails: first_unacked > seq
         (ADMINS, control(op.RESTORE_MARK, 9, b"")),
@@ -169,61 +229,67 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (NODES, control(op.FOUND, "shardkv", 9, [])),
         (NODES, control(op.LOCATE, "shardkv", 9, 1, [])),
         (NODES, (Verb.USERS, [UsersOp.FETCH, 0])),
-        (NODES, (Verb.USERS, [UsersOp.FORWARDS])),
-        (NODES, (Verb.SHARD, [1, 0, 9, 9, 1])),
-        (NODES, (Verb.GATEWAY, [])),
+        (NODES, (Verb.USERS, [UsersOp.FORWARDS, 0])),
+        *[(NODES, (verb, body)) for _, verb, body in SAMPLES if verb in (Verb.SHARD, Verb.GATEWAY)],
     ]
     return {row_of(*request): (allowed, request) for allowed, request in rows}
 
 
 def row_of(verb: int, body: list[Any]) -> tuple[int, int]:
-    if (verb, WHOLE_VERB) in OPERATIONS:
-        return verb, WHOLE_VERB
-    if verb in COMMAND_AT:
-        return verb, msgpack.unpackb(body[COMMAND_AT[verb]])[0]
-    return verb, body[{Verb.READ: 2, Verb.PIN: 1}.get(verb, 0)]
+    if (verb, 0) in ROWS:
+        return verb, 0
+    if verb in CARRY_COMMANDS:
+        return verb, msgpack.unpackb(body[-1])[0]
+    return verb, body[{Verb.READ: 2, Verb.PIN: 1, Verb.GATEWAY: 2}.get(verb, 0)]
 
 
-COMMANDS = {
-    Verb.WRITE: "PUT APPEND DELETE CAS PUT_EXPIRING APPEND_IF EXPIRE_IF DELETE_IF CLEAR INCR OPERATE DELETE_SLICE",
-    Verb.TXN: "TXN_COMMIT TXN_PREPARE TXN_DECIDE TXN_RESOLVE TXN_LOCK TXN_BEAT TXN_VOTE TXN_PROBE TXN_ABORT TXN_SWEEP",
-    Verb.CONTROL: "JOIN LEAVE MOVE GIVE_UP DRAIN LIFT LEAVE_DRAINED REGISTER FOUND LOCATE LOSE RESTORE_BEGIN "
-    "RESTORE_MARK RESTORE_END BACKED_UP SECRET ALLOW DENY REMOVE_USER ADD_USER AUTH",
-}
-"""The commands that each verb carries. Errors and audit records have these names in lower case."""
+WRONG = (None, True, 1.5, "text", [], {}, [[None]], -2, b"")
 
 
-def test_commands_keep_their_released_names() -> None:
-    for verb, names in COMMANDS.items():
-        assert [OPERATIONS[verb, getattr(op, name)].name for name in names.split()] == names.lower().split()
+def variants(value):
+    """Yield copies of a nested array in which one item is wrong or missing."""
+    for at, item in enumerate(value):
+        yield value[:at]
+        others = [wrong for wrong in WRONG if type(wrong) is not type(item) or wrong == [[None]]]
+        for changed in [*others, *(variants(item) if type(item) is list else ())]:
+            yield [*value[:at], changed, *value[at + 1 :]]
 
 
-def test_administrative_commands_are_audited() -> None:
-    for verb, names in COMMANDS.items():
-        for name in names.split():
-            is_audited = verb == Verb.CONTROL and name not in ("REGISTER", "FOUND", "LOCATE", "RESTORE_MARK")
-            assert (OPERATIONS[verb, getattr(op, name)].details is not None) == is_audited, name
+def bodies(verb, body):
+    yield from variants(body)
+    if verb in CARRY_COMMANDS:
+        yield from ([*body[:-1], msgpack.packb(command)] for command in variants(msgpack.unpackb(body[-1])))
 
 
-def test_every_operation_has_a_row() -> None:
-    numbers: dict[int, Any] = {
-        **{verb: [getattr(op, name) for name in names.split()] for verb, names in COMMANDS.items()},
-        Verb.READ: ReadOp,
-        Verb.COORDINATE: CoordinateOp,
-        Verb.BACKUP: BackupOp,
-        Verb.MEMBERS: MemberOp,
-        Verb.USERS: UsersOp,
-        Verb.WATCH: WatchOp,
-        Verb.PIN: PinOp,
-        Verb.INSPECT: InspectOp,
-        Verb.NODES: NodesOp,
-        Verb.RELAY: (),
-    }
-    assert set(OPERATIONS) == {(verb, number) for verb in Verb for number in numbers.get(verb, [WHOLE_VERB])}
+def test_the_classes_declare_the_released_permissions_and_names() -> None:
+    def row(kind: type[Operation]) -> tuple[str, list[str]]:
+        flags = {"grant": kind.needs_grant, "key": kind.needs_key, "filtered": kind.is_filtered}
+        permission = next(each for each in permissions if getattr(users, each.upper()) == kind.permission)
+        return kind.display_name(), [permission, *filter(flags.get, flags), *["audited"] * kind.is_audited]
+
+    permissions = ("anyone", "user", "monitor", "backup", "admin", "node")
+    requests = [kind for kind in declared_requests() if kind is not PinnedRead]
+    declared = {(kind.verb, kind.op() or 0): row(kind) for kind in requests}
+    for verb, base in CARRY_COMMANDS.items():
+        assert declared.pop((verb, 0)) == row(UnknownRequest) == ("an internal or unknown request", ["node"])
+        kinds = (CONTROLLER_COMMANDS if verb == Verb.CONTROL else GROUP_COMMANDS).kinds
+        declared |= {(verb, number): row(kind) for number, kind in kinds.items() if issubclass(kind, base)}
+    assert declared == ROWS
+    assert samples(WITHOUT_CLUSTER).keys() == ROWS.keys()
+
+
+@pytest.mark.parametrize("header", [b"\x97", b"\xdc\x00\x07", b"\xdd\x00\x00\x00\x07"])
+def test_a_commands_permission_is_found_in_any_encoding_of_its_number(header: bytes) -> None:
+    fields = packed(0, TXID, 1, 1, 0, K)[1:]
+    wide = [bytes([tag]) + op.DELETE.to_bytes(1 << (tag & 3)) for tag in range(0xCC, 0xD4)]
+    for number in (bytes([op.DELETE]), *wide):
+        encoded = header + number + fields
+        assert number_of(encoded) == GROUP_COMMANDS.decode(encoded).number() == op.DELETE
+        assert all(type(number_of(encoded[:length])) is int for length in range(len(encoded)))
 
 
 class Shared:
-    """The cluster, its users, and a record of the test's requests that have reached a handler."""
+    """The cluster, its users, and a record of the test's requests that have reached a handler or the relay."""
 
     def __init__(self, rig: SecureRig) -> None:
         self.rig = rig
@@ -234,13 +300,19 @@ class Shared:
         self.handled = 0
         self._channels: dict[tuple[str, DaemonProcess], Channel] = {}
         for process in rig.cluster.daemons:
-            verbs = cast(dict[int, Any], daemon_of(process)._service._verbs)
-            verbs.update({verb: self._counted(handler) for verb, handler in verbs.items()})
+            daemon = daemon_of(process)
+            handlers = daemon._service._dispatcher._handlers
+            handlers.update({kind: self._counted(handler) for kind, handler in handlers.items()})
+            daemon._relay.forward = self._counted(daemon._relay.forward)
 
     def _counted(self, handler: Callable[..., None]) -> Callable[..., None]:
-        def counted(client: ClientConnection, *request: Any) -> None:
-            self.handled += client.login.address.startswith(self.rig.clerks[0].host + ":")
-            handler(client, *request)
+        def counted(client: ClientConnection, request_id: int, request: Any, *rest: Any) -> None:
+            is_ours = client.login.address.startswith(self.rig.clerks[0].host + ":")
+            self.handled += is_ours
+            if isinstance(request, BackupRequest) or (is_ours and isinstance(request, Forwards)):
+                client.reply(request_id, [])  # the one would block the group's writes, and the other has no reply
+            else:
+                handler(client, request_id, request, *rest)
 
         return counted
 
@@ -270,11 +342,10 @@ def shared() -> Iterator[Shared]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("row", OPERATIONS, ids=lambda row: f"{Verb(row[0]).name} {row[1]:d} {OPERATIONS[row].name}")
+@pytest.mark.parametrize("row", ROWS, ids=lambda row: f"{row[0].name} {row[1]} {ROWS[row][0]}")
 def test_an_operation_needs_exactly_its_permission(shared: Shared, row: tuple[int, int]) -> None:
     allowed, request = samples(shared.rig)[row]
-    is_filtered = OPERATIONS[row].name in ("status", "health", "sizes", "hot", "slow", "clients", "locks")
-    through_relay = ADMINS if is_filtered else allowed
+    through_relay = ADMINS if "filtered" in ROWS[row][1] else allowed
     cases = [(name, False, name in allowed) for name in sorted(EVERYONE)]
     cases += [(name, True, name in through_relay) for name in sorted(EVERYONE)]
     before = shared.state()
@@ -287,7 +358,8 @@ def test_an_operation_needs_exactly_its_permission(shared: Shared, row: tuple[in
         reply = shared.ask(name, request, is_relayed=is_relayed)
         assert not isinstance(reply, (Denied, NotAuthenticated)), (name, is_relayed)
         is_answered_by_check = row == (Verb.READ, ReadOp.QUEUE) and name == "read"
-        assert shared.handled == (not is_answered_by_check), (name, is_relayed, reply)
+        is_not_relayed = row == (Verb.USERS, UsersOp.FORWARDS) and is_relayed
+        assert shared.handled == (not is_answered_by_check and not is_not_relayed), (name, is_relayed, reply)
     shared.rig.wait_until(lambda: not daemon_of(shared.rig.leader(shared.rig.group)).status()["prepared"], "no votes")
 
 
@@ -305,12 +377,56 @@ def test_only_a_daemon_may_send_a_commit_decision_or_a_leaders_command(shared: S
 
 
 @pytest.mark.parametrize("is_relayed", [False, True])
-def test_a_malformed_command_reaches_no_handler(shared: Shared, is_relayed: bool) -> None:
+def test_a_malformed_request_reaches_no_handler(shared: Shared, is_relayed: bool) -> None:
     rig = shared.rig
-    for request in (txn(op.TXN_DECIDE, rig.txid(), 0, [0]), rig.write(op.PUT, "k/1", b"v", None)):
+    for request in (
+        txn(op.TXN_DECIDE, rig.txid(), 0, [0]),
+        rig.write(op.PUT, "k/1", b"v", None),
+        read(ReadOp.GET, "k/1"),
+    ):
         for name, error in (("anonymous", NotAuthenticated), ("plain", BadRequest), ("admin", BadRequest)):
             assert type(shared.ask(name, request, is_relayed=is_relayed)) is error, (name, request)
             assert not shared.handled
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_a_missing_login_or_cluster_wide_permission_is_refused_before_decoding(
+    shared: Shared, is_relayed: bool
+) -> None:
+    rig = shared.rig
+    for_users = [rig.write(op.PUT, None), read(ReadOp.GET, None), (Verb.COORDINATE, [CoordinateOp.COMMIT])]
+    for_others = [rig.control(op.JOIN, None), txn(op.TXN_VOTE), (Verb.TRANSFER, []), (Verb.RESTORE, [b""])]
+    with patch.object(dispatch, "decode") as decode, patch.object(Codec, "decode_untrusted") as decode_command:
+        for request in for_users + for_others:
+            assert type(shared.ask("anonymous", request, is_relayed=is_relayed)) is NotAuthenticated, request
+        for request in for_others:
+            assert type(shared.ask("write", request, is_relayed=is_relayed)) is Denied, request
+    assert not decode.called and not decode_command.called
+
+
+def test_a_follower_redirects_an_unknown_command_but_does_not_relay_it(shared: Shared) -> None:
+    """The leader may run a later release that knows it."""
+    rig = shared.rig
+    channel, request = rig.open(rig.follower(rig.group), KEY), rig.write(127, K)
+    assert type(rig.ask(channel, request)) is NotLeader
+    assert type(shared.ask("key", request)) is BadRequest
+    assert type(shared.ask("key", request, is_relayed=True)) is BadRequest and not shared.handled
+
+
+@pytest.mark.long
+def test_a_refusal_does_not_depend_on_the_data(shared: Shared) -> None:
+    rig = shared.rig
+    on_keys = [request for allowed, request in samples(rig).values() if allowed in (READERS, WRITERS)]
+    requests = [(verb, each) for verb, body in on_keys for each in (body, *bodies(verb, body))]
+
+    def refusals() -> dict[int, str]:
+        replies = enumerate((shared.ask("channel", request), shared.handled) for request in requests)
+        return {at: repr(reply) for at, (reply, is_handled) in replies if not is_handled}
+
+    assert shared.ask("key", rig.write(op.DELETE, K))[0] == 0
+    without_the_key = refusals()
+    assert shared.ask("key", rig.write(op.PUT, K, b"the value", None))[0] == 0
+    assert refusals() == without_the_key and len(without_the_key) > 0.99 * len(requests)
 
 
 def test_a_transaction_needs_read_for_what_it_reads(shared: Shared) -> None:
@@ -332,7 +448,7 @@ def test_a_scan_or_clear_stays_within_its_prefix(shared: Shared) -> None:
     assert shared.ask("key", read(ReadOp.EXISTS, keys)) == [True, True, True, False, True]
 
 
-# ---- the check against the handlers' own decoding, on damaged requests
+# ---- the check against what the handlers get, on damaged requests
 
 ODD: list[Any] = [None, True, False, 0, 1, 2, -1, 1.0, 2.0, 48.0, 2**64 - 1, "k/1", b"", b"k", b"k/2", b"r/1", b"x"]
 ODD += [[], [b"x"], [[b"x", 1]], [[b"r/1", b"v"]], [[0, [], [[b"x", None]]]], {"a": 1}, {b"x": b"v"}, TXID]
@@ -352,57 +468,58 @@ def damaged(value: Any, rng: random.Random) -> Any:
     return rng.choice(ODD)
 
 
-def touched(verb: int, body: list[Any], machine: KvMachine) -> list[tuple[int, bytes]]:
-    """Return the keys that a handler would read or write. Raise what it raises for a malformed request."""
-    parts: Any = []
-    if verb == Verb.RELAY and body and type(body[0]) is int:
-        return touched(body[0], body[1:], machine)
-    if verb == Verb.READ:
-        fields = decode_read_body(body)._asdict()
-        return [(READ, key) for key in fields.get("keys", [fields[f] for f in ("key", "prefix") if f in fields])]
-    if verb == Verb.WRITE:
-        raw = decode_write_body(body)[1]
-        machine.validate(machine.codec.decode_untrusted(raw), ShardWrite)
-        return [(WRITE, msgpack.unpackb(raw)[KEY_FIELD])]
-    if verb == Verb.TXN:
-        raw = decode_txn_body(body)
-        machine.validate(machine.codec.decode_untrusted(raw), TxnCommand)
-        command = msgpack.unpackb(raw)
-        if command[0] == op.TXN_LOCK:
-            return [(WRITE, key) for key in command[4]]
-        parts = command[-1] if command[0] in (op.TXN_COMMIT, op.TXN_PREPARE, op.TXN_VOTE) else []
-    elif verb == Verb.COORDINATE:
-        parts = decode_coordinate_body(body).parts
-        parts = [] if refuse_parts(from_array(TxnCommit, [TXID, parts]).parts, 1, 2) else parts
+def touched(request: Any) -> list[tuple[int, bytes]]:
+    """Return the keys that a handler would read or write, without asking the request for its `needs`."""
+    if isinstance(request, PinnedRead):
+        return touched(request.read)
+    if isinstance(request, ReadRequest):
+        return [
+            (READ, key)
+            for key in getattr(request, "keys", [getattr(request, f) for f in ("key", "prefix") if hasattr(request, f)])
+        ]
+    if isinstance(request, ShardWrite):
+        return [(WRITE, request.to_array()[KEY_FIELD])]
+    if isinstance(request, TxnLock):
+        return [(WRITE, key) for key in request.keys]
+    parts = getattr(request, "parts", [])
     return [
-        (need, key) for _, *both in parts for need, pairs in zip((READ, WRITE), both, strict=True) for key, _ in pairs
+        (need, key) for part in parts for need, pairs in ((READ, part.reads), (WRITE, part.writes)) for key, _ in pairs
     ]
 
 
-def outcome(grants: dict[bytes, int], verb: int, body: list[Any]) -> bool | type[RaftKVError]:
-    """Return whether the check passes the request to its handler, or the type of its error."""
+class Checker:
+    """A dispatcher whose handlers only return their request."""
 
-    def refuse(*_: Any) -> None:
-        raise Denied("no")
+    def __init__(self) -> None:
+        def refuse(*_: Any) -> None:
+            raise Denied("no")
 
-    login = Login("h:1", None, lambda _: None)
-    login.user, login.permissions = User((), grants), Permissions(grants)
-    client = ClientConnection(cast(Any, SimpleNamespace(send=len)), login, SlowLog("test", 1.0, float))
-    logins = SimpleNamespace(
-        is_ready=True, require_key=lambda *_: None, is_enforced=bool, refuse=refuse, locked_keys=lambda *_: ()
-    )
-    logins.changed = lambda *_: None
-    try:
-        return checks.check(cast(Any, logins), client, 1, verb, body) is not None
-    except RaftKVError as error:
-        return type(error)
+        def handle(client: Any, request_id: int, *request: Any) -> None:
+            self._outcome = request[-1]
+
+        logins: Any = SimpleNamespace(is_ready=True, is_enforced=bool, refuse=refuse, locked_keys=lambda *_: ())
+        logins.require_key = logins.changed = lambda *_: None
+        codec = Codec([*GROUP_COMMANDS.kinds.values(), *CONTROLLER_COMMANDS.kinds.values()])
+        handlers = dict.fromkeys(declared_requests(), handle)
+        self._dispatcher = dispatch.Dispatcher("test", handlers, codec, logins, SimpleNamespace(is_needed=bool))
+
+    def outcome(self, permissions: Permissions, verb: int, body: list[Any]) -> Any:
+        """Return the request that reaches a handler; otherwise the error code of the reply, or 0."""
+
+        def send(frame: bytes) -> None:
+            _, _, self._outcome, _ = decode_body(frame[4:])
+
+        login = Login("h:1", None, lambda _: None)
+        login.user, login.permissions = User((), {}), permissions
+        client = ClientConnection(cast(Any, SimpleNamespace(send=send)), login, SlowLog("test", 1.0, float))
+        self._dispatcher.dispatch(client, 1, int(verb), body)
+        return self._outcome
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_the_check_sees_every_key_that_a_handler_touches(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    rng, machine, grants = random.Random(seed), KvMachine(1), {b"k/": WRITE, b"r/": READ}
-    machine.set_level(2)
+    rng, outcome, grants = random.Random(seed), Checker().outcome, Permissions({b"k/": WRITE, b"r/": READ})
     rows = list(samples(WITHOUT_CLUSTER).values())
     requests = [request for allowed, request in rows for _ in range(4 if allowed in (READERS, WRITERS) else 1)]
     passed = refused = 0
@@ -412,16 +529,12 @@ def test_the_check_sees_every_key_that_a_handler_touches(seed: int, monkeypatch:
         body = decode_body(pieces[0] + b"".join(rng.choice([b"k/", b"r/", b"x/"]) + each for each in pieces[1:]))[1:]
         for _ in range(rng.randint(0, 2)):
             body = changed if type(changed := damaged(body, rng)) is list else []
-        outcome({b"": ADMIN}, verb, body)  # reaches the audit's view of the request
         result = outcome(grants, verb, body)
         with monkeypatch.context() as patch:
             patch.setattr(checks, "_is_allowed_key_request", lambda *_: False)
             assert outcome(grants, verb, body) == result, (verb, body)
-        try:
-            needs = touched(verb, body, machine)
-        except RaftKVError:
-            continue
+        needs = touched(outcome(users.EVERYTHING, verb, body))
         is_allowed = all(key.startswith((b"k/", b"r/") if need == READ else b"k/") for need, key in needs)
-        assert is_allowed or result is Denied, (verb, body)
-        passed, refused = passed + (bool(needs) and result is True), refused + (not is_allowed)
+        assert is_allowed or result == Denied.code, (verb, body)
+        passed, refused = passed + (bool(needs) and isinstance(result, Operation)), refused + (not is_allowed)
     assert passed > 100 and refused > 100

@@ -2,31 +2,12 @@
 
 import asyncio
 
-import msgpack
 import pytest
 
-from raftkv.daemons.access.operations import COMMAND_AT
 from raftkv.protocol.errors import ConnectionLost
 from raftkv.protocol.messages import Verb
 from tests.daemons.access.rig import KEY, SecureRig, daemon_of
-from tests.daemons.access.test_operations import samples
-
-WRONG = (None, True, 1.5, "text", [], {}, [[None]], -2, b"")
-
-
-def variants(value):
-    """Yield copies of a nested array in which one item is wrong or missing."""
-    for at, item in enumerate(value):
-        yield value[:at]
-        others = [wrong for wrong in WRONG if type(wrong) is not type(item) or wrong == [[None]]]
-        for changed in [*others, *(variants(item) if type(item) is list else ())]:
-            yield [*value[:at], changed, *value[at + 1 :]]
-
-
-def bodies(verb, body):
-    yield from variants(body)
-    if verb in COMMAND_AT:
-        yield from ([*body[:-1], msgpack.packb(command)] for command in variants(msgpack.unpackb(body[-1])))
+from tests.daemons.access.test_operations import bodies, samples
 
 
 @pytest.mark.long

@@ -20,11 +20,12 @@ from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Busy, OutcomeUnknown, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
-from raftkv.protocol.messages import Hello, ReadOp, Verb
-from raftkv.protocol.txn_messages import CoordinateOp, State, decode_state_reply
+from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.txn_messages import State, decode_state_reply
 from raftkv.sim.cluster import COORDINATORS_GID, Group, shards_of
 from raftkv.sim.process import DaemonProcess
 from tests.acceptance.kv_rig import Clerk, Rig
+from tests.wire import CoordinateOp, ReadOp
 
 RETRYABLE = (Busy, Unavailable, OutcomeUnknown)
 Part = list[Any]

@@ -19,12 +19,13 @@ from raftkv.daemons.group_calls import GroupCalls
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Busy, RaftKVError
 from raftkv.protocol.levels import PRESENT
-from raftkv.protocol.txn_messages import CoordinateOp, State
+from raftkv.protocol.txn_messages import State
 from raftkv.sim.check.history import Status
 from raftkv.sim.cluster import Group
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels
 from tests.daemons.coordinator.test_random_transactions import ListClient, check
 from tests.seeds import seeds
+from tests.wire import CoordinateOp
 
 OPEN_MAX, WAITING_MAX = 24, 16
 DETECTED_S = 15.0

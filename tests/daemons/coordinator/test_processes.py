@@ -20,9 +20,11 @@ from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Aborted, Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import Hello, Verb
-from raftkv.protocol.txn_messages import CoordinateOp, State, decode_state_reply
+from raftkv.protocol.txn_messages import State, decode_state_reply
 from tests.cli.clusters import LocalCluster, run
+from tests.protocol.request_samples import decoded
 from tests.waiting import HANG_S, wait_until
+from tests.wire import CoordinateOp
 
 SHAPE = ("--groups", "2", "--replicas", "1")
 
@@ -44,7 +46,7 @@ def ask(cluster: LocalCluster, *body: Any, within_s: float = HANG_S) -> State:
         deadline = time.monotonic() + within_s
         while True:
             try:
-                return decode_state_reply(await calls.ask(1, addresses, Verb.COORDINATE, list(body)))
+                return decode_state_reply(await calls.ask(1, addresses, decoded(Verb.COORDINATE, list(body))))
             except (Busy, Unavailable):
                 if time.monotonic() > deadline:
                     raise

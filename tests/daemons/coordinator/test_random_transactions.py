@@ -16,14 +16,14 @@ import pytest
 from raftkv.daemons.failpoints import NAMES
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Conflict, RaftKVError, WrongGroup
-from raftkv.protocol.txn_messages import CoordinateOp, State, decode_state_reply
+from raftkv.protocol.txn_messages import State, decode_state_reply
 from raftkv.sim.check.history import Kind, Operation, Status, Step
 from raftkv.sim.check.transactions import check_transactions
 from raftkv.sim.cluster import shards_of
 from raftkv.sim.process import DaemonProcess
 from tests.daemons.coordinator.rig import RETRYABLE, TxnClient, TxnRig, both_levels
 from tests.seeds import seeds
-from tests.wire import TXN_COMMIT, TXN_LOCK
+from tests.wire import TXN_COMMIT, TXN_LOCK, CoordinateOp
 
 CLIENTS = 6
 KEYS = 6

@@ -31,12 +31,12 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
-from raftkv.protocol.messages import ReadOp, Verb
-from raftkv.protocol.txn_messages import CoordinateOp, State
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.txn_messages import State
 from raftkv.sim.cluster import COORDINATORS_GID, shards_of
 from tests.acceptance.rigs import Raw, Task
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels, check_outcome
-from tests.wire import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE
+from tests.wire import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE, CoordinateOp, ReadOp
 
 pytestmark = pytest.mark.long
 

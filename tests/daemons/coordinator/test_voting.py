@@ -25,13 +25,13 @@ from raftkv.protocol.errors import Aborted, Conflict, Expired
 from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.txn_messages import CoordinateOp, State
+from raftkv.protocol.txn_messages import State
 from raftkv.raft.entry import EntryKind
 from raftkv.sim.cluster import COORDINATORS_GID, Group, shards_of
 from raftkv.sim.process import DaemonProcess
 from tests.acceptance.rigs import Raw
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, Part, TxnClient, TxnRig, both_levels, check_outcome
-from tests.wire import BEGIN, DECIDE, TXN_DECIDE, TXN_PREPARE, TXN_VOTE
+from tests.wire import BEGIN, DECIDE, TXN_DECIDE, TXN_PREPARE, TXN_VOTE, CoordinateOp
 
 FOREVER_S = 1e6
 

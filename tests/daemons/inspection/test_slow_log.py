@@ -23,7 +23,7 @@ def test_records_and_log_lines_are_limited(caplog):
     slow_log, login = SlowLog("test", 0.1, lambda: now_s[0]), Login("h:1", None, print)
     for now_s[0], count in ((0.0, 5_000), (9.0, 1), (10.0, 1)):
         for _ in range(count):
-            slow_log.add_native(Trace(Verb.WRITE, [0, b"\xc1"], slow_log.clock), login, 0)
+            slow_log.add_native(Trace(Verb.WRITE, slow_log.clock), login, 0)
     assert (len(slow_log.records), slow_log.records[0].number) == (RECORDS_DEFAULT, RECORDS_PER_S_MAX + 1)
     assert ["; 5000 more since the last such line" in line for line in caplog.messages] == [False, True]
 

@@ -8,13 +8,23 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from raftkv.daemons.access.logins import Login
+from raftkv.daemons.client_connection import Handlers
+from raftkv.daemons.dispatch import Dispatcher
 from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.metrics.meters import EngineMeter, LoopMeter, MeteredDisk, RequestMeter
 from raftkv.daemons.service import Service
+from raftkv.machines.codec import GROUP_COMMANDS
+from raftkv.machines.commands.keys import Delete
 from raftkv.protocol.errors import Busy, Conflict
 from raftkv.protocol.messages import Hello, Verb, encode_reply
+from raftkv.protocol.requests.commands import WriteRequest
+from raftkv.protocol.requests.reads import Get
 from raftkv.protocol.transport.connection import Connection
 from raftkv.protocol.users import EVERYTHING
+from tests.wire import ReadOp
+
+WRITE = [int(Verb.WRITE), 1, Delete(0, bytes(16), 1, 1, 0, b"k").encode()]
+READ = [int(Verb.READ), 1, 0, int(ReadOp.GET), 0, b"k"]
 
 
 class FakeConnection:
@@ -38,12 +48,13 @@ class FakePeers:
     hello = SimpleNamespace(for_client=Hello.of_client)
 
 
-def admit(verbs: dict[int, Any], clock: Any, *make_client: Any) -> FakeConnection:
+def admit(handlers: Handlers, clock: Any, *make_client: Any) -> FakeConnection:
     """Return the connection of a client, with authentication off."""
     logins: Any = SimpleNamespace(is_enforced=lambda login: False)
     connection, login = FakeConnection(), Login("test", None, lambda error: None)
     login.permissions, login.is_checked = EVERYTHING, False
-    service = Service(cast(Any, FakePeers()), verbs, "test", logins, SlowLog("test", 1.0, clock), *make_client)
+    dispatcher = Dispatcher("test", handlers, GROUP_COMMANDS, logins, cast(Any, None))
+    service = Service(cast(Any, FakePeers()), dispatcher, "test", logins, SlowLog("test", 1.0, clock), *make_client)
     service._admit_client(cast(Connection, connection), Hello.of_client(), login)
     return connection
 
@@ -61,16 +72,16 @@ def test_requests_are_counted_by_verb_and_outcome_and_timed() -> None:
         clock, kept = Clock(), []
         meter = RequestMeter()
 
-        def write(client: Any, request_id: int, body: list[Any]) -> None:
+        def write(client: Any, request_id: int, *request: Any) -> None:
             kept.append((client, request_id))
 
-        def busy(client: Any, request_id: int, body: list[Any]) -> None:
+        def busy(client: Any, request_id: int, *request: Any) -> None:
             raise Busy("too much")
 
-        connection = admit({Verb.WRITE: write, Verb.READ: busy}, clock, meter.client)
+        connection = admit({WriteRequest: write, Get: busy}, clock, meter.client)
         for request_id in (1, 2, 3, 4):
-            connection.on_frame(connection, [10, request_id, int(Verb.WRITE)])
-        connection.on_frame(connection, [10, 5, int(Verb.READ)])
+            connection.on_frame(connection, [10, request_id, *WRITE])
+        connection.on_frame(connection, [10, 5, *READ])
         connection.on_frame(connection, [10, 6, 99])
         client = kept[0][0]
         clock.now_s += 0.003
@@ -94,8 +105,8 @@ def test_requests_are_counted_by_verb_and_outcome_and_timed() -> None:
 
 def test_without_a_meter_nothing_is_noted() -> None:
     async def run() -> None:
-        connection = admit({Verb.WRITE: lambda s, r, b: s.deliver(r, [0])}, Clock())
-        connection.on_frame(connection, [10, 1, int(Verb.WRITE)])
+        connection = admit({WriteRequest: lambda client, request_id, *_: client.deliver(request_id, [0])}, Clock())
+        connection.on_frame(connection, [10, 1, *WRITE])
         assert connection.sent[1:] == [encode_reply(1, [0])]
 
     asyncio.run(run())

@@ -20,6 +20,7 @@ from raftkv.protocol.transport.strangers import Strangers
 from raftkv.protocol.users import ADMIN, CERTIFICATE, CHANNEL, READ, SCRIPT, WRITE, Mode, User
 from tests.daemons.redis.auth_rig import NO_KEY, NOAUTH, SECRET, AuthRig, with_users
 from tests.daemons.redis.rig import FakeTransport, many
+from tests.protocol.request_samples import decoded
 
 APP = {b"a/": WRITE | CHANNEL, b"": SCRIPT}
 ROOT = {b"": ADMIN}
@@ -384,7 +385,7 @@ class Fenced:
         if self.is_stale:
             raise Unavailable(STALE_FORWARDER)
         self.accepted.append(body)
-        return self._bus.handle(["b:1", 7, *body[2:]])
+        return self._bus.handle(decoded(verb, ["b:1", 7, *body[2:]]))
 
     def abort(self) -> None:
         pass

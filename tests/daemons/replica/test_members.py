@@ -13,8 +13,8 @@ from raftkv.daemons.replica.members import Members
 from raftkv.machines.shard_map import ADDRESSES_MAX
 from raftkv.protocol.errors import BadRequest, Busy
 from raftkv.protocol.levels import PRESENT
-from raftkv.protocol.member_messages import MemberOp, MembersBody
 from raftkv.protocol.messages import Hello
+from raftkv.protocol.requests.cluster import AddReplica, RemoveReplica, ReplaceReplica
 from raftkv.raft.core import Raft
 from raftkv.raft.entry import Entry
 from raftkv.raft.membership import Plan
@@ -66,7 +66,7 @@ def test_a_member_that_got_its_vote_meanwhile_is_replaced_as_any_other(monkeypat
         return SECOND
 
     monkeypatch.setattr(Members, "_who_waits", who_waits)
-    request = MembersBody(MemberOp.REPLACE, 3, "second:1", -1)
+    request = ReplaceReplica(3, "second:1", -1)
     number, is_over = run_virtual(members()._admit(cast(Any, Leader(cluster)), request))
     membership = cluster.raft(LEADER).membership
     assert not is_over and membership.plan == Plan(number, first)
@@ -87,8 +87,8 @@ def test_another_daemon_has_to_wait_unless_it_is_where_the_first_has_lost_its_di
     monkeypatch.setattr(Members, "_who_waits", who_waits)
     refused = "the daemon at new:1 is already joining as 1/3; wait for that change to finish, or cancel it with"
     with pytest.raises(BadRequest, match=refused):
-        run_virtual(members()._admit(cast(Any, Leader(cluster)), MembersBody(MemberOp.REPLACE, 3, "other:1", -1)))
-    request = MembersBody(MemberOp.REPLACE, 3, "new:1", -1)
+        run_virtual(members()._admit(cast(Any, Leader(cluster)), ReplaceReplica(3, "other:1", -1)))
+    request = ReplaceReplica(3, "new:1", -1)
     assert run_virtual(members()._admit(cast(Any, Leader(cluster)), request)) == [first + 1, False]
     assert cluster.raft(LEADER).membership.plan == Plan(first + 1, 3)
 
@@ -100,14 +100,14 @@ def test_a_group_has_no_more_replicas_than_the_map_can_name(monkeypatch: pytest.
         return SECOND
 
     monkeypatch.setattr(Members, "_who_waits", who_waits)
-    request = MembersBody(MemberOp.ADD, ADDRESSES_MAX + 1, "second:1", -1)
+    request = AddReplica(ADDRESSES_MAX + 1, "second:1", -1)
     with pytest.raises(BadRequest, match="a group has at most 16 replicas"):
         run_virtual(members()._admit(cast(Any, Leader(cluster)), request))
 
 
 def test_a_removal_is_over_only_once_it_is_committed() -> None:
     cluster = led_by(LEADER, 3)
-    request = MembersBody(MemberOp.REMOVE, 3, None, -1)
+    request = RemoveReplica(3, None, -1)
     cluster.servers[LEADER].step(lambda raft: raft.dismiss(3, cluster.now_ms))
     with pytest.raises(Busy):
         run_virtual(members()._remove(cast(Any, Leader(cluster)), request))

@@ -5,9 +5,8 @@ import random
 from types import SimpleNamespace
 
 from raftkv.daemons.shardkv import in_doubt
-from raftkv.protocol.txn_messages import CoordinateOp
 from tests.machines.group.test_participants import ONE, S1, S2, TWO, A, B, group, part
-from tests.wire import TXN_DECIDE, TXN_VOTE
+from tests.wire import TXN_DECIDE, TXN_VOTE, CoordinateOp
 
 
 def test_doubt_is_never_sent_for_a_vote(monkeypatch):
@@ -16,8 +15,8 @@ def test_doubt_is_never_sent_for_a_vote(monkeypatch):
     replica.run_one([TXN_VOTE, A, 7, 1, [S1, 0], [part(ONE, b"a")]])
     replica.run_one([TXN_VOTE, B, 8, 1, [S2, 0], [part(TWO, b"b")]])
 
-    async def ask(gid, addresses, verb, body):
-        asked.append(body[0])
+    async def ask(gid, addresses, request):
+        asked.append(request.op())
         replica.run([TXN_DECIDE, A, True, [S1]], [TXN_DECIDE, B, True, [S2]])
         return []
 

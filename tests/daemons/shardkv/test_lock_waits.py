@@ -33,7 +33,7 @@ def test_every_request_times_out_even_if_its_timer_fires_early(monkeypatch: pyte
         for number in range(200):
             waits.wait(
                 number % 3,
-                Trace(0, [], float),
+                Trace(0, float),
                 waits.deadline_s(),
                 lambda: True,
                 lambda number=number: retried.append(number),  # type: ignore[misc]

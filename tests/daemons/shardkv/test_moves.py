@@ -7,8 +7,8 @@ import pytest
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.levels import PRESENT
-from raftkv.protocol.messages import Hello, Verb
-from raftkv.protocol.move_messages import ShardOp
+from raftkv.protocol.messages import Hello
+from raftkv.protocol.requests.migration import ShardFreeze, ShardList, ShardRequest
 from tests.acceptance.kv_rig import Rig
 
 
@@ -22,10 +22,10 @@ def test_a_group_at_a_lower_cluster_version_gets_no_shard(level: int) -> None:
         rig.wait_until(lambda: leader.store.level.number == PRESENT.highest, "the group's level")
         addresses = list(rig.group.addresses.values())
 
-        async def ask(op: ShardOp, *fields: int) -> str:
+        async def ask(request: ShardRequest) -> str:
             calls = GroupCalls(lambda: Hello(role="shardkv", gid=2, level=level, highest=PRESENT.highest))
             try:
-                await calls.ask(1, addresses, Verb.SHARD, [op, 0, 2, 2, *fields])
+                await calls.ask(1, addresses, request)
             except Unavailable as refusal:
                 return str(refusal)
             finally:
@@ -34,5 +34,5 @@ def test_a_group_at_a_lower_cluster_version_gets_no_shard(level: int) -> None:
 
         clerk = rig.clerk()
         refusal = f"group 2 is at level {level}: the shard waits until it is at {PRESENT.highest}"
-        for request in ((ShardOp.LIST, 1), (ShardOp.ASK, 1, 1, 0)):
-            assert refusal in clerk.do(ask(*request))
+        for request in (ShardList(0, 2, 2, 1), ShardFreeze(0, 2, 2, 1, 1, 0)):
+            assert refusal in clerk.do(ask(request))

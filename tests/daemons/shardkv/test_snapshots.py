@@ -13,9 +13,11 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, BadRequest, Busy, Conflict, Locked, SnapshotLost, Unavailable
 from raftkv.protocol.limits import PIN_IDLE_S
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.pin_messages import PinOp
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.pins import PinRequest
 from raftkv.storage.memory import MemoryEngine
 from tests.acceptance.kv_rig import Rig
+from tests.wire import PinOp
 
 PAIRS = {b"k%02d" % number: b"%d" % number for number in range(40)}
 
@@ -71,9 +73,13 @@ def test_snapshot_outlasts_writes_migrations_a_new_leader_and_idleness(rig):
 @pytest.mark.long
 def test_delayed_duplicates_do_not_change_a_snapshot(rig):
     requests, leader = [], rig.leader()
-    verbs = leader.daemon._service._verbs
-    handle = verbs[Verb.PIN]
-    verbs[Verb.PIN] = lambda client, request_id, body: (requests.append(body), handle(client, request_id, body))
+    handlers = leader.daemon._service._dispatcher._handlers
+
+    def noted(client, request_id, request):
+        requests.append(encode(request)[1])
+        leader.daemon.role.pins.handle(client, request_id, request)
+
+    handlers.update({kind: noted for kind in handlers if issubclass(kind, PinRequest)})
     clerk = rig.clerk()
     snap = take(clerk)
     clerk.do(clerk.kv.delete_prefix(b"k"))

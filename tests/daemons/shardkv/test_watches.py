@@ -12,11 +12,12 @@ from raftkv.client.watch.stream import GONE_REASON
 from raftkv.daemons.shardkv import polls, watches
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Busy, NotLeader, RaftKVError, Unavailable
-from raftkv.protocol.messages import FOLLOWER_OK, Verb
-from raftkv.protocol.watch_messages import CONFIRMED, EXACT, GONE, WatchOp
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.reads import FOLLOWER_OK
+from raftkv.protocol.watch_messages import CONFIRMED, EXACT, GONE
 from tests.acceptance.rigs import Raw
 from tests.client.watch.rig import KEYS, LOG_BYTES, WatchRig, watches_of
-from tests.wire import TXN_DECIDE, TXN_PREPARE
+from tests.wire import TXN_DECIDE, TXN_PREPARE, WatchOp
 
 KEY = KEYS[0]
 
@@ -224,7 +225,7 @@ def test_a_daemon_without_watches_is_skipped() -> None:
         for process in [rig.leader(), *rig.followers()]:
             watcher = rig.watch(KEY)
             assert rig.put(KEY, b"v") in watcher.catch_up().changes
-            del process.daemon._service._verbs[Verb.WATCH]
+            process.daemon._service._dispatcher._verbs.remove(Verb.WATCH)
         with pytest.raises(RaftKVError, match=r"watches need release 0\.3\.0 or later in group 1"):
             rig.watch(KEY)
 
@@ -233,7 +234,7 @@ def test_a_daemon_without_watches_is_skipped() -> None:
 def test_a_watch_that_skips_the_leader_and_is_not_confirmed_polls_once_per_tick() -> None:
     with WatchRig() as rig:
         leader, watcher = rig.leader(), rig.watch(KEY)
-        del leader.daemon._service._verbs[Verb.WATCH]
+        leader.daemon._service._dispatcher._verbs.remove(Verb.WATCH)
         watcher.catch_up()
         txid = make_txid(rig.admin.kv._cluster.router.map_time_ms, bytes(8))
         prepare = msgpack.packb([TXN_PREPARE, txid, 7, 1, [[0, [], [[KEY, b"in doubt"]]]]])
@@ -248,7 +249,7 @@ def test_a_watch_that_skips_the_leader_and_is_not_confirmed_polls_once_per_tick(
 def test_a_watch_that_skips_the_leader_does_not_wait_for_a_dead_replica_each_time() -> None:
     with WatchRig() as rig:
         watcher = rig.watch(KEY, timeout_s=10.0)
-        del rig.leader().daemon._service._verbs[Verb.WATCH]
+        rig.leader().daemon._service._dispatcher._verbs.remove(Verb.WATCH)
         rig.followers()[0].kill()
         rig.sleep(5.0)
         written = []

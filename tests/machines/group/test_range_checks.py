@@ -9,8 +9,8 @@ from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, TXN_RANGES_MAX
-from raftkv.protocol.messages import CheckRangeBody
 from raftkv.protocol.parts import Part, ScannedRange
+from raftkv.protocol.requests.reads import CheckRange
 from tests import wire as op
 from tests.machines.group.test_moves import SHARD
 from tests.machines.group.test_ranges import KEYS, TXID, Filled
@@ -48,7 +48,7 @@ class Scanning(Filled):
         return self.run_one([op.TXN_COMMIT, txid, [self.part]])
 
     def check(self, shards=(SHARD,)):
-        return self.machine.participants.ranges.check(CheckRangeBody(0, 0, SHARD, *RANGE, list(shards), *self.origin))
+        return self.machine.participants.ranges.check(CheckRange(0, SHARD, *RANGE, list(shards), tuple(self.origin)))
 
 
 @pytest.fixture

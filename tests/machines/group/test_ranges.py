@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.machines.collections.operations import LIST_PUSH, encode_operations
 from raftkv.machines.group import keyspace, range_reads, slices
@@ -13,13 +14,16 @@ from raftkv.machines.records import RangePage
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
-from raftkv.protocol.messages import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, RangeBody, ReadOp, decode_read_body
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, Range
 from raftkv.protocol.watch_messages import DELETE
 from raftkv.storage.engine import Reach
 from tests import wire as op
 from tests.machines.group import test_moves
 from tests.machines.group.test_moves import SHARD, Group
 from tests.machines.support import Client
+from tests.protocol.request_samples import decoded
+from tests.wire import ReadOp
 
 TXID = make_txid(0, b"12345678")
 ALL = sorted(b"key-%d" % number for number in range(400))
@@ -37,8 +41,8 @@ class Filled(Group):
         self.run(*(self.client.command(op.PUT, key, b"v", None) for key in keys))
 
     def read(self, low: bytes = b"", high: bytes | None = None, **fields: Any) -> RangePage:
-        request = RangeBody(0, 0, 0, b"key-", low, high, list(range(10)), 1000, 1 << 20, 0)._replace(**fields)
-        return self.machine.range_reads.read(self.engine, request._replace(shard=request.shards[0]))
+        request = replace(Range(0, 0, b"key-", low, high, list(range(10)), 1000, 1 << 20, 0), **fields)
+        return self.machine.range_reads.read(self.engine, replace(request, shard=request.shards[0]))
 
     def slice(self, low: Any = b"", rows_max: Any = 512, prefix: Any = b"key-", high: Any = None) -> list[Any]:
         return self.client.command(op.DELETE_SLICE, prefix, low, high, rows_max, shard=SHARD)
@@ -150,10 +154,10 @@ def test_expired_keys_and_collections(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_malformed_range_is_rejected(at: int, field: Any) -> None:
     fields: list[Any] = [b"k", b"", None, [0, 1], 1, 1, COUNT_ONLY]
-    assert type(decode_read_body([0, 0, ReadOp.RANGE, 0, *fields])) is RangeBody
+    assert type(decoded(Verb.READ, [0, 0, ReadOp.RANGE, 0, *fields])) is Range
     fields[at] = field
     with pytest.raises(errors.Malformed):
-        decode_read_body([0, 0, ReadOp.RANGE, 0, *fields])
+        decoded(Verb.READ, [0, 0, ReadOp.RANGE, 0, *fields])
 
 
 # ---- DELETE_SLICE

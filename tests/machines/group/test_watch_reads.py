@@ -11,8 +11,10 @@ from raftkv.machines.group.history import CHUNK_RECORDS_MAX
 from raftkv.machines.group.watch_reads import EXAMINED_MAX, LISTED_MAX, Batch
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.limits import FRAME_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
-from raftkv.protocol.messages import KEYS_ONLY, encode_reply
-from raftkv.protocol.watch_messages import CURRENT, DELETE, EXACT, GONE, PARTIAL, RESUMES, PollBody, WatchOp
+from raftkv.protocol.messages import encode_reply
+from raftkv.protocol.requests.reads import KEYS_ONLY
+from raftkv.protocol.requests.watches import WatchPoll
+from raftkv.protocol.watch_messages import CURRENT, DELETE, EXACT, GONE, PARTIAL, RESUMES, PollQuery
 from raftkv.storage.engine import Reach
 from tests import wire as op
 from tests.machines.group.test_history import Group, commit, put
@@ -29,9 +31,7 @@ def now(group: Group, shards: int = 1) -> Cursor:
 def read(
     group: Group, cursor: Cursor, prefix: bytes = b"", *, flags: int = 0, unlisted: Any = (), is_fresh: bool = True
 ) -> Batch:
-    *numbers, offsets, awaited = cursor.to_wire()
-    lists = [[list(pair) for pair in pairs] for pairs in (offsets, awaited, unlisted)]
-    poll = PollBody([WatchOp.POLL, flags, prefix, 0, 0, *numbers, *lists])
+    poll = PollQuery(WatchPoll(flags, prefix, 0, 0, *cursor.to_wire(), [tuple(pair) for pair in unlisted]))
     return group.machine.watch_reads.read(group.engine, poll, 0, group.end, is_fresh)
 
 

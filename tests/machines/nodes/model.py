@@ -12,7 +12,6 @@ from raftkv.machines.nodes import operations
 from raftkv.machines.nodes.facts import ClusterFacts
 from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.planner import plan
-from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.node_messages import (
     ChildReport,
     Creation,
@@ -24,6 +23,7 @@ from raftkv.protocol.node_messages import (
     Report,
 )
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, AssignmentState, GroupId, GroupState, Node
+from raftkv.protocol.requests.cluster import RemoveReplica
 from raftkv.raft.membership import Membership, Seat
 from tests.machines.support import Controllers
 from tests.wire import PLACE, REGISTER
@@ -195,7 +195,7 @@ class Model:
 
     def _admit(self, group, body):
         old = self.memberships[group]
-        assert body.op is not MemberOp.REMOVE
+        assert type(body) is not RemoveReplica
         number, leaves = old.given + 1, old.at(body.place)
         self.memberships[group] = replace(
             old,

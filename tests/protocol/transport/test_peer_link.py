@@ -13,14 +13,8 @@ import pytest
 from raftkv.protocol.errors import BadVersion, Malformed, RaftKVError, ReplicaMustBeReplaced, WrongPeer
 from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.limits import PEER_UNACKED_TIMEOUT_MS
-from raftkv.protocol.messages import (
-    Hello,
-    decode_hello,
-    decode_raft,
-    encode_hello_reply,
-    encode_raft,
-    encode_refused,
-)
+from raftkv.protocol.messages import Hello, decode_hello, encode_hello_reply, encode_refused
+from raftkv.protocol.raft_codec import decode_raft, encode_raft
 from raftkv.protocol.transport import peer_link
 from raftkv.protocol.transport.connection import Connection, Server
 from raftkv.protocol.transport.peer_link import PeerLink

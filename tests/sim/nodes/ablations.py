@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import pytest
 
 from raftkv.daemons import controller
-from raftkv.daemons.access import operations
 from raftkv.daemons.node import children, directory, node
 from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded
 from raftkv.daemons.node.front import Front
@@ -25,9 +24,9 @@ from raftkv.machines.nodes.facts import Facts, GroupFacts, ReplicaFacts
 from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.targets import Targets
 from raftkv.protocol.errors import NotLeader
-from raftkv.protocol.messages import Verb
-from raftkv.protocol.node_messages import Fault, NodesOp
+from raftkv.protocol.node_messages import Fault
 from raftkv.protocol.node_records import AssignmentState, Change, GroupState
+from raftkv.protocol.requests.nodes import NodeReport
 from raftkv.sim.nodes.machine import ChildProcess
 from raftkv.sim.scenario import Scenario, parse
 from tests.sim.ablations import Patch
@@ -102,8 +101,7 @@ def directory_has_no_address(patch: pytest.MonkeyPatch) -> None:
 
 
 def reports_need_no_key(patch: pytest.MonkeyPatch) -> None:
-    report = Verb.NODES, NodesOp.REPORT
-    patch.setitem(operations.OPERATIONS, report, operations.OPERATIONS[report]._replace(needs_key=False))
+    patch.setattr(NodeReport, "needs_key", False)
 
 
 def misconfiguration_is_damage(patch: pytest.MonkeyPatch) -> None:

@@ -19,13 +19,13 @@ from raftkv.cli.output.results import count, size_text
 from raftkv.client.inspection import inspect
 from raftkv.client.shard_load import POLL_TIMEOUT_S, Layout, poll_layout
 from raftkv.protocol.errors import BadRequest, Denied, RaftKVError, Unavailable
-from raftkv.protocol.inspect_messages import InspectOp
+from raftkv.protocol.requests.inspection import InspectSizes
 
 if TYPE_CHECKING:
     from raftkv.cli.command_table import Call
     from raftkv.cli.session import Session
     from raftkv.client.controllers import Controllers
-    from raftkv.protocol.size_messages import RoomReply
+    from raftkv.protocol.inspect_messages import RoomReply
 
 SAMPLE_S_MIN = 3.0
 SAMPLE_S_MAX = 20.0
@@ -172,7 +172,7 @@ async def _check_step(client: Controllers, plan: BalanceReport, move: Move, conf
 async def _room(client: Controllers, address: str) -> RoomReply | None:
     """Return None if the replica doesn't tell. Its leader still pauses a migration that would fill its disk."""
     try:
-        room: RoomReply = await inspect(client, address, InspectOp.SIZES, timeout_s=POLL_TIMEOUT_S)
+        room: RoomReply = await inspect(client, address, InspectSizes(), timeout_s=POLL_TIMEOUT_S)
     except (Unavailable, BadRequest):
         return None
     return room

@@ -46,10 +46,10 @@ class Clients(Survey):
 async def _clients(session: Session, call: Call) -> Result:
     from raftkv.client.inspection import inspect_all
     from raftkv.client.status import STATUS_TIMEOUT_S
-    from raftkv.protocol.inspect_messages import InspectOp
+    from raftkv.protocol.requests.inspection import InspectClients
 
     timeout_s = min(session.timeout_s(call.options), STATUS_TIMEOUT_S)
-    answers, gaps = await inspect_all(session.controllers(call.options), InspectOp.CLIENTS, timeout_s=timeout_s)
+    answers, gaps = await inspect_all(session.controllers(call.options), InspectClients(), timeout_s=timeout_s)
     clients: list[Client] = []
     connections = 0
     for answer in answers:

@@ -52,7 +52,8 @@ async def _hot(session: Session, call: Call) -> Result:
     from raftkv.cli.commands.progress import progress
     from raftkv.client.inspection import inspect_all
     from raftkv.client.status import STATUS_TIMEOUT_S
-    from raftkv.protocol.inspect_messages import SAMPLE_MS_MAX, InspectOp
+    from raftkv.protocol.inspect_messages import SAMPLE_MS_MAX
+    from raftkv.protocol.requests.inspection import InspectHot
 
     duration_s = call.options.get("duration", DURATION_S_DEFAULT)
     duration_ms = max(1, round(1000 * duration_s))
@@ -61,7 +62,7 @@ async def _hot(session: Session, call: Call) -> Result:
     client = session.controllers(call.options)
     timeout_s = duration_s + min(session.timeout_s(call.options), STATUS_TIMEOUT_S)
     with progress(f"Sampling for {duration_s:g} s", None, counted=False):
-        answers, gaps = await inspect_all(client, InspectOp.HOT, duration_ms, timeout_s=timeout_s, only_shards=True)
+        answers, gaps = await inspect_all(client, InspectHot(duration_ms), timeout_s=timeout_s, only_shards=True)
     led = {each.group for each in answers if each.reply["leads"]}
     gaps += [f"{group} has no leader" for group in dict.fromkeys(each.group for each in answers) if group not in led]
     replies: list[HotReply] = [each.reply for each in answers]

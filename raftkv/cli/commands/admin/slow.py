@@ -75,10 +75,10 @@ class SlowRequests(Survey):
 async def _slow(session: Session, call: Call) -> Result:
     from raftkv.client.inspection import inspect_all
     from raftkv.client.status import STATUS_TIMEOUT_S
-    from raftkv.protocol.inspect_messages import InspectOp
+    from raftkv.protocol.requests.inspection import InspectSlow
 
     timeout_s = min(session.timeout_s(call.options), STATUS_TIMEOUT_S)
-    answers, gaps = await inspect_all(session.controllers(call.options), InspectOp.SLOW, timeout_s=timeout_s)
+    answers, gaps = await inspect_all(session.controllers(call.options), InspectSlow(), timeout_s=timeout_s)
     requests: list[Request] = []
     disks: list[SlowDisk] = []
     for answer in answers:

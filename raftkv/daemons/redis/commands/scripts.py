@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -108,7 +108,7 @@ def take_effect(gateway: Gateway, session: Session, command: Command, step: Step
     return _after(sent, effect.reply) if sent else effect.reply
 
 
-async def _after(awaited: list[Any], reply: Any) -> Any:
+async def _after(awaited: Sequence[Awaitable[object]], reply: Any) -> Any:
     for each in awaited:
         await each
     return reply

@@ -108,7 +108,7 @@ def _sections(gateway: Gateway, sees_counts: bool) -> dict[str, dict[str, Any]]:
     }
 
 
-def role(gateway: Gateway, session: Session, args: Request) -> list[Any]:
+def role(gateway: Gateway, session: Session, args: Request) -> list[object]:
     """The replication offset is the index of the last applied log entry."""
     replica = gateway.role.replica
     offset = 0 if replica is None else replica.applied_index

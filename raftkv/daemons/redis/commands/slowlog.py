@@ -47,7 +47,7 @@ def slowlog(gateway: Gateway, session: Session, args: Request) -> Any:
     return [_entry(session, record, epoch_s) for record in list(records)[: None if count == -1 else count]]
 
 
-def _entry(session: Session, record: SlowRecord, epoch_s: float) -> list[Any]:
+def _entry(session: Session, record: SlowRecord, epoch_s: float) -> list[object]:
     words = record.request.encode().split()
     if record.key is not None:
         _, name = split(record.key)

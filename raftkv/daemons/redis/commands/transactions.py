@@ -197,5 +197,5 @@ def _executed(gateway: Gateway, session: Session, reply: asyncio.Future[Any], _:
     reply.set_result(result)
 
 
-async def _resolve_all(replies: list[Any]) -> list[Any]:
+async def _resolve_all(replies: list[object]) -> list[object]:
     return [await resolve(reply) for reply in replies]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, final
+from typing import Final, final
 
 from raftkv.machines.collections.editor import Editor, digest_of
 from raftkv.machines.collections.operations import Operation, encode_operations
@@ -25,7 +25,7 @@ class CollectionEdit:
     def __init__(self, editor: Editor) -> None:
         self.editor = editor
         self.operations: list[Operation] = []
-        self.replies: list[Any] = []
+        self.replies: list[object] = []
 
     def to_item(self) -> Item:
         return Item(encode_operations(self.operations), 0, 0, digest_of(self.replies))

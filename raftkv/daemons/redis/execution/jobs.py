@@ -146,7 +146,7 @@ class PipelineJob(Job):
         self.prefetch = [key for command in commands[1:] for key in command.reads]
 
     def run(self, view: View) -> Any:
-        replies: list[Any] = []
+        replies: list[object] = []
         size_bytes = 0
         for command in self.commands:
             if size_bytes > PIPELINE_BYTES_MAX or any(key not in view.loaded for key in command.reads):

@@ -30,7 +30,8 @@ from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Busy, Conflict, NotLeader, RaftKVError, Unavailable, from_result
 from raftkv.protocol.limits import ID_BYTES, KEY_BYTES_MAX
-from raftkv.protocol.parts import Part, part_of
+from raftkv.protocol.part_lists import part_of
+from raftkv.protocol.parts import Part
 
 if TYPE_CHECKING:
     from raftkv.daemons.replica.replica import Replica

@@ -44,7 +44,7 @@ from raftkv.protocol.errors import (
     VersionMismatch,
 )
 from raftkv.protocol.limits import SCAN_PAIRS_MAX, TXN_KEYS_MAX
-from raftkv.protocol.messages import TYPED
+from raftkv.protocol.requests.reads import TYPED
 
 IN_FLIGHT_MAX = 16_384
 """How many requests of all Redis clients may be in flight through the SDK. Further ones are refused."""

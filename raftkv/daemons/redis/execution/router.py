@@ -145,14 +145,14 @@ class Runs:
         else:
             self._finish(self._results)
 
-    def _finish(self, results: list[Any]) -> None:
+    def _finish(self, results: list[object]) -> None:
         self._commands = self._results = _NO_REPLIES
         self._deliver(None, results)
 
     # ---- local reads
 
     def _readable(self, _: None, error: RaftKVError | None) -> None:
-        replies: list[Any] = []
+        replies: list[object] = []
         if isinstance(error, Busy):
             replies.append(error)
         elif error is None:
@@ -174,7 +174,7 @@ class Runs:
         else:
             self._forward(self._commands[:1])
 
-    def _read_into(self, replies: list[Any]) -> None:
+    def _read_into(self, replies: list[object]) -> None:
         """Answer reads from the applied state, as many as fit into one event-loop iteration and the output buffer."""
         local = self._local
         local.check_readable()

@@ -122,7 +122,7 @@ class Scanner:
         self._rounds: dict[Scope, ScanPosition | None] = {}
         """Where the next RANDOMKEY of each database goes on."""
 
-    async def scan(self, args: Request, scope: Scope = EVERYTHING) -> list[Any]:
+    async def scan(self, args: Request, scope: Scope = EVERYTHING) -> list[object]:
         """Execute a SCAN, and return [the next cursor, the keys found]. Raise Refusal or a RaftKVError."""
         cursor = int(args[1]) if args[1].isdigit() and len(args[1]) <= 20 else None
         if cursor is None:

@@ -3,12 +3,7 @@
 Nodes don't track remote subscribers, because that information would be stale for a client that has just subscribed. A
 node numbers its messages and sends each once. When idle, it sends heartbeats. `senders.py` is the receiving side.
 
-The bodies of a GATEWAY request, where `boot` is a random number that identifies the sender's process:
-
-    [address, boot, MESSAGES, before, age_ms, [[topic, channel, message] …], is_last] → [address, boot, [receivers …]]
-    [address, boot, QUESTION, [argument …]]                                           → the answer
-
-`before` is the number of the message that precedes these, and `age_ms` is the time since that message was published.
+`protocol/requests/gateway.py` declares the requests.
 
 After a revocation, other nodes refuse this one's requests until it has the new user table, so it retries them. A
 message whose publisher has lost its permission meanwhile is sent as [], which keeps the numbers free of gaps.
@@ -20,7 +15,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from raftkv.client.rpc.deadlines import task_deadline
 from raftkv.client.tasks import gather_ordered
@@ -31,11 +26,10 @@ from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import BadRequest, ConnectFailed, Malformed, RaftKVError, Unavailable
-from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.messages import Hello
+from raftkv.protocol.request_codec import encode
+from raftkv.protocol.requests.gateway import GatewayMessages, GatewayQuestion, GatewayRequest
 from raftkv.protocol.transport.channel import Channel
-
-MESSAGES: Final = 1
-QUESTION: Final = 2
 
 WAIT_S = 0.1
 """How long a publisher waits for the other nodes. A node that takes longer isn't waited for until it has answered."""
@@ -75,7 +69,7 @@ class Post:
         behind: Place,
         receivers: int,
     ) -> None:
-        self.fields = [int(topic), channel, message]
+        self.fields: list[int | bytes] = [int(topic), channel, message]
         self.is_allowed = is_allowed
         self.size_bytes = len(channel) + len(message) + MESSAGE_COST_BYTES
         self.behind = behind
@@ -197,10 +191,10 @@ class Bus:
         silent: list[str] = []
         scope = task_deadline()
 
-        def question(is_retry: bool) -> list[Any]:
+        def question(is_retry: bool) -> GatewayQuestion:
             if is_retry and scope is not None and self._loop.time() >= scope.deadline_s:
                 raise Unavailable("the client has gone, and may have lost its permission")
-            return [QUESTION, words]
+            return GatewayQuestion(self._options.address, self._boot, words)
 
         async def ask_one(link: Link) -> None:
             if link.channel is not None and self._loop.time() < link.asked_s + timeout_s:
@@ -212,22 +206,19 @@ class Bus:
         await gather_ordered([ask_one(link) for link in self._links if not link.is_vacant], len(self._links))
         return answers, silent
 
-    def handle(self, body: list[Any]) -> Any:
+    def handle(self, request: GatewayRequest) -> Any:
         """Return the answer to another node's request. Raise Malformed or BadRequest."""
-        match body:
-            case [_, self._boot, *_]:
-                raise BadRequest("this node has connected to itself through a different address")
-            case [str(address), int(boot), op, int(before), int(age_ms), list(messages), bool(is_last), *_] if (
-                op == MESSAGES
-            ):
-                if not self._senders.is_heard(address, boot):
-                    self._try_again()
-                posts = [_message(fields) for fields in messages]
-                receivers = self._senders.take(address, boot, before, age_ms / 1000, posts, is_last)
-                return [self._options.address, self._boot, receivers]
-            case [_, _, op, list(words), *_] if op == QUESTION and all(type(word) is bytes for word in words):
-                return self._answer(words)
-        raise Malformed("invalid body in a GATEWAY request")
+        assert isinstance(request, (GatewayMessages, GatewayQuestion))
+        if request.boot == self._boot:
+            raise BadRequest("this node has connected to itself through a different address")
+        if isinstance(request, GatewayQuestion):
+            return self._answer(request.arguments)
+        address, boot = request.address, request.boot
+        if not self._senders.is_heard(address, boot):
+            self._try_again()
+        posts = [_message(fields) for fields in request.messages]
+        receivers = self._senders.take(address, boot, request.before, request.age_ms / 1000, posts, request.is_last)
+        return [self._options.address, self._boot, receivers]
 
     async def watch(self) -> None:
         """Keep a link to each node of the map, and notice nodes that have fallen silent, until cancelled."""
@@ -300,12 +291,12 @@ class Bus:
             posts = link.take()
             before = posts[0].behind if posts else self._latest
 
-            def body(is_retry: bool) -> list[Any]:
+            def request(is_retry: bool) -> GatewayMessages:
                 age_ms = int((self._loop.time() - before.published_s) * 1000)
                 messages = [post.fields if post.is_allowed() else [] for post in posts]
-                return [MESSAGES, before.number, age_ms, messages, is_last]
+                return GatewayMessages(self._options.address, self._boot, before.number, age_ms, messages, is_last)
 
-            address, boot, receivers, *_ = await self._request(link.channel, body, ANSWER_TIMEOUT_S)
+            address, boot, receivers, *_ = await self._request(link.channel, request, ANSWER_TIMEOUT_S)
         except RaftKVError as error:
             link.is_down = True
             link.is_vacant = isinstance(error, BadRequest) or (isinstance(error, ConnectFailed) and error.is_refused)
@@ -322,13 +313,13 @@ class Bus:
         for post, count in zip(posts, receivers, strict=True):
             post.answered(link.address, count)
 
-    async def _request(self, channel: Channel, body: Callable[[bool], list[Any]], timeout_s: float) -> Any:
-        """Send `body(is_retry)`, and return the answer. Retry while this node's user table is out of date."""
+    async def _request(self, channel: Channel, request: Callable[[bool], GatewayRequest], timeout_s: float) -> Any:
+        """Send `request(is_retry)`, and return the answer. Retry while this node's user table is out of date."""
         deadline_s, is_retry = self._loop.time() + timeout_s, False
         while True:
-            fields = [self._options.address, self._boot, *body(is_retry)]
+            verb, body = encode(request(is_retry))
             try:
-                return await channel.request(Verb.GATEWAY, fields, timeout_s=timeout_s)
+                return await channel.request(verb, body, timeout_s=timeout_s)
             except Unavailable as error:
                 if error.reason != STALE_FORWARDER or self._loop.time() + STALE_PAUSE_S >= deadline_s:
                     raise
@@ -336,7 +327,7 @@ class Bus:
             is_retry = True
 
 
-def _message(fields: Any) -> tuple[Topic, bytes, bytes] | None:
+def _message(fields: list[int | bytes]) -> tuple[Topic, bytes, bytes] | None:
     match fields:
         case []:
             return None

@@ -8,7 +8,8 @@ from raftkv.daemons.access.node import node_key
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.directory import Directory
 from raftkv.protocol.levels import MEMBERS_LEVEL
-from raftkv.protocol.messages import PROTOCOL_VERSION, Hello
+from raftkv.protocol.limits import PROTOCOL_VERSION
+from raftkv.protocol.messages import Hello
 from raftkv.raft.membership import FIRST_GIVEN
 from raftkv.storage.store import Store
 

@@ -17,7 +17,8 @@ from raftkv.daemons.options import ELECTION_TIMEOUT_MS_FOR_LEASES, DaemonOptions
 from raftkv.daemons.replica.peers.directory import Directory
 from raftkv.protocol.errors import BadVersion, ReplicaMustBeReplaced, WrongCluster, WrongPeer
 from raftkv.protocol.levels import MEMBERS_LEVEL, too_old
-from raftkv.protocol.messages import PROTOCOL_VERSION, Hello
+from raftkv.protocol.limits import PROTOCOL_VERSION
+from raftkv.protocol.messages import Hello
 from raftkv.raft.level import Level
 from raftkv.raft.membership import NOBODY
 from raftkv.storage.store import Store

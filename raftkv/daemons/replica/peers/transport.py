@@ -13,7 +13,8 @@ from typing import Any
 
 from raftkv.daemons.replica.replica import Replica
 from raftkv.protocol.errors import Malformed
-from raftkv.protocol.messages import Hello, decode_raft
+from raftkv.protocol.messages import Hello
+from raftkv.protocol.raft_codec import decode_raft
 from raftkv.protocol.transport.connection import Connection
 from raftkv.protocol.transport.peer_link import PeerLink
 

@@ -29,15 +29,17 @@ from raftkv.client.status import SEE_NODES
 from raftkv.client.upgrade import releases
 from raftkv.protocol.errors import BadRequest, NotLeader, Unavailable
 from raftkv.protocol.member_messages import MANAGED
-from raftkv.protocol.node_messages import GroupSummary, NodesOp, NodeSummary, Overview, ReplicaSummary
+from raftkv.protocol.node_messages import GroupSummary, NodeSummary, Overview, ReplicaSummary
 from raftkv.protocol.node_records import CONTROLLERS as CONTROLLER_GROUP
 from raftkv.protocol.node_records import Decision, GroupId, GroupState, Node, Policy
+from raftkv.protocol.requests.nodes import GetOverview, NodesRequest
 from tests.cli.commands.admin.test_ctl import CONTROLLERS, healthy, run
 from tests.cli.commands.admin.test_members import World
 from tests.cli.commands.admin.test_upgrade import shell_on
 from tests.cli.fakes import Shell
 from tests.cli.golden import agrees
 from tests.virtual import run_virtual
+from tests.wire import NodesOp
 
 REDIRECTOR = "n4:7000"
 GROUP = GroupId("shardkv", 1)
@@ -97,9 +99,9 @@ class NodeCluster(World):
     async def transfer(self, address: str, target: int | None = None) -> None:
         self.change(leads=target)
 
-    async def ask_leader(self, op: NodesOp, record: Any) -> Any:
-        if op is not NodesOp.OVERVIEW:
-            self.calls.append((op.name, record))
+    async def ask_leader(self, request: NodesRequest) -> Any:
+        if not isinstance(request, GetOverview):
+            self.calls.append((NodesOp(request.op()).name, *request.to_fields()))
             await asyncio.sleep(3600 * self.hangs)
             return [node(3).node.id]
         overview = self.overviews.pop(0) if len(self.overviews) > 1 else self.overviews[0]

@@ -20,7 +20,7 @@ from raftkv.client.shard_sizes import KeySize, ShardSize, TagSize
 from raftkv.daemons.inspection import census, sizes
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.inspect_messages import InspectOp
+from raftkv.protocol.requests.inspection import InspectSizes
 from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, command
 from tests.cli.commands.sharded import during, sharded
 
@@ -130,7 +130,7 @@ def test_bad_and_excess_requests_are_refused() -> None:
     async def ask(*arguments: Any) -> str:
         async with Controllers(CONTROLLERS, **WITH_KEY) as client:
             try:
-                await inspect(client, "g1r0:7000", InspectOp.SIZES, *arguments, timeout_s=5)
+                await inspect(client, "g1r0:7000", InspectSizes(*arguments), timeout_s=5)
             except RaftKVError as error:
                 return type(error).__name__
             return "ok"

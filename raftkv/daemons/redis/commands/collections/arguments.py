@@ -16,7 +16,7 @@ from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.wire.globs import Glob, scan_options
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import NOT_A_FLOAT, OK, SYNTAX, Refusal, format_double
-from raftkv.machines.collections.operations import LENGTH, OPERATIONS
+from raftkv.machines.collections.operations import LENGTH, OPERATIONS, Operation
 from raftkv.protocol.long_work import note_work
 
 NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
@@ -82,7 +82,7 @@ def seed() -> int:
     return _SEEDS.getrandbits(63)
 
 
-def first(items: list[Any] | None) -> Any:
+def first(items: list[bytes] | None) -> bytes | None:
     return items[0] if items else None
 
 
@@ -95,7 +95,7 @@ def length(kind: int, args: Request) -> Plan:
     return Plan([LENGTH, kind])
 
 
-def refused_if_present(lookup: list[Any], refusal: Refusal, if_absent: Any) -> Plan:
+def refused_if_present(lookup: Operation, refusal: Refusal, if_absent: Any) -> Plan:
     """Plan a command with an invalid argument that Redis parses only if it has found the key, with the right type."""
     text = str(refusal)
     return Plan(lookup, lambda found: Refusal(text) if found else if_absent)
@@ -141,5 +141,5 @@ def sample_count(text: bytes) -> int:
     return count
 
 
-def members_of(pairs: list[Any]) -> list[Any]:
+def members_of(pairs: list[object]) -> list[object]:
     return pairs[::2]

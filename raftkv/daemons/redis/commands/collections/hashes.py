@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from raftkv.daemons.redis.commands.collections.arguments import check_pairs, first, members_of, ok
 from raftkv.daemons.redis.commands.strings import integer
 from raftkv.daemons.redis.execution.plans import Plan
@@ -72,5 +70,5 @@ def hvals(args: Request) -> Plan:
     return Plan([op.HASH_ALL], lambda pairs: pairs[1::2])
 
 
-def _as_map(pairs: list[Any]) -> dict[bytes, bytes]:
+def _as_map(pairs: list[bytes]) -> dict[bytes, bytes]:
     return dict(zip(pairs[::2], pairs[1::2], strict=True))

@@ -45,5 +45,5 @@ def _plan(kind: int, flags: int, key: bytes, receipt: bytes) -> Plan:
     return Plan([take, flags, receipt] if receipt else [pop, flags, 1], partial(_served, key))
 
 
-def _served(key: bytes, popped: list[Any] | None) -> Served | None:
+def _served(key: bytes, popped: list[object] | None) -> Served | None:
     return Served(key, [split(key)[1], *popped], True) if popped else None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 from raftkv.daemons.redis.commands.collections.arguments import double, first, members_of, not_negative, parse_double
 from raftkv.daemons.redis.commands.strings import integer
@@ -10,6 +10,7 @@ from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import SYNTAX, Pairs, Refusal
 from raftkv.machines.collections import operations as op
+from raftkv.machines.collections.operations import Operation
 
 _ADD_FLAGS: Final = {
     b"NX": op.ONLY_NEW,
@@ -35,7 +36,7 @@ def zadd(args: Request) -> Plan:
         raise Refusal("ERR GT, LT, and/or NX options at the same time are not compatible")
     if flags & op.INCREMENT and len(args) - start > 2:
         raise Refusal("ERR INCR option supports a single increment-element pair")
-    operation: list[Any] = [op.SORTED_ADD, flags]
+    operation: Operation = [op.SORTED_ADD, flags]
     for at in range(start, len(args), 2):
         operation += [double(args[at]), args[at + 1]]
     return Plan(operation)
@@ -102,7 +103,7 @@ def zrange(by: int | None, is_reversed: bool, args: Request) -> Plan:
     return Plan(operation, Pairs if has_scores else members_of)
 
 
-def _bounds(by: int, low: bytes, high: bytes) -> list[Any]:
+def _bounds(by: int, low: bytes, high: bytes) -> list[object]:
     if by == op.BY_RANK:
         return [integer(low), integer(high)]
     if by == op.BY_SCORE:

@@ -16,6 +16,7 @@ from raftkv.daemons.redis.execution.view import View
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import NO_ARRAY, SYNTAX, NamedArrays, Refusal
 from raftkv.machines.collections import operations as op
+from raftkv.machines.collections.operations import Operation
 
 BLOCKED_COUNT_DEFAULT: Final = 1_000
 """How many entries of a stream an XREAD with BLOCK but without COUNT returns. Redis has this limit after a wait."""
@@ -43,7 +44,7 @@ def _shown(entry_id: bytes | None) -> bytes | None:
     return None if entry_id is None else b"%d-%d" % (int.from_bytes(entry_id[:8]), int.from_bytes(entry_id[8:]))
 
 
-def _entries(entries: list[Any]) -> list[Any]:
+def _entries(entries: list[Any]) -> list[object]:
     return [[_shown(entry_id), fields] for entry_id, fields in entries]
 
 
@@ -69,7 +70,7 @@ def xtrim(args: Request) -> Plan:
     return Plan([op.STREAM_TRIM, *_options(args, is_add=False)[1]])
 
 
-def _options(args: Request, is_add: bool) -> tuple[int, list[Any], int]:
+def _options(args: Request, is_add: bool) -> tuple[int, list[object], int]:
     """Parse the options of XADD or XTRIM. Return the flags, the fields that say how to trim, and where they end."""
     flags, length_max, id_min, at = 0, -1, 0, 2
     limit: int | None = None
@@ -213,7 +214,7 @@ def _resolved(read: _Read, view: View) -> _Read:
     return read._replace(after=after)
 
 
-def _range_after(read: _Read, position: int) -> list[Any]:
+def _range_after(read: _Read, position: int) -> Operation:
     after = read.after[position] or 0
     count = read.count_max or (BLOCKED_COUNT_DEFAULT if read.timeout_s else -1)
     return [op.STREAM_RANGE, _packed(min(after + 1, _ID_MAX)), _packed(_ID_MAX), 0, count if after < _ID_MAX else 0]

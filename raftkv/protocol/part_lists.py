@@ -1,0 +1,32 @@
+"""Builds and encodes a transaction's list of parts. These are hot paths, and mypyc can't compile `parts.py`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.msgpack import Encoder
+from msgspec.structs import astuple
+
+from raftkv.protocol.long_work import note_work
+from raftkv.protocol.parts import Part
+
+_encode: Final = Encoder().encode
+
+
+def part_of(parts: dict[int, Part], shard: int) -> Part:
+    """Return the shard's part, and add an empty one if there is none."""
+    part = parts.get(shard)
+    if part is None:
+        part = parts[shard] = Part(shard, [], [])
+    return part
+
+
+def parts_to_wire(parts: list[Part]) -> list[tuple[object, ...]]:
+    """Return parts as they are encoded. Without ranges a part must have three items, but msgspec would write four."""
+    return [astuple(part) if part.ranges else astuple(part)[:-1] for part in parts]
+
+
+def encode_parts(parts: list[Part]) -> bytes:
+    encoded = _encode(parts_to_wire(parts))
+    note_work(len(encoded))
+    return encoded

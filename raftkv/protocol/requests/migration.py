@@ -1,0 +1,80 @@
+"""SHARD requests, which a migration's destination sends to the source's leader. `move_messages.py` has the replies."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta
+
+from raftkv.protocol.fields import Gid, Number, Positive, ShardNumber
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.move_messages import ATTEMPT_MAX, BATCH_BYTES_MAX, CURSOR_BYTES_MAX
+from raftkv.protocol.requests.base import Request
+
+Cursor = Annotated[bytes, Meta(max_length=CURSOR_BYTES_MAX)]
+"""Empty for the first page."""
+
+
+class ShardRequest(Request):
+    """Configuration `config_num` has assigned the shard to the destination group, `to_gid`."""
+
+    verb = Verb.SHARD
+    label = "migration"
+
+    shard: ShardNumber
+    to_gid: Gid
+    config_num: Positive
+
+
+class CopyRequest(ShardRequest):
+    """Part of one attempt to copy the shard. The destination has all changes up to the source's log index `since`."""
+
+    attempt: Annotated[int, Meta(ge=1, le=ATTEMPT_MAX)]
+
+
+class ShardList(CopyRequest, tag=1):
+    """Start or renew the source's list of changed keys. Reply: [0, list_id]."""
+
+
+class ShardPull(CopyRequest, tag=2):
+    """Reply: a `ShardPage` of all rows."""
+
+    list_id: Positive
+    cursor: Cursor
+
+
+class ShardChanges(CopyRequest, tag=3):
+    """Reply: a `ShardPage` of the rows that have changed."""
+
+    list_id: Positive
+    since: Number
+    cursor: Cursor
+
+
+class ShardPages(CopyRequest, tag=6):
+    """Fetch pages until they hold `size_bytes`: those of a PULL if `since` is 0, and otherwise those of CHANGES.
+
+    With `throttle` the source slows the writes to the shard. Reply: [pages, its clients' queueing delay in percent of
+    the tolerated one]. Releases before 0.4.0 lack this, so it is sent only after a page that `offers_batches`.
+    """
+
+    list_id: Positive
+    since: Number
+    cursor: Cursor
+    size_bytes: Annotated[int, Meta(ge=1, le=BATCH_BYTES_MAX)]
+    throttle: bool
+
+
+class ShardFreeze(CopyRequest, tag=4):
+    """ASK, the handoff request: the source stops serving the shard. Reply: [0]."""
+
+    list_id: Positive
+    since: Number
+
+
+class ShardRelease(ShardRequest, tag=5):
+    """Delete the source's rows. Reply: [0, bool]."""
+
+
+class ShardRoom(ShardRequest, tag=7):
+    """From the destination's leader to its own followers, which ignore the fields. Reply: a `DiskRoom`."""

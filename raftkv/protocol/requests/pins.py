@@ -1,0 +1,108 @@
+"""PIN requests, with which a group keeps a state for snapshots (docs/decisions/0031-ranges.md). From cluster version 3.
+
+The coordinators' leader makes a *cut* through all groups with SERVED, HOLD, and CONFIRM or CANCEL. Clients send OPEN
+and RELEASE.
+
+A cut and a token are 16 random bytes. Each reader has its own token, which its `PinnedRead`s name. The pin is at the
+replica that led the group at the time. A token must never name two states, so a retried OPEN has a new one, and a
+cut's tokens are valid only after CONFIRM.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, NamedTuple
+
+from msgspec import Meta
+
+from raftkv.protocol.errors import Malformed
+from raftkv.protocol.fields import Id
+from raftkv.protocol.frames import first_fields
+from raftkv.protocol.limits import ID_BYTES, PINS_MAX, SHARDS_MAX
+from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.base import Request
+from raftkv.protocol.users import USER
+
+PAUSE_MS_MAX = 1_000
+"""The longest that one cut can defer commits, and the longest that it can hold a group's writes."""
+
+
+class PinRequest(Request):
+    verb = Verb.PIN
+
+
+class SnapshotServed(PinRequest, tag=1, forbid_unknown_fields=False):
+    """Reply: the shards that the group serves."""
+
+
+class SnapshotHold(PinRequest, tag=2):
+    """Pause writes for up to `hold_ms`, and pin the state for these readers. Reply: a `Held`."""
+
+    cut: Id
+    hold_ms: Annotated[int, Meta(ge=0, le=PAUSE_MS_MAX)]
+    tokens: Annotated[list[Id], Meta(max_length=PINS_MAX)]
+
+
+class SnapshotConfirm(PinRequest, tag=3):
+    """Resume writes. This succeeds if nothing was written since the HOLD that returned `term` and `last_index`."""
+
+    cut: Id
+    term: int
+    last_index: int
+
+
+class SnapshotCancel(PinRequest, tag=4):
+    """Resume writes, and drop the pin."""
+
+    cut: Id
+
+
+class SnapshotOpen(PinRequest, tag=5):
+    """Reply: the pinned shards; none unless this group alone can give a snapshot."""
+
+    permission = USER
+    needs_grant = True
+
+    token: Id
+
+
+class SnapshotRelease(PinRequest, tag=6):
+    permission = USER
+
+    token: Id
+
+
+# ---- replies
+
+
+class Held(NamedTuple):
+    """The reply to a HOLD."""
+
+    shards: list[int]
+    term: int
+    last_index: int
+
+
+class Cut(NamedTuple):
+    """A reader's snapshot: its `token`, and the gid of the group that has pinned each shard."""
+
+    token: bytes
+    owners: list[int]
+
+
+def decode_shards(body: Any) -> list[int]:
+    if type(body) is not list or not all(type(shard) is int and 0 <= shard < SHARDS_MAX for shard in body):
+        raise Malformed("PIN: the reply is not an array of shards")
+    return body
+
+
+def decode_held(body: Any) -> Held:
+    shards, term, index = first_fields(body, 3)
+    return Held(decode_shards(shards), term, index)
+
+
+def decode_cut(body: Any) -> Cut:
+    token, owners = first_fields(body, 2)
+    is_token = type(token) is bytes and len(token) == ID_BYTES
+    if not is_token or type(owners) is not list or not all(type(gid) is int for gid in owners):
+        raise Malformed("invalid reply to a request for a snapshot")
+    return Cut(token, owners)
