@@ -14,6 +14,7 @@ from raftkv.protocol.errors import Malformed
 from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, SHARDS_MAX
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.requests.base import Request, UnknownRequest
+from raftkv.protocol.requests.commands import TxnRequest
 from raftkv.protocol.requests.reads import PINNED, Get, PinnedRead, ReadRequest
 
 # In Python 3.11, each access to an enum's member runs Python code.
@@ -53,6 +54,8 @@ def _layout_of(kind: type[Request]) -> Layout:
 
 def encode(request: Request, config_num: int = -1) -> tuple[int, list[object]]:
     """Return the verb and body of a request. `config_num` is the configuration by which the sender has routed it."""
+    if type(request) is TxnRequest:  # a shortcut, because a coordinator sends four for each commit
+        return _TXN, [config_num, request.command]
     layout = _layout_of(type(request))
     body: list[object] = [config_num] if layout.start else []
     body.extend(astuple(request) if layout.is_plain else request.to_fields())

@@ -23,7 +23,8 @@ pytestmark = pytest.mark.long
 
 
 @pytest.fixture
-def rig() -> Iterator[ContentionRig]:
+def rig(logged: set[bytes]) -> Iterator[ContentionRig]:
+    """`logged` must come first, because a daemon binds its handlers when it starts."""
     with ContentionRig() as made:
         yield made
 

@@ -21,6 +21,8 @@ from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Busy, OutcomeUnknown, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.requests.base import Request
+from raftkv.protocol.requests.commands import TxnRequest
 from raftkv.protocol.txn_messages import State, decode_state_reply
 from raftkv.sim.cluster import COORDINATORS_GID, Group, shards_of
 from raftkv.sim.process import DaemonProcess
@@ -172,6 +174,23 @@ class TxnRig(Rig):
             process.start()
 
 
+class RawRequest(Request):
+    """Sends any body, even a malformed one."""
+
+    body: list[Any]
+
+    def to_fields(self) -> list[Any]:
+        return self.body
+
+
+class RawCoordinate(RawRequest):
+    verb = Verb.COORDINATE
+
+
+class RawRead(RawRequest):
+    verb = Verb.READ
+
+
 class TxnClient:
     """Sends raw requests to the coordinators and the groups, from a clerk's process."""
 
@@ -191,7 +210,7 @@ class TxnClient:
     async def coordinate(self, body: list[Any]) -> Any:
         """Send a request to the coordinators, trying each replica once."""
         addresses = list(self.rig.coordinators.addresses.values())
-        return await self._coordinators.ask(COORDINATORS_GID, addresses, Verb.COORDINATE, body)
+        return await self._coordinators.ask(COORDINATORS_GID, addresses, RawCoordinate(body))
 
     async def coordinate_with_retries(self, body: list[Any]) -> Any:
         while True:
@@ -223,12 +242,12 @@ class TxnClient:
         """Send one TXN request to the group's leader, without retries."""
         group = next(group for group in self.rig.cluster.serving_groups if group.gid == gid)
         addresses = list(group.addresses.values())
-        return await self._groups.ask(gid, addresses, Verb.TXN, [1, msgpack.packb(command)])
+        return await self._groups.ask(gid, addresses, TxnRequest(msgpack.packb(command)), 1)
 
     async def read(self, operation: ReadOp, shard: int, *args: Any, gid: int = 0) -> Any:
         group = self.rig.group_of_shard(shard)
         addresses = list(group.addresses.values())
-        return await self._groups.ask(group.gid, addresses, Verb.READ, [1, 0, operation, shard, *args])
+        return await self._groups.ask(group.gid, addresses, RawRead([0, operation, shard, *args]), 1)
 
     async def values(self, keys: list[bytes]) -> list[bytes | None]:
         found = [await self.clerk.kv.get(key) for key in keys]

@@ -588,6 +588,6 @@ def test_votes_for_an_unreachable_group_are_dropped_with_their_transaction() -> 
             assert isinstance(refused, Conflict)
         rig.sleep(0.01)
         running = rig.driver(rig.leader(rig.coordinators))._groups._running
-        bodies = [task.get_coro().cr_frame.f_locals.get("body") for task in running]
-        assert any(bodies) and not any(b"value" in body[1] for body in bodies if body)
+        requests = [task.get_coro().cr_frame.f_locals.get("request") for task in running]
+        assert any(requests) and not any(b"value" in request.command for request in requests if request)
         rig.heal()

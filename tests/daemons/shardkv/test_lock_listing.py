@@ -10,6 +10,7 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.lock_messages import HeldLock, Process
 from raftkv.protocol.lock_messages import Holder as Described
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.requests.inspection import InspectHold
 from tests.client.lock_rig import Holder, replicated, rig  # noqa: F401
 from tests.daemons.access.rig import KEY, SecureRig
 from tests.wire import InspectOp
@@ -103,7 +104,7 @@ def test_only_the_current_holder_is_described_and_its_texts_are_bounded(rig):
 
     async def hold(holder_id):
         arguments = [rig.name, holder_id, 0, "h" * 999, 1, "\x1b[2J\x9b", "a\nb"]
-        await holders._ask_about(cluster, cluster.call("lock"), rig.name, InspectOp.HOLD, lambda: arguments)
+        await holders._ask_about(cluster, cluster.call("lock"), rig.name, lambda shard: InspectHold(shard, *arguments))
 
     rig.other.do(hold("f" * 32))
     assert not descriptions(rig)

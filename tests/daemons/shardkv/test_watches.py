@@ -11,7 +11,7 @@ from raftkv.client.watch.cursors import decode_token
 from raftkv.client.watch.stream import GONE_REASON
 from raftkv.daemons.shardkv import polls, watches
 from raftkv.machines.txids import make_txid
-from raftkv.protocol.errors import Busy, NotLeader, RaftKVError, Unavailable
+from raftkv.protocol.errors import BadRequest, Busy, NotLeader, RaftKVError, Unavailable
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.requests.reads import FOLLOWER_OK
 from raftkv.protocol.watch_messages import CONFIRMED, EXACT, GONE
@@ -208,7 +208,7 @@ def test_bad_requests_are_refused_and_the_daemon_keeps_serving() -> None:
     with WatchRig() as rig:
         leader, token = rig.leader(), rig.token()
         for body in ([], [0], [True, 0, b"", 0], [1, 0, b""], [1, 0, b"", -1], [1, 0, "", 0], poll(token)[:-1]):
-            with pytest.raises(RaftKVError, match="WATCH: "):
+            with pytest.raises(BadRequest, match=r"malformed Watch|unknown request type or operation"):
                 rig.finish(ask(rig, leader, body), 1.0)
         with pytest.raises(RaftKVError, match="shard"):
             rig.finish(ask(rig, leader, [WatchOp.START, 0, b"", 10]), 1.0)
