@@ -24,6 +24,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import msgpack
+from msgspec.msgpack import Encoder
 
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
 from raftkv.protocol.watch_messages import PUT
@@ -76,7 +77,7 @@ class History:
         self.bytes_max = WATCH_HISTORY_BYTES_DEFAULT
         self.decode_row: Callable[[bytes], tuple[bytes, int]] | None = None
         """Returns the value and the version in a row of `add_row`."""
-        self._pack = msgpack.Packer().pack
+        self._pack = Encoder().encode  # the same bytes as msgpack's, and faster
         self._entry = 0
         self._next = 0
         self.clear()
