@@ -59,7 +59,7 @@ THREADS_ALLOWED = {
     "daemons/log_writer.py",
     "client/direct.py",
     "client/hedging.py",
-    "client/runner.py",
+    "client/blocking/runner.py",
 }
 
 

@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import GroupFiles, Manifest, parts_of
 from raftkv.backup.requests import ANSWER_S, BackupClient
+from raftkv.client.admin.past_owners import look_back
+from raftkv.client.admin.status import read_status
 from raftkv.client.members import Group, View, groups_of, look
-from raftkv.client.past_owners import look_back
 from raftkv.client.rpc.cluster import bad_reply
-from raftkv.client.status import read_status
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState

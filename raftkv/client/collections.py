@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgpack
 
+from raftkv.client.ranges.scan import Pair, key_range
 from raftkv.client.rpc.cluster import bad_reply
-from raftkv.client.scan import Pair, key_range
 from raftkv.client.values import Collection, Value, as_key, as_ttl_ms, decode_value
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks
@@ -190,7 +190,7 @@ class Collections:
         found.ttl_s, found.expires_ms = ttl_s, None  # for later reads of `txn`, which keeps this object
 
     def begin(self, shard: int, key: bytes, encoded: bytes, map_time_ms: int) -> Operate | None:
-        """Return an OPERATE for a caller that submits it to a log itself; None if the session is full.
+        """Return an `Operate` for a caller that submits it to a log itself; None if the session is full.
 
         `end` must follow, after a `retry` if the outcome is unknown.
         """

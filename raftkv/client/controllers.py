@@ -14,6 +14,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self
 
+from raftkv.client.admin.past_owners import all_configs
 from raftkv.client.losses import (
     Forecast,
     HeldShard,
@@ -24,7 +25,6 @@ from raftkv.client.losses import (
     status_unless_dead,
 )
 from raftkv.client.members import MemberChange
-from raftkv.client.past_owners import all_configs
 from raftkv.client.rpc.calls import Route, fixed_route
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.rpc.replicas import Replicas
@@ -109,7 +109,7 @@ JOIN, LEAVE, MOVE, GIVE_UP, DRAIN, LIFT, LEAVE_DRAINED = (
 
 STATUS_AT_ONCE = 64
 """How many daemons are asked at the same time."""
-DRAIN_WAIT_S = 5.0
+CLOSE_WAIT_S = 5.0
 """How long the last group may take to confirm that its shards are empty, before it leaves."""
 LEAVES_MAX = 5
 """How often `leave` tries to remove the groups, when other changes of the map come in between."""
@@ -171,33 +171,33 @@ class Controllers:
             except LastGroup:
                 pass
             with contextlib.suppress(DrainOver):
-                return await self._leave_drained(name, list(gids))
+                return await self._last_leave(name, list(gids))
         raise DrainOver
 
-    async def _leave_drained(self, name: str, gids: list[int]) -> int:
+    async def _last_leave(self, name: str, gids: list[int]) -> int:
         """Let `gids`, which are all groups of the map, leave if none of them holds data. Raise LastGroup, DrainOver.
 
         Meanwhile the groups don't serve their shards. If they can't leave they serve them again, even if this process
         dies.
         """
         latest = await self.query()
-        drain = await self._change(name, BeginLastLeave(*NO_SESSION, gids, latest.num))
+        leave_num = await self._change(name, BeginLastLeave(*NO_SESSION, gids, latest.num))
         try:
             for gid in gids:
-                await self._drain(gid, latest, drain)
-            return await self._change(name, FinishLastLeave(*NO_SESSION, gids, drain))
+                await self._close_shards(gid, latest, leave_num)
+            return await self._change(name, FinishLastLeave(*NO_SESSION, gids, leave_num))
         except BaseException:
             with contextlib.suppress(RaftKVError):
-                await self._change(f"cancellation of the {name}", CancelLastLeave(*NO_SESSION, drain))
+                await self._change(f"cancellation of the {name}", CancelLastLeave(*NO_SESSION, leave_num))
             raise
 
-    async def _drain(self, gid: int, latest: ShardMap, drain: int) -> None:
+    async def _close_shards(self, gid: int, latest: ShardMap, leave_num: int) -> None:
         cluster = self._cluster
-        call = cluster.call(f"drain of group {gid}", None, timeout_s=DRAIN_WAIT_S)
+        call = cluster.call(f"drain of group {gid}", None, timeout_s=CLOSE_WAIT_S)
         route = Route(latest.num, cluster.router.replicas(latest, gid))
         try:
             await cluster.caller.ask(
-                call, partial(fixed_route, route), CloseShards(drain, latest.num), lambda reply: reply
+                call, partial(fixed_route, route), CloseShards(leave_num, latest.num), lambda reply: reply
             )
         except NotAuthenticated:
             raise
@@ -338,7 +338,7 @@ class Controllers:
     async def raise_level(self, number: int) -> None:
         """Raise the cluster version (level) to `number`. The controllers are upgraded first, and the groups follow.
 
-        `raftkv.client.upgrade` checks whether the cluster is ready. Afterwards the cluster may use the features of the
+        `admin/upgrade.py` checks whether the cluster is ready. Afterwards the cluster may use the features of the
         new version, and releases that don't support that version can no longer open the data.
 
         Raise Unavailable while a controller doesn't respond or doesn't support the version, and BadRequest if the

@@ -27,11 +27,11 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from raftkv.client import writes
 from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks
-from raftkv.client.deleting import PrefixDeletion
+from raftkv.client.ranges.deleting import PrefixDeletion
+from raftkv.client.ranges.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Scanner, Tally, key_range, strings_in
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import split_by_group
-from raftkv.client.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Scanner, Tally, key_range, strings_in
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import (
     ExpiringValue,

@@ -14,8 +14,8 @@ import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from raftkv.client.past_owners import all_configs
-from raftkv.client.status import UNFORMED, Poller, StatusSource, current_leader, read_status
+from raftkv.client.admin.past_owners import all_configs
+from raftkv.client.admin.status import UNFORMED, Poller, StatusSource, current_leader, read_status
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from raftkv.client.status import (
+from raftkv.client.admin.status import (
     STATUS_TIMEOUT_S,
     UNFORMED,
     Poller,

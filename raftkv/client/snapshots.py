@@ -14,7 +14,7 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.pins import Pins, pin
+from raftkv.client.ranges.pins import Pins, pin
 from raftkv.client.rpc.retry import Call
 from raftkv.client.values import Value, Values
 from raftkv.protocol.errors import BadRequest, SnapshotLost

@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Literal, TypeVar, overload
 
 from raftkv.client import writes
 from raftkv.client.batches import BulkWrite, ByKey, Pairs, chunks
+from raftkv.client.blocking.runner import Runner
+from raftkv.client.blocking.scans import blocking_scan
+from raftkv.client.blocking.shortcut import Shortcut
 from raftkv.client.controllers import Controllers, Status
 from raftkv.client.kv import RaftKV, Value
 from raftkv.client.members import MemberChange
+from raftkv.client.ranges.scan import key_range
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT
-from raftkv.client.runner import Runner
-from raftkv.client.scan import key_range
-from raftkv.client.shortcut import Shortcut
-from raftkv.client.sync_scans import blocking_scan
 from raftkv.client.values import Values, as_key, as_keys, expiring
 from raftkv.protocol.errors import Interrupted, RaftKVError
 from raftkv.protocol.member_messages import MemberOp

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable
 from types import TracebackType
 
-from raftkv.client.runner import Runner
-from raftkv.client.scan import key_range
+from raftkv.client.blocking.runner import Runner
+from raftkv.client.blocking.scans import blocking_scan
+from raftkv.client.ranges.scan import key_range
 from raftkv.client.snapshots import Snapshot
-from raftkv.client.sync_scans import blocking_scan
 from raftkv.client.values import Value, Values, as_keys
 
 

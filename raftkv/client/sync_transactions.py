@@ -21,13 +21,13 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.client.attempts import Attempts
-from raftkv.client.runner import CLOSED, Runner
-from raftkv.client.scan import key_range, strings_in
-from raftkv.client.shortcut import Shortcut
+from raftkv.client.blocking.runner import CLOSED, Runner
+from raftkv.client.blocking.shortcut import Shortcut
+from raftkv.client.blocking.waiting import caller_id
+from raftkv.client.ranges.scan import key_range, strings_in
 from raftkv.client.transactions import Transaction, TxnPhase
 from raftkv.client.txn.scanned import ScanOptions
 from raftkv.client.values import Value, as_key, as_keys
-from raftkv.client.waiting import caller_id
 from raftkv.protocol.errors import Aborted, Conflict, Interrupted, RaftKVError, Unavailable
 from raftkv.protocol.requests.reads import TYPED
 from raftkv.protocol.signal_errors import is_from_signal_handler

@@ -13,10 +13,10 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
+from raftkv.client.blocking.runner import Runner
+from raftkv.client.blocking.waiting import Flag, caller_id
 from raftkv.client.recipes.kept_key import UNDO_S, KeptKey
 from raftkv.client.recipes.lock import Lock
-from raftkv.client.runner import Runner
-from raftkv.client.waiting import Flag, caller_id
 from raftkv.client.watch.events import Event
 from raftkv.client.watch.stream import Watch
 from raftkv.protocol.errors import BadRequest, Interrupted, LockLost, show

@@ -25,11 +25,11 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from raftkv.client.ranges.scan import Pair, check_limit, key_range, strings_in
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.cluster import ReadAt as ReadAt
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import split_by_group
-from raftkv.client.scan import Pair, check_limit, key_range, strings_in
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.txn.advisory_locks import AdvisoryLocks, Found
 from raftkv.client.txn.commit import Commit
@@ -79,7 +79,7 @@ from raftkv.protocol.parts import Part, WireItem
 from raftkv.protocol.requests.reads import TELL_CONTENDED, TYPED, UNCONFIRMED, Get, Gets, ReadRequest
 
 if TYPE_CHECKING:
-    from raftkv.client.pins import Pins
+    from raftkv.client.ranges.pins import Pins
     from raftkv.client.recipes.kept_key import KeptKey
 
 CONFLICT_KEYS_MAX = 100
@@ -655,7 +655,7 @@ class Transaction:
 
     async def _read_from_snapshot(self) -> None:
         """Send all reads to a new snapshot. They then need validation only if the transaction writes."""
-        from raftkv.client.pins import pin
+        from raftkv.client.ranges.pins import pin
 
         pins = self._pins = await pin(self._cluster, self.timeout_s)
 

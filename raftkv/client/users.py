@@ -11,12 +11,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol, cast
 
-from raftkv.client.past_owners import LOOK_BACK_MAX, Queried, look_back
+from raftkv.client.admin.past_owners import LOOK_BACK_MAX, Queried, look_back
+from raftkv.client.admin.status import UNFORMED
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.pool import Pool
 from raftkv.client.rpc.retry import brief
 from raftkv.client.rpc.routing import LATEST
-from raftkv.client.status import UNFORMED
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import CONTROLLERS_SHARD, ControlCommand, SetSecret, UserCommand

@@ -61,8 +61,7 @@ from it. Map times are also logged at this pace while locks are held, and while 
 map time drops a bounded number of sessions.
 """
 CLOSED_POLL_MS = 200
-"""What LONG_POLL_MS is for a group that is drained: for the last one, which has closed its empty shards so that it may
-leave. If it stays, it serves again only when it hears of that. The same holds for a group that is being restored."""
+"""Replaces LONG_POLL_MS while the shards are closed, for a last leave or a restore: a poll's reply reopens them."""
 ANSWER_TIMEOUT_S = 3.0
 """How much later than the end of a long poll its answer may come."""
 RETRY_S = 0.2
@@ -323,7 +322,7 @@ class MapFollower(ControllerPolls):
             moved = {gid: addresses for gid, addresses in config.groups.items() if addresses != joined[gid]}
             await self._remember(reply, {**moved, **reply.locations})
         await self._tell_addresses(reply, (machine.shards.floor_ms, self._options.gid in config.groups))
-        if 0 < machine.last_leave.num <= reply.drains_over:
+        if 0 < machine.last_leave.num <= reply.last_ended_leave:
             await self._log(ServeAgain(machine.last_leave.num))
             log.info("%s: the group is not leaving and is serving requests again", self._name)
         step_ms = 1 if machine.participants.explicit_locks else MAP_TIME_STEP_MS

@@ -129,7 +129,7 @@ class SessionedMachine(Leveled, ABC):
         `expected` is the base class of the commands that the request may carry. Any replica may call this at any time.
         """
         raise_if_refused(refuse(command, self.shard_count, self.level))
-        if expected not in type(command).__mro__:  # three times as fast as isinstance, because of msgspec's metaclass
+        if expected not in type(command).__mro__:  # faster than isinstance, because of msgspec's metaclass
             raise errors.BadRequest("this command may not be sent in this request")
         return cast(C, command)
 

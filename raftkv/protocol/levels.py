@@ -79,7 +79,7 @@ MAP_DELTAS_LEVEL: Final = 3
 """From this level on the controllers answer a poll with the changes to the shard map that the caller already has."""
 
 RANGES_LEVEL: Final = 3
-"""From this version on, clients scan and count with RANGE, and delete a prefix with DELETE_SLICE. Scans may
+"""From this version on, clients scan and count with RANGE, and delete a prefix with `DeleteSlice`. Scans may
 be reverse, or part of a transaction or a snapshot."""
 
 REBUILD_LEVEL: Final = 3

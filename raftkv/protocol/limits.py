@@ -78,7 +78,7 @@ SCAN_BYTES_MAX = 4 * 1024 * 1024
 
 SLICE_KEYS_MAX: Final = 512
 SLICE_BYTES_MAX: Final = 1024 * 1024
-"""The keys and values that one DELETE_SLICE examines. It examines at least one key."""
+"""The keys and values that one `DeleteSlice` examines. It examines at least one key."""
 
 PINS_MAX = 256
 PINNED_BYTES_MAX = 256 * 1024 * 1024

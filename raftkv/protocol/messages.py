@@ -291,13 +291,12 @@ def decode_reply(array: list[Any]) -> tuple[int, RaftKVError | None, Any]:
 class ConfigReply(NamedTuple):
     """A controller's answer to a request for the shard map (CONFIG). Earlier releases omit the later items.
 
-        [encoded_map, map_time_ms, drains_over, [[gid, [address …]] …], [level, release that it needs], [address …],
-         [[gid, [address …]] …], losses, restore, [users_num, auth_mode]]
+        [encoded_map, map_time_ms, last_ended_leave, [[gid, [address …]] …], [level, release that it needs],
+         [address …], [[gid, [address …]] …], losses, restore, [users_num, auth_mode]]
 
-    `encoded_map` is the shard map, for `ShardMap.decode`. `map_time_ms` is the controllers' clock. `drains_over` is the
-    number of the last drain that is over: a group that has closed its shards for that or an earlier one opens them
-    again. `coordinators` has the addresses of each group of coordinators, by gid. `level` is that of the controllers,
-    which all groups follow.
+    `encoded_map` is the shard map, for `ShardMap.decode`. `map_time_ms` is the controllers' clock. A group that has
+    closed its shards for last leave number `last_ended_leave`, or an earlier one, reopens them. `coordinators` has the
+    addresses of each coordinator group, by gid. `level` is the controllers' cluster version, which all groups follow.
 
     `controllers` are the present addresses of the controllers. `locations` has those of groups that have left the map
     and have moved since they joined, by gid. The latest map itself names the others at their present addresses.
@@ -307,7 +306,7 @@ class ConfigReply(NamedTuple):
 
     encoded_map: bytes
     map_time_ms: int
-    drains_over: int
+    last_ended_leave: int
     coordinators: dict[int, tuple[str, ...]]
     level: Level = GROUND
     controllers: tuple[str, ...] = ()
@@ -337,14 +336,14 @@ def decode_config_reply(body: Any) -> ConfigReply:
         [0, 0],
     ]
     optional = [*body[2:], *left_out[len(body) - 2 :]]
-    drains_over, coordinators, level, controllers, locations, losses, restore, auth = optional[: len(left_out)]
+    last_ended_leave, coordinators, level, controllers, locations, losses, restore, auth = optional[: len(left_out)]
     users_num, auth_mode = first_fields(auth, 2)
-    good = all(_in_range(number, 0, NUMBER_MAX) for number in [map_time_ms, drains_over, users_num, auth_mode])
+    good = all(_in_range(number, 0, NUMBER_MAX) for number in [map_time_ms, last_ended_leave, users_num, auth_mode])
     _require(good and _are_addresses(controllers), "invalid CONFIG reply:", body)
     return ConfigReply(
         encoded_map,
         map_time_ms,
-        drains_over,
+        last_ended_leave,
         decode_locations(coordinators),
         _level(level),
         tuple(controllers),

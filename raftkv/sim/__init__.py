@@ -24,6 +24,7 @@
     run, main   one seed's run, and the `raftkv sim` command; arguments is its argument parser
     next_release
                 a mock future release, for testing rolling upgrades
+    commands    the commands that exist only in simulations
     check/      history checkers
 
 To reproduce a failure, run the same scenario with the same seed on the same code.

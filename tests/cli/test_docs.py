@@ -13,7 +13,7 @@ from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.main import _root
 from raftkv.cli.programs import command_table
 from raftkv.cli.words import Word
-from raftkv.client.nodes import REPLICAS_DEFAULT, SHARDS_DEFAULT
+from raftkv.client.admin.nodes import REPLICAS_DEFAULT, SHARDS_DEFAULT
 from raftkv.machines.nodes import facts
 from raftkv.machines.nodes.observer import SHUNNED_S_MAX
 from raftkv.protocol.node_records import NODE_PORTS, REPAIR_AFTER_MS_DEFAULT, Policy

@@ -39,7 +39,7 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
 def path(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Run the test twice: with first attempts on blocking sockets, and with all requests in the event loop."""
     if request.param == "loop":
-        monkeypatch.setattr("raftkv.client.shortcut.LINKS_MAX", 0)
+        monkeypatch.setattr("raftkv.client.blocking.shortcut.LINKS_MAX", 0)
     return str(request.param)
 
 

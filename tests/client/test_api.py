@@ -186,13 +186,13 @@ def test_expired_keys_are_absent(kv):
 @pytest.fixture(params=["version 3", "version 2"])
 def both_versions(request, monkeypatch):
     if request.param == "version 2":
-        monkeypatch.setattr("raftkv.client.scan.Scanner.has_ranges", False)
+        monkeypatch.setattr("raftkv.client.ranges.scan.Scanner.has_ranges", False)
 
 
 @pytest.mark.usefixtures("both_versions")
 def test_range_scans_agree_with_a_filter(kv, monkeypatch):
-    monkeypatch.setattr("raftkv.client.scan.PAGE_PAIRS_MAX", 2)
-    monkeypatch.setattr("raftkv.client.ranges.RANGE_PAIRS_MAX", 2)
+    monkeypatch.setattr("raftkv.client.ranges.scan.PAGE_PAIRS_MAX", 2)
+    monkeypatch.setattr("raftkv.client.ranges.groups.RANGE_PAIRS_MAX", 2)
     longest = b"a".ljust(KEY_BYTES_MAX, b"\xff")
     bounds = [b"", b"\0", b"a", b"a\0", b"a\xff", longest, b"b", b"{t", b"{t}", b"{t}2", b"{u}", b"\xff"]
     keys = sorted([*bounds, b"a\0\0", b"ab", b"{t}1", b"{t}3", b"{}1", b"{}2", b"\xff\xff"])

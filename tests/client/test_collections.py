@@ -6,8 +6,8 @@ import pytest
 import redis
 
 import raftkv
-from raftkv.client import scan
 from raftkv.client.collections import Collections
+from raftkv.client.ranges import scan
 from raftkv.machines.collections import operations as op
 from tests.client.test_api import blocking, kv  # noqa: F401
 from tests.waiting import HANG_S
@@ -73,7 +73,7 @@ def test_a_transaction_that_has_seen_a_collection_depends_on_it(blocking, other)
 @pytest.mark.parametrize("page_pairs", [2, scan.PAGE_PAIRS_MAX])
 def test_scan_reports_the_collections_in_the_range_that_it_has_passed(kv, other, monkeypatch, page_pairs):
     monkeypatch.setattr(scan, "PAGE_PAIRS_MAX", page_pairs)
-    monkeypatch.setattr("raftkv.client.ranges.RANGE_PAIRS_MAX", page_pairs)
+    monkeypatch.setattr("raftkv.client.ranges.groups.RANGE_PAIRS_MAX", page_pairs)
     for key in "abdeg":
         other.rpush(f"{{t}}{key}", "x")
     kv.put_many({"{t}c": "1", "{t}f": "2"})

@@ -12,7 +12,7 @@ import pytest
 import raftkv
 from raftkv import BadRequest, Changes, Denied, Forecast, LockLost, MemberOp, NotAuthenticated
 from raftkv.client import attempts
-from raftkv.client.shortcut import Shortcut
+from raftkv.client.blocking.shortcut import Shortcut
 from raftkv.client.watch.sharing import BUSY_REPLIES_MIN
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S, wait_until

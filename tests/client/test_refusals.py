@@ -5,7 +5,8 @@ import random
 import pytest
 
 from raftkv.cli.top.poll import Watch
-from raftkv.client import losses, members, upgrade
+from raftkv.client import losses, members
+from raftkv.client.admin import upgrade
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.sync import SyncRaftKV

@@ -305,7 +305,7 @@ def test_a_blocked_loop_fails_the_call_instead_of_hanging(served: Served) -> Non
     lock = threading.Lock()
     with SyncRaftKV(served.cluster.addresses) as kv:
         with lock, pytest.MonkeyPatch.context() as patch, pytest.raises(errors.OutcomeUnknown, match="is blocked"):
-            patch.setattr("raftkv.client.runner.STALL_S", 0.05)
+            patch.setattr("raftkv.client.blocking.runner.STALL_S", 0.05)
             kv._runner.call_soon(lock.acquire)  # like a finalizer
             kv.put(b"k", b"")
         assert kv.get(b"k") is None

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client import pins
+from raftkv.client.ranges import pins
 from raftkv.client.rpc import routing
 from raftkv.client.watch.events import Changes
 from raftkv.daemons.founding import may_found

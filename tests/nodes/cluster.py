@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.cli.commands.admin.node_report import NodeReport, leaders, members
-from raftkv.client import nodes as sdk
+from raftkv.client.admin import nodes as sdk
 from raftkv.client.controllers import Controllers
 from raftkv.protocol.node_messages import NodeSummary, Overview
 from tests.cli.clusters import Ran, clean_environment, run

@@ -10,7 +10,7 @@ from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
 
 import pytest
 
-from raftkv.client.status import poll_status, responding
+from raftkv.client.admin.status import poll_status, responding
 from raftkv.daemons.status import PUBLIC_STATUS
 from raftkv.protocol import status
 from raftkv.protocol.levels import VOTES_LEVEL
@@ -119,7 +119,7 @@ def test_source_requests_status_only_through_the_typed_module() -> None:
         if calls.search(path.read_text("utf-8"))
     }
     assert callers == {
-        "raftkv/client/status.py",
+        "raftkv/client/admin/status.py",
         "raftkv/client/controllers.py",  # the public API
         "raftkv/client/sync.py",
         "raftkv/cli/daemon_health.py",  # casts the reply

@@ -10,7 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from raftkv import BadRequest, Changes, LockLost, Synced, Unavailable
-from raftkv.client import runner, sync_watch
+from raftkv.client import sync_watch
+from raftkv.client.blocking import runner
 from raftkv.client.recipes import kept_key, lock
 from tests.client.test_sync import interrupt_caller
 from tests.virtual import NEVER_S

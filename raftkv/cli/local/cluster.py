@@ -38,7 +38,7 @@ from raftkv.cli.local.state import LocalProcess, LocalState, is_running
 from raftkv.cli.local.wiping import wipe_cluster
 from raftkv.cli.output.results import count
 from raftkv.client import settings
-from raftkv.client.status import UNFORMED, poll_status
+from raftkv.client.admin.status import UNFORMED, poll_status
 
 if TYPE_CHECKING:
     from raftkv.protocol.status import StatusReply

@@ -21,7 +21,7 @@ from raftkv.cli.local.admission import admit, can_admit, place_of
 from raftkv.cli.local.security import Access
 from raftkv.cli.local.state import LocalProcess, LocalState
 from raftkv.cli.output.printers import note
-from raftkv.client.status import UNFORMED, leader_of, poll_status
+from raftkv.client.admin.status import UNFORMED, leader_of, poll_status
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers

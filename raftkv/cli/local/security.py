@@ -138,7 +138,7 @@ async def settle_admin(
 
 
 async def _raise_level(client: Controllers, state: LocalState, say: Callable[[str], None]) -> None:
-    from raftkv.client.upgrade import releases
+    from raftkv.client.admin.upgrade import releases
 
     if (await releases(client, state.controllers)).ordered < USERS_LEVEL:
         say(f"raising the cluster version to {USERS_LEVEL}, which has users; earlier releases can't open the data then")

@@ -13,7 +13,7 @@ from raftkv.cli.exit_codes import ExitCode, one_line
 
 if TYPE_CHECKING:
     from raftkv.backup.comparing import Finding
-    from raftkv.client.upgrade import Releases
+    from raftkv.client.admin.upgrade import Releases
     from raftkv.machines.shard_map import ShardMap
 
 

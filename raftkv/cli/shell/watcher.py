@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.cli.commands.admin.status import all_members
 from raftkv.cli.output.results import count
+from raftkv.client.admin.status import Answers, Poller, leader_address
 from raftkv.client.members import members_of
-from raftkv.client.status import Answers, Poller, leader_address
 
 if TYPE_CHECKING:
     from raftkv.cli.shell.known import Known

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, cast
 from raftkv.cli.commands.admin.replica_health import replicas_of
 from raftkv.cli.commands.admin.status import cluster_health
 from raftkv.cli.output.results import ClusterHealth
-from raftkv.client.nodes import overview
-from raftkv.client.shard_load import ShardLoad, loads_between
-from raftkv.client.status import Answers, is_managed, leaders_of, poll_status, read_status
+from raftkv.client.admin.nodes import overview
+from raftkv.client.admin.shard_load import ShardLoad, loads_between
+from raftkv.client.admin.status import Answers, is_managed, leaders_of, poll_status, read_status
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 
 if TYPE_CHECKING:

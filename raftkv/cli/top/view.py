@@ -18,8 +18,8 @@ from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.migration_progress import summary_lines
 from raftkv.cli.output.results import MoveHealth, ReplicaHealth, count
 from raftkv.cli.top.poll import Group, Sample, rates, shard_loads
-from raftkv.client.shard_load import ShardLoad
-from raftkv.client.status import UNFORMED
+from raftkv.client.admin.shard_load import ShardLoad
+from raftkv.client.admin.status import UNFORMED
 from raftkv.protocol.node_messages import Overview
 
 SORTS = ("group", "state", "lag", "rate", "ms")

@@ -24,6 +24,7 @@ from raftkv.machines.results import CODE, OK, RETURNED
 from raftkv.protocol.addresses import parse_addresses
 from raftkv.protocol.credentials import Credentials
 from raftkv.protocol.errors import BadRequest, Expired, Malformed, RaftKVError, ServerError, from_result
+from raftkv.protocol.long_work import note_work
 from raftkv.protocol.requests.commands import ControlRequest, WriteRequest
 from raftkv.protocol.requests.reads import ReadRequest
 
@@ -182,6 +183,7 @@ class Cluster:
 
     def _send(self, call: Call, command: SessionCommand, result_type: type[T]) -> Awaitable[T]:
         encoded, shard = command.encode(), command.shard
+        note_work(len(encoded))  # a gateway forwards writes on its replica's event loop
         decode = result_of(result_type)
         if shard == CONTROLLERS_SHARD:
             return self.caller.ask(call, self.router.controllers_route, ControlRequest(encoded), decode)

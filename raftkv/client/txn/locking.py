@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from raftkv.client.isolated_loop import IsolatedLoop
+from raftkv.client.blocking.isolated_loop import IsolatedLoop
 from raftkv.client.rpc.cluster import Cluster, bad_reply, result_of
 from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.retry import Call

@@ -13,10 +13,10 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, NamedTuple
 
-from raftkv.client.ranges import Pair, Reply
+from raftkv.client.ranges.groups import Pair, Reply
+from raftkv.client.ranges.scan import Scanner, require_ranges
 from raftkv.client.rpc.cluster import Cluster, ReadAt, bad_reply
 from raftkv.client.rpc.routing import split_by_group
-from raftkv.client.scan import Scanner, require_ranges
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import Collection, Value
 from raftkv.machines.key_ranges import KeyRange, RangeSet

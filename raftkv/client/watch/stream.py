@@ -18,9 +18,9 @@ from itertools import islice
 from types import TracebackType
 from typing import Final
 
+from raftkv.client.ranges.scan import has_tag
 from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.rpc.deadlines import set_task_deadline
-from raftkv.client.scan import has_tag
 from raftkv.client.values import as_key
 from raftkv.client.watch.cursors import Cursor, Cursors, Scope, covers_once, decode_token
 from raftkv.client.watch.events import Changes, Event, Progress, Reset, Synced

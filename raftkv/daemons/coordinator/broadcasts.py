@@ -193,7 +193,7 @@ class Broadcast:
 
 
 class VoteRequests(Broadcast):
-    """A TXN_PREPARE or TXN_VOTE. `on_vote` gets each group's yes, or its refusal.
+    """A `TxnPrepare` or `TxnVote`. `on_vote` gets each group's yes, or its refusal.
 
     `unvoted` has the parts whose shards haven't voted yes yet.
     """

@@ -41,7 +41,7 @@ class OpenTransaction:
         self.state = TxnState.BEGUN
         self.waiters: list[Waiter] = []
         self.has_own_vote = False
-        """Whether this leader got a new yes to TXN_VOTE. Then no earlier leader has reported the commit."""
+        """Whether this leader got a new yes to `TxnVote`. Then no earlier leader has reported the commit."""
         self.unknown: RaftKVError | None = None
         """The answer to all requests if no shard has a trace of it any more: it may have committed long ago."""
 

@@ -29,7 +29,7 @@ class Decisions:
 
     def __init__(self, machine: KvMachine, serving: Serving) -> None:
         self.txn_commands_in_flight = 0
-        """How many transaction commands other than TXN_COMMIT were submitted here, and have no result yet."""
+        """How many transaction commands other than `TxnCommit` were submitted here, and have no result yet."""
         self._machine = machine
         self._serving = serving
         self._held: dict[bytes, list[tuple[TxnDecide | TxnAbort, Callable[[], None]]]] = {}

@@ -1,4 +1,4 @@
-"""Removes expired keys on time: the leader logs a PURGE command when the next key is due.
+"""Removes expired keys on time: the leader logs a `Purge` command when the next key is due.
 
 Only the timestamps of log entries determine expiry (machines/group/expiry.py), so no key would expire in a group
 without writes. The purge entry both advances group time and removes the key.
@@ -29,7 +29,7 @@ TICK_S = 1.0
 
 
 class Purges:
-    """Removes the expired keys of one group by PURGE commands. Active while its replica leads.
+    """Removes the expired keys of one group by `Purge` commands. Active while its replica leads.
 
     That is from `start` to `stop`.
     """
@@ -44,7 +44,7 @@ class Purges:
         self._next_s = 0.0
         """No purge begins before this, in loop time."""
         self._under_way = 0
-        """How many PURGE commands wait for their results."""
+        """How many `Purge` commands wait for their results."""
 
     def start(self) -> None:
         self._running = True

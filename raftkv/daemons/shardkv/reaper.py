@@ -1,4 +1,4 @@
-"""Frees the pages of deleted collections: the leader looks for orphans, and logs REAP for each.
+"""Frees the pages of deleted collections: the leader looks for orphans, and logs `Reap` for each.
 
 A delete doesn't tell which pages it has orphaned, because a plain write must not have to read the key first. So the
 leader examines all collections that have pages, a few at a time. A group without any does nothing here.
@@ -49,7 +49,7 @@ async def _reap_shard(machine: KvMachine, replica: Replica, number: int) -> None
 
 
 def _reap(replica: Replica, number: int, owner: bytes) -> asyncio.Future[bool]:
-    """Log a REAP. The future says whether the collection has more pages."""
+    """Log a `Reap`. The future says whether the collection has more pages."""
     has_more: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
     def done(_: None, result: Any) -> None:

@@ -1,4 +1,4 @@
-"""Admits DELETE_SLICE commands to the log a few at a time, so that other clients are served between them.
+"""Admits `DeleteSlice` commands to the log a few at a time, so that other clients are served between them.
 
 A slice is a small command that takes milliseconds to apply. The log's own limits count bytes, so without this queue one
 entry could hold hundreds of slices. The queue also shortens a slice that would skip too many deleted rows.

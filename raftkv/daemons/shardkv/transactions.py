@@ -111,7 +111,7 @@ class Transactions:
         self._advisory.clear()
 
     def count_commit(self, result: Any) -> None:
-        """Count in `commits` how a transaction that this group decides alone ended, by the result of its TXN_COMMIT."""
+        """Count the result of a `TxnCommit` in `commits`."""
         if type(result) is not list:
             outcome = "failed"
         elif result[CODE] == OK:
@@ -267,7 +267,7 @@ class Transactions:
             self.replica.submit(request.raw, self._lock_answered, request, request.command)
 
     def _lock_answered(self, request: Request[TxnLock], result: Any) -> None:
-        """Answer a TXN_LOCK, or let it wait if another transaction holds one of its keys.
+        """Answer a `TxnLock`, or let it wait if another transaction holds one of its keys.
 
         It waits until that transaction holds nothing at all in the shard.
         """

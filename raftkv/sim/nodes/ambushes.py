@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import combinations
 
-from raftkv.client import nodes
+from raftkv.client.admin import nodes
 from raftkv.client.controllers import Controllers
 from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.node.directory import DOWN_SUFFIX

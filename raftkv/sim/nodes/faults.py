@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from raftkv.client import nodes
+from raftkv.client.admin import nodes
 from raftkv.daemons.node.directory import DOWN_SUFFIX
 from raftkv.machines.nodes.facts import repair_delay_s
 from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, GroupId, NodeState

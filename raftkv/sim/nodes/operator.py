@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftkv.client import nodes
+from raftkv.client.admin import nodes
 from raftkv.client.controllers import Controllers
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.node_records import NodeState

@@ -12,10 +12,10 @@ from contextlib import suppress
 from itertools import count
 from typing import TYPE_CHECKING, Any
 
-from raftkv.client.deleting import PrefixDeletion
 from raftkv.client.kv import RaftKV
-from raftkv.client.ranges import Reply, Span
-from raftkv.client.scan import Scanner, Tally, key_range
+from raftkv.client.ranges.deleting import PrefixDeletion
+from raftkv.client.ranges.groups import Reply, Span
+from raftkv.client.ranges.scan import Scanner, Tally, key_range
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.protocol.errors import Aborted, Busy, Conflict, Locked, OutcomeUnknown, Unavailable, WrongPeer

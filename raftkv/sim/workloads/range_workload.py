@@ -15,8 +15,8 @@ from contextlib import suppress
 from typing import Any
 
 from raftkv.client.collections import Collections
-from raftkv.client.ranges import Pair
-from raftkv.client.scan import key_range
+from raftkv.client.ranges.groups import Pair
+from raftkv.client.ranges.scan import key_range
 from raftkv.client.snapshots import Snapshot
 from raftkv.client.transactions import Transaction
 from raftkv.machines.collections.operations import LIST_PUSH

@@ -85,7 +85,7 @@ class RestoreUser:
             async with asyncio.timeout(self._rng.expovariate(1 / 3)):
                 restore = (await client.standing()).restore
                 if restore.completed:
-                    if restore.is_on:  # a RESTORE_BEGIN of an earlier attempt arrived late
+                    if restore.is_on:  # a `RestoreBegin` of an earlier attempt arrived late
                         await client.end_restore(restore.number, is_complete=False)
                     return True
                 if restore.backup_id == _WRONG:

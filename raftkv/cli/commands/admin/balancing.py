@@ -16,8 +16,8 @@ from raftkv.cli.commands.admin.shard_report import NOTABLE_REQUESTS, load_causes
 from raftkv.cli.commands.admin.shards import LoadSample, gaps_of, sample_load, scan_sizes
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_of
 from raftkv.cli.output.results import count, size_text
-from raftkv.client.inspection import inspect
-from raftkv.client.shard_load import POLL_TIMEOUT_S, Layout, poll_layout
+from raftkv.client.admin.inspection import inspect
+from raftkv.client.admin.shard_load import POLL_TIMEOUT_S, Layout, poll_layout
 from raftkv.protocol.errors import BadRequest, Denied, RaftKVError, Unavailable
 from raftkv.protocol.requests.inspection import InspectSizes
 

@@ -44,8 +44,8 @@ class Clients(Survey):
 
 
 async def _clients(session: Session, call: Call) -> Result:
-    from raftkv.client.inspection import inspect_all
-    from raftkv.client.status import STATUS_TIMEOUT_S
+    from raftkv.client.admin.inspection import inspect_all
+    from raftkv.client.admin.status import STATUS_TIMEOUT_S
     from raftkv.protocol.requests.inspection import InspectClients
 
     timeout_s = min(session.timeout_s(call.options), STATUS_TIMEOUT_S)

@@ -50,8 +50,8 @@ class HotKeys(Survey):
 
 async def _hot(session: Session, call: Call) -> Result:
     from raftkv.cli.commands.progress import progress
-    from raftkv.client.inspection import inspect_all
-    from raftkv.client.status import STATUS_TIMEOUT_S
+    from raftkv.client.admin.inspection import inspect_all
+    from raftkv.client.admin.status import STATUS_TIMEOUT_S
     from raftkv.protocol.inspect_messages import SAMPLE_MS_MAX
     from raftkv.protocol.requests.inspection import InspectHot
 

@@ -14,8 +14,8 @@ from raftkv.cli.commands.admin.replica_health import view_of
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.results import count
+from raftkv.client.admin.status import Poller, responding
 from raftkv.client.members import Group
-from raftkv.client.status import Poller, responding
 from raftkv.client.tasks import gather_ordered
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ from raftkv.cli.commands.admin.shard_health import estimates_of
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.migration_progress import progress_of, shard_lines
 from raftkv.cli.output.results import MoveHealth, count
-from raftkv.client.past_owners import look_back
-from raftkv.client.status import Poller
+from raftkv.client.admin.past_owners import look_back
+from raftkv.client.admin.status import Poller
 from raftkv.protocol.errors import RaftKVError
 
 if TYPE_CHECKING:

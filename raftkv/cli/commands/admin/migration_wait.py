@@ -15,7 +15,7 @@ from raftkv.cli.commands.admin.shard_health import move_of
 from raftkv.cli.commands.progress import progress, shows_progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, exit_code_of
 from raftkv.cli.output.results import MoveHealth, count
-from raftkv.client.status import UNFORMED, Poller, leaders_of, poll_status
+from raftkv.client.admin.status import UNFORMED, Poller, leaders_of, poll_status
 from raftkv.client.tasks import gather_ordered
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.output.printers import note
-from raftkv.client import nodes
-from raftkv.client.status import Poller, is_managed
+from raftkv.client.admin import nodes
+from raftkv.client.admin.status import Poller, is_managed
 from raftkv.protocol.errors import RaftKVError
 
 if TYPE_CHECKING:

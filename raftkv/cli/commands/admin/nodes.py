@@ -16,7 +16,7 @@ from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, one_line
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Result
-from raftkv.client import nodes as sdk
+from raftkv.client.admin import nodes as sdk
 from raftkv.machines.nodes.facts import DELAY_S_MIN
 from raftkv.protocol.errors import Busy, Unavailable
 

@@ -6,7 +6,7 @@ import time
 from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.shard_health import RESTORING
-from raftkv.client.status import UNFORMED, Answers, leader_of
+from raftkv.client.admin.status import UNFORMED, Answers, leader_of
 from raftkv.protocol.certificates import Expiry, expiry_of
 
 if TYPE_CHECKING:

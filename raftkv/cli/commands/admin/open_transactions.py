@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, cast
 
 from raftkv.cli.output.results import HeldLocks, OpenTransaction, Transactions, count
-from raftkv.client.status import STATUS_TIMEOUT_S, leaders_of, poll_status
+from raftkv.client.admin.status import STATUS_TIMEOUT_S, leaders_of, poll_status
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers

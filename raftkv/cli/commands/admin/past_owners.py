@@ -1,7 +1,7 @@
 """Finds, for `Status`, the former owners that still hold the data of migrating shards.
 
 A destination group that is down can't report where its shards are, so earlier configurations determine which groups to
-query (`raftkv/client/past_owners.py`).
+query (`raftkv/client/admin/past_owners.py`).
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.results import MoveHealth
-from raftkv.client.past_owners import LOOK_BACK_MAX, Past
+from raftkv.client.admin.past_owners import LOOK_BACK_MAX, Past
 
 if TYPE_CHECKING:
-    from raftkv.client.status import Answers
+    from raftkv.client.admin.status import Answers
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.status import StatusReply
 

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.cli.output.forms import ranges, shards_text
 from raftkv.cli.output.printers import note
+from raftkv.client.admin.status import SEE_NODES, is_managed
 from raftkv.client.members import Group, View
-from raftkv.client.status import SEE_NODES, is_managed
 from raftkv.machines.placement import critical_domains, failures_tolerated, host_of, is_local
 from raftkv.protocol.errors import RaftKVError
 

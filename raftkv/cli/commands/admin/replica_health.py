@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.members import mistake_text
 from raftkv.cli.output.results import ReplicaHealth
+from raftkv.client.admin.status import UNFORMED, Answers
 from raftkv.client.members import Members, View, members_of
-from raftkv.client.status import UNFORMED, Answers
 
 if TYPE_CHECKING:
     from raftkv.protocol.errors import RaftKVError

@@ -9,7 +9,7 @@ from raftkv.cli.output.results import MoveHealth, ShardHealth
 from raftkv.protocol.restores import CLOSED
 
 if TYPE_CHECKING:
-    from raftkv.client.status import Answers
+    from raftkv.client.admin.status import Answers
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.status import MoveStatus, StatusReply
 

@@ -12,8 +12,8 @@ from raftkv.cli.output.reports import clipped, key_cell, report
 from raftkv.cli.output.results import Survey, size_text
 
 if TYPE_CHECKING:
-    from raftkv.client.shard_load import ShardLoad
-    from raftkv.client.shard_sizes import KeySize, ShardSize, TagSize
+    from raftkv.client.admin.shard_load import ShardLoad
+    from raftkv.client.admin.shard_sizes import KeySize, ShardSize, TagSize
 
 NOTABLE_BYTES = 50_000
 NOTABLE_REQUESTS = 100

@@ -10,8 +10,8 @@ from raftkv.cli.commands.admin.shard_report import ShardReport, ShardRow
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.output.forms import shards_text
 from raftkv.cli.output.results import size_text
-from raftkv.client.shard_load import Layout, ShardLoad, loads_between, poll_layout
-from raftkv.client.shard_sizes import SizeScan
+from raftkv.client.admin.shard_load import Layout, ShardLoad, loads_between, poll_layout
+from raftkv.client.admin.shard_sizes import SizeScan
 
 if TYPE_CHECKING:
     from raftkv.cli.command_table import Call

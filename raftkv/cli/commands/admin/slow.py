@@ -73,8 +73,8 @@ class SlowRequests(Survey):
 
 
 async def _slow(session: Session, call: Call) -> Result:
-    from raftkv.client.inspection import inspect_all
-    from raftkv.client.status import STATUS_TIMEOUT_S
+    from raftkv.client.admin.inspection import inspect_all
+    from raftkv.client.admin.status import STATUS_TIMEOUT_S
     from raftkv.protocol.requests.inspection import InspectSlow
 
     timeout_s = min(session.timeout_s(call.options), STATUS_TIMEOUT_S)

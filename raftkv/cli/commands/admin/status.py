@@ -16,9 +16,9 @@ from raftkv.cli.commands.admin.redundancy import NO_GROUP_JOINED, NO_GROUP_YET, 
 from raftkv.cli.commands.admin.replica_health import replicas_of, view_of
 from raftkv.cli.commands.admin.shard_health import estimates_of, moves_of, shards_of
 from raftkv.cli.output.results import ClusterHealth, MoveHealth, ShardHealth
+from raftkv.client.admin.past_owners import Past, look_back
+from raftkv.client.admin.status import SEE_NODES, STATUS_TIMEOUT_S, Answers, Poller, is_managed, leaders_of
 from raftkv.client.members import Group, members_of
-from raftkv.client.past_owners import Past, look_back
-from raftkv.client.status import SEE_NODES, STATUS_TIMEOUT_S, Answers, Poller, is_managed, leaders_of
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, TlsRefused
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.output.health_forms import without_jargon
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import ClusterReleases, Done, Result, count
+from raftkv.client.admin.upgrade import REFUSES, Releases, releases
 from raftkv.client.members import POLLS_MAX
-from raftkv.client.upgrade import REFUSES, Releases, releases
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 from raftkv.protocol.levels import DATABASES_PREFIX, GATEWAY_LEVEL
 

@@ -77,7 +77,7 @@ class LocalStore:
         self._on_committed = self._committed  # bound once, not for each batch
         self.fetch_page: FetchPage = self._fetch_page
         self.resolve: Callable[[Batch, TxnCommit, RaftKVError], None] | None = None
-        """Gets a batch on collections, and its TXN_COMMIT, after an error that leaves the outcome unknown."""
+        """Gets a batch on collections, and its `TxnCommit`, after an error that leaves the outcome unknown."""
 
     # ---- what is served here
 

@@ -1,4 +1,4 @@
-"""Executes a batch of operations on one collection as one OPERATE, which needs no read and can't conflict.
+"""Executes a batch of operations on one collection as one `Operate`, which needs no read and can't conflict.
 
 The command goes to this replica's log if it leads, and otherwise through the SDK. Both use the SDK's session. So if the
 local outcome is unknown, the SDK resends the same command to the next leader, and it is applied exactly once.

@@ -96,7 +96,7 @@ class RemoteStore:
         self.start(self._transact(batch), batch.timeout, batch.done, batch)
 
     def resolve(self, batch: Batch, commit: TxnCommit, unknown: RaftKVError) -> None:
-        """End a batch whose TXN_COMMIT has an unknown outcome at this replica, by resending it."""
+        """End a batch whose `TxnCommit` has an unknown outcome at this replica, by resending it."""
 
         def ended(_: None, error: Exception | None) -> None:
             batch.done(batch, error if error is None or isinstance(error, (Conflict, Aborted)) else unknown)

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.scan import Pair
+from raftkv.client.ranges.scan import Pair
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import Collection, Value
 from raftkv.daemons.redis.wire.errors import Transient, refusal_of

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.cli.commands.admin.status import cluster_health
 from raftkv.cli.output.results import ClusterHealth
-from raftkv.client.past_owners import LOOK_BACK_MAX, look_back
+from raftkv.client.admin.past_owners import LOOK_BACK_MAX, look_back
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import NoSuchConfig
 from tests.cli.commands.admin.test_migration_wait import leader

@@ -12,11 +12,11 @@ import pytest
 from raftkv.cli.commands.admin.shard_report import ShardReport, ShardRow, size_causes
 from raftkv.cli.commands.admin.shards_table import SHARDS
 from raftkv.cli.output.forms import width_of
+from raftkv.client.admin.inspection import inspect
+from raftkv.client.admin.shard_load import ShardLoad, loads_between
+from raftkv.client.admin.shard_sizes import KeySize, ShardSize, TagSize
 from raftkv.client.controllers import Controllers
-from raftkv.client.inspection import inspect
 from raftkv.client.kv import RaftKV
-from raftkv.client.shard_load import ShardLoad, loads_between
-from raftkv.client.shard_sizes import KeySize, ShardSize, TagSize
 from raftkv.daemons.inspection import census, sizes
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError

@@ -17,7 +17,7 @@ from raftkv.cli.output.health_forms import RELEASES
 from raftkv.cli.output.results import ClusterReleases
 from raftkv.cli.session import Settings
 from raftkv.cli.words import split_words
-from raftkv.client.upgrade import releases
+from raftkv.client.admin.upgrade import releases
 from raftkv.machines.shard_map import ShardMap
 from tests.cli.commands.admin.test_ctl import CONTROLLERS, healthy, run
 from tests.cli.fakes import FakeControllers, Shell

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.client.past_owners import look_back
-from raftkv.client.status import Answers, leaders_of, poll_status, responding
+from raftkv.client.admin.past_owners import look_back
+from raftkv.client.admin.status import Answers, leaders_of, poll_status, responding
 from raftkv.protocol.errors import Unavailable
 
 if TYPE_CHECKING:

@@ -16,11 +16,11 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.client import forks
+from raftkv.client.blocking.runner import REENTERED
+from raftkv.client.blocking.waiting import caller_id
 from raftkv.client.direct import FirstAttempt, Link, answer_in, attempt_timeout_s
 from raftkv.client.rpc.calls import resume
-from raftkv.client.runner import REENTERED
 from raftkv.client.values import Value, decode_value
-from raftkv.client.waiting import caller_id
 from raftkv.machines.commands.keys import Incr
 from raftkv.machines.results import RETURNED
 from raftkv.protocol.credentials import ClusterKey
@@ -31,8 +31,8 @@ from raftkv.protocol.transport.connection import keep_alive
 from raftkv.protocol.unpatched import green_library, select
 
 if TYPE_CHECKING:
+    from raftkv.client.blocking.runner import Runner
     from raftkv.client.kv import RaftKV
-    from raftkv.client.runner import Runner
     from raftkv.client.writes import Write
 
 T = TypeVar("T")

@@ -12,12 +12,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from raftkv.client.ranges.scan import require_ranges
 from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import LATEST
-from raftkv.client.scan import require_ranges
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import read_time_s
 from raftkv.protocol.errors import (

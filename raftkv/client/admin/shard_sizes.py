@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.client.inspection import inspect
+from raftkv.client.admin.inspection import inspect
+from raftkv.client.admin.shard_load import Layout, poll_layout
 from raftkv.client.rpc.cluster import bad_reply
-from raftkv.client.shard_load import Layout, poll_layout
 from raftkv.client.tasks import gather_ordered
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 from raftkv.protocol.inspect_messages import LARGEST_KEYS, SizeReply

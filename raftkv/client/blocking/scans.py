@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Generator
 
+from raftkv.client.blocking.runner import Runner
 from raftkv.client.kv import RaftKV
-from raftkv.client.runner import Runner
-from raftkv.client.scan import Pair, strings_in
+from raftkv.client.ranges.scan import Pair, strings_in
 from raftkv.machines.key_ranges import KeyRange
 
 

@@ -1,6 +1,6 @@
 """`delete_prefix`: deletes the keys of each shard in slices, in all groups concurrently, and counts them exactly.
 
-From cluster version 3, servers find the keys (DELETE_SLICE). Below it, each page of a scan becomes a transaction.
+From cluster version 3, servers find the keys (`DeleteSlice`). Below it, each page of a scan becomes a transaction.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.client.batches import BulkWrite
-from raftkv.client.ranges import PAGE_BYTES_MAX, REQUESTS_AT_ONCE, Pair
+from raftkv.client.ranges.groups import PAGE_BYTES_MAX, REQUESTS_AT_ONCE, Pair
+from raftkv.client.ranges.scan import FIRST_PAGES_AT_ONCE, Page, Scanner, Tally
 from raftkv.client.rpc.cluster import Cluster, bad_reply
-from raftkv.client.scan import FIRST_PAGES_AT_ONCE, Page, Scanner, Tally
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import DeleteSlice

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.client.scan import HELD_BYTES_MAX, PAGE_PAIRS_MAX, Page, Pair, merged
+from raftkv.client.ranges.scan import HELD_BYTES_MAX, PAGE_PAIRS_MAX, Page, Pair, merged
 from raftkv.client.values import Value
 from raftkv.protocol.errors import Unavailable
 from tests.virtual import run_virtual

@@ -18,10 +18,10 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from raftkv.client import forks
-from raftkv.client.isolated_loop import IsolatedLoop
+from raftkv.client.blocking.isolated_loop import IsolatedLoop
+from raftkv.client.blocking.waiting import Flag, caller_id
+from raftkv.client.ranges.scan import PendingReport
 from raftkv.client.rpc.cluster import last_write
-from raftkv.client.scan import PendingReport
-from raftkv.client.waiting import Flag, caller_id
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, Unavailable
 from raftkv.protocol.native_thread import NativeThread
 from raftkv.protocol.signal_errors import Suppress

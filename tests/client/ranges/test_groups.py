@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.client.ranges import (
+from raftkv.client.ranges.groups import (
     HELD_BYTES_MAX,
     RANGE_PAIRS_MAX,
     WINDOW_MAX,
@@ -99,7 +99,7 @@ def test_limited_scan_of_clustered_keys_takes_two_rounds() -> None:
 def test_long_scan_fetches_several_pages_at_once_if_the_network_is_slow(
     step_s: float, expected: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.client.ranges.WINDOW_STEP_S", step_s)
+    monkeypatch.setattr("raftkv.client.ranges.groups.WINDOW_STEP_S", step_s)
     groups = Groups(spread(1400, 8), pairs_max=100)
     assert len(groups.scan([list(range(8))])) == 1400
     assert [len(requests) for requests in groups.rounds.values()] == expected

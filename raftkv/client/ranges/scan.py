@@ -1,6 +1,6 @@
 """Range scans and counts: `Scanner` sends their requests, and selects the method by the cluster version.
 
-From version 3, `ranges.py` reads whole groups. Below it, `merged` holds one page per shard, and fetches the next page
+From version 3, `groups.py` reads whole groups. Below it, `merged` holds one page per shard, and fetches the next page
 when that one is consumed. Memory use never depends on the number of keys.
 """
 
@@ -13,10 +13,10 @@ from contextlib import aclosing
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
-from raftkv.client.ranges import HELD_BYTES_MAX as HELD_BYTES_MAX
-from raftkv.client.ranges import PAGE_BYTES_MAX as PAGE_BYTES_MAX
-from raftkv.client.ranges import PAGE_BYTES_MIN, Reply, Span, count_ranges, decode_range, scan_ranges
-from raftkv.client.ranges import Pair as Pair
+from raftkv.client.ranges.groups import HELD_BYTES_MAX as HELD_BYTES_MAX
+from raftkv.client.ranges.groups import PAGE_BYTES_MAX as PAGE_BYTES_MAX
+from raftkv.client.ranges.groups import PAGE_BYTES_MIN, Reply, Span, count_ranges, decode_range, scan_ranges
+from raftkv.client.ranges.groups import Pair as Pair
 from raftkv.client.rpc.cluster import Cluster, ReadAt, bad_reply
 from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered

@@ -1,0 +1,9 @@
+"""What `Controllers` and the CLI use to inspect and change a cluster.
+
+status         polls daemons, and finds the leaders
+inspection     operators' questions to one daemon
+shard_load     measures the shards' requests; shard_sizes measures their data
+nodes          creates and changes a cluster of nodes
+upgrade        the releases of all daemons
+past_owners    the previous owners of shards
+"""
