@@ -25,6 +25,11 @@ BATCH = 32
 WORKLOADS = ("put", "get", "redis set", "commit", "commit across groups")
 CALLGRIND = ("valgrind", "--quiet", "--tool=callgrind", "--instr-atstart=no")
 VALUE = b"v" * 100
+WITHOUT_SCRUB = """
+import runpy, raftkv.daemons.replica.scrub as scrub
+scrub.FIRST_DELAY_S = 86_400
+runpy.run_module("raftkv", run_name="__main__")
+"""
 
 
 async def client(port: int) -> None:
@@ -81,16 +86,7 @@ def daemons(port: int) -> dict[str, list[str]]:
         peers = ",".join(f"{n}=127.0.0.1:{port + offset}" for n, offset in enumerate(ports))
         address = f"127.0.0.1:{port + ports[replica]}"
         options += () if role == "controller" else ("--controllers", f"127.0.0.1:{port}")
-        timing = (
-            "--election-timeout",
-            str(timeout_s),
-            "--heartbeat-interval",
-            "0.25",
-            "--slow-threshold",
-            "100",
-            "--scrub-interval",
-            "0",
-        )
+        timing = "--election-timeout", str(timeout_s), "--heartbeat-interval", "0.25", "--slow-threshold", "100"
         return [role, "--id", str(replica), "--listen", address, "--peers", peers, *timing, *options]
 
     return {
@@ -117,7 +113,7 @@ def measure(packages: str, rounds: int, port: int) -> dict[str, dict[str, float]
             return process
 
         for name, arguments in daemons(port).items():
-            start(name, "-m", "raftkv", *arguments, "--data-dir", f"{folder}/{name}", "--log-level", "error")
+            start(name, "-c", WITHOUT_SCRUB, *arguments, "--data-dir", f"{folder}/{name}", "--log-level", "error")
         driver = start(
             "client", __file__, "--client", "--port", str(port), stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )

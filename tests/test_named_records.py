@@ -9,7 +9,8 @@ import pytest
 ROOT = Path(__file__).parents[1] / "raftkv"
 PATHS = (
     "cli/quick",
-    *(f"client/{name}" for name in ("attempts", "batches", "direct", "kv", "scan", "shortcut", "values", "writes")),
+    *(f"client/{name}" for name in ("attempts", "batches", "direct", "kv", "values", "writes")),
+    *("client/blocking/shortcut", "client/ranges/scan"),
     *(f"client/{name}" for name in ("rpc/*", "sync_transactions", "transactions", "txn/*", "txn_status")),
     *(f"protocol/{name}" for name in ("errors", "frames", "messages", "raft_codec", "txn_messages")),
     *(f"protocol/transport/{name}" for name in ("channel", "connection", "peer_link")),

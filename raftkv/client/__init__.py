@@ -11,7 +11,8 @@ them, so their paths never change.
     controllers        `Controllers`: the shard map, and the status of any daemon
     users, members, losses
                        its changes of users and of group membership, and the data lost with a group's disks
-    sync, sync_*       blocking, thread-safe versions of all these
+    sync, sync_transactions, sync_snapshots, sync_watch
+                       blocking, thread-safe versions of all these
 
 Internal packages:
 
