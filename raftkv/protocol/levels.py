@@ -1,6 +1,6 @@
 """The cluster versions (`level` in code) that this release supports: what replicas may write, send and store.
 
-A `LEVEL` log entry raises a group's version once all its replicas support the new one. `machines/commands.py` and
+A `LEVEL` log entry raises a group's version once all its replicas support the new one. `machines/commands/` and
 `machines/formats.py` define the version that each command, limit and format requires.
 """
 
