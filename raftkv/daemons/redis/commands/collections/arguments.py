@@ -7,7 +7,7 @@ import random
 import re
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from raftkv.daemons.redis.commands.expiry import INT_MAX, unix_ms
 from raftkv.daemons.redis.commands.strings import integer
@@ -18,6 +18,8 @@ from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import NOT_A_FLOAT, OK, SYNTAX, Refusal, format_double
 from raftkv.machines.collections.operations import LENGTH, OPERATIONS, Operation
 from raftkv.protocol.long_work import note_work
+
+T = TypeVar("T")
 
 NOT_POSITIVE: Final = "ERR value is out of range, must be positive"
 FOREVER: Final = float("inf")
@@ -82,7 +84,7 @@ def seed() -> int:
     return _SEEDS.getrandbits(63)
 
 
-def first(items: list[bytes] | None) -> bytes | None:
+def first(items: list[T] | None) -> T | None:
     return items[0] if items else None
 
 
