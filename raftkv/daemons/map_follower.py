@@ -36,7 +36,6 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.users import UserTable
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable, WrongPeer
-from raftkv.protocol.fields import from_array
 from raftkv.protocol.levels import MAP_DELTAS_LEVEL, USERS_LEVEL, VOTES_LEVEL
 from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX
 from raftkv.protocol.losses import NOTHING_LOST
@@ -244,7 +243,7 @@ class ControllerPolls(ABC):
         """Log the changes of the controllers' user table, once the group's cluster version has the command."""
         if reply.users_num > self._users.num and self._store.level.number >= USERS_LEVEL:
             fields = await channel.request(*encode(FetchUsers(self._users.num)), timeout_s=ANSWER_TIMEOUT_S)
-            await self._log(from_array(UpdateUsers, fields))
+            await self._log(UpdateUsers.from_array([UpdateUsers.number(), *fields] if type(fields) is list else []))
 
     async def _tell_addresses(self, reply: ConfigReply, standing: Hashable = None) -> None:
         """Tell the controllers where the members of this group live.
@@ -360,9 +359,7 @@ class MapFollower(ControllerPolls):
         frozen for such a group. A group that was given up as lost doesn't count: it can't take the shard anyway, and
         only at a higher level can this group take the configuration that says so.
         """
-        await self._log(
-            AdvanceClusterTime(reply.map_time_ms)
-        )  # once this is applied, so is all that was proposed before
+        await self._log(AdvanceClusterTime(reply.map_time_ms))  # this waits for all earlier proposals
         for shard, state, gid, _ in self._machine.placement.held_shards():
             if state == ShardState.EXPORTING and reply.losses.groups.get(gid, 0) <= self._machine.config_num:
                 raise Unavailable(f"shard {shard} is on its way to group {gid}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from functools import cache
-from typing import Annotated, Any, ClassVar, TypeVar, get_args
+from typing import Annotated, Any, ClassVar, Self, get_args
 
 import msgpack
 import msgspec
@@ -45,9 +45,6 @@ class Record(Struct, array_like=True, forbid_unknown_fields=True, gc=False):
     """An array of typed fields. It must not be part of a reference cycle, because the collector doesn't track it."""
 
 
-R = TypeVar("R", bound=Struct)
-
-
 class Operation(Record):
     """Something that a client or a daemon asks a daemon to do, with the permission that `daemons/access/` requires."""
 
@@ -68,6 +65,15 @@ class Operation(Record):
     def display_name(cls) -> str:
         return cls.label or re.sub(r"\B(?=[A-Z])", "_", cls.__name__).lower()
 
+    @classmethod
+    def from_array(cls, array: list[object]) -> Self:
+        """Return the operation whose tag, if any, and fields msgpack has decoded. Raise Malformed."""
+        try:
+            return msgspec.convert(array, cls, builtin_types=(bytes,))
+        except msgspec.ValidationError:
+            fields = array if cls.__struct_config__.tag is None else array[1:]
+            raise Malformed(str(explain(cls, cls.__name__, fields))) from None
+
     def needs(self) -> Iterable[Need]:
         """Return the permissions that depend on the fields."""
         return ()
@@ -75,17 +81,6 @@ class Operation(Record):
     def audit(self) -> dict[str, object]:
         """Return the fields for the audit record. They must never include a secret."""
         return {}
-
-
-def from_array(kind: type[R], items: object) -> R:
-    """Return the record whose fields msgpack has decoded as `items`, which include no tag. Raise Malformed."""
-    if type(items) is not list:
-        raise Malformed(f"malformed {kind.__name__}: not an array")
-    tag = kind.__struct_config__.tag
-    try:
-        return msgspec.convert(items if tag is None else [tag, *items], kind, builtin_types=(bytes,))
-    except msgspec.ValidationError:
-        raise Malformed(str(explain(kind, kind.__name__, items))) from None
 
 
 def explain(kind: type[Struct], name: str, items: Sequence[object]) -> RaftKVError:

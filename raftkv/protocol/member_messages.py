@@ -12,7 +12,5 @@ MANAGED = (
 
 class MemberOp(IntEnum):
     REPLACE = 1
-    """Replace the member with the daemon that waits at `address` with an empty data directory."""
     ADD = 2
     REMOVE = 3
-    """Remove the member. If it is being replaced, cancel the replacement and keep the old member."""

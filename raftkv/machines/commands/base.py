@@ -11,7 +11,7 @@ from msgspec.structs import astuple
 
 from raftkv.machines.results import Result
 from raftkv.protocol.fields import Id, Number, Operation, Positive
-from raftkv.protocol.frames import encode_body
+from raftkv.protocol.long_work import note_work
 
 _encode: Final = Encoder(enc_hook=lambda value: Raw(msgpack.packb(value))).encode
 """The hook encodes subclasses of bytes, str and int, which programs may pass and msgspec doesn't support."""
@@ -38,7 +38,9 @@ class Command(Operation):
 
     def _encode_array(self) -> bytes:
         """The `encode` of a command that overrides `to_array`."""
-        return encode_body(self.to_array())
+        encoded = _encode(self.to_array())
+        note_work(len(encoded))
+        return encoded
 
 
 class Invalid(Command):

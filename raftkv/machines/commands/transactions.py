@@ -10,12 +10,11 @@ from collections.abc import Iterable
 from typing import Annotated
 
 from msgspec import Meta
-from msgspec.structs import astuple, replace
+from msgspec.structs import astuple
 
 from raftkv.machines.commands.base import Command
 from raftkv.protocol.fields import Gid, Id, Need, Number, Positive, ShardNumber, Shards
 from raftkv.protocol.limits import SHARDS_MAX
-from raftkv.protocol.long_work import note_work
 from raftkv.protocol.part_lists import parts_to_wire
 from raftkv.protocol.parts import Parts, needs_of
 from raftkv.protocol.users import NODE, USER, WRITE
@@ -34,10 +33,7 @@ class TxnStep(TxnCommand):
 class _WithParts(TxnStep):
     """Its last field is `parts`. A base class can't declare that, because its fields come first."""
 
-    def encode(self) -> bytes:
-        encoded = Command.encode(replace(self, parts=parts_to_wire(astuple(self)[-1])))
-        note_work(len(encoded))
-        return encoded
+    encode = Command._encode_array
 
     def to_array(self) -> list[object]:
         *fields, parts = astuple(self)

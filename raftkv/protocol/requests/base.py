@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Final, Self, cast
+from typing import ClassVar, Final, cast
 
 import msgspec
 
 from raftkv.protocol.errors import Malformed
-from raftkv.protocol.fields import Operation, explain
+from raftkv.protocol.fields import Operation
 from raftkv.protocol.messages import Verb
 
 UNKNOWN: Final = "an internal or unknown request"
@@ -24,14 +24,6 @@ class Request(Operation):
     def op(cls) -> int | None:
         """Return the operation number; None if the verb has only one kind of request."""
         return cast("int | None", cls.__struct_config__.tag)
-
-    @classmethod
-    def from_array(cls, array: list[object]) -> Self:
-        """Return the request whose tag, if any, and fields msgpack has decoded. Raise Malformed."""
-        try:
-            return msgspec.convert(array, cls, builtin_types=(bytes,))
-        except msgspec.ValidationError:
-            raise Malformed(str(explain(cls, cls.__name__, array if cls.op() is None else array[1:]))) from None
 
     def validate(self) -> None:
         """Check what the field types can't express, and cap limits. Only the decoder calls this. Raise Malformed."""
