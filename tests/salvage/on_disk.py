@@ -69,7 +69,11 @@ def data(tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, monkeypatch: 
     monkeypatch.setattr("raftkv.storage.disk._sync", lambda *_: None)  # most of the time, and of no use here
     if not _made:
         folder = tmp_path_factory.mktemp("directories")
-        with patch.object(host, "WAL_SEGMENT_BYTES", 64 << 10), patch.object(host.Host, "_exit", pytest.fail):
+        with (
+            patch.object(host, "WAL_SEGMENT_BYTES", 64 << 10),
+            patch.object(host.Host, "_exit", pytest.fail),
+            patch("raftkv.storage.wal.MARK_INTERVAL_S", 2 * HANG_S),  # only a slow run would write a durability mark
+        ):
             asyncio.run(asyncio.wait_for(_make(folder), HANG_S))
         for flushed in folder.glob("*/flushed"):
             [engine] = flushed.parent.glob("engine/*")
