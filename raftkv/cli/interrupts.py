@@ -7,6 +7,7 @@ are called before the rest of the program is imported.
 from __future__ import annotations
 
 import os
+import sys
 from time import monotonic
 
 TYPE_CHECKING = False  # typing is an import too
@@ -92,6 +93,7 @@ class Deferral:
             os._exit(INTERRUPTED)
         if self.raises:
             self.raises = False
+            sys.unraisablehook = _on_unraisable
             raise KeyboardInterrupt
 
 
@@ -160,4 +162,13 @@ def _end(number: int, frame: FrameType | None) -> None:
 
 def _raise(number: int, frame: FrameType | None) -> None:
     end_at_once()
+    sys.unraisablehook = _on_unraisable
     raise KeyboardInterrupt
+
+
+def _on_unraisable(unraisable: Any) -> None:
+    """Handle a KeyboardInterrupt that has struck in a finalizer, where Python would print it and continue."""
+    if unraisable.exc_type is not KeyboardInterrupt:
+        sys.__unraisablehook__(unraisable)
+    elif not isinstance(signal.getsignal(signal.SIGINT), Deferral):  # that one keeps the signal pending
+        os._exit(INTERRUPTED)

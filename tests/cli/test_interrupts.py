@@ -160,3 +160,22 @@ def test_an_interrupt_while_a_value_is_read() -> None:
         process.send_signal(signal.SIGINT)
         assert process.wait(HANG_S) == 130
         assert process.stderr.read() == b"raftkv-kv: Put k: interrupted; nothing was changed\n"
+
+
+SIGNALLED_IN_A_FINALIZER = """
+import signal, sys
+from raftkv.cli import interrupts
+deferral = interrupts.Deferral()
+deferral.install(raises=True) if sys.argv[1] == "deferred" else interrupts.raise_once()
+class Finalized:
+    def __del__(self):
+        signal.raise_signal(signal.SIGINT)
+Finalized()
+print("pending" if deferral.is_pending else "lost")
+"""
+
+
+@pytest.mark.parametrize(("handler", "expected"), [("raising", (130, b"", b"")), ("deferred", (0, b"pending\n", b""))])
+def test_an_interrupt_in_a_finalizer_is_neither_printed_nor_lost(handler: str, expected: tuple) -> None:
+    done = subprocess.run([sys.executable, "-c", SIGNALLED_IN_A_FINALIZER, handler], capture_output=True)
+    assert (done.returncode, done.stdout, done.stderr) == expected
