@@ -221,10 +221,14 @@ async def content_of(daemon: Daemon, shards: int) -> tuple[list[int], Content]:
 
 
 async def follower_read(channel: Channel, body: list[Any]) -> Any:
-    """A follower answers NotLeader if its leader doesn't confirm the read within an election timeout."""
+    """A follower answers NotLeader if its leader doesn't confirm the read within an election timeout.
+
+    It answers so immediately while it knows no leader, which must not use up all attempts at once.
+    """
     for _ in attempts("a follower read"):
         with suppress(NotLeader):
             return await channel.request(Verb.READ, body, timeout_s=30)
+        await asyncio.sleep(1)  # the longest election timeout
 
 
 def bad_logs(cluster: ChaosCluster) -> list[str]:

@@ -143,7 +143,9 @@ def test_a_slow_reader_does_not_stop_the_others(shared_cluster: Cluster) -> None
     """A client asks for 200 MB and reads nothing; another's small requests go on."""
     from raftkv.machines.slots import shard_of
     from raftkv.protocol.addresses import parse_address
-    from raftkv.protocol.messages import Hello, ReadOp, Verb, encode_hello, encode_request
+    from raftkv.protocol.messages import Hello, encode_hello, encode_request
+    from raftkv.protocol.request_codec import encode
+    from raftkv.protocol.requests.reads import Get
 
     value = b"s" * VALUE_BYTES_MAX
     with shared_cluster.client() as client:
@@ -159,7 +161,7 @@ def test_a_slow_reader_does_not_stop_the_others(shared_cluster: Cluster) -> None
         writer.transport.pause_reading()  # type: ignore[attr-defined]
         writer.write(encode_hello(Hello.of_client()))
         for number in range(200):
-            writer.write(encode_request(number, Verb.READ, [1, 0, ReadOp.GET, shard, b"slow"]))
+            writer.write(encode_request(number, *encode(Get(0, shard, b"slow"), 1)))
         async with RaftKV(shared_cluster.controller_addresses, timeout_s=HANG_S) as client:
             for _ in range(50):
                 await client.put(b"{slow}lively", b"x")
