@@ -21,6 +21,7 @@ from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.levels import PRESENT
 from raftkv.testing import ClusterError, cluster
+from tests.system.resp import Resp
 from tests.waiting import HANG_S, wait_until
 
 ROOT = Path(__file__).parents[1]
@@ -101,6 +102,8 @@ def test_a_reset_empties_all_redis_databases():
     with cluster(redis=True) as running, redis.Redis.from_url(f"redis://{running.redis}/3") as client:
         client.set("k", "v")
         client.rpush("jobs", "a")
+        with Resp(int(running.redis.rpartition(":")[2])) as resp:
+            resp.wait_for_worker()
         assert client.eval("return redis.call('get', KEYS[1])", 1, "k") == b"v"
         assert running.reset()
         assert client.get("k") is None

@@ -52,6 +52,8 @@ def shape(reply):
 def check_replies(old, new, version, count):
     kinds = [Commands, CollectionCommands] if LEVELS[version] >= COLLECTIONS_LEVEL else [Commands]
     with redis_of(old) as expected, redis_of(new) as found:
+        expected.wait_for_worker()
+        found.wait_for_worker()
         for words in (words for kind in kinds for words in [["flushall"], *random_commands(kind, version, count)]):
             assert comparable(found.ask(*words)) == comparable(expected.ask(*words)), words
 

@@ -15,10 +15,10 @@ from typing import Any
 import hiredis
 
 from tests.ports import free_port
-from tests.waiting import HANG_S, attempts
+from tests.waiting import HANG_S, attempts, wait_until
 
 TOO_LATE = re.compile(
-    "LOADING nothing was applied.*(timed out in the queue|past its client's deadline|processes .* in use)"
+    "LOADING nothing was applied.*(timed out in the queue|past its client's deadline|script worker process)"
 )
 """The reply to a script that missed the gateway's deadline, as any may on a busy machine."""
 
@@ -53,6 +53,16 @@ class Resp:
     def ask_once(self, *words: bytes | str | int) -> Any:
         self.send(packed(*words))
         return self.reply()
+
+    def wait_for_worker(self) -> None:
+        """Have the node start a script worker. On a busy machine that can make a first script miss its deadline."""
+
+        def runs_scripts() -> bool:
+            reply = self.ask_once("eval", "return 1", 0)
+            assert reply == 1 or TOO_LATE.match(str(reply)), reply
+            return reply == 1
+
+        wait_until(runs_scripts)
 
     def rest(self) -> bytes:
         """All that comes until the other end closes."""

@@ -43,8 +43,8 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
         users = {f"{name}+": {b"": SCRIPT, **row.enough} for name, row in COLLECTION_MATRIX.items()}
         users |= {f"{name}-": row.too_little or {} for name, row in COLLECTION_MATRIX.items()}
         secured.add_users(users | {"root": {b"": ADMIN}})
-        with logged_in(secured, "root") as root:  # pipelines aren't retried, so they must not wait for a new worker
-            assert root.ask("eval", "return 1", 0) == 1
+        with logged_in(secured, "root") as root:
+            root.wait_for_worker()
         yield secured
 
 

@@ -80,6 +80,10 @@ def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
         users = {f"{name}+": row.enough for name, row in MATRIX.items()}
         users |= {f"{name}-": row.too_little for name, row in MATRIX.items() if row.too_little is not None}
         secured.add_users(users | {"app": APP, "leaving": APP})
+        for port in secured.ports:
+            with Resp(port) as resp:
+                assert resp.ask("auth", "app", secured.secrets["app"]) == b"OK"
+                resp.wait_for_worker()
         yield secured
         assert not any(secret in each.log() for secret in secured.secrets.values() for each in cluster.processes)
 

@@ -57,6 +57,8 @@ def clustered(node: Process) -> Any:
 def test_a_script_may_use_the_keys_of_its_node_only(cluster: Cluster) -> None:
     declared, near, far = (cluster.key_of(gid, tag) for gid, tag in ((1, "declared"), (1, "near"), (2, "far")))
     script = "return redis.call('exists', ARGV[1])"
+    with Resp(cluster.leader(1).redis_port) as resp:
+        resp.wait_for_worker()
     with clustered(cluster.leader(2)) as kv:
         assert kv.eval(script, 1, declared, near) == 0
         with pytest.raises(redis.ResponseError, match="non local key"):

@@ -40,7 +40,8 @@ def at(shared_cluster: Cluster) -> Iterator[Connect]:
             return stack.enter_context(Resp(ports[gid]))
 
         wait_until(lambda: connect(1).ask("flushall") == b"OK")
-        wait_until(lambda: connect(1).ask("eval", "return 1", 0) == connect(2).ask("eval", "return 1", 0) == 1)
+        for gid in ports:
+            connect(gid).wait_for_worker()
         yield connect
 
 

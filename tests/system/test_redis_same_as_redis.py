@@ -41,6 +41,9 @@ Ports = tuple[int, list[int]]
 def ports(shared_cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
     """Of a real Redis; and of a leader, a follower, and a replica of another group."""
     nodes = [shared_cluster.leader(1), shared_cluster.follower(1), shared_cluster.leader(2)]
+    for node in nodes:
+        with Resp(node.redis_port) as resp:
+            resp.wait_for_worker()
     with redis_server(tmp_path_factory.mktemp("redis")) as real:
         yield real, [node.redis_port for node in nodes]
 

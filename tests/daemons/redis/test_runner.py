@@ -1,4 +1,4 @@
-"""A worker that waits for a key is not killed: its successor would start too late for the next jobs as well."""
+"""Scripts that miss their deadline while they wait for a key or for a worker."""
 
 from __future__ import annotations
 
@@ -7,14 +7,17 @@ from typing import Any
 
 import pytest
 
+from raftkv.daemons.redis.scripting.pool import WORKERS_MAX
 from raftkv.daemons.redis.scripting.runner import STALL_S
-from raftkv.protocol.errors import Conflict, Timeout
+from raftkv.protocol.errors import Busy, Conflict, Timeout
 from tests.daemons.redis.rig import RedisRig, on_a_leader
 from tests.virtual import now
 
 
 @pytest.mark.parametrize("is_late", [False, True], ids=["conflict", "deadline"])
 def test_a_failed_read_spares_the_worker(is_late: bool) -> None:
+    """Its successor would start too late for the next jobs as well."""
+
     async def load(keys: list[bytes]) -> Any:
         if not keys:
             return {}
@@ -30,5 +33,20 @@ def test_a_failed_read_spares_the_worker(is_late: bool) -> None:
         with pytest.raises(Timeout if is_late else Conflict):
             await rig.gateway.runner.run(batch, {}, rig.remote.source._replace(load=load))
         assert worker.is_alive
+
+    on_a_leader(script)
+
+
+@pytest.mark.parametrize(("borrowed", "reason"), [(0, "is still starting"), (WORKERS_MAX, "are in use")])
+def test_a_script_without_a_worker_is_told_why(borrowed: int, reason: str) -> None:
+    async def script(rig: RedisRig) -> None:
+        pool = rig.gateway.pool
+        for _ in range(borrowed):
+            await pool.borrow()
+        pool._launch = asyncio.Event().wait
+        rig.send(["EVAL", "return 1", "0"])
+        (batch,) = rig.remote.batches
+        with pytest.raises(Busy, match=reason):
+            await rig.gateway.runner.run(batch, {}, rig.remote.source)
 
     on_a_leader(script)

@@ -143,6 +143,12 @@ class Pool:
                 self.give_back(turn.result())
             raise
 
+    def obstacle(self, identity: bytes) -> str:
+        """Say why this user has to wait in `borrow`."""
+        if not self._workers or identity in self._replacements.values():
+            return "a script worker process is still starting"
+        return "all script worker processes are in use"
+
     def give_back(self, worker: Worker, identity: bytes = b"") -> None:
         """Return a worker. `identity` is that of the user who has borrowed it; empty without a login."""
         if not worker.is_alive:
