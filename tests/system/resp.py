@@ -18,7 +18,8 @@ from tests.ports import free_port
 from tests.waiting import HANG_S, attempts, wait_until
 
 TOO_LATE = re.compile(
-    "LOADING nothing was applied.*(timed out in the queue|past its client's deadline|script worker process)"
+    "LOADING nothing was applied.*"
+    "(timed out in the queue|past its client's deadline|processes .* in use|process is still starting)"
 )
 """The reply to a script that missed the gateway's deadline, as any may on a busy machine."""
 
@@ -59,7 +60,8 @@ class Resp:
 
         def runs_scripts() -> bool:
             reply = self.ask_once("eval", "return 1", 0)
-            assert reply == 1 or TOO_LATE.match(str(reply)), reply
+            is_late = TOO_LATE.match(str(reply)) or "all processes for scripts are in use" in str(reply)  # 0.2.0
+            assert reply == 1 or is_late, reply
             return reply == 1
 
         wait_until(runs_scripts)

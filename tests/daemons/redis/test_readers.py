@@ -103,7 +103,7 @@ def test_a_user_whose_script_was_killed_waits_for_the_new_worker_and_others_do_n
         pool.give_back(killed, b"reader")
         began_s, reader = now(), asyncio.ensure_future(pool.borrow(b"reader"))
         await asyncio.sleep(0)
-        assert "still starting" in pool.obstacle(b"reader")
+        assert "still starting" in pool.obstacle()
         assert await pool.borrow(b"owner") is idle
         assert (await reader).is_alive and now() == pytest.approx(began_s + launch_s, abs=GROW_S / 2)
 

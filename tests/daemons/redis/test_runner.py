@@ -37,7 +37,7 @@ def test_a_failed_read_spares_the_worker(is_late: bool) -> None:
     on_a_leader(script)
 
 
-@pytest.mark.parametrize(("borrowed", "reason"), [(0, "is still starting"), (WORKERS_MAX, "are in use")])
+@pytest.mark.parametrize(("borrowed", "reason"), [(0, "starting"), (1, "starting"), (WORKERS_MAX, "in use")])
 def test_a_script_without_a_worker_is_told_why(borrowed: int, reason: str) -> None:
     async def script(rig: RedisRig) -> None:
         pool = rig.gateway.pool

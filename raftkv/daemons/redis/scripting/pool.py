@@ -143,9 +143,9 @@ class Pool:
                 self.give_back(turn.result())
             raise
 
-    def obstacle(self, identity: bytes) -> str:
-        """Say why this user has to wait in `borrow`."""
-        if not self._workers or identity in self._replacements.values():
+    def obstacle(self) -> str:
+        """Say why `borrow` has to wait."""
+        if len(self._workers) < WORKERS_MAX:
             return "a script worker process is still starting"
         return "all script worker processes are in use"
 

@@ -191,7 +191,7 @@ class Runner:
             async with asyncio.timeout_at(max(deadlines_s)):
                 worker = await self._pool.borrow(jobs[0].identity)
         except TimeoutError:
-            raise Busy(self._pool.obstacle(jobs[0].identity)) from None
+            raise Busy(self._pool.obstacle()) from None
         run = Run(worker, jobs[0], self._loop.time(), attempt)
         self._runs.append(run)
         end: Done | Guessed | Failed = Failed("it ran past its client's deadline", is_transient=True)
