@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.sim.run import Report, run_seed
+from tests.patching import assert_patch_applies
 from tests.sim import ablations
 from tests.sim.ablations import FORGED_MAPS, Ablation, nothing_refused_before_the_log
 from tests.sim.auth_ablations import AUTH_ABLATIONS
@@ -132,9 +133,9 @@ def test_is_noticed_when_switched_off(rule: str, monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.long
 @pytest.mark.parametrize("rule", ABLATIONS)
-def test_the_patch_still_applies(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A renamed method or a changed line fails here, long before a release runs the seeds."""
-    ABLATIONS[rule].patch(monkeypatch)
+def test_the_patch_still_applies(rule: str) -> None:
+    """A renamed method, a changed signature or a changed line fails here, long before a release runs the seeds."""
+    assert_patch_applies(ABLATIONS[rule].patch)
 
 
 CONTROLS = {

@@ -17,11 +17,13 @@ from raftkv.daemons.coordinator.logged_commits import LoggedCommits, Votes
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.daemons.coordinator.takeover import Takeover
 from raftkv.daemons.coordinator.voting import Ballot
+from raftkv.machines.commands.coordinator import Decide, Settle
 from raftkv.machines.coordinator import TxnState
 from raftkv.machines.group.participants import COMMITTED, NO
 from raftkv.protocol.levels import VOTES_LEVEL
 from tests.daemons.coordinator.rig import LOGGED_LEVEL
 from tests.daemons.coordinator.test_random_transactions import run
+from tests.patching import assert_patch_applies
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 SEEDS = 12
@@ -37,15 +39,15 @@ def answer_before_the_decision_is_logged(patch: pytest.MonkeyPatch) -> None:
         init(self, leader, *others)
         commits_of[leader] = self
 
-    async def log_later(self: Leader, number: int, txid: bytes, commit: bool) -> TxnState:
+    async def log_later(self: Leader, decision: Decide | Settle) -> TxnState:
         async def later() -> None:
             await asyncio.sleep(LATER_S)
-            await self.propose_until_applied([number, txid, commit])
-            commits_of[self]._ended.append(txid)  # an end that was logged before the decision had no effect
+            await self.propose_until_applied(decision)
+            commits_of[self]._ended.append(decision.txid)  # an end that was logged before the decision had no effect
             commits_of[self]._has_ended.set()
 
         self.groups.start(later(), "decision")
-        return TxnState.COMMITTED if commit else TxnState.ABORTED
+        return TxnState.COMMITTED if decision.commit else TxnState.ABORTED
 
     patch.setattr(LoggedCommits, "__init__", register)
     patch.setattr(Leader, "log_decision", log_later)
@@ -100,6 +102,12 @@ ABLATIONS: dict[str, tuple[Patch, int, str]] = {
 }
 """For each rule: its patch, the cluster version, and a pattern for the failure. A patch that no longer fits the code
 fails the run too, but with another message."""
+
+
+@pytest.mark.parametrize("rule", ABLATIONS)
+def test_the_patch_still_applies(rule: str) -> None:
+    switch_off, _, _ = ABLATIONS[rule]
+    assert_patch_applies(switch_off)
 
 
 @pytest.mark.release

@@ -5,9 +5,16 @@ from __future__ import annotations
 import pytest
 
 from raftkv.sim.run import run_seed
+from tests.patching import assert_patch_applies
 from tests.sim.nodes.ablations import ABLATIONS, SLOW_START
 
 SEEDS = 25
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rule", ABLATIONS)
+def test_the_patch_still_applies(rule: str) -> None:
+    assert_patch_applies(ABLATIONS[rule].patch)
 
 
 @pytest.mark.release
