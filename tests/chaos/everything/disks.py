@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.storage.table_check import listed_tables
+from raftkv.storage.rocks_manifest import read_listing
 from raftkv.storage.wal_format import SECTOR_BYTES
 from tests.chaos.faults import LOOK_S
 from tests.chaos.members import replace_in_place, replaceable_group
@@ -171,7 +171,7 @@ def _flip(path, start, end, rng):
 
 def _live_tables(data_dir):
     engine = data_dir / "engine" / (data_dir / "CURRENT").read_text().strip()
-    return [engine / name for name in listed_tables(str(engine))[0]]
+    return [engine / table.name for table in read_listing(str(engine)).live]
 
 
 def _flip_in_table(data_dir, rng):
