@@ -27,7 +27,8 @@ from setuptools.command.build_ext import build_ext
 PACKAGES = ("raft", "machines", "machines/collections", "machines/control", "machines/group")
 MODULES = (
     "storage/disk", "storage/engine", "storage/memory", "storage/rocks", "storage/store", "storage/wal",
-    "storage/wal_format",
+    "storage/wal_format", "storage/disk_waits", "storage/read_plan",
+    "storage/fetches", "storage/rocks_index", "storage/rocks_readers",
     "protocol/long_work", "protocol/move_messages", "daemons/replica/delays", "daemons/shardkv/throttle",
     "protocol/frames", "protocol/item_count", "protocol/messages", "protocol/raft_codec", "protocol/txn_messages",
     "protocol/part_lists", "protocol/request_codec", "daemons/dispatch",

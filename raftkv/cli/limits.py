@@ -218,6 +218,16 @@ _DAEMON = (
         "total size of the lists of shards in waiting watchers' requests",
         "*busy:* too many watchers wait for migrating shards",
     ),
+    Limit(
+        "daemons.replica.prefetch.PARKED_MAX",
+        "requests that wait for reads from the disk; one connection may have half of them",
+        "*busy:* too many requests are waiting for the disk",
+    ),
+    Limit(
+        "daemons.replica.prefetch.PARKED_BYTES_MAX",
+        "total size of these requests",
+        "*busy:* too many requests are waiting for the disk",
+    ),
 )
 _REDIS = (
     Limit("daemons.redis.wire.parser.ARGUMENTS_MAX", "arguments per command", "invalid multibulk length"),

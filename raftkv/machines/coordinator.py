@@ -44,6 +44,7 @@ from raftkv.machines.sweeps import sweep
 from raftkv.machines.txids import txid_ms
 from raftkv.machines.users import UserTable
 from raftkv.raft.entry import Entry, EntryKind
+from raftkv.storage.read_plan import ReadPlan
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
@@ -120,6 +121,9 @@ class CoordinatorMachine(Leveled):
             self.open[txid] = record
 
     # ---- queries
+
+    def plan_reads(self, commands: Sequence[Command], stamp_ms: int) -> ReadPlan:
+        return ReadPlan()
 
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
         return []

@@ -188,6 +188,8 @@ NOT_REPLICATED: Final = frozenset(
         "protocol.node_records.NODES_MAX",
         "protocol.node_records.SLOTS_MAX",
         "machines.group.key_samples.WEIGHT_MAX",
+        "machines.group.read_plans.MARKS_ROWS_MAX",
+        "machines.group.read_plans.SINGLE_PAGES_MAX",
         "machines.collections.pages.DECODED_BYTES_MAX",
         "machines.collections.pages.DECODED_MAX",
         "machines.controller.CONFIGS_CACHED_MAX",

@@ -41,7 +41,6 @@ from raftkv.machines.group.collection_rows import CollectionRows
 from raftkv.machines.group.collection_writes import CollectionWrites
 from raftkv.machines.group.configs import Configs
 from raftkv.machines.group.exports import Exports
-from raftkv.machines.group.header_reads import rows_of_commands
 from raftkv.machines.group.imports import Imports
 from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.group.kv_reads import Reads
@@ -50,6 +49,7 @@ from raftkv.machines.group.last_leave import LastLeave
 from raftkv.machines.group.participants import Participants
 from raftkv.machines.group.placement import Placement
 from raftkv.machines.group.range_reads import RangeReads
+from raftkv.machines.group.read_plans import ReadPlanner
 from raftkv.machines.group.receipts import Receipts
 from raftkv.machines.group.restores import Restores
 from raftkv.machines.group.shards import Shards
@@ -66,6 +66,7 @@ from raftkv.raft.entry import Entry, EntryKind
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
+    from raftkv.storage.read_plan import ReadPlan
 
 _CONFLICTS: Final = (LOCKED, VERSION_MISMATCH, CAS_MISMATCH)
 
@@ -79,6 +80,7 @@ class KvMachine(SessionedMachine):
     - `participants`: transactions and their locks.
     - `imports` and `exports`: the two sides of a migration.
     - `last_leave` and `restores`: close the shards before the last group leaves, and for a restore.
+    - `planner`: predicts reads, for prefetching.
     - `users`: the group's copy of the user table.
     """
 
@@ -108,6 +110,7 @@ class KvMachine(SessionedMachine):
         self.range_reads = RangeReads(shards, self.placement, self.keyspace)
         self.writes = Writes(shards, self.keyspace, self.exports, self.collection_writes)
         self.watch_reads = WatchReads(shards, self.keyspace)
+        self.planner = ReadPlanner(shards, self.keyspace, self._sessions)
         configs = Configs(shards, self.imports, self.exports, self.last_leave, self.restores, self.participants)
         self._serving = shards.serving
         self._execute_write = self.writes.execute  # bound once, not for each write
@@ -197,7 +200,10 @@ class KvMachine(SessionedMachine):
         return results
 
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
-        return rows_of_commands(self.shards, commands)
+        return self.planner.header_rows(commands)
+
+    def plan_reads(self, commands: Sequence[Command], stamp_ms: int) -> ReadPlan:
+        return self.planner.for_commands(commands, stamp_ms)
 
     def frozen(self) -> KvMachine:
         """Return a machine that answers reads from a pin of the current rows. No transaction may be prepared."""

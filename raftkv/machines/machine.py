@@ -21,6 +21,7 @@ from raftkv.machines.rules import refuse
 from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS, SessionTable
 from raftkv.protocol import errors
 from raftkv.raft.entry import Entry, EntryKind
+from raftkv.storage.read_plan import ReadPlan
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
@@ -46,6 +47,9 @@ class Machine(Protocol):
 
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
         """Return the engine keys for which `apply` will probably call `head`, so that they can be prefetched."""
+
+    def plan_reads(self, commands: Sequence[Command], stamp_ms: int) -> ReadPlan:
+        """Predict all reads of an entry with these commands and this timestamp, for a cold engine."""
 
     def apply(self, view: Overlay, entry: Entry, commands: Sequence[Command] | None = None) -> list[Result]:
         """Apply one entry of any kind, put all state changes into `view`, and return one result per command.
@@ -106,6 +110,9 @@ class SessionedMachine(Leveled, ABC):
 
     def header_reads(self, commands: Sequence[Command]) -> list[bytes]:
         return []
+
+    def plan_reads(self, commands: Sequence[Command], stamp_ms: int) -> ReadPlan:
+        return ReadPlan()
 
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
         return []

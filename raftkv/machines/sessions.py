@@ -158,6 +158,9 @@ class SessionTable:
     def cached_rows(self) -> int:
         return len(self._young) + len(self._old)
 
+    def is_cached(self, key: bytes) -> bool:
+        return key in self._young or key in self._old
+
     def answer_once(
         self,
         view: Overlay,

@@ -6,7 +6,7 @@ may read it. This module must never do I/O.
 
 from __future__ import annotations
 
-from typing import Final, TypedDict
+from typing import Final, NotRequired, TypedDict
 
 SAMPLE_MS_MAX: Final = 60_000
 HOT_KEYS_MAX: Final = 100
@@ -61,9 +61,10 @@ class HotReply(TypedDict):
 
 
 class SlowRequest(TypedDict):
-    """A request that took `total_us` in this daemon, which is the sum of the five other times.
+    """A request that took `total_us` in this daemon, which is the sum of the five next times.
 
-    `key` is its first key, if it `has_key`. `error` is the name of the error in its reply, if any.
+    `key` is its first key, if it `has_key`. `error` is the name of the error in its reply, if any. `read_us` is
+    the part of `disk_us` that was spent on reads, since release 0.5.0.
     """
 
     age_ms: int
@@ -79,6 +80,7 @@ class SlowRequest(TypedDict):
     disk_us: int
     replication_us: int
     other_us: int
+    read_us: NotRequired[int]
 
 
 class SlowReply(TypedDict):

@@ -218,6 +218,10 @@ class Raft:
         else:
             node.election.persisted()
 
+    def set_read_age(self, age_ms: int) -> None:
+        """Report for how long the state machine's oldest read has been waiting for the disk; 0 if none is."""
+        self.node.read_age_ms = age_ms
+
     def applied(self, index: int) -> None:
         """Report that the state machine has applied all entries up to `index`. This may release waiting reads."""
         node = self.node
@@ -492,8 +496,12 @@ class Raft:
         return self.node.write_age_ms()
 
     @property
+    def reads_hang(self) -> bool:
+        return self.node.read_age_ms >= self.node.config.write_timeout_ms
+
+    @property
     def disk_hangs(self) -> bool:
-        """Whether the current disk write has exceeded `write_timeout_ms`.
+        """Whether the current disk write, or a read, has exceeded `write_timeout_ms`.
 
         The replica then doesn't campaign, and steps down if another one can lead.
         """

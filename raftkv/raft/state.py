@@ -62,6 +62,7 @@ class Node:
         "persisted_seq",
         "plans",
         "progress",
+        "read_age_ms",
         "reads",
         "replica",
         "replication",
@@ -122,6 +123,7 @@ class Node:
         """
         self.is_doubtful = False
         """Whether the log may have lost entries that this replica acknowledged before its restart."""
+        self.read_age_ms = 0
         self.is_damaged = False
         """Whether the runtime has found a damaged file. The replica then leads only if no other can."""
         self.out: list[Action] = []
@@ -149,7 +151,7 @@ class Node:
 
     @property
     def disk_hangs(self) -> bool:
-        return self.write_age_ms() >= self.config.write_timeout_ms
+        return max(self.write_age_ms(), self.read_age_ms) >= self.config.write_timeout_ms
 
     def send(self, to: int, message: Message) -> None:
         """Emit a message, which the runtime sends once the current term and vote are durable."""

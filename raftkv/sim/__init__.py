@@ -4,6 +4,7 @@
     loop        the asyncio event loop of one process incarnation; clocks, pauses, slow CPUs
     network     TCP between hosts: latency, partitions, resets, half-open connections, backpressure
     disk        durability across kills and power losses; slow, stalled, failing, full and corrupted disks
+    cold_reads  an engine's cache, and its slow and hung reads
     process     daemons and clients as processes that crash and restart
     cluster     the controllers, groups and clients of one run, and the final health check
     workloads/  the client processes and their operations

@@ -164,6 +164,7 @@ class Cluster:
         network = Network(scheduler, World(scheduler, None, seed, disk_profile).rng("network"), profile)  # type: ignore[arg-type]
         network.on_event = probes.hit
         self.world = World(scheduler, network, seed, disk_profile, plan.clock_step_ms / 1000, plan.probes_lag)
+        self.world.read_s = draw(self.world.rng("reads"), disk.read_ms) / 1000
         self.violations: list[str] = []
         self._group_of: dict[DaemonProcess, Group] = {}
         self._invariants: dict[Group, GroupInvariants] = {}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -28,6 +28,7 @@ from raftkv.machines.rows import DATA_END, DATA_PREFIX, prefix_end
 from raftkv.protocol import long_work
 from raftkv.protocol.levels import PRESENT
 from raftkv.raft.entry import Entry
+from raftkv.sim.cold_reads import ColdReads
 from raftkv.sim.commands import Requeued
 from raftkv.sim.disk import DiskProfile, Media, SimDisk
 from raftkv.sim.loop import Clock, ProcessEnded, SimLoop
@@ -35,10 +36,13 @@ from raftkv.sim.network import Interface, Network
 from raftkv.sim.next_release import NEXT, NextKvMachine, refuse_later_row
 from raftkv.sim.scheduler import Scheduler
 from raftkv.sim.workers import launch_worker
+from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.engine import Overlay, Range, StorageEngine
 from raftkv.storage.errors import StorageError, WriteStall
+from raftkv.storage.fetches import Fetches
 from raftkv.storage.inspection import Damage, Inspector
 from raftkv.storage.memory import MemoryBacking, MemoryEngine, MemoryInspector
+from raftkv.storage.read_plan import MISS, ScanHint
 from raftkv.storage.store import APPLIED_KEY
 
 Observer = Callable[[Any, Overlay, Command], None]
@@ -54,6 +58,8 @@ class World:
     disk_profile: DiskProfile
     clock_step_s: float = 0.0
     probes_lag: bool = False
+    read_s: float = 0.0
+    """How long an engine takes for a read that misses its cache; 0 if all rows are cached."""
     after_command: list[Observer] = field(default_factory=list)
     """If there are any, the daemons have an `ObservedKvMachine` that calls them."""
 
@@ -203,14 +209,22 @@ PROGRESS_S = 0.02
 class SimEngine(MemoryEngine):
     """The storage engine in memory, with additions for faults and upgrades.
 
-    It can be made to stall as RocksDB may: then it takes no writes of the state machine. In a daemon of the present
-    release it refuses rows that only the next release can read.
+    Its reads can miss its cache. It can be made to stall as RocksDB may: then it takes no writes of the state machine.
+    In a daemon of the present release it refuses rows that only the next release can read.
     """
 
     def __init__(self, process: DaemonProcess, disk: SimDisk, directory: str) -> None:
         super().__init__(disk, directory, process.backing)
         self._process = process
         self._where = directory
+        self._cache = ColdReads(process, process.world.rng(f"{process.host}/{process.incarnation}/{directory}"))
+        self._fetches = Fetches()
+        self._fetched: dict[bytes, bytes | None] = {}
+        """Like RocksDB's row cache, this has the values that fetches have read."""
+        self.is_inspected = False
+        """Whether a checker is reading, which must not delay the daemon."""
+        assert process.loop is not None
+        self.waits = DiskWaits(process.loop.time)
         if process.may_meet_later_rows:
             for key, _ in self.scan(DATA_PREFIX, DATA_END):
                 refuse_later_row(key)
@@ -218,6 +232,39 @@ class SimEngine(MemoryEngine):
     @property
     def inspector(self) -> Inspector:
         return MemoryInspector(self._disk) if self._process.checks_tables else BlindInspector(self._disk)
+
+    def get(self, key: bytes) -> bytes | None:
+        self._read(key, key + b"\0")
+        if key in self._fetched and self.bad_block is None:
+            return self._fetched[key]
+        return super().get(key)
+
+    def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        self._read(start, end)
+        return super().scan(start, end)
+
+    def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        self._read(start, end)
+        return super().scan_back(start, end)
+
+    def _read(self, start: bytes, end: bytes) -> None:
+        if self._process.read_s and not self.is_inspected:
+            self._cache.read(start, end, self.waits)
+
+    def touch(self, key: bytes, need: int, is_quick: bool = False) -> int:
+        return super().touch(key, need) if self._cache.has(key, key + b"\0") else MISS
+
+    def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Callable[[], None]) -> None:
+        rows = [(key, key + b"\0") for key in keys]
+        number, values = self._fetches.begin(keys), [self._state.get(key) for key in keys]
+
+        def keep() -> None:
+            for key, value in zip(keys, values, strict=True):
+                if self._fetches.end(number, key):
+                    self._fetched[key] = value
+            done()
+
+        self._cache.fetch(rows + [each for scan in scans for each in scan.ranges], keep)
 
     def write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = ()) -> None:
         if self._process.engine_stalls and APPLIED_KEY in changes:
@@ -229,6 +276,9 @@ class SimEngine(MemoryEngine):
         if self._process.may_meet_later_rows:
             for key in changes:
                 refuse_later_row(key)
+        self._fetches.note_write(changes, range_deletes)
+        for key in list(self._fetched) if range_deletes else self._fetched.keys() & changes.keys():
+            del self._fetched[key]
         super().write(changes, range_deletes)
 
 
@@ -240,10 +290,14 @@ def rows_under(rows: Overlay | StorageEngine, prefix: bytes) -> dict[bytes, byte
     engine = rows._engine if isinstance(rows, Overlay) else rows
     assert isinstance(engine, MemoryEngine)
     bad_block, engine.bad_block = engine.bad_block, None
+    if isinstance(engine, SimEngine):
+        engine.is_inspected = True
     try:
         return {key[len(prefix) :]: row for key, row in rows.scan(prefix, prefix_end(prefix))}
     finally:
         engine.bad_block = bad_block
+        if isinstance(engine, SimEngine):
+            engine.is_inspected = False
 
 
 class ObservedKvMachine(KvMachine):
@@ -330,6 +384,9 @@ class DaemonProcess(Process):
         """Until this virtual time, the daemon may also end itself because of a fault that is over."""
         self.power_lasts_steps: int | None = None
         """Fault: after its next start, the machine loses its power when it has changed its disk so many times."""
+        self.read_s = world.read_s
+        self.reads_hang_until = 0.0
+        """Fault: no read that misses the cache completes before this virtual time."""
         self.engine_stalls = False
         self.long_entries: deque[float] = deque()
         """Fault: the next entries that the daemon applies block its event loop for so many seconds each."""

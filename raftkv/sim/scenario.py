@@ -263,9 +263,12 @@ class NetworkPlan:
 
 @dataclass(frozen=True)
 class DiskPlan:
+    """`read_ms` is the time of a read that misses an engine's small cache. At 0 all rows are cached."""
+
     sync_ms: Range = (0.3, 4.0)
     jitter_ms: Range = (0.1, 2.0)
     spike: float = 0.002
+    read_ms: Range = (0.0, 0.0)
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,11 @@
     rocks, memory  the two engines, which pass the same tests
     rocks_manifest lists RocksDB's tables without opening it
     rocks_table    reads the intact blocks of a damaged table; rocks_codecs has their checksum and compression
+    read_plan      a prediction of a request's reads, for prefetching
+    disk_waits     detects reads that wait for the disk, and switches prefetching on and off
+    fetches        keeps a prefetched value out of the row cache if its key has been written meanwhile
+    rocks_index    finds the block of a key in a table's index
+    rocks_readers  the threads that prefetch rows and scans
     rocks_pins     a frozen view of RocksDB's rows, for snapshot reads
     rocks_sizes    estimates the size of key ranges, from the rows that rocks_samples draws
     deleted_rows   tracks large deleted rows to trigger RocksDB compactions

@@ -2,17 +2,19 @@
 
 An engine is an ordered map from bytes to bytes. Each write is atomic, but only `flush` makes writes durable. A crash
 preserves some prefix of the writes since the last flush, and the Raft log has the rest. No engine waits for the disk in
-`get`, `scan` or `write`.
+`write`. A `get` or `scan` does if its rows aren't cached, which `fetch` can avoid.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
+from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.errors import WriteStall
 from raftkv.storage.inspection import Inspector
+from raftkv.storage.read_plan import ScanHint
 
 Changes = dict[bytes, bytes | None]
 """The new value of each changed key; None stands for a deletion."""
@@ -81,6 +83,19 @@ class Pin(RowSource, Protocol):
 
 
 class StorageEngine(RowSource, Protocol):
+    waits: DiskWaits
+
+    def touch(self, key: bytes, need: int, is_quick: bool = False) -> int:
+        """Without I/O, keep in the cache what a read `need`s of a row. Return about its size, or MISS.
+
+        With `is_quick`, a row may count as a miss although it is cached.
+        """
+        ...
+
+    def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Callable[[], None]) -> None:
+        """Read rows and scans into the caches in the background, and then call `done`, also after an error."""
+        ...
+
     def head(self, key: bytes) -> bytes | None:
         """Like `get`, but the result may end after HEAD_BYTES. This is fast for a large row that was read recently."""
         ...

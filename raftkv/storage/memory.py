@@ -13,16 +13,18 @@ from __future__ import annotations
 import asyncio
 import random
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import msgpack
 from sortedcontainers import SortedDict
 
 from raftkv.storage.disk import Disk, join
+from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.engine import HEAD_BYTES, UNOBSTRUCTED, Pin, Range, Reach, Waste
 from raftkv.storage.errors import EngineFailed, EngineUnreadable
 from raftkv.storage.inspection import STATE_ROWS, Damage, Inspector, OnRead, Section, sections_of
+from raftkv.storage.read_plan import ScanHint
 
 STATE_FILE = "STATE"
 MAGIC = b"RKVMEM\x00\x01"
@@ -100,6 +102,7 @@ class MemoryEngine:
         self._flushing = asyncio.Lock()
         self._closed = False
         self.bad_block: Range | None = None
+        self.waits = DiskWaits()
         try:
             disk.make_directory(directory)
             if disk.exists(self._path):
@@ -125,6 +128,12 @@ class MemoryEngine:
     def head(self, key: bytes) -> bytes | None:
         value = self.get(key)
         return None if value is None else value[:HEAD_BYTES]
+
+    def touch(self, key: bytes, need: int, is_quick: bool = False) -> int:
+        return len(self._state.get(key, b""))
+
+    def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Callable[[], None]) -> None:
+        asyncio.get_running_loop().call_soon(done)
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         self._check_readable(start, end)

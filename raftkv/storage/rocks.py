@@ -1,9 +1,10 @@
 """The RocksDB storage engine (rocksdict). RocksDB's own WAL is disabled, because the Raft log serves as the WAL.
 
 The thread for each call depends on whether the call holds the GIL. Measured with rocksdict 0.3.29, `open`, `write`,
-`get` and `checkpoint` hold it, while `flush(wait=True)`, `compact_range` and `close` release it. `flush` therefore runs
-in the engine's own thread. A checkpoint follows a flush in that thread, and then holds the GIL for only a few
-milliseconds. `compact_range` has a separate thread, so that it never delays a flush.
+`get`, iterators and `checkpoint` hold it, while `flush(wait=True)`, `compact_range`, `close` and a `get` of a list of
+keys release it. `flush` therefore runs in the engine's own thread. A checkpoint follows a flush in that thread, and
+then holds the GIL for only a few milliseconds. `compact_range` has a separate thread, so that it never delays a
+flush.
 
 Also measured: tables entirely covered by a range delete are dropped unread (60 MB in 0.1 s), and `batch[key] = value`
 costs a third of `batch.put(key, value)`.
@@ -22,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -31,7 +33,8 @@ from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions,
 from raftkv.protocol.long_work import note_work
 from raftkv.storage.children import lower_priority, threads_named
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table
-from raftkv.storage.disk import Worker
+from raftkv.storage.disk import Worker, settle
+from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.engine import (
     HEAD_BYTES,
     STALL_PAUSE_S,
@@ -46,10 +49,13 @@ from raftkv.storage.engine import (
     merged_back,
 )
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
+from raftkv.storage.fetches import Fetches
 from raftkv.storage.inspection import Inspector
+from raftkv.storage.read_plan import BLOCK, HEAD, MISS, ScanHint
 from raftkv.storage.rocks_inspector import RocksInspector
 from raftkv.storage.rocks_pins import RocksPin, seek_below, walk_down_to
-from raftkv.storage.rocks_sizes import sampled_sizes, small_size
+from raftkv.storage.rocks_readers import Readers, Values
+from raftkv.storage.rocks_sizes import SMALL_BYTES, SMALL_ROWS, sampled_sizes, small_size
 from raftkv.storage.tombstones import SAMPLE_STRIDE, Tombstones
 from raftkv.storage.writeback import Writeback
 
@@ -114,6 +120,8 @@ ROW_OVERHEAD_BYTES: Final = 200
 """What Python takes for a row that is kept, beside its bytes."""
 SEEK_WORK_BYTES: Final = 64 << 10
 """A seek may read a block of every table."""
+_PLAIN_INDEXES: Final = {"block_based_table_factory": "{enable_index_compression=false}"}
+"""`rocks_readers` takes 45 ms to decompress the index of a full table. rocksdict has no setter for this option."""
 _TRIGGER: Final = "level0_file_num_compaction_trigger"
 _AUTOMATIC: Final = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
 _COMPACTING: Final = {**_AUTOMATIC, _TRIGGER: str(TRIGGER_FILES)}
@@ -154,6 +162,7 @@ class RocksEngine:
         self._read_bytes = 0
         self._large: dict[bytes, _LargeRow] = {}
         """Like `_read`, for the rows that are too large for it. State machines read a pair before they delete it."""
+        self._fetches = Fetches()
         self._deleted = DeletedRows()
         self._deletions = 0
         self._level0_files_max = level0_files_max
@@ -182,8 +191,12 @@ class RocksEngine:
                 else _open_for_writing(directory, options)
             )
             self._db.set_write_options(write_options)
+            if compacts and not read_only:
+                self._db.set_options(_PLAIN_INDEXES)
         except Exception as error:  # rocksdict raises bare Exception
             raise EngineUnreadable(directory, _one_line(error)) from error
+        self.waits = DiskWaits()
+        self._readers = Readers(self._db, directory)
         self._writeback: Writeback | None = None
         if compacts and not read_only:
             self._writeback = Writeback(directory)
@@ -197,13 +210,18 @@ class RocksEngine:
         known = self._read.get(key)
         if known is not None:
             return known
+        began_s = self.waits.begin()
         try:
             value: bytes | None = self._db.get(key)
         except Exception as error:  # a damaged block, for one
             raise EngineFailed(self._directory, _one_line(error)) from error
+        self.waits.end(began_s)
         note_work(0 if value is None else len(value))
-        if value is None:
-            return None
+        if value is not None:
+            self._remember(key, value)
+        return value
+
+    def _remember(self, key: bytes, value: bytes) -> None:
         if self._read_bytes > READ_BYTES_MAX:
             self._forget_reads()
         if len(value) <= READ_ROW_BYTES_MAX:
@@ -212,7 +230,35 @@ class RocksEngine:
         elif key not in self._large:
             self._large[key] = _LargeRow(value[:HEAD_BYTES], len(value))
             self._read_bytes += len(key) + ROW_OVERHEAD_BYTES
-        return value
+
+    def touch(self, key: bytes, need: int, is_quick: bool = False) -> int:
+        if need != BLOCK:
+            if key in self._recent:
+                return len(self._recent[key] or b"")
+            if key in self._read:
+                return len(self._read[key])
+            if need == HEAD and key in self._large:
+                return HEAD_BYTES
+        if is_quick:
+            return MISS
+        found: Any = self._db.key_may_exist(key, True)
+        may_exist, value = found
+        if value is None and may_exist:
+            self._large.pop(key, None)  # or a plan that needs only headers wouldn't fetch it for its step
+            return MISS
+        if value and need != BLOCK:
+            self._remember(key, value)
+        return len(value or b"")
+
+    def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Callable[[], None]) -> None:
+        self._readers.fetch(keys, scans, partial(self._keep_fetched, self._fetches.begin(keys), keys, done))
+
+    def _keep_fetched(self, number: int, keys: list[bytes], done: Callable[[], None], values: Values | None) -> None:
+        for at, key in enumerate(keys):
+            value = None if values is None else values[at]
+            if self._fetches.end(number, key) and value is not None and key not in self._read:
+                self._remember(key, value)
+        done()
 
     def head(self, key: bytes) -> bytes | None:
         large = self._large.get(key) if self._large and key not in self._recent else None
@@ -239,7 +285,9 @@ class RocksEngine:
             options.set_readahead_size(READ_AHEAD_BYTES)
             options.fill_cache(False)  # type: ignore[call-arg] # the stub lacks the argument
         cursor = self._db.iter(options)
+        began_s = self.waits.begin()
         cursor.seek(start)
+        self.waits.end(began_s)
         note_work(SEEK_WORK_BYTES)
         return self._walk(cursor, options)
 
@@ -259,8 +307,10 @@ class RocksEngine:
         options = ReadOptions()
         options.set_max_skippable_internal_keys(BACK_SKIPS_MAX)
         cursor = self._db.iter(options)
+        began_s = self.waits.begin()
         seek_below(cursor, end)
-        key, value, step = cursor.key, cursor.value, cursor.prev
+        self.waits.end(began_s)
+        key, value, step = cursor.key, cursor.value, self.waits.timed(cursor.prev)
         while (found := key()) is not None:
             if found < start:
                 return
@@ -277,7 +327,7 @@ class RocksEngine:
 
     def pin(self) -> Pin:
         self._settle()
-        pin = RocksPin(self._db, self._directory)
+        pin = RocksPin(self._db, self._directory, self.waits)
         self._pins = [*(each for each in self._pins if not each.is_closed), pin]
         return pin
 
@@ -296,7 +346,7 @@ class RocksEngine:
         `Rdict.items` would just end there. `options` is an argument only to stay alive: it holds the bytes of the upper
         bound, and RocksDB has no more than a pointer to them.
         """
-        key, value, step = cursor.key, cursor.value, cursor.next
+        key, value, step = cursor.key, cursor.value, self.waits.timed(cursor.next)
         while (found := key()) is not None:
             row: bytes = value()
             note_work(len(row))
@@ -370,6 +420,7 @@ class RocksEngine:
                 await asyncio.sleep(STALL_PAUSE_S)  # it may wait for a compaction, which no flush hurries
 
     def _write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range]) -> None:
+        self._fetches.note_write(changes, range_deletes)
         batch = WriteBatch(raw_mode=True)
         if range_deletes:
             self._forget_reads()
@@ -500,6 +551,7 @@ class RocksEngine:
             pass  # it comes back from the log
         self._close_pins()
         self._inspector.close()
+        self._readers.close()
         self._stop_cleaning()
         self._worker.close()
         self._close_db()
@@ -508,6 +560,7 @@ class RocksEngine:
         self._close_pins()
         self._inspector.close()
         await self._slow(self._stop_cleaning)
+        await self._slow(self._readers.close)
         await self._slow(self._close_db)  # RocksDB flushes when it closes
         self._worker.close()
 
@@ -531,6 +584,7 @@ class RocksEngine:
         sizes: dict[Range, int] = {}
         large: list[Range] = []
         for start, end in ranges:
+            await self._fetched([ScanHint([(start, end)], SMALL_ROWS, SMALL_BYTES)])
             size_bytes = small_size(self._db, start, end, key_offset) if start < end else 0
             if size_bytes is None:
                 large.append((start, end))
@@ -539,9 +593,15 @@ class RocksEngine:
             await asyncio.sleep(0)
         if large:
             await self.flush()  # memtables can't be sampled
-            sampled = await sampled_sizes(self._db, self._inspector, self._directory, large, key_offset)
+            sampled = await sampled_sizes(self._db, self._inspector, self._directory, large, key_offset, self._fetched)
             sizes.update(zip(large, sampled, strict=True))
         return [sizes[each] for each in ranges]
+
+    async def _fetched(self, scans: list[ScanHint]) -> None:
+        if self.waits.is_cold and not self._closing:
+            fetched = asyncio.get_running_loop().create_future()
+            self.fetch([], scans, partial(settle, fetched, None, None))
+            await fetched
 
     async def _slow(self, call: Callable[..., Any], *arguments: Any) -> Any:
         try:

@@ -1,6 +1,6 @@
 """The checksum (XXH3, 64 bits) and the compression (Snappy) of RocksDB's table blocks, which rocksdict doesn't expose.
 
-They are slow, and only serve to read a table that RocksDB refuses.
+They are slow, and only serve to read a table's index, or a table that RocksDB refuses.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ from typing import Final
 
 from rocksdict import Rdict, RdictIter
 
+from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.engine import UNOBSTRUCTED, Reach
 from raftkv.storage.errors import EngineFailed
 
@@ -26,8 +27,9 @@ Row = tuple[bytes, bytes]
 class RocksPin:
     """A `Pin` of everything that has been written to `db`."""
 
-    def __init__(self, db: Rdict, directory: str) -> None:
+    def __init__(self, db: Rdict, directory: str, waits: DiskWaits) -> None:
         self._directory = directory
+        self._waits = waits
         self._snapshot = db.snapshot()
         self._cursor = db.iter()
         self._gaps: dict[tuple[bytes, bool], tuple[bytes, bytes]] = {}
@@ -38,12 +40,14 @@ class RocksPin:
         self.is_closed = False
 
     def get(self, key: bytes) -> bytes | None:
+        began_s = self._waits.begin()
         try:
             value: bytes = self._snapshot[key]
         except Exception as error:
             if str(error) == "key not found":  # rocksdict has no class for it
                 return None
             raise EngineFailed(self._directory, str(error)) from error
+        self._waits.end(began_s)
         return value
 
     def scan(self, start: bytes, end: bytes) -> Iterator[Row]:
@@ -51,8 +55,7 @@ class RocksPin:
         gap_start, gap_end = self._gaps.get((end, False), (end, end))
         position = gap_end if gap_start <= start < gap_end else start
         while position < end:
-            cursor.seek(position)
-            chunk = self._chunk(start, end, rows_max, False)
+            chunk = self._chunk(position, start, end, rows_max, False)
             if rows_max == CHUNK_ROWS_MIN:
                 self._note_gap((end, False), start, next((key for key, _ in chunk), end))
             position, rows_max = min(end, cursor.key()) if cursor.valid() else end, 2 * rows_max
@@ -63,17 +66,21 @@ class RocksPin:
         gap_start, gap_end = self._gaps.get((start, True), (start, start))
         position = gap_start if gap_start < end <= gap_end else end
         while position > start:
-            seek_below(cursor, position)
-            chunk = self._chunk(start, end, rows_max, True)
+            chunk = self._chunk(position, start, end, rows_max, True)
             if rows_max == CHUNK_ROWS_MIN:
                 self._note_gap((start, True), next((key + b"\0" for key, _ in chunk), start), end)
             position, rows_max = cursor.key() + b"\0" if cursor.valid() else start, 2 * rows_max
             yield from chunk
 
-    def _chunk(self, start: bytes, end: bytes, rows_max: int, is_reverse: bool) -> list[Row]:
-        """Read from the iterator's position on, and leave it at the row after the chunk."""
-        cursor = self._cursor
-        step = cursor.prev if is_reverse else cursor.next
+    def _chunk(self, position: bytes, start: bytes, end: bytes, rows_max: int, is_reverse: bool) -> list[Row]:
+        """Read from `position` on, and leave the iterator at the row after the chunk."""
+        cursor, began_s = self._cursor, self._waits.begin()
+        if is_reverse:
+            seek_below(cursor, position)
+        else:
+            cursor.seek(position)
+        self._waits.end(began_s)
+        step = self._waits.timed(cursor.prev if is_reverse else cursor.next)
         chunk: list[Row] = []
         bytes_left = CHUNK_BYTES_MAX
         while len(chunk) < rows_max and bytes_left > 0 and (key := cursor.key()) is not None and start <= key < end:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 import zlib
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from functools import cached_property
 from itertools import accumulate
@@ -18,8 +18,9 @@ from typing import NamedTuple
 
 from raftkv.storage.engine import Range
 from raftkv.storage.inspection import OnRead
+from raftkv.storage.rocks_index import BlockIndex
 from raftkv.storage.rocks_inspector import Sample, TableFile
-from raftkv.storage.rocks_table import BlockIndex, TableReader
+from raftkv.storage.rocks_table import TableReader
 
 BLOCKS_MIN, BLOCKS_MAX = 8, 128
 """How many blocks are read of one range. The more ranges there are, the more their errors cancel out in the sum."""
@@ -47,7 +48,7 @@ class _Table:
         if not self.reader.data_bytes or (start <= self.file.first_key and self.file.last_key < end):
             return range(self.reader.data_bytes)
         index = self.index
-        first, last = (bisect_left(range(len(index)), key, key=index.last_key) for key in (start, end))
+        first, last = (index.find(key, 0, len(index)) for key in (start, end))
         if first == len(index):  # the table's key range also covers its range deletes
             return range(0)
         return range(index.handle(first).offset, index.handle(min(last, len(index) - 1)).end)

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from rocksdict import Rdict, RdictIter, ReadOptions
 
 from raftkv.storage.engine import Range
+from raftkv.storage.read_plan import ScanHint
 from raftkv.storage.rocks_inspector import RocksInspector, Sample, TableFile
 
 SMALL_ROWS = 500
@@ -46,7 +47,12 @@ def small_size(db: Rdict, start: bytes, end: bytes, key_offset: int) -> int | No
 
 
 async def sampled_sizes(
-    db: Rdict, inspector: RocksInspector, directory: str, ranges: Sequence[Range], key_offset: int
+    db: Rdict,
+    inspector: RocksInspector,
+    directory: str,
+    ranges: Sequence[Range],
+    key_offset: int,
+    prefetch: Callable[[list[ScanHint]], Awaitable[None]],
 ) -> list[int]:
     """Estimate the size of each range. Only flushed rows count. Raises CheckFailed."""
     options = _read_options(max(end for _, end in ranges))
@@ -59,6 +65,7 @@ async def sampled_sizes(
         sizes = []
         for at in range(0, len(ranges), RANGES_PER_CALL):
             for samples in await inspector.sample_rows(directory, files, ranges[at : at + RANGES_PER_CALL], key_offset):
+                await prefetch([ScanHint([(each.key, each.key + b"\0")], 1) for each in samples])
                 size_bytes = 0.0
                 for sample in samples:
                     size_bytes += sample.weight_bytes * _is_current(db, cursor, sample)

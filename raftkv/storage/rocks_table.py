@@ -12,7 +12,6 @@ This module must never write, or return a row whose checksum it hasn't verified.
 from __future__ import annotations
 
 import struct
-from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import groupby
@@ -22,7 +21,8 @@ from typing import NamedTuple
 from raftkv.storage.engine import Range
 from raftkv.storage.errors import UNREADABLE
 from raftkv.storage.rocks_codecs import unsnappy, xxh3
-from raftkv.storage.rocks_manifest import KEY_TRAILER_BYTES, Fields, InternalKey
+from raftkv.storage.rocks_index import BlockIndex, Handle
+from raftkv.storage.rocks_manifest import Fields, InternalKey
 
 _FOOTER = struct.Struct("<9xII36x")
 """The salt, and the size of the metaindex."""
@@ -47,52 +47,6 @@ class Row(NamedTuple):
     @property
     def range(self) -> Range:
         return self.key, self.value or b""
-
-
-class Handle(NamedTuple):
-    """The position of a block in its file. `size` excludes the trailer."""
-
-    offset: int
-    size: int
-
-    @property
-    def end(self) -> int:
-        return self.offset + self.size + _TRAILER.size
-
-
-class BlockIndex:
-    """A table's index block, which has an entry for each data block. Every entry is a restart point.
-
-    Its keys have trailers if the versions of any key span two blocks.
-    """
-
-    def __init__(self, block: bytes, has_trailers: bool) -> None:
-        self._block = block
-        self._has_trailers = has_trailers
-        self._count = int.from_bytes(block[-len(_RESTART) :], "little")
-
-    def __len__(self) -> int:
-        return self._count
-
-    def last_key(self, number: int) -> bytes:
-        """Return a key that is at least the block's last one. The next block's first is greater, or that same key."""
-        key = self._entry(number).string()
-        return key[:-KEY_TRAILER_BYTES] if self._has_trailers else key
-
-    def handle(self, number: int) -> Handle:
-        entry = self._entry(number)
-        entry.string()
-        return _handle(entry)
-
-    def block_at(self, offset: int) -> Handle:
-        """Return the data block that contains this offset in the file."""
-        return self.handle(bisect_right(range(self._count), offset, key=lambda number: self.handle(number).offset) - 1)
-
-    def _entry(self, number: int) -> Fields:
-        entry = Fields(self._block)
-        (entry.position,) = struct.unpack_from("<I", self._block, -len(_RESTART) * (self._count + 1 - number))
-        entry.number()
-        return entry
 
 
 class TableReader:
@@ -151,9 +105,9 @@ class TableReader:
         """The stored size of all data blocks. This, `index` and `rows` raise one of `_INVALID` at any damage."""
         return Fields(self._properties[b"rocksdb.data.size"]).number()
 
-    def index(self) -> BlockIndex:
+    def index(self, verifies: bool = True) -> BlockIndex:
         """Without the properties, trailers are assumed. If there are none, `last_key` is merely too small."""
-        block = self._block(_handle(Fields(self._meta[b"rocksdb.index"])))
+        block = self._block(_handle(Fields(self._meta[b"rocksdb.index"])), verifies)
         return BlockIndex(block, not self._property(b"index.key.is.user.key"))
 
     def rows(self, handle: Handle) -> list[Row]:
@@ -211,9 +165,9 @@ class TableReader:
             if len(fields.data) < window_bytes:
                 return
 
-    def _block(self, handle: Handle) -> bytes:
+    def _block(self, handle: Handle, verifies: bool = True) -> bytes:
         data = self._read(handle.offset, handle.size + _TRAILER.size)
-        if _salt_of(data, handle) != self._salt:
+        if verifies and _salt_of(data, handle) != self._salt:
             raise ValueError("checksum mismatch")
         return unsnappy(Fields(data)) if data[handle.size] else data[: handle.size]
 

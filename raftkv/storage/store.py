@@ -94,6 +94,8 @@ class Store:
         self.identity = identity
         self.release = release
         self.engine = engine
+        self.waits = engine.waits
+        """Outlives the engine, whose successor is on the same disk."""
         self.wal = wal
         self.kept_log = KeptLog(disk, wal, join(directory, "checkpoints", "log"))
         self.hard_state: HardState = log.hard_state
@@ -508,6 +510,7 @@ class Store:
             raise DiskFailed.of(error, self._directory) from error
         old_engine, old_number = self.engine, self._engine_number
         self.engine, self._engine_number, self._flushed = engine, number, manifest.applied
+        engine.waits = self.waits
         self.level, self.halt = level, read_halt(directory, engine)
         durable = asyncio.get_running_loop().create_future()
 

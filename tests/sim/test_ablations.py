@@ -10,6 +10,7 @@ from tests.sim import ablations
 from tests.sim.ablations import FORGED_MAPS, Ablation, nothing_refused_before_the_log
 from tests.sim.auth_ablations import AUTH_ABLATIONS
 from tests.sim.backup_ablations import BACKUP_ABLATIONS
+from tests.sim.cold_ablations import COLD_ABLATIONS
 from tests.sim.counter_ablations import COUNTER_ABLATIONS
 from tests.sim.expiry_ablations import EXPIRY_ABLATIONS
 from tests.sim.integrity_ablations import INTEGRITY_ABLATIONS
@@ -43,6 +44,7 @@ ABLATIONS = (
     | SALVAGE_ABLATIONS
     | QUEUE_ABLATIONS
     | INTEGRITY_ABLATIONS
+    | COLD_ABLATIONS
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")
@@ -50,6 +52,7 @@ LIKELY_SEEDS = {
     "checkpoint released while it is read": 7,
     "cluster version raised by a command that old releases skip": 4,
     "a frozen shard is read": 13,
+    "a parked read skips its checks": 4,
     "messages from a newly admitted member ignored": 27,
     "new leader ignores the write barrier": 2,
     "damaged checkpoint offered again": 22,

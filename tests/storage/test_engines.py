@@ -25,6 +25,7 @@ from raftkv.storage import rocks
 from raftkv.storage.engine import HEAD_BYTES, Overlay, Range, StorageEngine, write_through_stalls
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
 from raftkv.storage.memory import MemoryBacking, MemoryEngine
+from raftkv.storage.read_plan import BLOCK, HEAD, VALUE
 from raftkv.storage.rocks import RECENT_BYTES_MAX, RECENT_ROWS_MAX, RocksEngine
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.helpers import run
@@ -105,6 +106,11 @@ class EngineContract(RuleBasedStateMachine):
     def head(self, key: bytes) -> None:
         head, value = self.engine.head(key), self.state.get(key)
         assert head == value or (value is not None and head == value[:HEAD_BYTES])
+
+    @rule(key=keys, need=st.sampled_from([HEAD, VALUE, BLOCK]))
+    def touch(self, key: bytes, need: int) -> None:
+        self.engine.touch(key, need)
+        self.get(key)
 
     @rule(start=keys, end=keys)
     def scan(self, start: bytes, end: bytes) -> None:

@@ -11,10 +11,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from raftkv.machines.collections.editor import generation_of
-from raftkv.machines.group.keyspace import SKIPS_MAX, key_of
+from raftkv.machines.group.keyspace import SKIPS_MAX, key_of, row_range
 from raftkv.machines.rows import KIND_PAGE, owner_id, prefix_end
 from raftkv.machines.slots import hash_tag
 from raftkv.protocol.inspect_messages import LARGEST_KEYS, SizeReply
+from raftkv.storage.read_plan import ReadPlan, ScanHint
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
@@ -71,6 +72,13 @@ class Census:
     @property
     def is_done(self) -> bool:
         return self._start is None
+
+    def plan_step(self) -> ReadPlan:
+        plan, collection = ReadPlan(), self._collection
+        values = row_range(self.shard, b"", self._start or b"", None)
+        ranges = [values] if collection is None else [(collection.start, collection.end), values]
+        plan.scans.append(ScanHint(ranges, STEP_BYTES // ROW_COST_BYTES, STEP_BYTES))
+        return plan
 
     def step(self, engine: RowSource) -> None:
         self._budget_bytes = STEP_BYTES

@@ -111,6 +111,8 @@ class Sizes:
                 self._applied_index = replica.applied_index
                 rest_s = BUSY_REST_S * (1 + replica.client_pressure()) if is_busy else REST_S
                 await asyncio.sleep(min(rest_s, REST_S_MAX))
+                if self._store.waits.is_cold and scan.census is not None:
+                    await replica.prefetcher.wait(scan.census.plan_step(), self)
                 replica.check_readable()
                 shard = self._machine.shards.serving.get(request.shard)
                 if shard is None or (scan.census is not None and scan.census.shard.prefix != shard.prefix):

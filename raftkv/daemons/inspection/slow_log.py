@@ -45,7 +45,7 @@ class Phases(NamedTuple):
 
 
 class SlowRecord(NamedTuple):
-    """A slow request that ended at `at_s`. `key` is its first key.
+    """A slow request that ended at `at_s`. `key` is its first key, and `read_s` a part of its `disk` phase.
 
     Only a Redis command has a `client_name`, and `arguments`: how many it has besides its name and `key`.
     """
@@ -58,6 +58,7 @@ class SlowRecord(NamedTuple):
     user: str
     error: str | None
     phases: Phases
+    read_s: float
     client_name: bytes
     arguments: int
 
@@ -110,18 +111,20 @@ class SlowLog:
         arguments: int,
     ) -> None:
         now_s = self.clock()
-        phases = self._phases(began_s, now_s, lock_s)
+        phases, read_s = _with_reads(
+            self._phases(began_s, now_s, lock_s), 0.0 if self.timeline is None else self.timeline.read_s(began_s)
+        )
         if key is not None and len(key) > KEY_BYTES_MAX:  # the request was refused, or only declared the key
             key = None
+        address, user = login.address, name_of(login)
         self.records.appendleft(
-            SlowRecord(
-                self._added, now_s, request, key, login.address, name_of(login), error, phases, client_name, arguments
-            )
+            SlowRecord(self._added, now_s, request, key, address, user, error, phases, read_s, client_name, arguments)
         )
         self._added += 1
         more = self._request_lines.take(now_s)
         if more is not None:
             parts = ", ".join([f"{name} {1000 * s:.0f}" for name, s in zip(Phases._fields, phases, strict=True)])
+            parts += f"; {1000 * read_s:.0f} of the disk's for reads" if read_s else ""
             text = "%s: slow request: %s from %s took %.0f ms (%s)%s; see `raftkv-ctl slow`"
             log.warning(text, self._name, request, login.address, 1000 * (now_s - began_s), parts, more)
 
@@ -175,6 +178,16 @@ class _Lines:
         return f"; {others} more since the last such line" if others > 0 else ""
 
 
+def _with_reads(phases: Phases, read_s: float) -> tuple[Phases, float]:
+    """Move up to `read_s` to the disk, from the phases in which waits for reads end up. Also return how much."""
+    other_s = min(read_s, phases.other)
+    replication_s = min(read_s - other_s, phases.replication)
+    queue_s = min(read_s - other_s - replication_s, phases.queue)
+    moved_s = other_s + replication_s + queue_s
+    queue, lock, disk, replication, other = phases
+    return Phases(queue - queue_s, lock, disk + moved_s, replication - replication_s, other - other_s), moved_s
+
+
 def _first_key(trace: Trace) -> bytes | None:
     for permission, key in () if trace.operation is None else trace.operation.needs():
         if permission != NODE:
@@ -198,4 +211,5 @@ def _to_wire(record: SlowRecord, now_s: float, may_see: Callable[[bytes], bool])
         "disk_us": disk_us,
         "replication_us": replication_us,
         "other_us": other_us,
+        "read_us": round(1e6 * record.read_s),
     }

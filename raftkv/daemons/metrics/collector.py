@@ -126,6 +126,9 @@ class DaemonCollector:
         engine = store.engine
         assert isinstance(engine, MeteredEngine)
         replica, scrub = self._daemon.replica, self._daemon.scrub
+        misses = {}
+        if replica is not None:
+            misses = {("prefetched",): replica.prefetcher.fetches, ("blocking",): replica.prefetcher.blocking_reads}
         return {
             "raftkv_wal_fsync_duration_seconds": meters.disk.syncs,
             "raftkv_wal_append_bytes_total": meters.disk.appended_bytes,
@@ -134,6 +137,9 @@ class DaemonCollector:
             "raftkv_engine_checkpoint_duration_seconds": meters.engine.checkpoints,
             "raftkv_engine_keys": engine.estimated_keys,
             "raftkv_engine_table_bytes": engine.table_bytes,
+            "raftkv_engine_cache_misses_total": {labels: times.count for labels, times in misses.items()},
+            "raftkv_engine_miss_duration_seconds": misses,
+            "raftkv_engine_parked_requests": 0 if replica is None else len(replica.prefetcher.parked),
             "raftkv_storage_damaged": store.integrity.damage is not None,
             "raftkv_storage_checked_bytes_total": store.integrity.read_bytes,
             "raftkv_wal_doubtful": store.wal.is_doubtful,

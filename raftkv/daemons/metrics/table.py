@@ -64,6 +64,12 @@ METRICS = (
     Metric("raftkv_engine_checkpoint_duration_seconds", HISTOGRAM, "Time to create a checkpoint for a snapshot."),
     Metric("raftkv_engine_keys", GAUGE, "Estimated rows in the storage engine, including sessions and other metadata."),
     Metric("raftkv_engine_table_bytes", GAUGE, "Size of the storage engine's live table files."),
+    Metric(
+        "raftkv_engine_cache_misses_total", COUNTER,
+        "Rows and scans that threads have prefetched, and blocking reads that have waited for the disk.", ("read",),
+    ),
+    Metric("raftkv_engine_miss_duration_seconds", HISTOGRAM, "Latency of these misses.", ("read",)),
+    Metric("raftkv_engine_parked_requests", GAUGE, "Requests and log entries that wait for their rows."),
     Metric("raftkv_storage_damaged", GAUGE, "1 if a file is damaged and the replica must be replaced, otherwise 0."),
     Metric("raftkv_storage_checked_bytes_total", COUNTER, "Bytes read by scrubs, and to verify snapshots and backups."),
     Metric("raftkv_wal_doubtful", GAUGE, "1 until the group has restored a damaged end of the log, otherwise 0."),

@@ -8,7 +8,7 @@
     timeline      times log writes and quorum rounds, to explain slow requests
     waiting       callbacks that deliver the result of a command or read
     applying      applies committed entries to the state machine and the engine
-    prefetch      reads the headers of many rows in slices, before a request needs them
+    prefetch      loads the rows of requests and entries into the caches, with threads if they need the disk
     pulse         sends heartbeats while long work blocks the event loop
     proposals     coroutines with which a role proposes its own commands and awaits their results
     peers/        the connections to the other replicas: transport, identity checks and address discovery

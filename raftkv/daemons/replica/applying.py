@@ -14,10 +14,12 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Any, Final
 
 from raftkv.daemons.last_words import ForGood
-from raftkv.daemons.replica.prefetch import ROWS_MIN, prefetch
+from raftkv.daemons.replica.prefetch import ROWS_MIN, Prefetcher
+from raftkv.daemons.replica.timeline import Timeline
 from raftkv.machines.commands.base import Command
 from raftkv.machines.leveled import UnknownCommand
 from raftkv.machines.machine import Machine
@@ -28,6 +30,7 @@ from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 from raftkv.storage.engine import Overlay, Range
 from raftkv.storage.errors import WriteStall
+from raftkv.storage.read_plan import ReadPlan
 from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.replica")
@@ -35,7 +38,29 @@ log = logging.getLogger("raftkv.daemons.replica")
 APPLY_SLICE_S: Final = 0.005
 """How long entries may be applied before yielding to the event loop."""
 STALL_RETRY_S: Final = 0.01
+AHEAD_MAX: Final = 8
+"""How many entries beyond the applied one are prefetched."""
 HALTED: Result = [BUSY, "the group is halted for a backup"]
+
+
+class _Prefetch:
+    """The prefetch for the entry with this `term`."""
+
+    def __init__(self, term: int, timeline: Timeline) -> None:
+        self.term = term
+        self.is_done = False
+        self._timeline = timeline
+        self._awaited_s = 0.0
+
+    def begin_wait(self) -> None:
+        self._awaited_s = self._awaited_s or self._timeline.now_s()
+
+    def end(self) -> bool:
+        """Return whether applying has been waiting for this."""
+        self.is_done = True
+        if self._awaited_s:
+            self._timeline.note_read_wait(self._timeline.now_s() - self._awaited_s)
+        return self._awaited_s > 0
 
 
 class Applier:
@@ -54,6 +79,7 @@ class Applier:
         name: str,
         store: Store,
         machine: Machine,
+        prefetcher: Prefetcher | None = None,
         *,
         answer: Callable[[Entry, list[Result]], None],
         ranges_deleted: Callable[[Sequence[Range]], None],
@@ -74,9 +100,8 @@ class Applier:
         self._loop = asyncio.get_running_loop()
         self._queue: deque[Entry] = deque()
         self._stalled: tuple[Entry, Overlay, list[Result]] | None = None
-        self._prefetching = 0
-        """The index of the entry whose rows are in `_rows`."""
-        self._rows: list[bytes] = []
+        self._prefetcher = prefetcher
+        self._prefetches: dict[int, _Prefetch] = {}
         self._applied_s = self._loop.time()
         self.index = store.applied.index
         self.queued_bytes = 0
@@ -122,7 +147,7 @@ class Applier:
         self._loop.call_soon(self._later)
 
     def resume(self) -> None:
-        """Apply the entries that were committed during a snapshot installation or a backup copy."""
+        """Apply the entries that were committed during a prefetch, a snapshot installation or a backup copy."""
         if (self._queue or self._stalled is not None) and not self.is_scheduled:
             self.schedule()
 
@@ -138,8 +163,8 @@ class Applier:
         if self._stalled is not None and not self._write(*self._stalled):
             return
         while queue and not (self.stays_at and self.is_staying):
-            if not self._prefetch(queue[0], slice_end_s):
-                self.schedule()
+            if not self._is_prefetched(queue[0]):
+                self.look_ahead(list(islice(queue, 1, AHEAD_MAX)))
                 break
             entry = queue.popleft()
             self.queued_bytes -= len(entry.encoded)
@@ -154,18 +179,49 @@ class Applier:
             self.behind_since_s = slice_end_s
         self._applied()
 
-    def _prefetch(self, entry: Entry, slice_end_s: float) -> bool:
-        """Decode the entry into its `memo`, and prefetch its rows. Return False if that needs another slice."""
+    def look_ahead(self, entries: Sequence[Entry]) -> None:
+        """Start prefetching for entries that needn't be committed yet, if the engine is cold."""
+        for entry in entries:
+            if self._store.waits.is_cold and entry.index <= self.index + AHEAD_MAX:
+                self._prefetch(entry)
+
+    def _is_prefetched(self, entry: Entry) -> bool:
+        """Whether the next entry can be applied. If not, applying resumes when it can."""
+        prefetch = self._prefetch(entry)
+        if prefetch is not None and not prefetch.is_done:
+            prefetch.begin_wait()
+            return False
+        if self._prefetches:
+            self._prefetches.pop(entry.index, None)
+        return True
+
+    def _prefetch(self, entry: Entry) -> _Prefetch | None:
+        """Decode the entry into its `memo`, and start its prefetch unless it has one. Return None if it needs none."""
         if entry.kind != EntryKind.COMMANDS or entry.index <= self.index:
-            return True
-        if entry.index != self._prefetching:
-            commands: Any = self._machine.codec.decode_entry(entry.data_view) if entry.memo is None else entry.memo
-            entry.memo = commands
+            return None
+        commands: Any = self._machine.codec.decode_entry(entry.data_view) if entry.memo is None else entry.memo
+        entry.memo = commands
+        if self._prefetcher is None:
+            return None
+        prefetch = self._prefetches.get(entry.index) if self._prefetches else None
+        if prefetch is not None and prefetch.term == entry.term:
+            return prefetch
+        if self._store.waits.is_cold:
+            plan = self._machine.plan_reads(commands, entry.stamp_ms)
+            if plan.has_cursor and entry.index > self.index + 1:
+                return None
+        else:
             rows = self._machine.header_reads(commands)
             if len(rows) < ROWS_MIN:
-                return True
-            self._prefetching, self._rows = entry.index, rows
-        return prefetch(self._store, self._rows, slice_end_s)
+                return None
+            plan = ReadPlan(rows)
+        prefetch = self._prefetches[entry.index] = _Prefetch(entry.term, self._prefetcher.timeline)
+        self._prefetcher.add(plan, None, 0, self._prefetched, prefetch)
+        return prefetch
+
+    def _prefetched(self, prefetch: _Prefetch, _: None) -> None:
+        if prefetch.end():
+            self.resume()
 
     def _apply(self, entry: Entry) -> bool:
         """Compute the entry's effects and write them. Return False when the engine has stalled."""
@@ -248,6 +304,7 @@ class Applier:
     def state_replaced(self, index: int) -> None:
         """Continue from an installed snapshot that ends at entry `index`, and discard the queued entries."""
         self._queue.clear()
+        self._prefetches.clear()
         self.queued_bytes = 0
         self._stalled = None
         self.behind_since_s = None

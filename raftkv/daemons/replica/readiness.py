@@ -66,6 +66,8 @@ def readiness(
 
 def _why_hung(replica: Replica) -> str | None:
     raft = replica.raft
+    if raft.reads_hang:
+        return f"a read from the disk has been pending for {replica.prefetcher.oldest_s:.0f} s; replace the disk"
     if not raft.disk_hangs or replica.has_backlog():  # to the core, a backlog looks like a slow disk
         return None
     return f"the disk has been at one write of the log for {raft.write_age_ms / 1000:.0f} s; replace it if that goes on"

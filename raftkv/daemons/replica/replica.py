@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -26,6 +26,7 @@ from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.catch_up import CatchUp
 from raftkv.daemons.replica.compaction import Compaction
 from raftkv.daemons.replica.halts import Halts
+from raftkv.daemons.replica.prefetch import Prefetcher
 from raftkv.daemons.replica.pulse import Pulse
 from raftkv.daemons.replica.reads import ReadQueue
 from raftkv.daemons.replica.snapshots import SnapshotTransfers
@@ -139,10 +140,12 @@ class Replica:
         self.timeline = Timeline(lambda: not self.idle)
         self.writes = WriteQueue(raft, self.now_ms, self.not_leader, self.timeline)
         self.reads = ReadQueue(raft, self.now_ms, self.not_leader, self.timeline)
+        self.prefetcher = Prefetcher(store, self.timeline)
         self.applier = Applier(
             name,
             store,
             machine,
+            self.prefetcher,
             answer=self.writes.answer,
             ranges_deleted=self.compaction.deleted,
             membership_applied=self._notify_membership,
@@ -191,6 +194,7 @@ class Replica:
     def stop(self) -> None:
         """Stop permanently. Logged commands fail with OutcomeUnknown, all other requests with ShuttingDown."""
         self._stopped = True
+        self.prefetcher.stop()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -373,6 +377,8 @@ class Replica:
         if self._stopped:
             return
         now_ms = self.now_ms()
+        self.raft.set_read_age(int(1000 * self.prefetcher.oldest_s))
+        self.prefetcher.set_stalled(self.raft.reads_hang)
         self.raft.tick(now_ms, now_ms - self._timer_deadline_ms >= LATE_MS)
         self._drive()
 
@@ -453,6 +459,12 @@ class Replica:
         persisted = partial(self._persisted, action.seq, action.entries[-1].index if action.entries else 0, is_urgent)
         self.timeline.sync_began(action.seq)
         self.store.wal.append(action.hard_state, action.entries, persisted)
+        if self.store.waits.is_cold:
+            self._loop.call_soon(self._look_ahead, action.entries)  # after the messages for which peers wait
+
+    def _look_ahead(self, entries: Sequence[Entry]) -> None:
+        if not self._stopped:
+            self.applier.look_ahead(entries)
 
     def _persisted(self, seq: int, last_index: int, is_urgent: bool) -> None:
         self.timeline.synced(seq)

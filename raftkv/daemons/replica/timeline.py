@@ -7,6 +7,7 @@ the network, so waits are measured on a clock that stops while the loop is block
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
 from typing import Final
@@ -17,6 +18,7 @@ LATE_S: Final = 0.005
 SYNC_S_MIN: Final = 0.01
 """Shorter log writes aren't reported."""
 PENDING: Final = -1.0
+READ_WAITS_MAX: Final = 4_096
 
 
 class Batch:
@@ -51,11 +53,32 @@ class Timeline:
         self._blocked_s = 0.0
         self._syncs: deque[tuple[int, float]] = deque()
         self.answering: Batch | None = None
+        self.parked_s = 0.0
+        """How long the request that is being answered has waited for its rows to be prefetched."""
+        self._read_waits: deque[tuple[float, float]] = deque(maxlen=READ_WAITS_MAX)
+        """When each recent wait for a read ended, and the total of all waits before it."""
+        self._read_waits_s = 0.0
         self.on_sync: Callable[[float], None] = lambda took_s: None
 
     def use_real_clock(self, clock: Callable[[], float]) -> None:
         """Measure with a clock that also advances while the event loop is blocked."""
         self._clock, self._needs_probe = clock, True
+
+    def now_s(self) -> float:
+        return self._clock()
+
+    def note_read_wait(self, took_s: float) -> None:
+        """Note that all requests have just waited for the disk, because the loop or the next entry needed a read."""
+        self._read_waits.append((self._clock(), self._read_waits_s))
+        self._read_waits_s += took_s
+
+    def read_s(self, began_s: float) -> float:
+        """Return about how long the request that is being answered has waited for reads. It arrived at `began_s`."""
+        at = bisect_left(self._read_waits, (began_s, 0.0))
+        if at == len(self._read_waits):
+            return self.parked_s
+        _, before_s = self._read_waits[at]
+        return self.parked_s + self._read_waits_s - before_s
 
     def begin(self, began_ms: int, client_queued_ms: int) -> Batch:
         now_s = self._clock()

@@ -44,6 +44,7 @@ class _Fetch:
         self.request_id = request_id
         self.request = request
         self.cursor = request.cursor
+        self.since = 0 if isinstance(request, ShardPull) else request.since
         self.pages: list[list[object]] = []
         self.size_bytes = 0
 
@@ -118,10 +119,19 @@ class ExportRequests:
             fetch.client.when_writable(self._continue, fetch)
 
     def _continue(self, fetch: _Fetch) -> None:
+        if self._store.waits.is_cold:
+            plan = self._machine.exports.plan_page(fetch.request.shard, fetch.since, fetch.cursor)
+            self._serving.require_replica().prefetcher.add(plan, fetch.client, fetch.size_bytes, self._add_page, fetch)
+        else:
+            self._add_page(fetch, None)
+
+    def _add_page(self, fetch: _Fetch, error: RaftKVError | None) -> None:
         client, request = fetch.client, fetch.request
         if client.closed:
             return
         try:
+            if error is not None:
+                raise error
             is_last = self._read_page(fetch)
         except RaftKVError as refusal:
             client.refuse(fetch.request_id, refusal)
@@ -142,8 +152,8 @@ class ExportRequests:
         replica.check_readable()
         self._check_cluster_version(fetch.client, request)
         claim = (request.to_gid, request.config_num, request.attempt, request.list_id)
-        if isinstance(request, ShardChanges) or (isinstance(request, ShardPages) and request.since):
-            (rows, cursor), final = exports.changed_rows(engine, request.shard, claim, request.since, fetch.cursor)
+        if isinstance(request, ShardChanges) or fetch.since:
+            (rows, cursor), final = exports.changed_rows(engine, request.shard, claim, fetch.since, fetch.cursor)
         else:
             (rows, cursor), final = exports.pull(engine, request.shard, claim, fetch.cursor), None
         clock_ms = 0 if final is None else exports.clock_ms(request.shard)

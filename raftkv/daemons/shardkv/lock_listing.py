@@ -42,7 +42,8 @@ from raftkv.storage.engine import StorageEngine
 LISTINGS_MAX: Final = 4
 SLICE_ROWS: Final = 64
 ROW_BYTES: Final = 4096
-"""A slice ends after so many rows, which take about a millisecond. So many bytes of a value count as another row."""
+"""A slice ends after so many rows, which take about a millisecond. So many bytes of a value count as another row. While
+the engine is cold, a slice has one row."""
 PAUSE_S: Final = 0.001
 UNCLAIMED_MAX: Final = 100
 """With so many unclaimed locks, the search ends, and they are taken for ordinary keys."""
@@ -219,7 +220,7 @@ class LockListing:
         if not key.startswith(listing.prefix) or not listing.client.may_see(key):
             return
         found = self._read(shard, key)
-        listing.rows += len(found.value or b"") // ROW_BYTES
+        listing.rows += SLICE_ROWS if self._engine().waits.is_cold else len(found.value or b"") // ROW_BYTES
         lock = self._describe(shard, key, found)
         if lock is None:
             return

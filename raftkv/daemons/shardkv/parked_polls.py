@@ -20,8 +20,8 @@ class Poll:
     """
 
     __slots__ = (
-        "client", "credit", "deadline_s", "query", "request_id", "size_bytes", "skip_to", "streams_until_s", "ticket",
-        "users_num",
+        "client", "credit", "deadline_s", "is_prefetched", "query", "request_id", "size_bytes", "skip_to",
+        "streams_until_s", "ticket", "users_num",
     )  # fmt: skip
 
     def __init__(
@@ -32,6 +32,7 @@ class Poll:
         self.query = query = PollQuery(request)
         self.deadline_s = now_s + request.wait_ms / 1000
         self.users_num = users_num
+        self.is_prefetched = False
         self.ticket = 0
         self.skip_to = 0
         self.credit = 0

@@ -163,6 +163,10 @@ class Polls:
         except RaftKVError as refusal:
             client.refuse(poll.request_id, refusal)
             return 0
+        if query.unlisted and replica.store.waits.is_cold and not poll.is_prefetched:
+            plan = self._machine.planner.for_listing(query)
+            replica.prefetcher.add(plan, client, poll.size_bytes, self._prefetched, poll)
+            return len(query.unlisted)
         is_fresh, end = poll.ticket <= progress.passed, position_after(replica.applier.index)
         batch = self._machine.watch_reads.read(replica.store.engine, query, poll.skip_to, end, is_fresh)
         if batch.status == GONE or batch.status == RESET:
@@ -183,6 +187,13 @@ class Polls:
         else:
             self._park(poll, batch.position)
         return batch.cost + len(query.offsets) + len(query.awaited)
+
+    def _prefetched(self, poll: Poll, error: RaftKVError | None) -> None:
+        poll.is_prefetched = True
+        if error is None:
+            self._serve(poll)
+        else:
+            poll.client.refuse(poll.request_id, error)
 
     def _is_interim(self, poll: Poll, batch: Batch) -> bool:
         """Whether the poll can continue after this batch: it has only changes, and they fit the credit."""

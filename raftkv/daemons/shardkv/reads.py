@@ -11,14 +11,13 @@ from functools import partial
 from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection, Handlers
-from raftkv.daemons.replica.prefetch import PrefetchQueue
+from raftkv.daemons.replica.prefetch import ITEM_BYTES, Prefetcher
 from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.lookups import LOOKUPS, read_pinned
 from raftkv.daemons.shardkv.pins import Pins
 from raftkv.daemons.shardkv.serving import Serving
-from raftkv.machines.group.header_reads import rows_of_keys
 from raftkv.machines.group.keyspace import as_string
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
@@ -39,11 +38,14 @@ from raftkv.protocol.requests.reads import (
     Gets,
     KeysRead,
     PinnedRead,
+    Query,
     Queue,
     RangeRead,
+    ReadNodes,
     ReadRequest,
     Versions,
 )
+from raftkv.storage.read_plan import BLOCK
 from raftkv.storage.store import Store
 
 Reading = tuple[ClientConnection, int, ReadRequest, float]
@@ -51,6 +53,14 @@ Reading = tuple[ClientConnection, int, ReadRequest, float]
 
 The deadline limits the wait for locks, in loop time. It is 0 until the request first finds a key locked.
 """
+
+
+class _Overlap:
+    """A GET whose prefetch overlaps its read barrier. It continues after both, or at the first error."""
+
+    def __init__(self, reading: Reading) -> None:
+        self.reading = reading
+        self.pending = 2
 
 
 class ReadRequests:
@@ -64,7 +74,6 @@ class ReadRequests:
         decisions: Decisions,
         waits: LockWaits,
         pins: Pins,
-        prefetch: PrefetchQueue,
     ) -> None:
         self._machine = machine
         self._store = store
@@ -72,7 +81,6 @@ class ReadRequests:
         self._decisions = decisions
         self._waits = waits
         self._pins = pins
-        self._prefetch = prefetch
         self.advisory = AdvisoryLocks(machine, decisions, self._grant_advisory)
         self.handlers: Handlers = {
             ReadRequest: self._handle,
@@ -88,25 +96,48 @@ class ReadRequests:
         replica = self._serving.require_replica()
         if flags & UNCONFIRMED and replica.is_leader:
             self._after_barrier(reading, None)
+        elif self._store.waits.is_cold and type(request) is Get and replica.is_leader:
+            overlap = _Overlap(reading)
+            replica.prefetcher.add(self._machine.planner.for_request(request), client, 0, self._after_either, overlap)
+            replica.read(self._after_either, overlap)
         else:
             replica.read(self._after_barrier, reading, follower_ok=bool(flags & FOLLOWER_OK))
 
     def _handle_headers(self, client: ClientConnection, request_id: int, request: KeysRead) -> None:
         """Prefetch the rows of a request that reads many keys, but not their values."""
-        rows = rows_of_keys(self._machine.shards, request.keys)
-        self._prefetch.add(rows, 2 * sum(map(len, request.keys)), partial(self._handle, client, request_id, request))
+        rows, reading = self._machine.planner.rows_of(request.keys), (client, request_id, request, 0.0)
+        self._prefetcher.add_headers(rows, client, 0, self._after_headers, reading)
 
-    def _handle_pinned(self, client: ClientConnection, request_id: int, request: PinnedRead) -> None:
-        client.when_writable(partial(self._answer_pinned, client, request_id), request)
+    def _after_headers(self, reading: Reading, error: RaftKVError | None) -> None:
+        client, request_id, request, _ = reading
+        if error is None:
+            self._handle(client, request_id, request)
+        else:
+            client.refuse(request_id, error)
+
+    @property
+    def _prefetcher(self) -> Prefetcher:
+        return self._serving.require_replica().prefetcher
+
+    def _after_either(self, overlap: _Overlap, error: RaftKVError | None) -> None:
+        overlap.pending -= 1
+        if not overlap.pending or (error is not None and overlap.pending > 0):
+            overlap.pending = 0
+            _proceed(overlap.reading, error, self._answer)
 
     def _after_barrier(self, reading: Reading, error: RaftKVError | None) -> None:
-        client, request_id, _request, _deadline_s = reading
-        if error is not None:
-            client.refuse(request_id, error)
-        elif client.login.is_node and client.login.is_checked:  # a revocation was applied while the read waited
-            client.refuse(request_id, Unavailable(STALE_FORWARDER))
+        _proceed(reading, error, self._prefetch)
+
+    def _prefetch(self, reading: Reading) -> None:
+        if self._store.waits.is_cold:
+            client, _, request, _ = reading
+            plan = self._machine.planner.for_request(request)
+            self._prefetcher.add(plan, client, _size_bytes(request), self._after_prefetch, reading)
         else:
-            client.when_writable(self._answer, reading)
+            self._answer(reading)
+
+    def _after_prefetch(self, reading: Reading, error: RaftKVError | None) -> None:
+        _proceed(reading, error, self._answer)
 
     def _answer(self, reading: Reading) -> None:
         """Reply from the applied state. Any state after the barrier is fresh enough, so this call may be delayed."""
@@ -137,11 +168,22 @@ class ReadRequests:
         else:
             client.reply(request_id, answer)
 
-    def _answer_pinned(self, client: ClientConnection, request_id: int, request: PinnedRead) -> None:
+    def _handle_pinned(self, client: ClientConnection, request_id: int, request: PinnedRead) -> None:
+        reading = (client, request_id, request.read, 0.0)
+        answer = partial(self._answer_pinned, request.token)
+        if not self._store.waits.is_cold:
+            client.when_writable(answer, reading)
+            return
+        plan = self._pins.state_of(request.token).machine.planner.for_request(request.read)
+        plan.need = BLOCK
+        self._prefetcher.add(plan, client, _size_bytes(request.read), partial(_proceed, then=answer), reading)
+
+    def _answer_pinned(self, token: bytes, reading: Reading) -> None:
         """Reply from a snapshot's state, which needs no barrier and has no locks."""
+        client, request_id, request, _ = reading
         try:
-            state = self._pins.state_of(request.token)
-            answer = read_pinned(state.machine, state.rows, request.read)
+            state = self._pins.state_of(token)
+            answer = read_pinned(state.machine, state.rows, request)
         except RaftKVError as problem:
             client.refuse(request_id, problem)
         else:
@@ -204,13 +246,17 @@ class ReadRequests:
             yield result
 
     def _values_of(self, keys: Sequence[bytes], flags: int) -> list[list[object]]:
-        """Return a GET reply for each key, until the reply's size limit is reached."""
+        """Return a GET reply for each key, until the reply's size limit is reached.
+
+        Also stop if the engine turns cold. The client requests the other keys again, and then they are prefetched.
+        """
         replies: list[list[object]] = []
-        bytes_left = SCAN_BYTES_MAX
+        bytes_left, waits = SCAN_BYTES_MAX, self._store.waits
+        was_cold = waits.is_cold
         for found, is_contended in self._get_all(keys, flags, self._get):
             replies.append(_get_reply(found, is_contended))
             bytes_left -= len(found.value or b"")
-            if bytes_left < 0:
+            if bytes_left < 0 or waits.is_cold != was_cold:
                 break
         return replies
 
@@ -237,6 +283,24 @@ class ReadRequests:
         except RaftKVError:
             values = []
         client.reply(request_id, values)
+
+
+def _proceed(reading: Reading, error: RaftKVError | None, then: Callable[[Reading], None]) -> None:
+    """Continue a read that has waited. A revocation meanwhile has closed the connection, unless that is a gateway's."""
+    client, request_id, _request, _deadline_s = reading
+    if error is not None:
+        client.refuse(request_id, error)
+    elif client.login.is_node and client.login.is_checked:
+        client.refuse(request_id, Unavailable(STALE_FORWARDER))
+    else:
+        client.when_writable(then, reading)
+
+
+def _size_bytes(request: ReadRequest) -> int:
+    """Estimate the memory of a request, apart from its keys."""
+    if type(request) is ReadNodes:
+        return ITEM_BYTES * len(request.numbers)
+    return len(request.operations) if type(request) is Query else 0
 
 
 def _get_reply(found: Found, is_contended: bool) -> list[object]:

@@ -35,6 +35,9 @@ async def reap_orphans(machine: KvMachine, replica: Replica) -> None:
 async def _reap_shard(machine: KvMachine, replica: Replica, number: int) -> None:
     after = b""
     while True:
+        if replica.store.waits.is_cold:
+            plan = machine.planner.for_orphans(machine.placement.served(number), after, EXAMINED_MAX)
+            await replica.prefetcher.wait(plan, machine)
         replica.check_readable()
         shard = machine.placement.served(number)
         orphans, after = machine.collections.orphans(replica.store.engine, shard, after, EXAMINED_MAX)

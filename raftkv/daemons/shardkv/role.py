@@ -19,7 +19,6 @@ from raftkv.daemons.inspection.hot_keys import HotKeys
 from raftkv.daemons.inspection.sizes import Sizes
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.replica.prefetch import PrefetchQueue
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.exports import ExportRequests
@@ -106,12 +105,11 @@ class ShardKvRole:
         self._decisions = decisions = Decisions(machine, serving)
         self._waits = waits = LockWaits(machine, decisions.flush)
         self.pins = Pins(machine, store, serving)
-        self._prefetch = prefetch = PrefetchQueue(store)
-        self.reads = ReadRequests(machine, store, serving, decisions, waits, self.pins, prefetch)
+        self.reads = ReadRequests(machine, store, serving, decisions, waits, self.pins)
         self._advisory = advisory = self.reads.advisory
         self._throttle = throttle = WriteThrottle(machine)
         self._transactions = Transactions(
-            machine, serving, self._follower, failpoints, decisions, waits, advisory, throttle, prefetch
+            machine, serving, self._follower, failpoints, decisions, waits, advisory, throttle
         )
         self.commits = self._transactions.commits
         machine.shards.history.bytes_max = options.watch_history_bytes
@@ -147,7 +145,6 @@ class ShardKvRole:
         self._transactions.clear()
         self.watches.stop()
         self.pins.stop()
-        self._prefetch.stop()
         self._stop_leading()
 
     def status(self, shows_secrets: bool) -> ShardKvStatus:

@@ -9,7 +9,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.map_follower import MapFollower
-from raftkv.daemons.replica.prefetch import ROWS_MIN, PrefetchQueue
+from raftkv.daemons.replica.prefetch import ROWS_MIN
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
 from raftkv.daemons.shardkv.decisions import Decisions
@@ -81,7 +81,6 @@ class Transactions:
         waits: LockWaits,
         advisory: AdvisoryLocks,
         throttle: WriteThrottle,
-        prefetch: PrefetchQueue,
     ) -> None:
         self.replica: Replica | None = None
         self.commits: Counter[str] = Counter()
@@ -95,7 +94,6 @@ class Transactions:
         self._waits = waits
         self._advisory = advisory
         self._throttle = throttle
-        self._prefetch = prefetch
         self._map_time_sent_ms = 0
         """The last map time that this leader has proposed to the log; see `_log_map_time`."""
 
@@ -122,7 +120,7 @@ class Transactions:
 
     def handle(self, client: ClientConnection, request_id: int, raw: bytes, decoded: Command) -> None:
         """Log a command, and answer with its result."""
-        self._serving.require_leader()
+        replica = self._serving.require_leader()
         machine = self._machine
         command = machine.validate(decoded, TxnCommand)
         self._check_served(command)
@@ -136,9 +134,9 @@ class Transactions:
         if isinstance(command, WithParts):
             write = Request(client, request_id, raw, command)
             if len(raw) > 3 * ROWS_MIN:  # each key takes at least three bytes
-                self._prefetch.add(machine.header_reads([command]), len(raw), partial(self._admit, write))
+                replica.prefetcher.add_headers(machine.header_reads([command]), client, len(raw), self._admit, write)
             else:
-                self._admit(write)
+                self._admit(write, None)
             return
         request = Request(client, request_id, raw, command)
         if (type(command) is TxnDecide and command.commit) or type(command) is TxnAbort:
@@ -158,9 +156,11 @@ class Transactions:
         else:
             self._submit(request)
 
-    def _admit(self, request: Request[WithParts]) -> None:
+    def _admit(self, request: Request[WithParts], refusal: RaftKVError | None) -> None:
         """Continue with a commit, prepare or vote whose rows are prefetched."""
-        if self._throttle.budgets:
+        if refusal is not None:
+            request.client.refuse(request.request_id, refusal)
+        elif self._throttle.budgets:
             shards, write = shards_of(request.command), partial(self._write, request)
             self._throttle.submit(shards, request.client, request.request_id, len(request.raw), write)
         else:

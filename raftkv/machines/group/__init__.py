@@ -9,7 +9,7 @@ Keys:
     collection_rows, collection_writes
                    store collections in rows, and execute writes to them
     receipts       the elements that blocking pops have taken, and large replies
-    header_reads   predicts which rows a request reads only for their headers
+    read_plans     predicts what commands and requests will read, for prefetching
     delete_marks   the versions of recently deleted keys, for Redis' WATCH
     key_samples    counts requests by key, while an operator samples them
     history        the recent changes, in memory; watch_reads answers watchers' polls from them

@@ -181,8 +181,7 @@ class CollectionRows:
             return [OK, False]
         prefix = shard.prefix + KIND_PAGE + owner
         size_bytes = 0
-        # With the cursor, a `Reap` needn't skip the tombstones that earlier ones have left.
-        for count, (row_key, page) in enumerate(view.scan(prefix + row[:_CURSOR], prefix_end(prefix))):
+        for count, (row_key, page) in enumerate(view.scan(*unreaped_pages(shard, owner, row))):
             if count == REAPED_PAGES_MAX or size_bytes > REAPED_BYTES_MAX:
                 view.put(shard.prefix + KIND_OWNER + owner, row_key[len(prefix) :] + row[_CURSOR:])
                 return [OK, True]
@@ -192,9 +191,23 @@ class CollectionRows:
         return [OK, False]
 
     def _is_orphan(self, rows: Overlay | RowSource, shard: Shard, owner: bytes, row: bytes) -> bool:
-        key = row[_CURSOR:]
+        key = key_of_owner(row)
         found = self._keyspace.unpurged(rows, shard, key)
         return found.value is None or found.kind == STRING or owner_id(key, generation_of(found.value)) != owner
+
+
+def page_key(shard: Shard, key: bytes, value: bytes, number: int) -> bytes:
+    return shard.prefix + KIND_PAGE + owner_id(key, generation_of(value)) + number.to_bytes(8)
+
+
+def key_of_owner(row: bytes) -> bytes:
+    return row[_CURSOR:]
+
+
+def unreaped_pages(shard: Shard, owner: bytes, row: bytes) -> tuple[bytes, bytes]:
+    """Return the range of an owner's pages after its cursor, which spares `Reap` the tombstones of earlier ones."""
+    prefix = shard.prefix + KIND_PAGE + owner
+    return prefix + row[:_CURSOR], prefix_end(prefix)
 
 
 def stored_pages(rows: Overlay | RowSource, shard: Shard, root: Root, start: int) -> Iterator[tuple[int, bytes]]:
@@ -221,7 +234,7 @@ def drop_pages(view: Overlay, shard: Shard) -> None:
 
 
 def _fetch(rows: Overlay | RowSource, shard: Shard, key: bytes, value: bytes, number: int, _: list[int]) -> bytes:
-    page = rows.get(shard.prefix + KIND_PAGE + owner_id(key, generation_of(value)) + number.to_bytes(8))
+    page = rows.get(page_key(shard, key, value, number))
     if page is None:
         raise KeyError(number)
     return page

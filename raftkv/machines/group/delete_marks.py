@@ -72,6 +72,12 @@ def last_deleted_version(engine: RowSource, shard: Shard, shards: int, key: byte
     return unpack_u64(max(floor, row[at + _TAG : at + _MARK] if at else row[:_FLOOR]))
 
 
+def marks_key(shard: Shard, shards: int, key: bytes) -> bytes:
+    """Return the engine key of the bucket that has the key's mark."""
+    row_key, _ = _locate(shard, shards, key)
+    return row_key
+
+
 def _locate(shard: Shard, shards: int, key: bytes) -> tuple[bytes, bytes]:
     digest = blake2b(key, digest_size=_TAG + 4).digest()
     bucket = int.from_bytes(digest[_TAG:]) % max(1, BUCKETS_MAX // shards)

@@ -19,6 +19,8 @@ A configuration alone must never freeze a shard. A frozen shard must never be dr
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.machines.commands.migration import ExportList, ExportRelease, FreezeShard, Row
@@ -41,10 +43,11 @@ from raftkv.machines.rows import (
 from raftkv.machines.shard_states import ShardEvent, ShardState
 from raftkv.protocol import errors
 from raftkv.protocol.levels import MIGRATION_LEVEL
+from raftkv.storage.read_plan import VALUE, ReadPlan, ScanHint
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
-    from raftkv.storage.engine import Overlay, StorageEngine
+    from raftkv.storage.engine import Overlay, RowSource, StorageEngine
 
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 CHANGE_LIST_ROWS_MAX: Final = 1_000_000
@@ -272,14 +275,7 @@ class Exports:
         shard = self._claimed_shard(number, claim)
         rows: list[Row] = []
         size_bytes = 0
-        after_lists = prefix_end(shard.prefix + KIND_CHANGE_LIST)
-        start = shard.prefix + cursor + b"\x00" if cursor else shard.prefix
-        for begin, end in (
-            (start, shard.prefix + KIND_CHANGE_LIST),
-            (max(start, after_lists), prefix_end(shard.prefix)),
-        ):
-            if begin >= end:
-                continue
+        for begin, end in _pulled_ranges(shard, cursor):
             stop = engine.reach(begin, end, PAGE_EXAMINED_MAX).stop
             for key, row in engine.scan(begin, end if stop is None else stop + b"\x00"):
                 if len(rows) >= PAGE_ROWS_MAX or size_bytes >= PAGE_BYTES_MAX:
@@ -311,7 +307,21 @@ class Exports:
                 size_bytes += len(suffix) + len(row or b"")
         return rows, None
 
-    def _listed(self, engine: StorageEngine, shard: Shard, since: int, cursor: bytes) -> Iterator[tuple[bytes, bool]]:
+    def plan_page(self, number: int, since: int, cursor: bytes) -> ReadPlan:
+        """Predict the reads of `changes`, or of `pull` if `since` is 0."""
+        plan, shard = ReadPlan((), VALUE, PAGE_BYTES_MAX), self._shards.here.get(number)
+        if shard is not None and since:
+            plan.steps.append(partial(self._add_changed, plan, shard, since, cursor))
+        elif shard is not None:
+            plan.scans.append(ScanHint(_pulled_ranges(shard, cursor), PAGE_ROWS_MAX, PAGE_BYTES_MAX))
+        return plan
+
+    def _add_changed(self, plan: ReadPlan, shard: Shard, since: int, cursor: bytes, rows: RowSource) -> None:
+        if shard.number in self.change_lists:
+            listed = islice(self._listed(rows, shard, since, cursor), PAGE_ROWS_MAX)
+            plan.rows.extend([shard.prefix + suffix for suffix, is_wanted in listed if is_wanted])
+
+    def _listed(self, engine: RowSource, shard: Shard, since: int, cursor: bytes) -> Iterator[tuple[bytes, bool]]:
         """Yield change list keys above `cursor`, ascending, and whether each changed after entry `since`.
 
         Those that didn't may be left out.
@@ -381,3 +391,11 @@ class Exports:
         self._forget(view, shard)
         lists = shard.prefix + KIND_CHANGE_LIST
         view.delete_range(lists, prefix_end(lists))
+
+
+def _pulled_ranges(shard: Shard, cursor: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the ranges of a shard's rows after the suffix `cursor`, without its change list."""
+    lists = shard.prefix + KIND_CHANGE_LIST
+    start = shard.prefix + cursor + b"\x00" if cursor else shard.prefix
+    ranges = [(start, lists), (max(start, prefix_end(lists)), prefix_end(shard.prefix))]
+    return [(begin, end) for begin, end in ranges if begin < end]

@@ -202,14 +202,14 @@ class Keyspace:
 
         Use `key_of`, `decode` and `is_live` to interpret them. A record for each row would double the cost of a count.
         """
-        start, end = _row_range(shard, prefix, low, high)
+        start, end = row_range(shard, prefix, low, high)
         return source.scan(start, end)
 
     def rows_back(
         self, engine: RowSource, shard: Shard, prefix: bytes, low: bytes, high: bytes | None
     ) -> Iterator[tuple[bytes, bytes]]:
         """Like `rows`, but descending."""
-        start, end = _row_range(shard, prefix, low, high)
+        start, end = row_range(shard, prefix, low, high)
         return engine.scan_back(start, end)
 
     def reach(
@@ -226,7 +226,7 @@ class Keyspace:
 
         The result differs between replicas, so applying a command must never depend on it.
         """
-        start, end = _row_range(shard, prefix, low, high)
+        start, end = row_range(shard, prefix, low, high)
         reach = engine.reach(start, end, skips_max, is_reverse)
         return reach if reach.stop is None else Reach(key_of(shard, reach.stop), reach.skips)
 
@@ -528,7 +528,7 @@ def locate(shard: Shard, key: bytes = b"") -> bytes:
     return shard.value_prefix + key
 
 
-def _row_range(shard: Shard, prefix: bytes, low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
+def row_range(shard: Shard, prefix: bytes, low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
     base = shard.value_prefix
     start, end = base + max(prefix, low), prefix_end(base + prefix)
     if high is not None:

@@ -58,6 +58,37 @@ def hung_disk(nemesis: Nemesis) -> Undo | None:
 
 
 @fault
+def slow_reads(nemesis: Nemesis) -> Undo | None:
+    """The rows of a group's replicas are no longer cached, and take long to read."""
+    group, read_s = nemesis.some_group(), nemesis.rng.choice((0.01, 0.03, 0.1))
+    processes = list(group.processes)
+    for process in processes:
+        process.read_s = read_s
+    nemesis.say(f"reads of {group.name} take {read_s:g} s")
+
+    def undo() -> None:
+        for process in processes:
+            process.read_s = nemesis.cluster.world.read_s
+
+    return undo
+
+
+@lasting(_longer_than_a_leader_waits)
+def hung_reads(nemesis: Nemesis) -> Undo | None:
+    """The reads that miss a leader's cache hang for so long that it is replaced."""
+    leader = nemesis.some_group().leader()
+    if leader is None:
+        return None
+    leader.reads_hang_until = nemesis.cluster.world.scheduler.now + HUNG_S_MIN
+    nemesis.say(f"the reads of {leader.host} hang")
+
+    def undo() -> None:
+        leader.reads_hang_until = 0.0
+
+    return undo
+
+
+@fault
 def failing_sync(nemesis: Nemesis) -> Undo | None:
     process = nemesis.some_process()
     if process is None or process in nemesis.damaged:

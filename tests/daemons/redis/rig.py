@@ -296,7 +296,9 @@ class RedisRig:
         options = replace(options, redis_errors=self._errors)
         self.role = FakeRole(self.rig)
         # The gateway offers databases and Pub/Sub, while the log is at cluster version 0 unless a test raises it.
-        store: Any = SimpleNamespace(engine=self.rig.store.engine, level=SimpleNamespace(number=GATEWAY_LEVEL))
+        store: Any = SimpleNamespace(
+            engine=self.rig.store.engine, waits=self.rig.store.waits, level=SimpleNamespace(number=GATEWAY_LEVEL)
+        )
         tasks = Tasks(lambda name, error: self.crashes.append(error))
         role, rng = cast(Any, self.role), random.Random(1)
         self.logins = Logins(replace(options, cluster_key=ClusterKey([b"k" * 32])), self.rig.store, role.machine.users)

@@ -14,7 +14,6 @@ import pytest
 
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.replica import applying, prefetch
-from raftkv.machines.group.header_reads import rows_of_commands
 from raftkv.machines.kv import KvMachine
 from raftkv.sim.process import SimEngine
 from tests.daemons.coordinator.rig import TxnRig
@@ -110,4 +109,5 @@ def test_ablation(module: object, finding: str, monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize("command", [[], None, [TXN_COMMIT], [TXN_COMMIT, b"", [[[], 1]]], [TXN_LOCK, 1], [[]]])
 def test_malformed_commands_have_no_rows(command: Any) -> None:
     machine = KvMachine(1)
-    assert rows_of_commands(machine.shards, machine.codec.decode_entry(msgpack.packb([command]))) == []
+    commands = machine.codec.decode_entry(msgpack.packb([command]))
+    assert machine.header_reads(commands) == list(machine.plan_reads(commands, 0).rows) == []

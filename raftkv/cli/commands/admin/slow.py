@@ -30,10 +30,14 @@ _CAUSES = {
     "other": "executing, or waiting for the CPU or for other groups",
 }
 """The phases of a request."""
+_READS = "waiting for the disk, mostly to read data that isn't cached; see docs/sizing.md"
 
 
 class Request(NamedTuple):
-    """A slow request at the `replica`, which is GROUP/ID. `phases_ms` has the time of each of the _CAUSES."""
+    """A slow request at the `replica`, which is GROUP/ID. `phases_ms` has the time of each of the _CAUSES.
+
+    `read_ms` is the part of the disk's time that was spent on reads.
+    """
 
     replica: str
     age_s: float
@@ -45,6 +49,7 @@ class Request(NamedTuple):
     error: str | None
     total_ms: float
     phases_ms: Mapping[str, float]
+    read_ms: float = 0.0
 
     @property
     def may_forward(self) -> bool:
@@ -107,6 +112,7 @@ def _request(replica: str, slow: SlowRequest) -> Request:
         slow["error"],
         slow["total_us"] / 1000,
         {phase: time_us / 1000 for phase, time_us in zip(_CAUSES, times_us, strict=True)},
+        slow.get("read_us", 0) / 1000,
     )
 
 
@@ -119,7 +125,8 @@ def _lines(result: SlowRequests) -> list[str]:
             *(f"{time_ms:.0f}" for time_ms in each.phases_ms.values()),
             one_line(each.request)
             + (f" {key_cell(each.key)}" if each.has_key else "")
-            + (f" ({one_line(each.error)})" if each.error else ""),
+            + (f" ({one_line(each.error)})" if each.error else "")
+            + (f" (read {each.read_ms:.0f} ms)" if each.read_ms >= 1 else ""),
         ]
         for each in result.requests
     ]
@@ -141,7 +148,9 @@ def _findings(result: SlowRequests) -> Iterator[str]:
         longest = max(times_ms, key=times_ms.__getitem__)
         which = count(result.kept, "slow request")
         which = which if len(shown) == result.kept else f"the latest {len(shown)} of {which}"
-        yield f"{which} spent {times_ms[longest] / (sum(times_ms.values()) or 1):.0%} of the time {_CAUSES[longest]}"
+        is_reading = longest == "disk" and 2 * sum(each.read_ms for each in shown) > times_ms["disk"]
+        cause = _READS if is_reading else _CAUSES[longest]
+        yield f"{which} spent {times_ms[longest] / (sum(times_ms.values()) or 1):.0%} of the time {cause}"
     else:
         yield "no slow requests"
     for disk in result.disks:

@@ -5,6 +5,7 @@ executor      executes a batch of jobs on a store, and retries it after a confli
 operations    executes writes to one collection in the state machine
 local         the store on this replica
 remote        the store that is reached through the SDK
+read_plans    predicts the rows and pages that local commands read from a cold engine
 guesses       prefetches the keys that a script's dry run has named
 efforts       tells a script that is too long from one that the cluster has delayed
 queues        per-key queues, which combine jobs into batches

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 from raftkv.client.rpc.deadlines import Deadline
 from raftkv.daemons.redis.execution.edits import FetchPage
 from raftkv.daemons.redis.execution.queues import Batch
+from raftkv.daemons.redis.execution.read_plans import add_dry_run
 from raftkv.daemons.redis.execution.view import NOT_KEPT, REPLY_BYTES_MAX, View, Write, has_changed, state_of
 from raftkv.daemons.redis.wire.errors import timed_out
 from raftkv.daemons.redis.wire.parser import Request
@@ -32,8 +33,10 @@ from raftkv.protocol.errors import Busy, Conflict, NotLeader, RaftKVError, Unava
 from raftkv.protocol.limits import ID_BYTES, KEY_BYTES_MAX
 from raftkv.protocol.part_lists import part_of
 from raftkv.protocol.parts import Part
+from raftkv.storage.read_plan import HEAD, VALUE, ReadPlan
 
 if TYPE_CHECKING:
+    from raftkv.daemons.redis.execution.command import Command as RedisCommand
     from raftkv.daemons.replica.replica import Replica
     from raftkv.daemons.replica.waiting import Deliver
     from raftkv.daemons.shardkv.role import ShardKvRole
@@ -67,6 +70,7 @@ class LocalStore:
         """The size of the values that the last `load` has read."""
         self._role = role
         self._store = store
+        self.waits = store.waits
         self._rng = rng
         self._tasks = tasks
         self._machine = role.machine
@@ -135,13 +139,29 @@ class LocalStore:
         change nothing has no such proof, and runs again after a barrier.
         """
         if batch.first.may_write:
-            self._load_and_run(batch, False)
+            self._prefetch_batch(batch, False)
         else:
             self.when_readable(self._after_barrier, batch)
 
     def _after_barrier(self, batch: Batch, error: RaftKVError | None) -> None:
         if error is None:
-            self._load_and_run(batch, True)
+            self._prefetch_batch(batch, True)
+        else:
+            batch.done(batch, error)
+
+    def _prefetch_batch(self, batch: Batch, is_current: bool) -> None:
+        keys = batch.first.keys
+        if self.waits.is_cold and len(keys) <= LOAD_STEP:
+            plan = self._plan(keys)
+            add_dry_run(plan, self._machine, keys, [job.run for job in batch.jobs])
+            self._prefetch(plan, batch.first.timeout, self._after_prefetch, (batch, is_current))
+        else:
+            self._load_and_run(batch, is_current)
+
+    def _after_prefetch(self, token: tuple[Batch, bool], error: RaftKVError | None) -> None:
+        batch, is_current = token
+        if error is None:
+            self._load_and_run(batch, is_current)
         else:
             batch.done(batch, error)
 
@@ -151,7 +171,7 @@ class LocalStore:
             replica = self.check_readable()
             if job.may_write and not replica.is_leader:
                 raise replica.not_leader()
-            if not job.may_write and len(job.keys) > LOAD_STEP:
+            if len(job.keys) > LOAD_STEP and (not job.may_write or self.waits.is_cold):
                 raise TooMuchToLoad
             found = self.load(job.keys)
         except TooMuchToLoad:
@@ -205,6 +225,30 @@ class LocalStore:
         self.when_readable(set_result, passed)
         return await passed
 
+    def prefetch_reads(self, commands: list[RedisCommand], owner: object, deliver: Deliver) -> None:
+        """Call `deliver(None, error)` once the rows of as many commands as one load takes are cached."""
+        plan = self._plan([key for command in commands for key in command.keys][:LOAD_STEP])
+        for command in commands:
+            if command.spec.plan is not None or command.spec.is_collection:
+                add_dry_run(plan, self._machine, command.keys, [command.run])
+        self._prefetch(plan, owner, deliver, None)
+
+    def _plan(self, keys: Request) -> ReadPlan:
+        return ReadPlan(self._machine.planner.rows_of(keys), VALUE, LOAD_BYTES)
+
+    def _prefetch(self, plan: ReadPlan, owner: object, deliver: Deliver, token: Any) -> None:
+        replica = self._role.replica
+        if replica is None:
+            deliver(token, NotLeader(None))
+        else:
+            replica.prefetcher.add(plan, owner, 0, deliver, token)
+
+    async def _prefetch_step(self, keys: Request, at: int, deadline: Deadline, need: int) -> None:
+        if self.waits.is_cold:
+            rows = self._machine.planner.rows_of(keys[at : at + LOAD_STEP])
+            await self.check_readable().prefetcher.wait(ReadPlan(rows, need, LOAD_BYTES), deadline)
+            self.check_readable()
+
     def check_readable(self) -> Replica:
         """Return the replica. Raise NotLeader or Busy if its state can't be read now."""
         replica = self._role.replica
@@ -229,11 +273,14 @@ class LocalStore:
         return found
 
     def _load_from(self, at: int, keys: Request, count: int, found: dict[bytes, Found]) -> int:
-        """Read up to `count` keys from position `at` into `found`, until LOAD_BYTES. Return the next position."""
+        """Read up to `count` keys from position `at` into `found`, until LOAD_BYTES. Return the next position.
+
+        Also stop if the engine turns cold, so that the other keys are prefetched.
+        """
         shards = self._machine.shard_count or 1
         end = min(at + count, len(keys))
-        size_bytes = 0
-        while at < end and size_bytes <= LOAD_BYTES:
+        size_bytes, was_cold = 0, self.waits.is_cold
+        while at < end and size_bytes <= LOAD_BYTES and self.waits.is_cold == was_cold:
             key = keys[at]
             found[key] = one = self._role.reads.look_up(shard_of(key, shards), key)
             if one.value is not None:
@@ -251,6 +298,7 @@ class LocalStore:
             found: dict[bytes, Found] = {}
             kept_bytes = at = 0
             while at < len(keys):
+                await self._prefetch_step(keys, at, deadline, VALUE)
                 some: dict[bytes, Found] = {}
                 at = self._load_from(at, keys, LOAD_STEP, some)
                 for one in some.values():
@@ -261,6 +309,7 @@ class LocalStore:
                 found.update(some)
                 await _pause(deadline)
             for at in range(0, len(keys), LOAD_STEP):
+                await self._prefetch_step(keys, at, deadline, HEAD)
                 if any(self._has_changed(key, found[key]) for key in keys[at : at + LOAD_STEP]):
                     break
                 await _pause(deadline)

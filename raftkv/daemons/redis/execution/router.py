@@ -152,6 +152,12 @@ class Runs:
     # ---- local reads
 
     def _readable(self, _: None, error: RaftKVError | None) -> None:
+        if error is None and self._local.waits.is_cold:
+            self._local.prefetch_reads(self._commands, self._timeout, self._read)
+        else:
+            self._read(None, error)
+
+    def _read(self, _: None, error: RaftKVError | None) -> None:
         replies: list[object] = []
         if isinstance(error, Busy):
             replies.append(error)
@@ -179,6 +185,7 @@ class Runs:
         local = self._local
         local.check_readable()
         loaded_bytes = reply_bytes = 0
+        was_cold = local.waits.is_cold
         for command in self._commands:
             if command.spec.is_get:
                 try:
@@ -196,7 +203,7 @@ class Runs:
                 if view.read_budget is not None:
                     loaded_bytes += view.read_budget.work_bytes
                     reply_bytes += view.read_budget.sent_bytes
-            if reply_bytes > WRITE_HIGH_WATER_BYTES or loaded_bytes > LOAD_BYTES:
+            if reply_bytes > WRITE_HIGH_WATER_BYTES or loaded_bytes > LOAD_BYTES or local.waits.is_cold != was_cold:
                 break
 
     # ---- local blind writes

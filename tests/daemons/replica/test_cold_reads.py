@@ -1,0 +1,216 @@
+"""On a cold engine, no path blocks the event loop with a read, and parked requests are bounded, fair and rechecked."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import contextmanager
+
+import pytest
+
+import raftkv
+from raftkv.client.collections import Collections
+from raftkv.daemons.replica import prefetch
+from raftkv.machines.collections import operations as op
+from raftkv.protocol.errors import Busy
+from raftkv.protocol.levels import PRESENT
+from raftkv.sim import cold_reads
+from raftkv.sim.cold_reads import ColdReads
+from raftkv.storage.disk_waits import DiskWaits
+from raftkv.storage.read_plan import ReadPlan
+from tests.daemons.coordinator.rig import TxnRig
+
+pytestmark = pytest.mark.long
+
+KEYS = [b"key%03d" % number for number in range(200)]
+FIELDS = [b"field%04d" % number for number in range(2_000)]
+
+
+class Cold:
+    """A loaded cluster whose groups have forgotten their caches. `blocked` has the rows that a loop has waited for."""
+
+    def __init__(self, rig, patch, read_s):
+        self.rig, self.clerk, self.blocked = rig, rig.clerk(), []
+        self.replicas = [process for group in rig.cluster.serving_groups for process in group.processes]
+        self.clerk.do(self._load(self.clerk.kv))
+        rig.wait_equal()
+
+        def record(cache, start, end, waits):
+            if start.startswith(b"s") and start < end and cache._loop.is_running() and not cache.has(start, end):
+                self.blocked.append(start)
+            cache._cached.append((start, end))
+
+        patch.setattr(ColdReads, "read", record)
+        patch.setattr(DiskWaits, "may_block", lambda _: False)
+        for process in self.replicas:
+            process.read_s, process.replica.store.waits.is_cold = read_s, True
+
+    @staticmethod
+    async def _load(kv):
+        await kv.put_many(dict.fromkeys(KEYS, b"1"))
+        await kv.put_many({b"ttl" + key: b"1" for key in KEYS}, ttl_s=5)
+        pairs = [each for field in FIELDS for each in (field, bytes(100))]
+        await Collections(kv).operate(b"hash", [[op.HASH_PUT, 0, *pairs]])
+
+    @property
+    def fetches(self):
+        return sum(process.replica.prefetcher.fetches.count for process in self.replicas)
+
+
+@contextmanager
+def cold(patch, groups=1, read_s=0.002):
+    patch.setattr(cold_reads, "CAPACITIES", (100_000,))
+    patch.setattr(cold_reads, "STRAGGLERS", 0)
+    with TxnRig(groups=groups, shards=4, level=PRESENT.highest) as rig:
+        yield Cold(rig, patch, read_s)
+
+
+async def scan(source, **options):
+    return [key async for key, _ in source.scan(b"key", **options)]
+
+
+async def swap(kv):
+    async with kv.transaction() as txn:
+        for key in KEYS[:6]:
+            await txn.put(key, (await txn.get(key)).value + b"!")
+        await txn.delete(KEYS[7])
+        await txn.put(KEYS[8], b"2", ttl_s=100)
+        await scan(txn, start=KEYS[100], limit=3)
+    return (await kv.get(KEYS[0])).value
+
+
+async def in_snapshot(kv):
+    async with kv.snapshot() as snapshot:
+        return (await snapshot.get(KEYS[0])).value, await scan(snapshot, start=KEYS[50], limit=2)
+
+
+async def listing(kv):
+    keys = []
+    async with kv.watch(b"key", initial=True) as watch:
+        async for event in watch:
+            if isinstance(event, raftkv.Synced):
+                return sorted(keys)
+            keys += [change.key for change in getattr(event, "changes", ())]
+
+
+async def expiry(kv):
+    await asyncio.sleep(8)
+    return await kv.count(b"ttl")
+
+
+async def then(work, read):
+    return read(await work)
+
+
+async def reap(kv):
+    is_deleted = await kv.delete(b"hash")
+    await asyncio.sleep(5)
+    return is_deleted
+
+
+PATHS = {
+    "get": (lambda kv: then(kv.get(KEYS[0]), lambda found: found.value), b"1"),
+    "get_many": (lambda kv: then(kv.get_many(KEYS), len), len(KEYS)),
+    "existing": (lambda kv: kv.existing([KEYS[0], b"absent"]), {KEYS[0]}),
+    "scan": (scan, KEYS),
+    "reverse scan": (lambda kv: scan(kv, reverse=True, limit=2), KEYS[:-3:-1]),
+    "count": (lambda kv: kv.count(b"key"), len(KEYS)),
+    "put with a TTL": (lambda kv: then(kv.put(KEYS[0], b"2", ttl_s=100), bool), True),
+    "incr": (lambda kv: kv.incr(KEYS[0]), 2),
+    "cas": (lambda kv: then(kv.cas(KEYS[0], b"1", b"2"), bool), True),
+    "delete": (lambda kv: kv.delete(KEYS[0]), True),
+    "delete_prefix": (lambda kv: kv.delete_prefix(b"key"), len(KEYS)),
+    "transaction": (swap, b"1!"),
+    "snapshot": (in_snapshot, (b"1", KEYS[50:52])),
+    "watch": (listing, KEYS),
+    "expiry": (expiry, 0),
+    "collection read": (
+        lambda kv: then(Collections(kv).query(b"hash", [[op.HASH_GET, *FIELDS[::100]]]), lambda reply: reply[1]),
+        [[bytes(100)] * 20],
+    ),
+    "collection write": (lambda kv: Collections(kv).operate(b"hash", [[op.HASH_PUT, 0, FIELDS[7], b"new"]]), [0]),
+    "reaping": (reap, True),
+}
+
+
+@pytest.mark.parametrize(("path", "groups"), [*((path, 1) for path in PATHS), ("transaction", 2), ("snapshot", 2)])
+def test_no_replica_reads_the_disk_on_its_loop(path, groups, monkeypatch):
+    work, expected = PATHS[path]
+    with cold(monkeypatch, groups) as world:
+        assert world.clerk.do(work(world.clerk.kv), 60) == expected
+        world.rig.sleep(0.5)
+        assert world.fetches > 0 and world.blocked == []
+
+
+def test_the_source_of_a_migration_prefetches_its_pages(monkeypatch):
+    with cold(monkeypatch, 2) as world:
+        source = world.rig.cluster.serving_groups[0]
+        world.clerk.do(world.clerk.controllers.leave([source.gid]))
+        world.rig.wait_until(lambda: not source.leader().replica.machine.shards.here, "all shards have left", 60)
+        value_rows = [row for row in world.blocked if row[15:16] in (b"", b"k")]
+        assert source.leader().replica.prefetcher.fetches.count > 0 and value_rows == []
+        assert world.clerk.do(scan(world.clerk.kv)) == KEYS
+
+
+def test_followers_prefetch_before_the_commit(monkeypatch):
+    with cold(monkeypatch) as world:
+        for process in world.replicas:
+            process.media.stalled = True
+        task = world.clerk.spawn(world.clerk.kv.incr(KEYS[0]))
+        world.rig.sleep(0.2)
+        assert not task.done and all(process.replica.prefetcher.fetches.count for process in world.replicas)
+        for process in world.replicas:
+            process.media.heal()
+        assert world.rig.finish(task, 10) == 2
+
+
+def test_slow_names_the_time_spent_reading(monkeypatch):
+    with cold(monkeypatch, read_s=0.4) as world:
+        for work in (world.clerk.kv.get(KEYS[0]), world.clerk.kv.incr(KEYS[1]), world.clerk.kv.get_many(KEYS[2:4])):
+            world.clerk.do(work)
+            [record, *_] = world.rig.leader().daemon.slow_log.records
+            assert 0.19 < record.read_s <= record.phases.disk and record.read_s > 0.95 * sum(record.phases)
+
+
+def park(world, plans):
+    """Add (owner, rows) to the leader's prefetcher. The result gets (position, refusal) in the order of delivery."""
+    leader, delivered = world.rig.leader(), []
+    for position, (owner, count) in enumerate(plans):
+        plan = ReadPlan([b"s%d/%d" % (position, row) for row in range(count)])
+        leader.loop.post(
+            leader.replica.prefetcher.add, plan, owner, 0, lambda *result: delivered.append(result), position
+        )
+    return delivered
+
+
+def test_a_client_with_a_backlog_does_not_delay_the_others(monkeypatch):
+    monkeypatch.setattr(prefetch, "THREADS_MAX", 2)
+    with cold(monkeypatch) as world:
+        delivered = park(world, [("bulk", 50)] * 10 + [("other", 1), ("other", 50)])
+        world.rig.wait_until(lambda: len(delivered) == 12, "all are delivered")
+        order = [position for position, _ in delivered]
+        assert order[0] == 10 and order.index(11) <= 3
+
+
+def test_one_client_gets_half_of_the_room(monkeypatch):
+    monkeypatch.setattr(prefetch, "PARKED_MAX", 10)
+    with cold(monkeypatch) as world:
+        delivered = park(world, [("bulk", 1)] * 8 + [("other", 1)])
+        world.rig.wait_until(lambda: len(delivered) == 9, "all are delivered")
+        assert [position for position, refusal in delivered if isinstance(refusal, Busy)] == [5, 6, 7]
+
+
+def test_a_leader_whose_reads_hang_is_replaced(monkeypatch):
+    with cold(monkeypatch) as world:
+        rig, leader = world.rig, world.rig.leader()
+        leader.reads_hang_until = rig.now + 1_000
+        delivered = park(world, [("client", 1)])
+        rig.sleep(8)
+        assert rig.leader() is leader and not delivered
+        rig.wait_until(lambda: rig.leader() is not leader, "another one leads", 10)
+        assert [str(refusal) for _, refusal in delivered] == [str(prefetch._stalled())]
+        assert "a read from the disk has been pending" in str(leader.daemon.readiness())
+        assert world.clerk.do(world.clerk.kv.incr(KEYS[0])) == 2
+        leader.reads_hang_until = 0
+        rig.wait_equal()
+        rig.sleep(2)
+        assert all(check.problem is None for check in leader.daemon.readiness())
