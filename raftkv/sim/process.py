@@ -37,7 +37,7 @@ from raftkv.sim.next_release import NEXT, NextKvMachine, refuse_later_row
 from raftkv.sim.scheduler import Scheduler
 from raftkv.sim.workers import launch_worker
 from raftkv.storage.disk_waits import DiskWaits
-from raftkv.storage.engine import Overlay, Range, StorageEngine
+from raftkv.storage.engine import Fetched, Overlay, Range, StorageEngine
 from raftkv.storage.errors import StorageError, WriteStall
 from raftkv.storage.fetches import Fetches
 from raftkv.storage.inspection import Damage, Inspector
@@ -254,7 +254,7 @@ class SimEngine(MemoryEngine):
     def touch(self, key: bytes, need: int, is_quick: bool = False) -> int:
         return super().touch(key, need) if self._cache.has(key, key + b"\0") else MISS
 
-    def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Callable[[], None]) -> None:
+    def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Fetched) -> None:
         rows = [(key, key + b"\0") for key in keys]
         number, values = self._fetches.begin(keys), [self._state.get(key) for key in keys]
 
@@ -262,7 +262,7 @@ class SimEngine(MemoryEngine):
             for key, value in zip(keys, values, strict=True):
                 if self._fetches.end(number, key):
                     self._fetched[key] = value
-            done()
+            done([len(value or b"") for value in values])
 
         self._cache.fetch(rows + [each for scan in scans for each in scan.ranges], keep)
 

@@ -20,6 +20,8 @@ Changes = dict[bytes, bytes | None]
 """The new value of each changed key; None stands for a deletion."""
 Range = tuple[bytes, bytes]
 """The keys from the first one up to, but without, the second one: [start, end)."""
+Fetched = Callable[[list[int]], None]
+"""Gets the size of each row that was fetched; 0 if it is absent or unreadable."""
 
 HEAD_BYTES: Final = 17
 """The size of the longest header of a value row."""
@@ -84,6 +86,8 @@ class Pin(RowSource, Protocol):
 
 class StorageEngine(RowSource, Protocol):
     waits: DiskWaits
+    largest_row_bytes: int
+    """The largest row that the engine knows of. It may have larger ones from before it was opened."""
 
     def touch(self, key: bytes, need: int, is_quick: bool = False) -> int:
         """Without I/O, keep in the cache what a read `need`s of a row. Return about its size, or MISS.
@@ -92,7 +96,7 @@ class StorageEngine(RowSource, Protocol):
         """
         ...
 
-    def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Callable[[], None]) -> None:
+    def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Fetched) -> None:
         """Read rows and scans into the caches in the background, and then call `done`, also after an error."""
         ...
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import random
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import msgpack
@@ -21,10 +21,10 @@ from sortedcontainers import SortedDict
 
 from raftkv.storage.disk import Disk, join
 from raftkv.storage.disk_waits import DiskWaits
-from raftkv.storage.engine import HEAD_BYTES, UNOBSTRUCTED, Pin, Range, Reach, Waste
+from raftkv.storage.engine import HEAD_BYTES, UNOBSTRUCTED, Fetched, Pin, Range, Reach, Waste
 from raftkv.storage.errors import EngineFailed, EngineUnreadable
 from raftkv.storage.inspection import STATE_ROWS, Damage, Inspector, OnRead, Section, sections_of
-from raftkv.storage.read_plan import ScanHint
+from raftkv.storage.read_plan import VALUE, ScanHint
 
 STATE_FILE = "STATE"
 MAGIC = b"RKVMEM\x00\x01"
@@ -103,6 +103,7 @@ class MemoryEngine:
         self._closed = False
         self.bad_block: Range | None = None
         self.waits = DiskWaits()
+        self.largest_row_bytes = 0
         try:
             disk.make_directory(directory)
             if disk.exists(self._path):
@@ -132,8 +133,8 @@ class MemoryEngine:
     def touch(self, key: bytes, need: int, is_quick: bool = False) -> int:
         return len(self._state.get(key, b""))
 
-    def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Callable[[], None]) -> None:
-        asyncio.get_running_loop().call_soon(done)
+    def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Fetched) -> None:
+        asyncio.get_running_loop().call_soon(done, [self.touch(key, VALUE) for key in keys])
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         self._check_readable(start, end)

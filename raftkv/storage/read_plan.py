@@ -35,7 +35,7 @@ class ScanHint(NamedTuple):
 
 @final
 class ReadPlan:
-    """The `rows` and `scans` to fetch. Rows are fetched in order, until their values amount to `bytes_left`.
+    """The `rows` and `scans` to fetch. Rows are fetched in order. The plan ends once it has read `bytes_left`.
 
     The `steps` run after that, and may add to the plan: they find reads that depend on earlier ones. A step must have
     no other effect. Its `RowSource` raises NotCached from `get`.

@@ -40,6 +40,7 @@ from raftkv.storage.engine import (
     STALL_PAUSE_S,
     TABLE_SUFFIX,
     Changes,
+    Fetched,
     Pin,
     Range,
     Reach,
@@ -196,6 +197,9 @@ class RocksEngine:
         except Exception as error:  # rocksdict raises bare Exception
             raise EngineUnreadable(directory, _one_line(error)) from error
         self.waits = DiskWaits()
+        self.largest_row_bytes: int = max(
+            [READ_ROW_BYTES_MAX, *[file["size"] // max(1, file["num_entries"]) for file in self._db.live_files()]]
+        )
         self._readers = Readers(self._db, directory)
         self._writeback: Writeback | None = None
         if compacts and not read_only:
@@ -228,6 +232,7 @@ class RocksEngine:
             self._read[key] = value
             self._read_bytes += len(key) + len(value) + ROW_OVERHEAD_BYTES
         elif key not in self._large:
+            self.largest_row_bytes = max(self.largest_row_bytes, len(value))
             self._large[key] = _LargeRow(value[:HEAD_BYTES], len(value))
             self._read_bytes += len(key) + ROW_OVERHEAD_BYTES
 
@@ -250,15 +255,17 @@ class RocksEngine:
             self._remember(key, value)
         return len(value or b"")
 
-    def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Callable[[], None]) -> None:
+    def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Fetched) -> None:
         self._readers.fetch(keys, scans, partial(self._keep_fetched, self._fetches.begin(keys), keys, done))
 
-    def _keep_fetched(self, number: int, keys: list[bytes], done: Callable[[], None], values: Values | None) -> None:
+    def _keep_fetched(self, number: int, keys: list[bytes], done: Fetched, values: Values | None) -> None:
+        sizes: list[int] = []
         for at, key in enumerate(keys):
             value = None if values is None else values[at]
             if self._fetches.end(number, key) and value is not None and key not in self._read:
                 self._remember(key, value)
-        done()
+            sizes.append(len(value or b""))
+        done(sizes)
 
     def head(self, key: bytes) -> bytes | None:
         large = self._large.get(key) if self._large and key not in self._recent else None
@@ -439,6 +446,8 @@ class RocksEngine:
                 del batch[key]
             else:
                 batch[key] = value
+                if len(value) > self.largest_row_bytes:
+                    self.largest_row_bytes = len(value)
             note_work(0 if value is None else len(value))
         try:
             self._db.write(batch)
@@ -600,7 +609,7 @@ class RocksEngine:
     async def _fetched(self, scans: list[ScanHint]) -> None:
         if self.waits.is_cold and not self._closing:
             fetched = asyncio.get_running_loop().create_future()
-            self.fetch([], scans, partial(settle, fetched, None, None))
+            self.fetch([], scans, lambda sizes: settle(fetched, sizes, None))
             await fetched
 
     async def _slow(self, call: Callable[..., Any], *arguments: Any) -> Any:

@@ -11,6 +11,7 @@ import os
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import accumulate
 from math import ceil
 from operator import attrgetter
 from pathlib import Path
@@ -27,6 +28,8 @@ BLOCK_BYTES: Final = 4096
 """The least size of a block before compression."""
 ADVICE_BYTES: Final = 128 << 10
 """Linux shortens a request for read-ahead to the device's limit, which is at least this by default."""
+AHEAD_BYTES_MAX: Final = 128 << 20
+"""The most that one call reads ahead. With large values, the first blocks of many shards could be far more."""
 MARGIN: Final = 1.25
 """So much more than the estimate is read."""
 
@@ -104,7 +107,8 @@ class Readers:
             extents: list[_Extent] = []
             for scan in scans:
                 _locate(runs, scan, extents)
-            _read_ahead(extents)
+            totals = list(accumulate([extent.end - extent.start for extent in extents]))
+            _read_ahead(extents[: bisect_left(totals, AHEAD_BYTES_MAX)])
         return self._db.get(keys) if keys else []
 
     def _current_runs(self) -> list[list[_Table]]:

@@ -37,7 +37,7 @@ def engine(tmp_path):
 def fetch(engine, keys=(), scans=(), meanwhile=lambda: None):
     async def fetched():
         done = asyncio.Event()
-        engine.fetch(list(keys), scans, done.set)
+        engine.fetch(list(keys), scans, lambda _: done.set())
         meanwhile()
         await asyncio.wait_for(done.wait(), HANG_S)
 
@@ -68,7 +68,7 @@ def test_a_value_that_changes_after_a_thread_has_read_it_is_not_used(
         if is_settled:
             engine._settle()
         if is_fetched_again:
-            engine.fetch([key(100)], [], lambda: None)
+            engine.fetch([key(100)], [], lambda _: None)
 
     fetch(engine, [key(100)], meanwhile=write)
     for _ in range(2):
@@ -124,7 +124,7 @@ def test_the_engine_is_closed_only_after_its_threads(tmp_path, is_replaced, monk
     monkeypatch.setattr(engine, "_close_db", lambda: (events.append("closed"), close_db()))
 
     async def close():
-        engine.fetch([], [ScanHint([], 1)], lambda: None)
+        engine.fetch([], [ScanHint([], 1)], lambda _: None)
         await engine.abandon() if is_replaced else engine.close()
 
     run(close())

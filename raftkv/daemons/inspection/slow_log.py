@@ -124,7 +124,7 @@ class SlowLog:
         more = self._request_lines.take(now_s)
         if more is not None:
             parts = ", ".join([f"{name} {1000 * s:.0f}" for name, s in zip(Phases._fields, phases, strict=True)])
-            parts += f"; {1000 * read_s:.0f} of the disk's for reads" if read_s else ""
+            parts += f"; disk includes {1000 * read_s:.0f} ms of reads" if read_s else ""
             text = "%s: slow request: %s from %s took %.0f ms (%s)%s; see `raftkv-ctl slow`"
             log.warning(text, self._name, request, login.address, 1000 * (now_s - began_s), parts, more)
 

@@ -8,9 +8,10 @@ evicted or changed since.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Iterator
 from functools import partial
-from heapq import heappop, heappush
+from heapq import heappop, heappush, heapreplace
 from typing import TYPE_CHECKING, Any, Final, final
 
 from raftkv.daemons.client_connection import ClientConnection
@@ -38,12 +39,16 @@ CALL_ROWS_MAX: Final = 16
 """A thread reads its rows one after another, but each call costs the loop a handover of the GIL."""
 QUICK_AFTER_MISSES: Final = 2
 """While more rows of a plan are being fetched, the others are likely to miss, too, and the threads look them up."""
-FETCHING_BYTES_MAX: Final = 4 * 1024 * 1024
-"""The estimated size of the rows in flight. More could evict each other."""
+FETCHING_BYTES_MAX: Final = 32 * 1024 * 1024
+PLAN_ROWS_MAX: Final = 128
+"""The limits on the rows in flight. A plan's rows count with the size of the largest that it has fetched, and at first
+of the engine's largest. The limit per plan contains a wrong estimate."""
+SLICE_COST: Final = 256
+"""In the fair queue, a whole slice of the loop's time counts as this many rows."""
 CALL_SCANS_MAX: Final = 8
 """One more thread reads all blocks of this many scans at once. Several would compete for the GIL at each block."""
 ROUNDS_MAX: Final = 32
-"""How often a plan's steps run at most. A row may never be cached, for example in a damaged block."""
+"""How often a plan's steps run at most."""
 PARKED_MAX: Final = 16_384
 PARKED_BYTES_MAX: Final = 128 * 1024 * 1024
 ITEM_BYTES: Final = 128
@@ -72,7 +77,11 @@ class _Job:
         self.size_bytes = size_bytes
         self.deliver = deliver
         self.token = token
-        self.due_steps: list[Callable[[RowSource], None]] = []
+        self.due_steps: deque[Callable[[RowSource], None]] = deque()
+        self.missed: dict[bytes, int] = {}
+        """The round in which a step missed each row. It is fetched only once, because it may not fit the cache."""
+        self.row_bytes = 0
+        self.has_fetched = False
         self.rounds = 0
         self.fetching = 0
         self.is_at_miss = False
@@ -82,6 +91,10 @@ class _Job:
         self.number = 0
         self.parked_s = 0.0
         self.batch: Batch | None = None
+
+    @property
+    def has_steps(self) -> bool:
+        return len(self.plan.steps) > 0 and self.rounds < ROUNDS_MAX and self.plan.bytes_left >= 0
 
 
 _Queue = list[tuple[float, int, _Job]]
@@ -109,9 +122,7 @@ class Prefetcher:
         self._began_s: dict[int, float] = {}
         """When each fetch in flight began, oldest first."""
         self._is_scanning = False
-        self._rows_in_flight = 0
-        self._row_bytes = 0.0
-        """The moving average of the fetched rows' size."""
+        self._fetching_bytes = 0
         self._is_stalled = False
         self._is_scheduled = False
         self._is_stopped = False
@@ -198,9 +209,10 @@ class Prefetcher:
 
     def _route(self, job: _Job, is_ready: bool) -> None:
         """Queue or finish a job after `_advance`, whose result `is_ready` is."""
+        if is_ready and job.fetching:
+            return
         if is_ready and not job.plan.scans:
-            if not job.fetching:
-                self._finish(job, None)
+            self._finish(job, None)
             return
         job.is_queued = True
         heappush(self._for_scans if is_ready else self._for_rows, (job.finish, job.number, job))
@@ -243,7 +255,7 @@ class Prefetcher:
             return
         end_s = self._loop.time() + SLICE_S
         threads = THREADS_MAX - (len(self._began_s) - self._is_scanning)
-        room = min(threads * CALL_ROWS_MAX, 1 + int(FETCHING_BYTES_MAX / (1 + self._row_bytes)) - self._rows_in_flight)
+        room = threads * CALL_ROWS_MAX
         misses: list[tuple[_Job, bytes]] = []
         ready: list[_Job] = []
         while (job := self._first(self._for_rows)) is not None and self._advance(job, end_s, misses, room):
@@ -251,6 +263,8 @@ class Prefetcher:
             ready.append(job)
         self._is_scheduled = False
         if job is not None and not job.is_at_miss:
+            job.finish += 0 if job.owner is None else SLICE_COST
+            heapreplace(self._for_rows, (job.finish, job.number, job))
             self._schedule()
         count = max(CALL_ROWS_MIN, -(-len(misses) // max(1, threads)))
         for at in range(0, len(misses), count):
@@ -279,10 +293,10 @@ class Prefetcher:
         """
         plan = job.plan
         while True:
-            while job.due_steps:
-                step = job.due_steps.pop()
+            while job.due_steps and plan.bytes_left >= 0:
+                step = job.due_steps.popleft()
                 try:
-                    step(_CachedRows(self._store.engine, plan, self._may_block))
+                    step(_CachedRows(self._store.engine, job, self._may_block))
                 except NotCached:
                     plan.steps.append(step)
                 except RaftKVError:
@@ -295,9 +309,9 @@ class Prefetcher:
                 plan.scans.pop()
                 if self._loop.time() > end_s:
                     return False
-            if job.fetching or plan.scans or not plan.steps or job.rounds == ROUNDS_MAX:
+            if job.fetching or plan.scans or not job.has_steps:
                 return True
-            job.due_steps, plan.steps = plan.steps, []
+            job.due_steps, plan.steps = deque(plan.steps), []
             job.rounds += 1
 
     def _load_rows(self, job: _Job, end_s: float, misses: list[tuple[_Job, bytes]], room: int) -> bool:
@@ -309,13 +323,18 @@ class Prefetcher:
                 size_bytes = len((engine.head(rows[0]) if plan.need == HEAD else engine.get(rows[0])) or b"")
             else:
                 size_bytes = engine.touch(rows[0], plan.need, job.fetching > QUICK_AFTER_MISSES)
-            job.is_at_miss = size_bytes == MISS and len(misses) >= room
+            job.is_at_miss = size_bytes == MISS and (
+                len(misses) >= room or job.fetching >= PLAN_ROWS_MAX or self._fetching_bytes >= FETCHING_BYTES_MAX
+            )
             if job.is_at_miss:
                 return False
             row = rows.popleft()
             if size_bytes == MISS:
                 misses.append((job, row))
+                if not job.fetching and not job.has_fetched:
+                    job.row_bytes = engine.largest_row_bytes
                 job.fetching += 1
+                self._fetching_bytes += job.row_bytes
             else:
                 plan.bytes_left -= size_bytes
             self._virtual_time += 1 / (len(self._shares) or 1)
@@ -328,8 +347,9 @@ class Prefetcher:
     def _scan(self, scan: ScanHint) -> bool:
         """Scan on the loop, as long as that may block. Return whether the scan is complete."""
         engine, rows_left, bytes_left = self._store.engine, min(scan.rows_max, SCAN_PAIRS_MAX), scan.bytes_max
+        skips_max = SKIPS_MAX // (len(scan.ranges) or 1)
         for start, end in scan.ranges:
-            if not self._may_block() or engine.reach(start, end, SKIPS_MAX, scan.is_reverse).stop is not None:
+            if not self._may_block() or engine.reach(start, end, skips_max, scan.is_reverse).stop is not None:
                 return False
             for key, row in engine.scan_back(start, end) if scan.is_reverse else engine.scan(start, end):
                 rows_left, bytes_left = rows_left - 1, bytes_left - len(key) - len(row)
@@ -351,21 +371,20 @@ class Prefetcher:
             job.plan.scans = []
         self._virtual_time += len(scans) / (len(self._shares) or 1)
         self._is_scanning |= bool(scanning)
-        self._rows_in_flight += len(misses)
         number = self._numbers = self._numbers + 1
         self._began_s[number] = self.timeline.now_s()
         self._store.engine.fetch([row for _, row in misses], scans, partial(self._fetched, number, misses, scanning))
 
-    def _fetched(self, number: int, misses: list[tuple[_Job, bytes]], scanning: list[_Job]) -> None:
+    def _fetched(self, number: int, misses: list[tuple[_Job, bytes]], scanning: list[_Job], sizes: list[int]) -> None:
         took_s = self.timeline.now_s() - self._began_s.pop(number)
         if self._is_stopped:
             return
         self._is_scanning &= not scanning
-        self._rows_in_flight -= len(misses)
-        for job, row in misses:
-            size_bytes = max(0, self._store.engine.touch(row, job.plan.need))
+        for (job, _), size_bytes in zip(misses, sizes, strict=True):
+            row_bytes = max(size_bytes, job.row_bytes) if job.has_fetched else size_bytes
+            self._fetching_bytes += (job.fetching - 1) * row_bytes - job.fetching * job.row_bytes
+            job.row_bytes, job.has_fetched = row_bytes, True
             job.plan.bytes_left -= size_bytes
-            self._row_bytes += (size_bytes - self._row_bytes) / 8
             self._continue(job, took_s)
         for job in scanning:
             self._continue(job, took_s)
@@ -376,21 +395,26 @@ class Prefetcher:
         self.fetches.observe(took_s)
         job.fetching -= 1
         if not job.fetching and not job.is_queued and job in self.parked:
-            self._route(job, not job.plan.steps or job.rounds == ROUNDS_MAX)
+            self._route(job, not job.has_steps)
 
 
 @final
 class _CachedRows:
     """The `RowSource` of a plan's steps."""
 
-    def __init__(self, engine: StorageEngine, plan: ReadPlan, may_block: Callable[[], bool]) -> None:
+    def __init__(self, engine: StorageEngine, job: _Job, may_block: Callable[[], bool]) -> None:
         self._engine = engine
-        self._plan = plan
+        self._plan = job.plan
+        self._job = job
         self._may_block = may_block
 
     def get(self, key: bytes) -> bytes | None:
-        if not self._may_block() and self._engine.touch(key, max(VALUE, self._plan.need)) == MISS:
-            self._plan.rows.append(key)
+        need = max(VALUE, self._plan.need)
+        missed_in = self._job.missed.get(key, self._job.rounds)
+        if missed_in == self._job.rounds and not self._may_block() and self._engine.touch(key, need) == MISS:
+            if key not in self._job.missed:
+                self._job.missed[key] = self._job.rounds
+                self._plan.rows.append(key)
             raise NotCached
         return self._engine.get(key)
 

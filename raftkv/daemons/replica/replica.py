@@ -189,7 +189,7 @@ class Replica:
     @property
     def idle(self) -> bool:
         """Whether no command or read is pending, so that the daemon can stop."""
-        return self.writes.is_empty and self.reads.is_empty
+        return self.writes.is_empty and self.reads.is_empty and not self.prefetcher.parked
 
     def stop(self) -> None:
         """Stop permanently. Logged commands fail with OutcomeUnknown, all other requests with ShuttingDown."""
@@ -377,9 +377,11 @@ class Replica:
         if self._stopped:
             return
         now_ms = self.now_ms()
-        self.raft.set_read_age(int(1000 * self.prefetcher.oldest_s))
-        self.prefetcher.set_stalled(self.raft.reads_hang)
-        self.raft.tick(now_ms, now_ms - self._timer_deadline_ms >= LATE_MS)
+        is_late = now_ms - self._timer_deadline_ms >= LATE_MS
+        if not is_late:  # after a pause, finished fetches may not be delivered yet
+            self.raft.set_read_age(int(1000 * self.prefetcher.oldest_s))
+            self.prefetcher.set_stalled(self.raft.reads_hang)
+        self.raft.tick(now_ms, is_late)
         self._drive()
 
     def _drive(self, *, later: bool = False) -> None:

@@ -45,7 +45,7 @@ from raftkv.protocol.requests.reads import (
     ReadRequest,
     Versions,
 )
-from raftkv.storage.read_plan import BLOCK
+from raftkv.storage.read_plan import BLOCK, MISS, VALUE
 from raftkv.storage.store import Store
 
 Reading = tuple[ClientConnection, int, ReadRequest, float]
@@ -279,10 +279,17 @@ class ReadRequests:
         """Reply to a request for advisory locks with the values of as many of its keys as can be read."""
         try:
             self._serving.require_replica().check_readable()
-            values = [] if client.connection.congested else self._values_of(keys, UNCONFIRMED)
+            values = [] if client.connection.congested else self._values_of(self._cached(keys), UNCONFIRMED)
         except RaftKVError:
             values = []
         client.reply(request_id, values)
+
+    def _cached(self, keys: list[bytes]) -> list[bytes]:
+        """Return the keys before the first that a cold engine would read from the disk."""
+        for at, key in enumerate(keys if self._store.waits.is_cold else []):
+            if any(self._store.engine.touch(row, VALUE) == MISS for row in self._machine.planner.rows_of([key])):
+                return keys[:at]
+        return keys
 
 
 def _proceed(reading: Reading, error: RaftKVError | None, then: Callable[[Reading], None]) -> None:

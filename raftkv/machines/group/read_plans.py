@@ -112,6 +112,7 @@ class PageLoader:
             raise
         if page is None:
             raise BadRequest(IS_DAMAGED)
+        self._plan.bytes_left -= len(page)
         return page
 
 
@@ -163,7 +164,10 @@ class ReadPlanner:
         elif isinstance(request, PageRead):
             numbers = request.shards if isinstance(request, ScanShards) else [request.shard]
             ranges = self._ranges(numbers, request.prefix, request.after_key or b"", None)
-            plan.scans = [ScanHint([each], request.max_pairs, request.max_bytes // len(ranges) + 1) for each in ranges]
+            plan.scans = [  # the first shards may fill the reply
+                ScanHint([each], request.max_pairs, request.max_bytes // rank + 1)
+                for rank, each in enumerate(ranges, 1)
+            ]
         elif type(request) is ReadOutcome:
             plan.rows.append(outcome_key(shard, request.txid))
         return plan

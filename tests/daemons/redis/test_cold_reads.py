@@ -18,7 +18,7 @@ def make_cold(rig, patch):
 
     def fetch(keys, scans, done):
         cached.update(keys)
-        asyncio.get_running_loop().call_soon(done)
+        asyncio.get_running_loop().call_soon(done, [1] * len(keys))
 
     def cold_get(key):
         if key.startswith(b"s") and key[15:16] in b"kx" and key not in cached:
@@ -27,7 +27,7 @@ def make_cold(rig, patch):
 
     patch.setattr(engine, "fetch", fetch)
     patch.setattr(engine, "get", cold_get)
-    patch.setattr(engine, "touch", lambda key, need: touch(key, need) if key in cached else MISS)
+    patch.setattr(engine, "touch", lambda key, need, is_quick=False: touch(key, need) if key in cached else MISS)
     patch.setattr(DiskWaits, "may_block", lambda _: False)
     engine.waits.is_cold = True
     return blocked

@@ -111,6 +111,7 @@ class Spec:
         self.block = block
         self.find_positions = find_positions
         self.is_collection = is_collection
+        self.uses_pages = is_collection or plan is not None
         self.name = name
         self.arity = arity
         self.kind = kind

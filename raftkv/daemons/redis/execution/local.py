@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 
 from raftkv.client.rpc.deadlines import Deadline
 from raftkv.daemons.redis.execution.edits import FetchPage
+from raftkv.daemons.redis.execution.jobs import CommandJob
 from raftkv.daemons.redis.execution.queues import Batch
 from raftkv.daemons.redis.execution.read_plans import add_dry_run
 from raftkv.daemons.redis.execution.view import NOT_KEPT, REPLY_BYTES_MAX, View, Write, has_changed, state_of
@@ -153,7 +154,8 @@ class LocalStore:
         keys = batch.first.keys
         if self.waits.is_cold and len(keys) <= LOAD_STEP:
             plan = self._plan(keys)
-            add_dry_run(plan, self._machine, keys, [job.run for job in batch.jobs])
+            if not all(type(job) is CommandJob and not job.command.spec.uses_pages for job in batch.jobs):
+                add_dry_run(plan, self._machine, keys, [job.run for job in batch.jobs])
             self._prefetch(plan, batch.first.timeout, self._after_prefetch, (batch, is_current))
         else:
             self._load_and_run(batch, is_current)
@@ -229,7 +231,7 @@ class LocalStore:
         """Call `deliver(None, error)` once the rows of as many commands as one load takes are cached."""
         plan = self._plan([key for command in commands for key in command.keys][:LOAD_STEP])
         for command in commands:
-            if command.spec.plan is not None or command.spec.is_collection:
+            if command.spec.uses_pages:
                 add_dry_run(plan, self._machine, command.keys, [command.run])
         self._prefetch(plan, owner, deliver, None)
 

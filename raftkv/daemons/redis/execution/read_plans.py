@@ -25,7 +25,7 @@ def add_dry_run(plan: ReadPlan, machine: KvMachine, keys: Request, runs: Sequenc
 
 def _dry_run(plan: ReadPlan, machine: KvMachine, keys: Request, runs: Sequence[Run], rows: RowSource) -> None:
     shards = {key: shard for key in keys if (shard := machine.planner.shard_of(key)) is not None}
-    if plan.bytes_left < 0 or len(shards) < len(set(keys)):
+    if len(shards) < len(set(keys)):
         return
     found = {key: machine.keyspace.read(rows, shard, key) for key, shard in shards.items()}
     if not any(map(has_pages, found.values())):
