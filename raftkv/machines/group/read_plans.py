@@ -205,21 +205,23 @@ class ReadPlanner:
             if type(command) not in _HEADER_READERS:  # faster than isinstance, for the puts
                 continue
             if isinstance(command, (Delete, DeleteIf)):
-                self._add_rows(rows, command.shard, [command.key])
+                self._add_row(rows, command.shard, command.key)
             elif isinstance(command, TxnLock):
-                self._add_rows(rows, command.shard, command.keys)
+                for key in command.keys:
+                    self._add_row(rows, command.shard, key)
             else:
                 for part in cast(WithParts, command).parts:
-                    self._add_rows(rows, part.shard, [key for key, _ in part.reads])
-                    # A value without a TTL replaces its row unread.
-                    self._add_rows(rows, part.shard, [key for key, item in part.writes if type(item) is not bytes])
+                    for key, _ in part.reads:
+                        self._add_row(rows, part.shard, key)
+                    for key, item in part.writes:
+                        if type(item) is not bytes:  # a value without a TTL replaces its row unread
+                            self._add_row(rows, part.shard, key)
         return rows
 
-    def _add_rows(self, rows: list[bytes], number: int, keys: list[bytes]) -> None:
+    def _add_row(self, rows: list[bytes], number: int, key: bytes) -> None:
         shard = self._serving.get(number)
         if shard is not None:
-            for key in keys:
-                rows.append(locate(shard, key))
+            rows.append(locate(shard, key))
 
     def for_commands(self, commands: Sequence[Command], stamp_ms: int) -> ReadPlan:
         """Plan an entry with the timestamp `stamp_ms`."""
