@@ -8,6 +8,7 @@ the loop reports them.
 from __future__ import annotations
 
 import os
+import sys
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -178,7 +179,7 @@ def _read_ahead(extents: list[_Extent]) -> None:
 
 
 def _start_read(file: int, offset: int, size_bytes: int) -> None:
-    if hasattr(os, "posix_fadvise"):
+    if sys.platform == "linux":
         os.posix_fadvise(file, offset, size_bytes, os.POSIX_FADV_WILLNEED)
     else:
         os.pread(file, size_bytes, offset)
