@@ -55,4 +55,5 @@ class ColdReads:
         return self._process.read_s * self._rng.uniform(0.5, 1.5)
 
     def _hung_s(self) -> float:
-        return self._process.reads_hang_until - self._process.world.scheduler.now
+        scheduler = self._process.world.scheduler
+        return self._process.reads_hang_until - scheduler.now - scheduler.blocked_s  # `now` stands still in a callback
