@@ -20,6 +20,7 @@ import uvloop
 
 from bench.common import KEY_BYTES, KEY_PREFIX, ctl, key_of, memory_of, parser_of, temporary_cluster, wait_idle
 from bench.scale import TIMEOUT_S, Dataset
+from raftkv.bench.histogram import Histogram
 from raftkv.client.kv import RaftKV
 from raftkv.client.transactions import Transaction
 from tests.system.cluster import Cluster, Process
@@ -103,19 +104,19 @@ def read_bytes(process: Process) -> int:
 async def measure(
     name: str, operate: Callable[[], Awaitable[None]], clients: int, until: Awaitable[object], leader: Process
 ) -> None:
-    latencies_s: list[float] = []
+    latencies = Histogram()
     end = asyncio.ensure_future(until)
 
     async def repeat() -> None:
         while not end.done():
-            sent_s = time.monotonic()
+            sent_ns = time.monotonic_ns()
             await operate()
-            latencies_s.append(time.monotonic() - sent_s)
+            latencies.record(time.monotonic_ns() - sent_ns)
 
     began_s, before = time.monotonic(), read_bytes(leader)
     await asyncio.gather(end, *[repeat() for _ in range(clients)])
-    took_s, count = time.monotonic() - began_s, len(latencies_s)
-    median, p99, longest = (1000 * sorted(latencies_s)[int(share * (count - 1))] for share in (0.5, 0.99, 1))
+    took_s, count = time.monotonic() - began_s, latencies.count
+    median, p99, longest = (latencies.percentile_ns(per_cent) / 1e6 for per_cent in (50, 99, 100))
     print(
         f"{name:12}{took_s:6.0f} s {count / took_s:8,.0f}/s  p50 {median:6.1f}, p99 {p99:6.1f}, max {longest:6.0f} ms  "
         f"the leader read {(read_bytes(leader) - before) / count / 1000:,.0f} kB each",

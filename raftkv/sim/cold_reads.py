@@ -5,13 +5,11 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from raftkv.sim.loop import SimLoop
 from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.engine import Range
-
-if TYPE_CHECKING:
-    from raftkv.sim.process import DaemonProcess
 
 CAPACITIES = (2, 16, 128)
 """How many rows and ranges are cached. The smallest cache evicts rows between their fetch and their use."""
@@ -20,10 +18,18 @@ STRAGGLERS, STRAGGLER_S_MAX = 0.03, 1.0
 """This share of the fetches takes much longer, so that a shard can leave while a request is parked."""
 
 
+class Reader(Protocol):
+    """The process that has the engine."""
+
+    loop: SimLoop | None
+    read_s: float
+    reads_hang_until: float
+
+
 class ColdReads:
     """The cache of one engine. It has everything while the process's `read_s` is 0."""
 
-    def __init__(self, process: DaemonProcess, rng: random.Random) -> None:
+    def __init__(self, process: Reader, rng: random.Random) -> None:
         assert process.loop is not None
         self._process = process
         self._loop = process.loop
@@ -55,5 +61,5 @@ class ColdReads:
         return self._process.read_s * self._rng.uniform(0.5, 1.5)
 
     def _hung_s(self) -> float:
-        scheduler = self._process.world.scheduler
+        scheduler = self._loop.scheduler
         return self._process.reads_hang_until - scheduler.now - scheduler.blocked_s  # `now` stands still in a callback
