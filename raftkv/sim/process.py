@@ -37,12 +37,12 @@ from raftkv.sim.next_release import NEXT, NextKvMachine, refuse_later_row
 from raftkv.sim.scheduler import Scheduler
 from raftkv.sim.workers import launch_worker
 from raftkv.storage.disk_waits import DiskWaits
-from raftkv.storage.engine import Fetched, Overlay, Range, StorageEngine
+from raftkv.storage.engine import Fetched, Overlay, Range, ScanHint, StorageEngine
 from raftkv.storage.errors import StorageError, WriteStall
 from raftkv.storage.fetches import Fetches
 from raftkv.storage.inspection import Damage, Inspector
 from raftkv.storage.memory import MemoryBacking, MemoryEngine, MemoryInspector
-from raftkv.storage.read_plan import MISS, ScanHint
+from raftkv.storage.read_plan import MISS
 from raftkv.storage.store import APPLIED_KEY
 
 Observer = Callable[[Any, Overlay, Command], None]

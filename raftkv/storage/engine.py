@@ -14,7 +14,6 @@ from typing import Final, NamedTuple, Protocol
 from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.errors import WriteStall
 from raftkv.storage.inspection import Inspector
-from raftkv.storage.read_plan import ScanHint
 
 Changes = dict[bytes, bytes | None]
 """The new value of each changed key; None stands for a deletion."""
@@ -47,6 +46,18 @@ class Reach(NamedTuple):
 
 
 UNOBSTRUCTED: Final = Reach(None, 0)
+
+
+UNLIMITED: Final = 1 << 60
+
+
+class ScanHint(NamedTuple):
+    """A scan of `ranges`, one after another, that ends after `rows_max` rows or `bytes_max` bytes."""
+
+    ranges: list[Range]
+    rows_max: int
+    bytes_max: int = UNLIMITED
+    is_reverse: bool = False
 
 
 class RowSource(Protocol):

@@ -21,10 +21,10 @@ from sortedcontainers import SortedDict
 
 from raftkv.storage.disk import Disk, join
 from raftkv.storage.disk_waits import DiskWaits
-from raftkv.storage.engine import HEAD_BYTES, UNOBSTRUCTED, Fetched, Pin, Range, Reach, Waste
+from raftkv.storage.engine import HEAD_BYTES, UNOBSTRUCTED, Fetched, Pin, Range, Reach, ScanHint, Waste
 from raftkv.storage.errors import EngineFailed, EngineUnreadable
 from raftkv.storage.inspection import STATE_ROWS, Damage, Inspector, OnRead, Section, sections_of
-from raftkv.storage.read_plan import VALUE, ScanHint
+from raftkv.storage.read_plan import VALUE
 
 STATE_FILE = "STATE"
 MAGIC = b"RKVMEM\x00\x01"

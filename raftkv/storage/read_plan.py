@@ -7,30 +7,19 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final, NamedTuple, final
+from typing import Final, final
 
-if TYPE_CHECKING:
-    from raftkv.storage.engine import Range, RowSource
+from raftkv.storage.engine import UNLIMITED, RowSource, ScanHint
 
 HEAD: Final = 0
 VALUE: Final = 1
 BLOCK: Final = 2
 """What must be cached of a row: its header, its value, or its block, for a pin, which bypasses the row cache."""
 MISS: Final = -1
-UNLIMITED: Final = 1 << 60
 
 
 class NotCached(Exception):
     """A step of a plan needs a row from the disk. The step runs again once the row has been fetched."""
-
-
-class ScanHint(NamedTuple):
-    """A scan of `ranges`, one after another, that ends after `rows_max` rows or `bytes_max` bytes."""
-
-    ranges: list[Range]
-    rows_max: int
-    bytes_max: int = UNLIMITED
-    is_reverse: bool = False
 
 
 @final

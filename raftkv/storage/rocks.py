@@ -44,6 +44,7 @@ from raftkv.storage.engine import (
     Pin,
     Range,
     Reach,
+    ScanHint,
     Waste,
     changes_in,
     merged,
@@ -52,7 +53,7 @@ from raftkv.storage.engine import (
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
 from raftkv.storage.fetches import Fetches
 from raftkv.storage.inspection import Inspector
-from raftkv.storage.read_plan import BLOCK, HEAD, MISS, ScanHint
+from raftkv.storage.read_plan import BLOCK, HEAD, MISS
 from raftkv.storage.rocks_inspector import RocksInspector
 from raftkv.storage.rocks_pins import RocksPin, seek_below, walk_down_to
 from raftkv.storage.rocks_readers import Readers, Values

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, final
 from rocksdict import Rdict
 
 from raftkv.storage.disk import Worker
-from raftkv.storage.read_plan import ScanHint
+from raftkv.storage.engine import ScanHint
 from raftkv.storage.rocks_index import BlockIndex
 from raftkv.storage.rocks_table import TableReader
 

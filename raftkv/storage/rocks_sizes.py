@@ -15,8 +15,7 @@ from contextlib import suppress
 
 from rocksdict import Rdict, RdictIter, ReadOptions
 
-from raftkv.storage.engine import Range
-from raftkv.storage.read_plan import ScanHint
+from raftkv.storage.engine import Range, ScanHint
 from raftkv.storage.rocks_inspector import RocksInspector, Sample, TableFile
 
 SMALL_ROWS = 500

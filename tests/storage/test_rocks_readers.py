@@ -9,7 +9,8 @@ from contextlib import closing
 import pytest
 
 from raftkv.storage import rocks_readers
-from raftkv.storage.read_plan import BLOCK, HEAD, MISS, VALUE, ScanHint
+from raftkv.storage.engine import ScanHint
+from raftkv.storage.read_plan import BLOCK, HEAD, MISS, VALUE
 from raftkv.storage.rocks import RocksEngine
 from raftkv.storage.rocks_table import TableReader
 from tests.storage.helpers import run

@@ -15,7 +15,8 @@ from raftkv.machines.group.keyspace import SKIPS_MAX, key_of, row_range
 from raftkv.machines.rows import KIND_PAGE, owner_id, prefix_end
 from raftkv.machines.slots import hash_tag
 from raftkv.protocol.inspect_messages import LARGEST_KEYS, SizeReply
-from raftkv.storage.read_plan import ReadPlan, ScanHint
+from raftkv.storage.engine import ScanHint
+from raftkv.storage.read_plan import ReadPlan
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace

@@ -19,7 +19,8 @@ from raftkv.daemons.histogram import SYNC_BOUNDS_S, Histogram
 from raftkv.machines.group.keyspace import SKIPS_MAX
 from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.limits import SCAN_PAIRS_MAX
-from raftkv.storage.read_plan import HEAD, MISS, VALUE, NotCached, ReadPlan, ScanHint
+from raftkv.storage.engine import ScanHint
+from raftkv.storage.read_plan import HEAD, MISS, VALUE, NotCached, ReadPlan
 
 if TYPE_CHECKING:
     from collections.abc import Callable

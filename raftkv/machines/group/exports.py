@@ -43,7 +43,8 @@ from raftkv.machines.rows import (
 from raftkv.machines.shard_states import ShardEvent, ShardState
 from raftkv.protocol import errors
 from raftkv.protocol.levels import MIGRATION_LEVEL
-from raftkv.storage.read_plan import VALUE, ReadPlan, ScanHint
+from raftkv.storage.engine import ScanHint
+from raftkv.storage.read_plan import VALUE, ReadPlan
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace

@@ -81,7 +81,8 @@ from raftkv.protocol.requests.reads import (
     ReadRequest,
     ScanShards,
 )
-from raftkv.storage.read_plan import VALUE, NotCached, ReadPlan, ScanHint
+from raftkv.storage.engine import ScanHint
+from raftkv.storage.read_plan import VALUE, NotCached, ReadPlan
 
 if TYPE_CHECKING:
     from raftkv.protocol.watch_messages import PollQuery
