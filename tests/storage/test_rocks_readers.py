@@ -136,3 +136,19 @@ def test_new_tables_have_plain_indexes_and_keep_the_cache(engine, tmp_path):
     for name, size_bytes in engine.tables().items():
         assert TableReader(tmp_path / name, size_bytes).index()._block in (tmp_path / name).read_bytes()
     assert engine._db.property_int_value("rocksdb.block-cache-capacity") == 64 << 20
+
+
+def test_one_call_reads_a_bounded_amount_ahead(engine, monkeypatch):
+    extents = []
+    monkeypatch.setattr(rocks_readers, "_read_ahead", extents.extend)
+    monkeypatch.setattr(rocks_readers, "AHEAD_BYTES_MAX", 100 * BYTES)
+    fetch(engine, scans=[ScanHint([(key(start), key(ROWS))], 10) for start in range(0, ROWS, 20)])
+    assert 50 * BYTES < sum(each.end - each.start for each in extents) <= 100 * BYTES
+
+
+def test_a_cold_engine_prefetches_for_a_size_estimate(engine, monkeypatch):
+    extents, ranges = [], [(key(0), key(40))]
+    monkeypatch.setattr(rocks_readers, "_read_ahead", extents.extend)
+    engine.waits.is_cold = True
+    assert run(engine.estimate_sizes(ranges))[0] >= 24 * BYTES
+    assert sum(each.end - each.start for each in extents) >= 24 * BYTES

@@ -81,11 +81,13 @@ class Census:
         plan.scans.append(ScanHint(ranges, STEP_BYTES // ROW_COST_BYTES, STEP_BYTES))
         return plan
 
-    def step(self, engine: RowSource) -> None:
+    def step(self, engine: RowSource, is_cold: bool = False) -> None:
         self._budget_bytes = STEP_BYTES
         while self._budget_bytes > 0 and self._start is not None:
             if self._collection is None:
                 self._scan_values(engine, self._start)
+                if is_cold:  # only the next plan has a collection's pages
+                    break
             else:
                 self._scan_pages(engine, self._collection)
 

@@ -111,13 +111,17 @@ class Sizes:
                 self._applied_index = replica.applied_index
                 rest_s = BUSY_REST_S * (1 + replica.client_pressure()) if is_busy else REST_S
                 await asyncio.sleep(min(rest_s, REST_S_MAX))
-                if self._store.waits.is_cold and scan.census is not None:
-                    await replica.prefetcher.wait(scan.census.plan_step(), self)
-                replica.check_readable()
-                shard = self._machine.shards.serving.get(request.shard)
-                if shard is None or (scan.census is not None and scan.census.shard.prefix != shard.prefix):
-                    raise Unavailable(f"shard {request.shard} has migrated")
-                census = scan.census = scan.census or Census(shard, self._machine.keyspace, client.may_see)
-                census.step(self._store.engine)
+                if self._store.waits.is_cold:
+                    await replica.prefetcher.wait(self._census(client, request.shard, scan).plan_step(), self)
+                census = self._census(client, request.shard, scan)
+                census.step(self._store.engine, self._store.waits.is_cold)
             if census.is_done or loop.time() - began_s >= PAGE_S:
                 return census.reply()
+
+    def _census(self, client: ClientConnection, number: int, scan: _Scan) -> Census:
+        self._serving.require_replica().check_readable()
+        shard = self._machine.shards.serving.get(number)
+        if shard is None or (scan.census is not None and scan.census.shard.prefix != shard.prefix):
+            raise Unavailable(f"shard {number} has migrated")
+        scan.census = scan.census or Census(shard, self._machine.keyspace, client.may_see)
+        return scan.census

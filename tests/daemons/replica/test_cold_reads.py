@@ -8,11 +8,15 @@ from contextlib import contextmanager
 import pytest
 
 import raftkv
+from raftkv.client.admin.inspection import inspect
 from raftkv.client.collections import Collections
 from raftkv.daemons.replica import prefetch
 from raftkv.machines.collections import operations as op
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Busy
 from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.requests.inspection import InspectSizes
+from raftkv.protocol.requests.reads import Get
 from raftkv.sim import cold_reads
 from raftkv.sim.cold_reads import ColdReads
 from raftkv.storage.disk_waits import DiskWaits
@@ -78,6 +82,12 @@ async def swap(kv):
     return (await kv.get(KEYS[0])).value
 
 
+async def queue_for(kv):
+    async with kv.transaction() as txn:
+        await txn._queue_for(KEYS[:3])
+        return (await txn.get(KEYS[2])).value
+
+
 async def in_snapshot(kv):
     async with kv.snapshot() as snapshot:
         return (await snapshot.get(KEYS[0])).value, await scan(snapshot, start=KEYS[50], limit=2)
@@ -120,6 +130,7 @@ PATHS = {
     "delete": (lambda kv: kv.delete(KEYS[0]), True),
     "delete_prefix": (lambda kv: kv.delete_prefix(b"key"), len(KEYS)),
     "transaction": (swap, b"1!"),
+    "advisory locks": (queue_for, b"1"),
     "snapshot": (in_snapshot, (b"1", KEYS[50:52])),
     "watch": (listing, KEYS),
     "expiry": (expiry, 0),
@@ -149,6 +160,13 @@ def test_the_source_of_a_migration_prefetches_its_pages(monkeypatch):
         value_rows = [row for row in world.blocked if row[15:16] in (b"", b"k")]
         assert source.leader().replica.prefetcher.fetches.count > 0 and value_rows == []
         assert world.clerk.do(scan(world.clerk.kv)) == KEYS
+
+
+def test_a_census_prefetches_its_steps(monkeypatch):
+    with cold(monkeypatch) as world:
+        address = world.rig.leader().options.listen
+        reply = world.clerk.do(inspect(world.clerk.controllers, address, InspectSizes(0, 0, 0), timeout_s=10))
+        assert reply["done"] and reply["keys"] > 0 and world.fetches > 0 and world.blocked == []
 
 
 def test_followers_prefetch_before_the_commit(monkeypatch):
@@ -214,3 +232,31 @@ def test_a_leader_whose_reads_hang_is_replaced(monkeypatch):
         rig.wait_equal()
         rig.sleep(2)
         assert all(check.problem is None for check in leader.daemon.readiness())
+
+
+def test_a_client_is_told_why_its_read_is_refused(monkeypatch):
+    def refusal_of(key):
+        request = Get(0, shard_of(key, 4), key)
+        with pytest.raises(Busy) as refusal:
+            world.clerk.do(inspect(world.clerk.controllers, leader.options.listen, request, timeout_s=60), 60)
+        return str(refusal.value)
+
+    with cold(monkeypatch) as world:
+        leader = world.rig.leader()
+        with monkeypatch.context() as patch:
+            patch.setattr(prefetch, "PARKED_MAX", 0)
+            assert "too many requests are waiting for the disk" in refusal_of(KEYS[0])
+        leader.reads_hang_until = world.rig.now + 1_000
+        assert "its reads don't complete" in refusal_of(KEYS[1])
+
+
+def test_a_paused_process_does_not_blame_its_disk(monkeypatch):
+    with cold(monkeypatch, read_s=2) as world:
+        leader = world.rig.leader()
+        delivered = park(world, [("client", 1)])
+        world.rig.sleep(0.1)
+        leader.pause()
+        world.rig.sleep(30)
+        leader.resume()
+        world.rig.wait_until(lambda: delivered, "it is delivered")
+        assert delivered == [(0, None)]

@@ -80,3 +80,12 @@ def test_dry_runs_end_at_the_plans_size_limit(engine, monkeypatch):
     plan.steps += [lambda rows, number=number: dry_run(number, rows) for number in range(100)]
     prefetched(engine, plan)
     assert runs == [0, 1, 2, 3]
+
+
+def test_a_plan_that_uses_whole_slices_lets_others_pass(engine, monkeypatch):
+    monkeypatch.setattr(prefetch, "SLICE_S", -1.0)  # one step per slice
+    order, plans = [], [ReadPlan(), ReadPlan()]
+    plans[0].steps += [lambda _: order.append("long")] * 100
+    plans[1].steps += [lambda _: order.append("short")] * 3
+    prefetched(engine, *plans)
+    assert order[:8].count("short") == 3
