@@ -12,7 +12,8 @@ WORKDIR /home/raftkv
 VOLUME /data
 EXPOSE 8000
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=20s --timeout=10s --start-period=60s CMD ["raftkv", "health"]
+# The command waits 5 s for the daemon. This timeout also covers Python's start, in all containers of a busy host at once.
+HEALTHCHECK --interval=20s --timeout=60s --start-period=60s CMD ["raftkv", "health"]
 ENTRYPOINT ["raftkv"]
 
 FROM ${BASE_IMAGE} AS packages

@@ -37,7 +37,8 @@ def test_every_daemon_becomes_healthy() -> None:
     while states := stack.out("docker", "inspect", "--format", shape, *stack.DAEMONS).split():
         if set(states) == {"healthy"}:
             break
-        assert time.monotonic() < deadline_s, dict(zip(stack.DAEMONS, states, strict=True))
+        checks = "{{.Name}} {{json .State.Health}}"
+        assert time.monotonic() < deadline_s, stack.out("docker", "inspect", "--format", checks, *stack.DAEMONS)
         time.sleep(1)
 
 
