@@ -99,6 +99,8 @@ class StorageEngine(RowSource, Protocol):
     waits: DiskWaits
     largest_row_bytes: int
     """The largest row that the engine knows of. It may have larger ones from before it was opened."""
+    sorted_runs: int
+    """In how many tables a scan had to seek at the last fetch."""
 
     def touch(self, key: bytes, need: int, is_quick: bool = False) -> int:
         """Without I/O, keep in the cache what a read `need`s of a row. Return about its size, or MISS.

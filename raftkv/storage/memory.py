@@ -104,6 +104,7 @@ class MemoryEngine:
         self.bad_block: Range | None = None
         self.waits = DiskWaits()
         self.largest_row_bytes = 0
+        self.sorted_runs = 1
         try:
             disk.make_directory(directory)
             if disk.exists(self._path):

@@ -201,6 +201,7 @@ class RocksEngine:
         self.largest_row_bytes: int = max(
             [READ_ROW_BYTES_MAX, *[file["size"] // max(1, file["num_entries"]) for file in self._db.live_files()]]
         )
+        self.sorted_runs = 1
         self._readers = Readers(self._db, directory)
         self._writeback: Writeback | None = None
         if compacts and not read_only:
@@ -266,6 +267,7 @@ class RocksEngine:
             if self._fetches.end(number, key) and value is not None and key not in self._read:
                 self._remember(key, value)
             sizes.append(len(value or b""))
+        self.sorted_runs = len(self._readers.runs)
         done(sizes)
 
     def head(self, key: bytes) -> bytes | None:

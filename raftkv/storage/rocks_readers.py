@@ -49,7 +49,7 @@ class _Table:
         self.first_key: bytes = file["start_key"]
         self.last_key: bytes = file["end_key"]
         self._size_bytes: int = file["size"]
-        self._rows: int = file["num_entries"]
+        self.rows: int = file["num_entries"]
         self._index: BlockIndex | None = None
 
     def index(self) -> BlockIndex:
@@ -59,7 +59,7 @@ class _Table:
 
     def blocks_for(self, scan: ScanHint, blocks: int) -> float:
         """Estimate how many of its `blocks` the scan would read if this table had all its rows."""
-        return min(scan.rows_max * blocks / self._rows, scan.bytes_max / max(BLOCK_BYTES, self._size_bytes // blocks))
+        return min(scan.rows_max * blocks / self.rows, scan.bytes_max / max(BLOCK_BYTES, self._size_bytes // blocks))
 
 
 class _Extent(NamedTuple):
@@ -79,8 +79,8 @@ class Readers:
         self._workers: list[Worker] = []
         self._idle: list[Worker] = []
         self._tables: dict[str, _Table] = {}
-        self._runs: list[list[_Table]] = []
-        """Sorted lists of tables that don't overlap: each table of level 0, and each further level."""
+        self.runs: list[list[_Table]] = []
+        """Sorted lists of tables that don't overlap, largest first: each table of level 0, and each further level."""
         self._tables_bytes: int | None = 0
 
     def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Callable[[Values | None], None]) -> None:
@@ -120,17 +120,19 @@ class Readers:
             for file in sorted(self._db.live_files(), key=lambda file: file["start_key"]):
                 table = tables[file["name"]] = self._tables.get(file["name"]) or _Table(self._directory, file)
                 runs.setdefault(file["level"] or file["name"], []).append(table)
-            self._tables, self._runs, self._tables_bytes = tables, list(runs.values()), tables_bytes
-        return self._runs
+            self.runs = sorted(runs.values(), key=lambda run: -sum([table.rows for table in run]))
+            self._tables, self._tables_bytes = tables, tables_bytes
+        return self.runs
 
 
 def _locate(runs: list[list[_Table]], scan: ScanHint, extents: list[_Extent]) -> None:
-    """Add a scan's blocks. Any run may have all rows of a range, so each is read as far as the scan could go."""
+    """Add a scan's blocks. Once a run has enough rows by itself, the others are read only as far as that one."""
     left = MARGIN
     for start, end in scan.ranges:
         found = 0.0
         for run in runs:
-            found += _locate_in_run(run, scan, start, end, left, extents)
+            share, start, end = _locate_in_run(run, scan, start, end, left, extents)
+            found += share
         left -= found
         if left <= 0:
             return
@@ -138,8 +140,8 @@ def _locate(runs: list[list[_Table]], scan: ScanHint, extents: list[_Extent]) ->
 
 def _locate_in_run(
     run: list[_Table], scan: ScanHint, start: bytes, end: bytes, share_max: float, extents: list[_Extent]
-) -> float:
-    """Add the blocks for up to `share_max` of the scan's rows. Return the share that they hold."""
+) -> tuple[float, bytes, bytes]:
+    """Add the blocks for up to `share_max` of the scan's rows. Return their share, and the range that they cover."""
     tables = run[bisect_left(run, start, key=_LAST_KEY) : bisect_left(run, end, key=_FIRST_KEY)]
     share = 0.0
     for table in tables[::-1] if scan.is_reverse else tables:
@@ -158,8 +160,10 @@ def _locate_in_run(
         extents.append(_Extent(table.path, index.handle(first).offset, index.handle(last).end))
         share += (last - first) / blocks
         if share >= share_max:
-            break
-    return share
+            if not scan.is_reverse:
+                return share, start, min(end, index.last_key(last))
+            return share, max(start, index.last_key(first - 1)) if first else start, end
+    return share, start, end
 
 
 def _read_ahead(extents: list[_Extent]) -> None:

@@ -152,3 +152,12 @@ def test_a_cold_engine_prefetches_for_a_size_estimate(engine, monkeypatch):
     engine.waits.is_cold = True
     assert run(engine.estimate_sizes(ranges))[0] >= 24 * BYTES
     assert sum(each.end - each.start for each in extents) >= 24 * BYTES
+
+
+@pytest.mark.parametrize("is_reverse", [False, True])
+def test_a_sparse_table_is_read_only_as_far_as_a_dense_one(engine, is_reverse, monkeypatch):
+    extents = []
+    monkeypatch.setattr(rocks_readers, "_read_ahead", extents.extend)
+    fetch(engine, scans=[ScanHint([(key(0), key(ROWS))], 100, is_reverse=is_reverse)])
+    dense, sparse = (each.end - each.start for each in extents)
+    assert sparse < dense / 3 and engine.sorted_runs == 2

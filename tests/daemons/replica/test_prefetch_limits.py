@@ -12,6 +12,7 @@ from raftkv.daemons.replica.prefetch import Prefetcher
 from raftkv.daemons.replica.timeline import Timeline
 from raftkv.machines.group.read_plans import PageLoader
 from raftkv.storage.disk_waits import DiskWaits
+from raftkv.storage.engine import ScanHint
 from raftkv.storage.read_plan import HEAD, VALUE, ReadPlan
 from raftkv.storage.rocks import RocksEngine
 from tests.storage.helpers import run
@@ -89,3 +90,13 @@ def test_a_plan_that_uses_whole_slices_lets_others_pass(engine, monkeypatch):
     plans[1].steps += [lambda _: order.append("short")] * 3
     prefetched(engine, *plans)
     assert order[:8].count("short") == 3
+
+
+def test_scans_are_fetched_a_few_at_a_time(engine, monkeypatch):
+    monkeypatch.setattr(prefetch, "CALL_SEEKS_MAX", 6)
+    fetch, calls, plans = engine.fetch, [], [ReadPlan() for _ in range(5)]
+    engine.fetch = lambda keys, scans, done: (calls.append(len(scans)), fetch(keys, scans, done))
+    for plan, count in zip(plans, (3, 3, 3, 9, 3), strict=True):
+        plan.scans += [ScanHint([(KEYS[0], KEYS[1])], 1)] * count
+    prefetched(engine, *plans)
+    assert calls == [6, 6, 9]
