@@ -25,6 +25,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
+from time import monotonic
 from typing import Any, Final, NamedTuple
 
 import rocksdict
@@ -84,6 +85,10 @@ leaves room for the writes that arrive during a compaction."""
 TRIGGER_FILES: Final = 4
 """RocksDB compacts level 0 when it has this many files, or BASE_LEVEL_BYTES."""
 BASE_LEVEL_BYTES: Final = 256 << 20
+SCANNING_FILES: Final = 2
+SCANNING_AFTER_RANGES: Final = 1_000
+SCANNING_S: Final = 60.0
+"""The trigger for this long after so many ranges were scanned from the disk. Each file costs each of them a read."""
 BEHIND_FILES: Final = 32
 """The trigger while compactions are behind. RocksDB ranks level 0 by its files divided by the trigger. With the usual
 one it would neglect the next level, which would grow to gigabytes that each compaction of level 0 rewrites."""
@@ -127,6 +132,7 @@ _PLAIN_INDEXES: Final = {"block_based_table_factory": "{enable_index_compression
 _TRIGGER: Final = "level0_file_num_compaction_trigger"
 _AUTOMATIC: Final = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
 _COMPACTING: Final = {**_AUTOMATIC, _TRIGGER: str(TRIGGER_FILES)}
+_SCANNING: Final = {**_AUTOMATIC, _TRIGGER: str(SCANNING_FILES)}
 _CATCHING_UP: Final = {**_AUTOMATIC, _TRIGGER: str(BEHIND_FILES)}
 _DEFERRING: Final = {"disable_auto_compactions": "true", "compression": "kNoCompression"}
 _DEFERRING_COMPRESSED: Final = {"disable_auto_compactions": "true", "compression": "kSnappyCompression"}
@@ -202,6 +208,8 @@ class RocksEngine:
             [READ_ROW_BYTES_MAX, *[file["size"] // max(1, file["num_entries"]) for file in self._db.live_files()]]
         )
         self.sorted_runs = 1
+        self._fetched_ranges = 0
+        self._scanning_until_s = 0.0
         self._readers = Readers(self._db, directory)
         self._writeback: Writeback | None = None
         if compacts and not read_only:
@@ -259,6 +267,11 @@ class RocksEngine:
 
     def fetch(self, keys: list[bytes], scans: Sequence[ScanHint], done: Fetched) -> None:
         self._readers.fetch(keys, scans, partial(self._keep_fetched, self._fetches.begin(keys), keys, done))
+        self._fetched_ranges += sum([len(scan.ranges) for scan in scans])
+        if self._fetched_ranges >= SCANNING_AFTER_RANGES:
+            self._fetched_ranges, self._scanning_until_s = 0, monotonic() + SCANNING_S
+            if self._mode is _COMPACTING and not self._closing:
+                self._worker.submit(self._update_mode, (), lambda *_: None)  # the next flush repeats it after an error
 
     def _keep_fetched(self, number: int, keys: list[bytes], done: Fetched, values: Values | None) -> None:
         sizes: list[int] = []
@@ -472,7 +485,7 @@ class RocksEngine:
 
         While they are paused, RocksDB has no limit on level 0.
         """
-        if self._mode is _COMPACTING and self._is_loading:
+        if self._is_loading and (self._mode is _COMPACTING or self._mode is _SCANNING):
             self._update_mode()
         self._db.flush(True)
         self._update_mode()
@@ -493,8 +506,10 @@ class RocksEngine:
             mode = _CATCHING_UP
         elif self._is_loading and len(sizes) < LOADING_FILES_MAX:
             mode = self._loading_mode
+        elif len(sizes) >= BEHIND_FILES or sum(sizes) >= BASE_LEVEL_BYTES:
+            mode = _CATCHING_UP
         else:
-            mode = _CATCHING_UP if len(sizes) >= BEHIND_FILES or sum(sizes) >= BASE_LEVEL_BYTES else _COMPACTING
+            mode = _SCANNING if monotonic() < self._scanning_until_s else _COMPACTING
         if self._may_compact and mode is not self._mode:  # rare, and it must be: it syncs a file while it holds the GIL
             self._db.set_options(mode)
             self._mode = mode

@@ -8,13 +8,13 @@ from contextlib import closing
 
 import pytest
 
-from raftkv.storage import rocks_readers
+from raftkv.storage import rocks, rocks_readers
 from raftkv.storage.engine import ScanHint
 from raftkv.storage.read_plan import BLOCK, HEAD, MISS, VALUE
 from raftkv.storage.rocks import RocksEngine
 from raftkv.storage.rocks_table import TableReader
 from tests.storage.helpers import run
-from tests.waiting import HANG_S
+from tests.waiting import HANG_S, wait_until
 
 ROWS = 2_000
 BYTES = 1_000
@@ -161,3 +161,15 @@ def test_a_sparse_table_is_read_only_as_far_as_a_dense_one(engine, is_reverse, m
     fetch(engine, scans=[ScanHint([(key(0), key(ROWS))], 100, is_reverse=is_reverse)])
     dense, sparse = (each.end - each.start for each in extents)
     assert sparse < dense / 3 and engine.sorted_runs == 2
+
+
+def test_many_cold_scans_have_level_0_compacted_early(engine):
+    scans = [ScanHint([(key(0), key(10))], 1)] * (rocks.SCANNING_AFTER_RANGES // 2)
+    fetch(engine, scans=scans)
+    run(engine.flush())
+    assert engine._mode is rocks._COMPACTING and len(engine.tables()) == 2
+    fetch(engine, scans=scans)
+    wait_until(lambda: len(engine.tables()) == 1, engine.tables)
+    engine._scanning_until_s = 0
+    run(engine.flush())
+    assert engine._mode is rocks._COMPACTING
