@@ -274,6 +274,8 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("workloads", nargs="*", help=f"default: {', '.join(WORKLOADS)}, expiry, migration")
     options = parser.parse_args()
+    if unknown := set(options.workloads) - {*WORKLOADS, "expiry", "migration"}:
+        parser.error(f"unknown workloads: {', '.join(sorted(unknown))}")
     with tempfile.TemporaryDirectory(dir=options.data_dir) as folder:
         disk = SlowReads(Path(folder))
         cluster = Cluster(Path(folder), controllers=1, redis="plain")

@@ -132,7 +132,7 @@ def _locate(runs: list[list[_Table]], scan: ScanHint, extents: list[_Extent]) ->
         found = 0.0
         for run in runs:
             share, start, end = _locate_in_run(run, scan, start, end, left, extents)
-            found += share
+            found = max(found, share)  # not the sum, because the runs may have versions of the same rows
         left -= found
         if left <= 0:
             return

@@ -173,3 +173,12 @@ def test_many_cold_scans_have_level_0_compacted_early(engine):
     engine._scanning_until_s = 0
     run(engine.flush())
     assert engine._mode is rocks._COMPACTING
+
+
+def test_overwritten_rows_do_not_shorten_a_prefetch(engine, monkeypatch):
+    engine.write({key(number): os.urandom(BYTES) for number in range(0, ROWS, 2)})
+    run(engine.flush())
+    extents, ranges = [], [(key(start), key(start + 100)) for start in range(0, ROWS, 200)]
+    monkeypatch.setattr(rocks_readers, "_read_ahead", extents.extend)
+    fetch(engine, scans=[ScanHint(ranges, 600)])
+    assert len(extents) == 3 * len(ranges)
