@@ -4,7 +4,8 @@
 
 Each PACKAGES is a folder that holds a `raftkv` package, such as the `--target` of a `pip install`. The client, a group
 of three replicas and a coordinator run under callgrind; a controller and a second group run normally. The client sends
-BATCH operations at a time. The output has the user-space instructions per operation.
+BATCH operations at a time. The output has the user-space instructions per operation, in the cheapest of SAMPLES
+samples: timers and split batches add up to 20 %.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from itertools import count, islice
 from pathlib import Path
 
 BATCH = 32
+SAMPLES = 5
 WORKLOADS = ("put", "get", "redis set", "commit", "commit across groups")
 CALLGRIND = ("valgrind", "--quiet", "--tool=callgrind", "--instr-atstart=no")
 VALUE = b"v" * 100
@@ -133,12 +135,14 @@ def measure(packages: str, rounds: int, port: int) -> dict[str, dict[str, float]
             run(3, workload)
         control("--instr=on")
         results = {}
-        for part, workload in enumerate(WORKLOADS, 1):
-            run(2, workload)
-            control("--zero")
-            run(rounds, workload)
-            control("--dump")
-            results[workload] = {name: total(name, part) / rounds / BATCH for name in counted}
+        for number, workload in enumerate(WORKLOADS):
+            parts = range(number * SAMPLES + 1, (number + 1) * SAMPLES + 1)
+            for _ in parts:
+                run(2, workload)
+                control("--zero")
+                run(rounds, workload)
+                control("--dump")
+            results[workload] = {name: min(total(name, part) for part in parts) / rounds / BATCH for name in counted}
         return results
 
 
