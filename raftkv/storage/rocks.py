@@ -270,8 +270,12 @@ class RocksEngine:
         self._fetched_ranges += sum([len(scan.ranges) for scan in scans])
         if self._fetched_ranges >= SCANNING_AFTER_RANGES:
             self._fetched_ranges, self._scanning_until_s = 0, monotonic() + SCANNING_S
-            if self._mode is _COMPACTING and not self._closing:
-                self._worker.submit(self._update_mode, (), lambda *_: None)  # the next flush repeats it after an error
+            if not self._closing:
+                self._worker.submit(self._begin_scanning, (), lambda *_: None)  # after an error, the next flush does it
+
+    def _begin_scanning(self) -> None:
+        if self._mode is _COMPACTING:
+            self._set_mode(_SCANNING)
 
     def _keep_fetched(self, number: int, keys: list[bytes], done: Fetched, values: Values | None) -> None:
         sizes: list[int] = []
@@ -280,7 +284,7 @@ class RocksEngine:
             if self._fetches.end(number, key) and value is not None and key not in self._read:
                 self._remember(key, value)
             sizes.append(len(value or b""))
-        self.sorted_runs = len(self._readers.runs)
+        self.sorted_runs = max(1, len(self._readers.runs))
         done(sizes)
 
     def head(self, key: bytes) -> bytes | None:
@@ -510,6 +514,9 @@ class RocksEngine:
             mode = _CATCHING_UP
         else:
             mode = _SCANNING if monotonic() < self._scanning_until_s else _COMPACTING
+        self._set_mode(mode)
+
+    def _set_mode(self, mode: dict[str, str]) -> None:
         if self._may_compact and mode is not self._mode:  # rare, and it must be: it syncs a file while it holds the GIL
             self._db.set_options(mode)
             self._mode = mode

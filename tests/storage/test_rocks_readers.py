@@ -52,6 +52,7 @@ def test_a_fetched_row_is_cached(engine, need):
     assert engine.touch(key(100), need) == BYTES
     assert engine.touch(key(1_000), need) == MISS
     assert engine.touch(b"absent", need) == 0
+    assert engine.sorted_runs == 1
 
 
 @pytest.mark.parametrize("new", [b"new", b"", None, "range"])
@@ -182,3 +183,10 @@ def test_overwritten_rows_do_not_shorten_a_prefetch(engine, monkeypatch):
     monkeypatch.setattr(rocks_readers, "_read_ahead", extents.extend)
     fetch(engine, scans=[ScanHint(ranges, 600)])
     assert len(extents) == 3 * len(ranges)
+
+
+def test_cold_scans_do_not_start_catching_up(engine, monkeypatch):
+    monkeypatch.setattr(rocks, "BEHIND_FILES", 1)
+    fetch(engine, scans=[ScanHint([(key(0), key(10))], 1)] * rocks.SCANNING_AFTER_RANGES)
+    wait_until(lambda: engine._mode is not rocks._COMPACTING)
+    assert engine._mode is rocks._SCANNING

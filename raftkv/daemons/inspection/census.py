@@ -74,6 +74,10 @@ class Census:
     def is_done(self) -> bool:
         return self._start is None
 
+    @property
+    def needs_rest(self) -> bool:
+        return self._budget_bytes <= 0
+
     def plan_step(self) -> ReadPlan:
         plan, collection = ReadPlan(), self._collection
         values = row_range(self.shard, b"", self._start or b"", None)
@@ -82,7 +86,9 @@ class Census:
         return plan
 
     def step(self, engine: RowSource, is_cold: bool = False) -> None:
-        self._budget_bytes = STEP_BYTES
+        """Scan until a step's budget is spent. If `is_cold`, return early for the next plan."""
+        if self.needs_rest:
+            self._budget_bytes = STEP_BYTES
         while self._budget_bytes > 0 and self._start is not None:
             if self._collection is None:
                 self._scan_values(engine, self._start)

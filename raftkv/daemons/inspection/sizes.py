@@ -107,10 +107,11 @@ class Sizes:
             await asyncio.sleep(BUSY_REST_S)
         while True:
             async with self._stepping:
-                is_busy = replica.has_clients() or replica.applied_index != self._applied_index
-                self._applied_index = replica.applied_index
-                rest_s = BUSY_REST_S * (1 + replica.client_pressure()) if is_busy else REST_S
-                await asyncio.sleep(min(rest_s, REST_S_MAX))
+                if scan.census is None or scan.census.needs_rest:
+                    is_busy = replica.has_clients() or replica.applied_index != self._applied_index
+                    self._applied_index = replica.applied_index
+                    rest_s = BUSY_REST_S * (1 + replica.client_pressure()) if is_busy else REST_S
+                    await asyncio.sleep(min(rest_s, REST_S_MAX))
                 if self._store.waits.is_cold:
                     await replica.prefetcher.wait(self._census(client, request.shard, scan).plan_step(), self)
                 census = self._census(client, request.shard, scan)

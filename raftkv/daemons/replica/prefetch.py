@@ -46,8 +46,9 @@ PLAN_ROWS_MAX: Final = 128
 of the engine's largest. The limit per plan contains a wrong estimate."""
 SLICE_COST: Final = 256
 """In the fair queue, a whole slice of the loop's time counts as this many rows."""
+CALL_SCANS_MAX: Final = 8
 CALL_SEEKS_MAX: Final = 64
-"""One more thread serves scans, until they have this many seeks; several would compete for the GIL at each block. With
+"""One more thread serves scans, within these limits per call; several would compete for the GIL at each block. With
 more at once, a small page cache evicts blocks before their use."""
 ROUNDS_MAX: Final = 32
 """How often a plan's steps run at most."""
@@ -280,7 +281,7 @@ class Prefetcher:
     def _take_scans(self) -> list[_Job]:
         jobs: list[_Job] = []
         seeks = 0
-        while (job := self._first(self._for_scans)) is not None:
+        while len(jobs) < CALL_SCANS_MAX and (job := self._first(self._for_scans)) is not None:
             seeks += self._store.engine.sorted_runs * sum([len(scan.ranges) for scan in job.plan.scans])
             if jobs and seeks > CALL_SEEKS_MAX:
                 break

@@ -10,6 +10,7 @@ import pytest
 import raftkv
 from raftkv.client.admin.inspection import inspect
 from raftkv.client.collections import Collections
+from raftkv.daemons.inspection import sizes
 from raftkv.daemons.replica import prefetch
 from raftkv.machines.collections import operations as op
 from raftkv.machines.slots import shard_of
@@ -162,11 +163,15 @@ def test_the_source_of_a_migration_prefetches_its_pages(monkeypatch):
         assert world.clerk.do(scan(world.clerk.kv)) == KEYS
 
 
-def test_a_census_prefetches_its_steps(monkeypatch):
+def test_a_census_prefetches_its_steps_and_does_not_rest_at_a_collection(monkeypatch):
+    for name in ("REST_S", "BUSY_REST_S", "REST_S_MAX"):
+        monkeypatch.setattr(sizes, name, 1)
+    monkeypatch.setattr(sizes, "PAGE_S", 10)
     with cold(monkeypatch) as world:
-        address = world.rig.leader().options.listen
+        address, began_s = world.rig.leader().options.listen, world.rig.now
         reply = world.clerk.do(inspect(world.clerk.controllers, address, InspectSizes(0, 0, 0), timeout_s=10))
-        assert reply["done"] and reply["keys"] > 0 and world.fetches > 0 and world.blocked == []
+        assert reply["done"] and reply["keys"] > 0 and world.fetches > 1 and world.blocked == []
+        assert 1 < world.rig.now - began_s < 2
 
 
 def test_followers_prefetch_before_the_commit(monkeypatch):
