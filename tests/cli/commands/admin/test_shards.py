@@ -92,7 +92,7 @@ def test_sizes_are_exact_across_migrations_and_restarts(fault: str) -> None:
 @pytest.mark.long
 def test_a_follower_is_scanned(monkeypatch: pytest.MonkeyPatch) -> None:
     scanned, step = [], census.Census.step
-    monkeypatch.setattr(census.Census, "step", lambda self, engine: (scanned.append(engine), step(self, engine)))
+    monkeypatch.setattr(census.Census, "step", lambda self, rows, cold: (scanned.append(rows), step(self, rows, cold)))
     with sharded(shards=1, groups=1, replicas=3) as cluster:
         cluster.ok("shards --sizes")
         replicas = [cluster.daemons[f"g1r{number}"].daemon.replica for number in range(3)]
