@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 from raftkv.client import writes
 from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks
 from raftkv.client.ranges.deleting import PrefixDeletion
+from raftkv.client.ranges.names import Name, delimiters_of, name_batches
 from raftkv.client.ranges.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Scanner, Tally, key_range, strings_in
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.rpc.retry import Call
@@ -293,6 +294,23 @@ class RaftKV:
             async for batch in batches:
                 for pair in batch if skipped is None or keys_only else strings_in(batch, skipped):
                     yield pair
+
+    async def ls(
+        self, prefix: bytes | str = b"", *, delimiter: bytes | str | None = None
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the names one level below `prefix`, in byte order, like the entries of a directory.
+
+        A name is a key of any type, cut after the first delimiter that follows the prefix. `/` and `:` are both
+        delimiters unless `delimiter` is given. The cost depends on the number of names, not on the keys below them.
+        This is not atomic.
+        """
+        async with contextlib.aclosing(self._names(prefix, delimiter)) as batches:
+            async for batch in batches:
+                for each in batch:
+                    yield each.name
+
+    def _names(self, prefix: bytes | str, delimiter: bytes | str | None) -> AsyncGenerator[list[Name], None]:
+        return name_batches(self._scanner(key_range(prefix), keys_only=True), delimiters_of(delimiter))
 
     async def count(
         self,

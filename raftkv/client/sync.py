@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Literal, TypeVar, overload
 from raftkv.client import writes
 from raftkv.client.batches import BulkWrite, ByKey, Pairs, chunks
 from raftkv.client.blocking.runner import Runner
-from raftkv.client.blocking.scans import blocking_scan
+from raftkv.client.blocking.scans import blocking_ls, blocking_scan
 from raftkv.client.blocking.shortcut import Shortcut
 from raftkv.client.controllers import Controllers, Status
 from raftkv.client.kv import RaftKV, Value
@@ -209,6 +209,15 @@ class SyncRaftKV:
         """
         keys = key_range(prefix, start, end, after, reverse)
         yield from blocking_scan(self._runner, self._kv, keys, limit, reverse, keys_only, skipped)
+
+    def ls(self, prefix: bytes | str = b"", *, delimiter: bytes | str | None = None) -> Generator[bytes, None, None]:
+        """Yield the names one level below `prefix`, in byte order, like the entries of a directory.
+
+        A name is a key of any type, cut after the first delimiter that follows the prefix. `/` and `:` are both
+        delimiters unless `delimiter` is given. The cost depends on the number of names, not on the keys below them.
+        This is not atomic.
+        """
+        yield from blocking_ls(self._runner, self._kv, prefix, delimiter)
 
     def count(
         self,

@@ -207,6 +207,7 @@ NOT_REPLICATED: Final = frozenset(
         "machines.group.participants.SEARCHED_WRITES_MAX",
         "machines.group.range_checks.RECORDS_MAX",
         "machines.group.range_reads.HEADS_BYTES_MAX",
+        "machines.group.range_reads.SEEKS_MAX",
         "machines.group.receipts.REPORTED_MAX",
         "machines.group.watch_reads.EXAMINED_MAX",
         "machines.group.watch_reads.LISTED_MAX",

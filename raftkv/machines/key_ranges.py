@@ -1,4 +1,8 @@
-"""`KeyRange`, the keys that a scan reads, and `RangeSet`, which tests a key against several ranges at once."""
+"""`KeyRange`, the keys that a scan reads, and `RangeSet`, which tests a key against several ranges at once.
+
+A key's *name* below a prefix ends with the first delimiter after the prefix, or else is the whole key. The keys that
+share a name are a range, its *subtree*.
+"""
 
 from __future__ import annotations
 
@@ -78,6 +82,17 @@ class RangeSet:
 
     def holds(self, key: bytes) -> bool:
         return bisect_right(self._bounds, key) % 2 == 1
+
+
+def subtree_of(key: bytes, prefix: bytes, delimiters: tuple[bytes, ...]) -> KeyRange | None:
+    """Return the subtree that has the key's name as its prefix; None if no delimiter follows `prefix`."""
+    name = key
+    is_delimited = False
+    for delimiter in delimiters:
+        at = name.find(delimiter, len(prefix))
+        if at >= 0:
+            name, is_delimited = name[: at + len(delimiter)], True
+    return KeyRange(name) if is_delimited else None
 
 
 def ranges_of(part: Part) -> tuple[KeyRange, ...]:

@@ -97,6 +97,12 @@ LOG_END_LEVEL: Final = 4
 DELETED_GROUPS_LEVEL: Final = 4
 """From this cluster version on, the controllers stop publishing the addresses of groups that nodes have deleted."""
 
+NAMES_LEVEL: Final = 4
+"""From this cluster version on, a RANGE may have delimiters, and then skips the keys below each name."""
+
+EVENTS_LEVEL: Final = 4
+"""A daemon that supports this version keeps a log of events."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

@@ -72,7 +72,7 @@ def test_clients_are_made_with_the_same_arguments():
 @pytest.mark.parametrize("name", DATA_CALLS)
 def test_data_call_says_whether_it_is_atomic(name):
     text = " ".join(getattr(raftkv.SyncRaftKV, name).__doc__.lower().split())
-    is_atomic = name not in ("count", "delete_prefix", "existing", "get_many", "put_many", "scan")
+    is_atomic = name not in ("count", "delete_prefix", "existing", "get_many", "ls", "put_many", "scan")
     assert "atomic" in text
     assert ("not atomic" not in text) is is_atomic
 

@@ -12,6 +12,7 @@ from raftkv.machines.group import kv_writes, range_reads
 from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.group.range_reads import RangeReads
 from raftkv.machines.group.slices import Slice, plan_slice
+from raftkv.machines.key_ranges import KeyRange, subtree_of
 from raftkv.machines.records import RangePage
 from raftkv.sim.scenario import load
 from tests.sim.ablations import Ablation
@@ -40,8 +41,8 @@ def migrated_shards_not_reported(patch: pytest.MonkeyPatch) -> None:
     """A reply treats a shard that the group doesn't serve as empty."""
     read = RangeReads.read
 
-    def read_served(self: RangeReads, engine: Any, request: Any) -> RangePage:
-        page = read(self, engine, request)
+    def read_served(self: RangeReads, engine: Any, request: Any, *more: Any) -> RangePage:
+        page = read(self, engine, request, *more)
         page.unserved = [number for number in page.unserved if number in self._serving]
         return page
 
@@ -50,6 +51,16 @@ def migrated_shards_not_reported(patch: pytest.MonkeyPatch) -> None:
 
 def prepared_writes_skipped(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(range_reads, "prepared_writes", lambda *_: [])
+
+
+def subtree_without_its_delimiter(patch: pytest.MonkeyPatch) -> None:
+    """After the name `1.`, a listing also skips `10.` to `19.`."""
+
+    def wider(key: bytes, prefix: bytes, delimiters: tuple[bytes, ...]) -> KeyRange | None:
+        subtree = subtree_of(key, prefix, delimiters)
+        return subtree and KeyRange(subtree.prefix[:-1])
+
+    patch.setattr(range_reads, "subtree_of", wider)
 
 
 def locked_keys_not_reported(patch: pytest.MonkeyPatch) -> None:
@@ -74,6 +85,7 @@ def slice_missing_from_change_list(patch: pytest.MonkeyPatch) -> None:
 PREFIX_ABLATIONS = {
     "group scan omits a migrated shard": Ablation(migrated_shards_not_reported, PREFIXES, EXACT),
     "group scan ignores prepared writes": Ablation(prepared_writes_skipped, PREFIXES, EXACT),
+    "a listing skips more than a subtree": Ablation(subtree_without_its_delimiter, PREFIXES, EXACT),
     "a retried slice applies again": Ablation(lambda patch: bypass_session(patch, DeleteSlice), LOST_REPLIES, EXACT),
     "slice doesn't report locked keys": Ablation(locked_keys_not_reported, PREFIXES, EXACT),
     "slice missing from the change list": Ablation(slice_missing_from_change_list, PREFIXES, EXACT),

@@ -1,4 +1,4 @@
-"""The scan of the blocking client and of its snapshots: runs the event loop once for each batch."""
+"""The scans of the blocking client and of its snapshots: they run the event loop once for each batch."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Generator
 
 from raftkv.client.blocking.runner import Runner
 from raftkv.client.kv import RaftKV
+from raftkv.client.ranges.names import Name
 from raftkv.client.ranges.scan import Pair, strings_in
 from raftkv.machines.key_ranges import KeyRange
 
@@ -30,3 +31,15 @@ def blocking_scan(
     # No cleanup: it would run in a finalizer, where Python discards the exceptions of signal handlers.
     while (batch := runner.run(following())) is not None:
         yield from batch if keys_only else strings_in(batch, skipped)
+
+
+def blocking_ls(
+    runner: Runner, kv: RaftKV, prefix: bytes | str, delimiter: bytes | str | None
+) -> Generator[bytes, None, None]:
+    batches = kv._names(prefix, delimiter)
+
+    async def following() -> list[Name] | None:
+        return await anext(batches, None)
+
+    while (batch := runner.run(following())) is not None:
+        yield from (each.name for each in batch)

@@ -2,6 +2,7 @@
 
 scan       fetches and merges the pages of all shards
 groups     scans and counts whole groups, from cluster version 3
+names      lists the names one level below a prefix
 pins       takes a snapshot, and routes its reads
 deleting   deletes the keys with a prefix
 """

@@ -227,6 +227,8 @@ class Scanner:
         self._call = partial(cluster.call, "scan", keys.prefix or None, timeout_s=timeout_s)
         self._flags = KEYS_ONLY if keys_only else TYPED if is_typed else 0
         self._on_reply = on_reply
+        self.delimiters: tuple[bytes, ...] = ()
+        """If set, the servers return only the first key of each name. That needs cluster version 4."""
 
     async def batches(self, limit: int | None, reverse: bool = False) -> AsyncGenerator[list[Pair], None]:
         """Yield the pairs of `RaftKV.scan` in batches."""
@@ -256,6 +258,11 @@ class Scanner:
     def has_ranges(self) -> bool:
         """Whether the servers know RANGE. With authentication, older ones would answer it with Denied."""
         return self._cluster.router.level >= RANGES_LEVEL
+
+    async def level(self) -> int:
+        """Return the cluster version, as of the cached shard map."""
+        await self._cluster.router.shard_map(self._call())
+        return self._cluster.router.level
 
     @property
     def after(self) -> bytes | None:
@@ -299,7 +306,9 @@ class Scanner:
 
     async def _range(self, range_flags: int, span: Span, pairs_max: int, bytes_max: int) -> Reply:
         shards, low, high = span
-        request = Range(self._flags, shards[0], self.prefix, low, high, shards, pairs_max, bytes_max, range_flags)
+        request = Range(
+            self._flags, shards[0], self.prefix, low, high, shards, pairs_max, bytes_max, range_flags, self.delimiters
+        )
         decode = partial(decode_range, prefix=self.prefix, span=span, range_flags=range_flags)
         reply = await self._read(self._call(), request, decode)
         if self._on_reply is not None:

@@ -40,6 +40,7 @@ from raftkv.protocol.requests.reads import (
     PinnedRead,
     Query,
     Queue,
+    Range,
     RangeRead,
     ReadNodes,
     ReadRequest,
@@ -157,6 +158,8 @@ class ReadRequests:
                 answer = [each.version for each, _ in self._get_all(request.keys, TYPED, self._header)]
             elif type(request) is Check:
                 answer = self._machine.reads.versions(self._store.engine, request.shard, request.keys)
+            elif type(request) is Range:
+                answer = self._machine.range_reads.read(self._store.engine, request, self._may_seek).to_wire()
             else:
                 answer = LOOKUPS[type(request)](self._machine, self._store.engine, request)
         except Locked as refusal:
@@ -167,6 +170,9 @@ class ReadRequests:
             client.refuse(request_id, problem)
         else:
             client.reply(request_id, answer)
+
+    def _may_seek(self) -> bool:
+        return not self._store.waits.is_cold
 
     def _handle_pinned(self, client: ClientConnection, request_id: int, request: PinnedRead) -> None:
         reading = (client, request_id, request.read, 0.0)

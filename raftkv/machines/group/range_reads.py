@@ -3,14 +3,18 @@
 A page ends before the first key that a prepared transaction writes, because the commit may have been acknowledged. The
 request fails with Locked only if the page would be empty: in a busy group, some shard always has a lock. A page also
 ends, even if it is empty, where the engine would have to skip too many deleted rows.
+
+With delimiters, each shard seeks past the subtree of a key that the page has.
 """
 
 from __future__ import annotations
 
 from bisect import insort
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.machines.group.keyspace import EXPIRED_MAX, SKIPS_MAX, key_of
+from raftkv.machines.key_ranges import subtree_of
 from raftkv.machines.records import RangePage
 from raftkv.protocol.errors import Locked
 from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, Range
@@ -24,6 +28,8 @@ if TYPE_CHECKING:
 HEADS_BYTES_MAX: Final = 512 * 1024
 """A merge reads the first row of each shard again for every page. Beyond this total it leaves the other shards
 unserved, and the client reads them separately."""
+SEEKS_MAX: Final = 256
+"""How often a page seeks past a subtree, in all its shards together. That takes about as long as a full page."""
 
 Head = Any
 """A shard's next row in a merge: (key, row, the following rows, shard). Compiled code would copy a precise type."""
@@ -38,14 +44,18 @@ class RangeReads:
         self._placement = placement
         self._keyspace = keyspace
 
-    def read(self, engine: RowSource, request: Range) -> RangePage:
-        """Return the reply. Raise WrongGroup unless the first shard is served here, or Locked."""
+    def read(self, engine: RowSource, request: Range, may_seek: Callable[[], bool] | None = None) -> RangePage:
+        """Return the reply. Raise WrongGroup unless the first shard is served here, or Locked.
+
+        A seek past a subtree reads rows that weren't prefetched. Unless `may_seek()`, the page ends there instead.
+        """
         self._placement.served(request.shard)
-        page = self._count(engine, request) if request.range_flags & COUNT_ONLY else self._scan(engine, request)
+        is_count = request.range_flags & COUNT_ONLY != 0
+        page = self._count(engine, request) if is_count else self._scan(engine, request, may_seek)
         page.origin = [self._shards.gid, self._shards.config_num, self._shards.history.end]
         return page
 
-    def _scan(self, engine: RowSource, request: Range) -> RangePage:
+    def _scan(self, engine: RowSource, request: Range, may_seek: Callable[[], bool] | None) -> RangePage:
         page = RangePage()
         heads: list[Head] = []
         heads_bytes = 0
@@ -74,7 +84,9 @@ class RangeReads:
                 row_key, row = first
                 heads.append((key_of(shard, row_key), row, rows, shard))
                 heads_bytes += len(row)
-        self._merge(page, heads, request)
+        covered = self._merge(engine, page, heads, request, may_seek)
+        if page.resume is not None:
+            page.resume = max(page.resume, covered)
         if writer and not page.keys and page.resume == locked_at:
             raise Locked(writer)
         page.count = len(page.keys)
@@ -92,44 +104,63 @@ class RangeReads:
                     page.resume = stop
                     low, high = _bounds(page, request)
 
-    def _merge(self, page: RangePage, heads: list[Head], request: Range) -> None:
-        """Fill the page with the keys before `page.resume`, and move that if the page is full earlier."""
+    def _merge(
+        self, engine: RowSource, page: RangePage, heads: list[Head], request: Range, may_seek: Callable[[], bool] | None
+    ) -> bytes:
+        """Fill the page with the keys before `page.resume`, and move that if the page is full earlier.
+
+        Return the end of the last subtree that has a key in the page; it is empty if there is none.
+        """
         heads.sort()
         is_reverse = request.range_flags & REVERSE != 0
         has_values, has_collections = not request.flags & KEYS_ONLY, request.flags & (KEYS_ONLY | TYPED) != 0
         pairs_left, bytes_left, skips_left = request.max_pairs, request.max_bytes, EXPIRED_MAX
         stop = page.resume
+        prefix, delimiters, covered, seeks_left = request.prefix, request.delimiters, b"", SEEKS_MAX
         key: bytes
         row: bytes
         shard: Shard
         while heads:
             key, row, rows, shard = heads.pop(-1 if is_reverse else 0)
             if stop is not None and (key < stop) == is_reverse:
-                return
+                break
             if not pairs_left or not skips_left or bytes_left <= 0:
                 page.resume = _resume_at(key, is_reverse)
-                return
-            try:
-                found = self._keyspace.decode(shard, key, row)
-            except Locked:  # it has expired, and a prepared transaction has read it
-                if not page.keys:
-                    raise
-                page.resume = _resume_at(key, is_reverse)
-                return
+                break
             bytes_left -= len(key) + len(row)
-            if found.value is None or (found.kind and not has_collections):
-                skips_left -= 1
+            if covered and key < covered:
+                if not seeks_left or may_seek is None or not may_seek():
+                    page.resume = covered
+                    break
+                seeks_left -= 1
+                rows = self._keyspace.rows(engine, shard, prefix, covered, request.high if stop is None else stop)
             else:
-                if found.kind or found.expires_ms:
-                    page.details.append([len(page.keys), *found.to_wire()[2:]])
-                page.keys.append(key)
-                page.values.append(found.value if has_values else b"")
-                page.versions.append(found.version)
-                pairs_left -= 1
+                try:
+                    found = self._keyspace.decode(shard, key, row)
+                except Locked:  # it has expired, and a prepared transaction has read it
+                    if not page.keys:
+                        raise
+                    page.resume = _resume_at(key, is_reverse)
+                    break
+                if found.value is None or (found.kind and not has_collections):
+                    skips_left -= 1
+                else:
+                    if found.kind or found.expires_ms:
+                        page.details.append([len(page.keys), *found.to_wire()[2:]])
+                    page.keys.append(key)
+                    page.values.append(found.value if has_values else b"")
+                    page.versions.append(found.version)
+                    pairs_left -= 1
+                    if delimiters and (subtree := subtree_of(key, prefix, delimiters)) is not None:
+                        if subtree.end is None:
+                            page.resume = None
+                            break
+                        covered = subtree.end
             following = next(rows, None)
             if following is not None:
                 row_key, row = following
                 insort(heads, (key_of(shard, row_key), row, rows, shard))
+        return covered
 
     def _count(self, engine: RowSource, request: Range) -> RangePage:
         """Count one shard after another, which needs no merge. Expired keys count towards the limits only."""

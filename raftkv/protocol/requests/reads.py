@@ -44,6 +44,9 @@ REVERSE: Final = 2
 """The range flags of a RANGE that counts keys instead of returning them, and of one that descends."""
 
 ShardsOfGroup = Annotated[list[ShardNumber], Meta(min_length=1, max_length=PAGES_SHARDS_MAX)]
+DELIMITERS_MAX: Final = 4
+DELIMITER_BYTES_MAX: Final = 64
+Delimiter = Annotated[bytes, Meta(min_length=1, max_length=DELIMITER_BYTES_MAX)]
 
 
 class ReadRequest(Request):
@@ -178,14 +181,20 @@ class RangeRead(PrefixRead):
 
 
 class Range(RangeRead, tag=12):
-    """Reply: a `RangePage` of the merged keys, or their number. Unknown range flags are refused."""
+    """Reply: a `RangePage` of the merged keys, or their number. Unknown range flags are refused.
+
+    With `delimiters`, it has only the first key of each name (`machines/key_ranges.py`). From cluster version 4.
+    """
 
     max_pairs: Positive
     max_bytes: Positive
     range_flags: Annotated[int, Meta(ge=0, le=REVERSE)]
+    delimiters: Annotated[tuple[Delimiter, ...], Meta(max_length=DELIMITERS_MAX)] = ()
 
     def validate(self) -> None:
         super().validate()
+        if self.delimiters and self.range_flags:
+            raise Malformed("a range with delimiters can't be counted or reversed")
         _cap_page(self)
 
 

@@ -1,4 +1,4 @@
-"""Clients that fill a prefix, scan it, count it and delete it, and the check that each result is exact.
+"""Clients that fill a prefix, scan, count, list and delete it, and the check that each result is exact.
 
 Only one user writes under each prefix, so it knows every key. A transaction inserts the last keys just before each
 request, which then finds them committed but still prepared. After a failed write the user abandons the prefix.
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv.client.kv import RaftKV
 from raftkv.client.ranges.deleting import PrefixDeletion
 from raftkv.client.ranges.groups import Reply, Span
+from raftkv.client.ranges.names import name_batches
 from raftkv.client.ranges.scan import Scanner, Tally, key_range
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.key_ranges import KeyRange
@@ -79,7 +80,7 @@ class PrefixUser:
         tag = b"{%d}" % rng.randrange(100) if rng.random() < 0.2 else b""
         self._prefix, self._keys = b"p/%s/%d/%s" % (self._name, next(self._numbers), tag), []
         await kv.put_many((key, key) for key in self._new_keys(round(draw(rng, self._plan.keys))))
-        for step in (self._scan, self._count, self._delete):
+        for step in (self._scan, self._count, self._list, self._delete):
             if rng.random() < 0.5:
                 async with kv.transaction() as txn:
                     for key in self._new_keys(3):
@@ -107,6 +108,12 @@ class PrefixUser:
     async def _count(self, scanner: Scanner) -> None:
         await scanner.count(tally := Tally(None))
         self._expect("a count", self._prefix, tally.total, len(self._keys))
+
+    async def _list(self, scanner: Scanner) -> None:
+        delimiter, start = self._rng.choice([b".", b"1", b"1."]), len(self._prefix)
+        found = [each.name async for batch in name_batches(scanner, (delimiter,)) for each in batch]
+        expected = {self._prefix + b"".join(key[start:].partition(delimiter)[:2]) for key in self._keys}
+        self._expect("a listing", self._prefix, found, sorted(expected))
 
     async def _delete(self, scanner: _SmallPages) -> None:
         kv = self._kv

@@ -73,6 +73,10 @@ async def scan(source, **options):
     return [key async for key, _ in source.scan(b"key", **options)]
 
 
+async def names(kv):
+    return [name async for name in kv.ls(b"key", delimiter="0")][:3]
+
+
 async def swap(kv):
     async with kv.transaction() as txn:
         for key in KEYS[:6]:
@@ -124,6 +128,7 @@ PATHS = {
     "existing": (lambda kv: kv.existing([KEYS[0], b"absent"]), {KEYS[0]}),
     "scan": (scan, KEYS),
     "reverse scan": (lambda kv: scan(kv, reverse=True, limit=2), KEYS[:-3:-1]),
+    "ls": (names, [b"key0", b"key10", b"key110"]),
     "count": (lambda kv: kv.count(b"key"), len(KEYS)),
     "put with a TTL": (lambda kv: then(kv.put(KEYS[0], b"2", ttl_s=100), bool), True),
     "incr": (lambda kv: kv.incr(KEYS[0]), 2),

@@ -265,3 +265,48 @@ def test_slice_ends_at_its_upper_bound() -> None:
     group.prepare([], [KEYS[5]])
     assert group.run_one(group.slice(high=KEYS[3]))[1] == [3, [], KEYS[3]]
     assert group.run_one(group.slice(high=KEYS[3]))[1] == [0, [], KEYS[3]]
+
+
+# ---- RANGE with delimiters
+
+
+def listed(group: Filled, may_seek=lambda: True, **fields: Any) -> RangePage:
+    request = replace(Range(KEYS_ONLY, 0, b"", b"", None, list(range(10)), 1000, 1 << 20, 0, (b"/",)), **fields)
+    return group.machine.range_reads.read(group.engine, request, may_seek)
+
+
+@pytest.mark.parametrize("keys_per_name", [50, 500])
+def test_rows_read_for_names_do_not_depend_on_their_subtrees(keys_per_name: int, monkeypatch) -> None:
+    group = Filled([b"%d/%d" % (name, number) for name in range(5) for number in range(keys_per_name)])
+    scan, rows = group.engine.scan, []
+    monkeypatch.setattr(group.engine, "scan", lambda *bounds: (rows.append(row) or row for row in scan(*bounds)))
+    page = listed(group)
+    assert (page.keys, page.resume) == ([b"%d/0" % name for name in range(5)], None)
+    assert len(rows) <= 5 * 11
+
+
+def test_page_resumes_after_the_subtree_when_it_may_not_seek(monkeypatch) -> None:
+    group = Filled([b"a", b"b/1", b"c/1", b"c/2", b"d"])
+    page = listed(group, lambda: False)
+    assert (page.keys, page.resume) == ([b"a", b"b/1", b"c/1"], b"c0")
+    monkeypatch.setattr(range_reads, "SEEKS_MAX", 0)
+    assert listed(group).resume == b"c0"
+
+
+def test_lock_below_a_listed_name_does_not_delay_the_listing() -> None:
+    group = Filled([b"key-", b"z"])
+    group.prepare([], [KEYS[0]])
+    page = listed(group, delimiters=(b"-",))
+    assert (page.keys, page.resume) == ([b"key-"], b"key.")
+    with pytest.raises(errors.Locked):
+        listed(group, delimiters=(b"-",), low=b"key-0")
+
+
+@pytest.mark.parametrize(
+    "last", [[0, [b""]], [0, [b"x" * 65]], [0, [b"/"] * 5], [COUNT_ONLY, [b"/"]], [REVERSE, [b"/"]]]
+)
+def test_malformed_delimiters_are_refused(last: list[Any]) -> None:
+    fields = [-1, 0, ReadOp.RANGE, 0, b"", b"", None, [0], 10, 10]
+    assert decoded(Verb.READ, [*fields, 0, [b"/"]]).delimiters == (b"/",)
+    with pytest.raises(errors.RaftKVError):
+        decoded(Verb.READ, [*fields, *last])

@@ -1,0 +1,65 @@
+"""Lists the names one level below a prefix, for `ls`. `machines/key_ranges.py` defines names and subtrees.
+
+From cluster version 4, each group skips the subtrees. Below it, the client restarts a short scan after each subtree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import NamedTuple
+
+from raftkv.client.ranges.scan import Scanner
+from raftkv.client.values import as_key
+from raftkv.machines.key_ranges import KeyRange, subtree_of
+from raftkv.protocol.errors import BadRequest
+from raftkv.protocol.levels import NAMES_LEVEL
+from raftkv.protocol.requests.reads import DELIMITER_BYTES_MAX
+
+DELIMITERS = (b"/", b":")
+SCAN_KEYS = 256
+"""How many keys one scan reads below cluster version 4."""
+
+
+class Name(NamedTuple):
+    """A key, or if it `is_prefix` the common beginning of some keys, which ends with a delimiter."""
+
+    name: bytes
+    is_prefix: bool
+
+    @classmethod
+    def of(cls, key: bytes, prefix: bytes, delimiters: tuple[bytes, ...] = DELIMITERS) -> Name:
+        subtree = subtree_of(key, prefix, delimiters)
+        return cls(key, False) if subtree is None else cls(subtree.prefix, True)
+
+
+def delimiters_of(delimiter: bytes | str | None) -> tuple[bytes, ...]:
+    """Return the delimiters that the argument of `ls` selects. Raise BadRequest."""
+    if delimiter is None:
+        return DELIMITERS
+    data = as_key(delimiter)
+    if not 0 < len(data) <= DELIMITER_BYTES_MAX:
+        raise BadRequest(f"a delimiter must have 1 to {DELIMITER_BYTES_MAX} bytes, not {len(data)}")
+    return (data,)
+
+
+async def name_batches(scanner: Scanner, delimiters: tuple[bytes, ...]) -> AsyncGenerator[list[Name], None]:
+    """Yield the names below the prefix of a scanner for keys only, in byte order."""
+    prefix, servers_skip = scanner.prefix, await scanner.level() >= NAMES_LEVEL
+    scanner.delimiters = delimiters if servers_skip else ()
+    last: Name | None = None
+    while True:
+        scanned = 0
+        async with aclosing(await scanner.begin(None if servers_skip else SCAN_KEYS)) as batches:
+            async for batch in batches:
+                scanned += len(batch)
+                names = [name for name in {Name.of(key, prefix, delimiters): 0 for key, _ in batch} if name != last]
+                if names:
+                    last = names[-1]
+                    yield names
+        if servers_skip or scanned < SCAN_KEYS or last is None:
+            return
+        low = KeyRange(last.name).end if last.is_prefix else last.name + b"\0"
+        if low is None:
+            return
+        scanner.keys = KeyRange(prefix, low)
