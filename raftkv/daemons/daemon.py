@@ -25,6 +25,7 @@ from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.dispatch import Dispatcher
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.founding import Founding
+from raftkv.daemons.inspection.events import EventLog
 from raftkv.daemons.inspection.requests import InspectRequests
 from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.inspection.traces import Clock
@@ -49,7 +50,7 @@ from raftkv.protocol.levels import PRESENT, Release
 from raftkv.protocol.requests.backups import BackupRequest
 from raftkv.protocol.requests.cluster import ChangeMembers, Forwards, GetHealth, GetStatus, Transfer, UsersRequest
 from raftkv.protocol.requests.gateway import GatewayRequest
-from raftkv.protocol.requests.inspection import InspectClients, InspectSlow
+from raftkv.protocol.requests.inspection import InspectClients, InspectEvents, InspectSlow
 from raftkv.protocol.status import StatusReply
 from raftkv.protocol.transport.connection import Server
 from raftkv.protocol.transport.holdings import Holdings
@@ -131,6 +132,7 @@ class Daemon:
         self._failpoints = failpoints or Failpoints()
         self._loop = asyncio.get_running_loop()
         self.slow_log = SlowLog(options.name, options.slow_threshold_s, clock or self._loop.time)
+        self.events = EventLog(options, self._loop.time)
         self._rng = random.Random(disk.entropy(16))
         self._tasks = Tasks(self._task_crashed)
         self._started_s = self._loop.time()
@@ -200,7 +202,9 @@ class Daemon:
         self._members = Members(options, store, self._peers, self._tasks)
         held_shards = self._role.machine.placement.held_shards if isinstance(self._role, ShardKvRole) else list
         self._backups = Backups(options.name, store, self._tasks, held_shards, store.free_bytes)
-        inspect = InspectRequests(options, self.slow_log, lambda: self._service.clients, lambda: self.gateway)
+        inspect = InspectRequests(
+            options, self.slow_log, self.events, lambda: self._service.clients, lambda: self.gateway
+        )
         handlers: Handlers = {
             GetStatus: self._status,
             GetHealth: self._health,
@@ -211,6 +215,7 @@ class Daemon:
             BackupRequest: self._backups.handle,
             GatewayRequest: self._gateway,
             InspectSlow: inspect.slow,
+            InspectEvents: inspect.events,
             InspectClients: inspect.clients,
             **self._role.handlers,
         }
@@ -252,6 +257,7 @@ class Daemon:
             store.close()
             raise
         if not store.is_fresh:
+            self.events.add("member", f"{self.events.own_place} has restarted with its data")
             self._begin()
         self._peers.start()
         if options.cluster_key is None:
@@ -333,6 +339,7 @@ class Daemon:
             address_of=self._peers.directory.address_of,
             lagging=self._peers.versions.lagging,
             tasks=self._tasks,
+            events=self.events,
             fatal=self._fatal,
             snapshot_bytes=options.snapshot_bytes,
             snapshot_entries=options.snapshot_entries,

@@ -205,7 +205,11 @@ class Reconciler:
         assert self.replica is not None
         await propose(self.replica, UpdateNodeTable(revision, config_num, msgpack.packb(change)))
         self.decisions += 1
-        log.info("decision %d: %s", revision + 1, change.reason)
+        self._record(f"decision {revision + 1}: {change.reason}")
+
+    def _record(self, decision: str) -> None:
+        assert self.replica is not None
+        self.replica.events.add("repair", decision)
 
     # ---- requests to groups
 
@@ -231,16 +235,14 @@ class Reconciler:
     async def _hand_over(self, handover: Handover) -> None:
         (role, gid), follower, replica = handover
         await self._calls[role].ask_replica(gid, follower, Transfer(replica), as_relay=True)
-        log.info(
-            "decision: transfer the leadership of %s to %s, because its leader's node is silent",
-            handover.group,
-            follower,
+        self._record(
+            f"decision: transfer the leadership of {handover.group} to {follower}, because its leader's node is silent"
         )
 
     def _transfer(self, chain: Transfers) -> None:
         self._leading().transferred(self._loop.time())
         if chain.transfers:
-            log.info("decision: %s", chain.reason)
+            self._record(f"decision: {chain.reason}")
         for (role, gid), leader, replica in chain.transfers:
             self._ask(GroupId(role, gid), partial(self._calls[role].ask_replica, gid, leader, Transfer(replica)))
 

@@ -111,3 +111,23 @@ class ClientsReply(TypedDict):
     replica: int
     count: int
     clients: list[ConnectedClient]
+
+
+class Event(TypedDict):
+    """Something that happened in the cluster. Replicas of one group that report the same event give it the same `id`.
+
+    `kind` is election, member, migration, transaction or repair. `text` is a sentence without keys. Only admins get a
+    `txid`. `key` is one of the transaction's keys, if it `has_key`.
+    """
+
+    id: str
+    age_ms: int
+    kind: str
+    text: str
+    txid: bytes
+    has_key: bool
+    key: bytes | None
+
+
+class EventsReply(TypedDict):
+    events: list[Event]

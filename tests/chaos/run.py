@@ -393,8 +393,8 @@ def _elections(cluster: ChaosCluster) -> str:
     installed = sum(
         len(re.findall(r"installed snapshot at index|snapshot at index \d+ is installed", log)) for log in logs
     )
-    arrived = sum(log.count(": migrated shard ") + log.count(" has arrived from group ") for log in logs)
-    dropped = sum(len(re.findall(r": (?:discarding )?the (?:partial )?copy of shard \d+ from", log)) for log in logs)
+    arrived = sum(len(re.findall(r"(?:now serves|: migrated) shard | has arrived from group ", log)) for log in logs)
+    dropped = sum(len(re.findall(r"(?:: the|discarding \w+ partial) copy of shard \d+ from", log)) for log in logs)
     return (
         f"daemons became ready {starts} times, {won} elections were won, {installed} snapshots installed; shards "
         f"arrived {arrived} times, and {dropped} copies of one were given up"

@@ -8,6 +8,8 @@ from typing import Any
 
 import msgpack
 
+from raftkv.daemons.inspection.events import EventLog
+from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.kv import KvMachine
@@ -120,6 +122,7 @@ class Rig:
             address_of=lambda peer: f"peer:{peer}",
             lagging=lambda level: None,
             tasks=Tasks(lambda name, error: self.ended.append(f"{name}: {error!r}")),
+            events=EventLog(DaemonOptions("controller", 0, "rig:1", {0: "rig:1"}, "data"), float),
             fatal=self.ended.append,
             snapshot_bytes=self._snapshot[0],
             snapshot_entries=self._snapshot[1],

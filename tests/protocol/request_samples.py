@@ -102,6 +102,7 @@ SAMPLES = [
     (inspection.InspectHot(500), 21, [2, 500]),
     (inspection.InspectSlow(), 21, [3]),
     (inspection.InspectClients(), 21, [4]),
+    (inspection.InspectEvents(500), 21, [8, 500]),
     (inspection.InspectLocks(7, b"p", 500), 21, [5, 7, b"p", 500]),
     (inspection.InspectHolder(7, b"k"), 21, [6, 7, b"k"]),
     (inspection.InspectHold(7, b"k", "id", 5, "h", 41, "p", "u"), 21, [7, 7, b"k", "id", 5, "h", 41, "p", "u"]),

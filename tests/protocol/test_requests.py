@@ -17,6 +17,7 @@ IGNORE_APPENDED_ITEMS = {
     *("ReadShards", "SnapshotServed", "GetHealth", "GatewayMessages", "GatewayQuestion"),
     *("WatchStart", "WatchPoll", "WatchTurn", "WatchChange"),
     *("InspectHot", "InspectSlow", "InspectClients", "InspectLocks", "InspectHolder", "InspectHold"),
+    "InspectEvents",
 }
 
 

@@ -2,6 +2,7 @@
 
 status         polls daemons, and finds the leaders
 inspection     operators' questions to one daemon
+events         merges the event logs of all daemons
 shard_load     measures the shards' requests; shard_sizes measures their data
 nodes          creates and changes a cluster of nodes
 upgrade        the releases of all daemons

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.rpc.routing import LATEST
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, RaftKVError, Unavailable
+from raftkv.protocol.levels import EVENTS_LEVEL, PRESENT
+from raftkv.protocol.requests.inspection import InspectEvents, InspectRequest
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
-    from raftkv.protocol.requests.inspection import InspectRequest
+
+
+_NO_EVENTS = f"runs a release before {PRESENT.first[EVENTS_LEVEL]}, which keeps no events"
 
 
 async def inspect(client: Controllers, address: str, request: InspectRequest, *, timeout_s: float) -> Any:
@@ -20,6 +26,10 @@ async def inspect(client: Controllers, address: str, request: InspectRequest, *,
     Raise Unavailable if the daemon doesn't respond, and BadRequest if its release doesn't know the question.
     """
     call = client._cluster.call(request.label, timeout_s=timeout_s)
+    if isinstance(request, InspectEvents):  # an older daemon might audit it as a denied request
+        hello = (await client._cluster.pool.get(address, timeout_s=timeout_s)).server_hello
+        if hello.highest < EVENTS_LEVEL:
+            raise BadRequest(_NO_EVENTS)
     reply = await client._ask_one(call, address, request)
     if type(reply) is not dict:
         raise bad_reply(f"a {request.label} request")
@@ -37,9 +47,12 @@ class Group(NamedTuple):
 
 
 class Answer(NamedTuple):
+    """`unix_s` is when the reply arrived."""
+
     group: Group
     address: str
     reply: Any
+    unix_s: float = 0.0
 
 
 class Answers(NamedTuple):
@@ -53,16 +66,28 @@ async def inspect_all(
     client: Controllers, request: InspectRequest, *, timeout_s: float, only_shards: bool = False
 ) -> Answers:
     """Ask all daemons concurrently. Raise the error if no controller responds, or if this client lacks permission."""
-    found = await client._cluster.router.fetch(client._cluster.call("query"), LATEST)
+    groups = [group for group in await find_groups(client) if group.label.isdigit() or not only_shards]
+    return await inspect_groups(client, groups, request, timeout_s=timeout_s)
+
+
+async def find_groups(client: Controllers, timeout_s: float | None = None) -> list[Group]:
+    """Return all groups of the cluster. Raise the error if the controllers have no quorum."""
+    found = await client._cluster.router.fetch(client._cluster.call("query", timeout_s=timeout_s), LATEST)
     groups = [Group(str(gid), addresses) for gid, addresses in sorted(found.shard_map.groups.items())]
-    if not only_shards:
-        groups.append(Group("controller", found.controllers or tuple(client._cluster.addresses)))
-        for gid, addresses in sorted(found.coordinators.items()):
-            groups.append(Group("coordinator" if len(found.coordinators) == 1 else f"coordinator-{gid}", addresses))
+    groups.append(Group("controller", found.controllers or tuple(client._cluster.addresses)))
+    for gid, addresses in sorted(found.coordinators.items()):
+        groups.append(Group("coordinator" if len(found.coordinators) == 1 else f"coordinator-{gid}", addresses))
+    return groups
+
+
+async def inspect_groups(
+    client: Controllers, groups: Sequence[Group], request: InspectRequest, *, timeout_s: float
+) -> Answers:
+    """Ask the daemons of these groups concurrently. Raise the error if this client lacks permission."""
 
     async def ask(group: Group, address: str) -> Answer:
         try:
-            return Answer(group, address, await inspect(client, address, request, timeout_s=timeout_s))
+            return Answer(group, address, await inspect(client, address, request, timeout_s=timeout_s), time.time())
         except RaftKVError as error:
             return Answer(group, address, error)
 
@@ -72,7 +97,7 @@ async def inspect_all(
     if refusals and not answers:
         raise refusals[0]
     failed: dict[tuple[Group, str], list[str]] = {}
-    for group, address, reply in asked:
+    for group, address, reply, _ in asked:
         if isinstance(reply, RaftKVError):
             failed.setdefault((group, _reason(reply)), []).append(address)
     gaps = []
@@ -83,6 +108,8 @@ async def inspect_all(
 
 
 def _reason(error: RaftKVError) -> str:
+    if str(error) == _NO_EVENTS:
+        return _NO_EVENTS
     if isinstance(error, BadRequest) and "does not support request type" in str(error):
         return "runs a release before 0.4.0, which can't answer this"
     return "did not respond" if isinstance(error, Unavailable) else f"refused: {error}"

@@ -49,6 +49,11 @@ class Leader:
         """The transactions that the coordinators' log decides, and fences."""
         self.voted = OpenTransactions(ended, groups.outages)
         """The transactions that their votes decide. A fence for one of them waits for that decision."""
+        self.logged.on_recovered = self.voted.on_recovered = self.record_recovery
+
+    def record_recovery(self, txid: bytes, is_committed: bool) -> None:
+        events, outcome = self.replica.events, "committed" if is_committed else "aborted"
+        events.add("transaction", f"{events.own_place} recovered a transaction and {outcome} it", txid=txid)
 
     # ---- the coordinators' log
 

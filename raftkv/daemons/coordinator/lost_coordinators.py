@@ -39,7 +39,7 @@ class LostCoordinators:
         leader = self._leader
         if txid not in leader.logged.by_txid:
             assert self._locations.latest is not None
-            txn = leader.logged.admit(OpenTransaction(txid, b"", range(self._locations.latest.shards), [], 0))
+            txn = leader.logged.admit(OpenTransaction.inherited(txid, b"", range(self._locations.latest.shards)))
             leader.groups.start(self.resolve(txn, only_prepared=True), "stray transaction")
 
     async def resolve(self, txn: OpenTransaction, *, only_prepared: bool = False) -> None:

@@ -42,8 +42,16 @@ class OpenTransaction:
         self.waiters: list[Waiter] = []
         self.has_own_vote = False
         """Whether this leader got a new yes to `TxnVote`. Then no earlier leader has reported the commit."""
+        self.is_inherited = False
+        """Whether an earlier leader began it, so that deciding it is a recovery."""
         self.unknown: RaftKVError | None = None
         """The answer to all requests if no shard has a trace of it any more: it may have committed long ago."""
+
+    @staticmethod
+    def inherited(txid: bytes, digest: bytes, shards: Sequence[int]) -> OpenTransaction:
+        txn = OpenTransaction(txid, digest, shards, [], 0)
+        txn.is_inherited = True
+        return txn
 
     def wait(self, waiter: Waiter, digest: bytes = b"") -> None:
         """Answer a request once the transaction is decided. `digest` stands for the content of a COMMIT."""
@@ -74,6 +82,7 @@ class OpenTransactions:
         self.by_txid: dict[bytes, OpenTransaction] = {}
         self.size_bytes = 0
         self.on_close: Callable[[], None] = lambda: None
+        self.on_recovered: Callable[[bytes, bool], None] = lambda txid, is_committed: None
         self._ended = ended
         self._outages = outages
 
@@ -90,6 +99,8 @@ class OpenTransactions:
         """Note that a transaction is decided, and answer the requests that wait for it."""
         txn.state = state
         self._ended[state] += 1
+        if txn.is_inherited:
+            self.on_recovered(txn.txid, state == TxnState.COMMITTED)
         self.drop_parts(txn)
         waiters, txn.waiters = txn.waiters, []
         for waiter in waiters:

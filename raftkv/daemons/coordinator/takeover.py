@@ -52,7 +52,7 @@ class Takeover:
         if unfinished:
             log.info("%s: taking over %d transactions", leader.name, len(unfinished))
         for txid, record in unfinished:
-            txn = leader.logged.by_txid[txid] = OpenTransaction(txid, record.digest, record.shards, [], 0)
+            txn = leader.logged.by_txid[txid] = OpenTransaction.inherited(txid, record.digest, record.shards)
             leader.groups.start(self._commits.drive(txn, record.state), "take-over of a transaction")
         self.has_resumed = True
         self.resolve_groups()
@@ -98,3 +98,4 @@ class Takeover:
     async def _decide_stray(self, txn: OpenTransaction, commit: bool) -> None:
         """Send the decision to shards that have prepared a transaction, but that its record doesn't list."""
         await self._leader.send_decision(txn, commit)
+        self._leader.record_recovery(txn.txid, commit)

@@ -143,7 +143,7 @@ class TwoPhaseCommit:
             _check_txid(txid)
             _check_shards(shards, shard_map)
             if txid not in self._voted.by_txid:
-                self._ballot(OpenTransaction(txid, b"", shards, [], 0)).probe()
+                self._ballot(OpenTransaction.inherited(txid, b"", shards)).probe()
 
     def check_ready(self) -> ShardMap:
         shard_map = self._leader.locations.latest

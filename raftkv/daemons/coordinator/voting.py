@@ -20,7 +20,7 @@ from raftkv.daemons.coordinator.broadcasts import Broadcast, Groups, StateReques
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction, OpenTransactions
 from raftkv.machines.commands.transactions import TxnAbort, TxnDecide, TxnProbe, TxnVote
 from raftkv.machines.coordinator import TxnState
-from raftkv.machines.group.participants import COMMITTED, FORGOTTEN, NO, YES
+from raftkv.machines.group.participants import COMMITTED, FORGOTTEN, NO, VOTED, YES
 from raftkv.protocol.errors import Aborted, Conflict, Expired, OutcomeUnknown, RaftKVError
 
 
@@ -55,6 +55,7 @@ class Ballot:
         assert isinstance(requests, VoteRequests)
         if isinstance(vote, int):
             self._txn.has_own_vote |= vote == YES
+            self._txn.is_inherited |= vote == VOTED  # the client's retry came before the takeover found it
             if vote == COMMITTED or not requests.unvoted:
                 self._conclude(True, "coordinator got all votes")
         elif isinstance(vote, (Conflict, Aborted)):  # the shard has logged a tombstone

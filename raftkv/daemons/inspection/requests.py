@@ -1,4 +1,4 @@
-"""Handles the INSPECT requests that every role serves: lists a daemon's slow requests and its clients."""
+"""Handles the INSPECT requests that every role serves: lists a daemon's slow requests, events and clients."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from raftkv.daemons.access.logins import name_of
-from raftkv.protocol.inspect_messages import CLIENTS_MAX, ClientsReply, ConnectedClient
-from raftkv.protocol.requests.inspection import InspectClients, InspectSlow
+from raftkv.protocol.inspect_messages import CLIENTS_MAX, ClientsReply, ConnectedClient, EventsReply
+from raftkv.protocol.requests.inspection import InspectClients, InspectEvents, InspectSlow
 
 if TYPE_CHECKING:
     from raftkv.daemons.client_connection import ClientConnection
+    from raftkv.daemons.inspection.events import EventLog
     from raftkv.daemons.inspection.slow_log import SlowLog
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.redis.gateway import Gateway
@@ -24,17 +25,26 @@ class InspectRequests:
         self,
         options: DaemonOptions,
         slow_log: SlowLog,
+        events: EventLog,
         native: Callable[[], Mapping[ClientConnection, str]],
         gateway: Callable[[], Gateway | None],
     ) -> None:
         self._options = options
         self._slow_log = slow_log
+        self._events = events
         self._native = native
         self._gateway = gateway
 
     def slow(self, client: ClientConnection, request_id: int, request: InspectSlow) -> None:
         replica = self._options.replica
         client.when_writable(lambda _: client.reply(request_id, self._slow_log.reply(replica, client.may_see)), None)
+
+    def events(self, client: ClientConnection, request_id: int, request: InspectEvents) -> None:
+        def answer(_: None) -> None:
+            events = self._events.listing(request.age_ms_max, client.may_see, client.sees_txids)
+            client.reply(request_id, EventsReply(events=events))
+
+        client.when_writable(answer, None)
 
     def clients(self, client: ClientConnection, request_id: int, request: InspectClients) -> None:
         def answer(_: None) -> None:

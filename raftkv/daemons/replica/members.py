@@ -1,4 +1,4 @@
-"""Starts the membership changes that operators request, and records the members' addresses in the log.
+"""Starts the membership changes that operators request, and watches the members' addresses and responses.
 
 The Raft core executes the steps, and rejects any that would cost the group its majority (`raft/plans.py`). Before
 adding a store, the leader checks the daemon at the address that the operator specified. A repeated request attaches to
@@ -9,8 +9,8 @@ that belongs to another group or cluster.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection
@@ -34,10 +34,10 @@ from raftkv.raft.errors import RaftRefusal
 from raftkv.raft.membership import Membership
 from raftkv.storage.store import Store
 
-log = logging.getLogger("raftkv.daemons.members")
-
 LOOK_S = 0.5
-"""How often a leader checks that the log has the members' current addresses."""
+"""How often a leader checks that its members respond, and that the log has their current addresses."""
+SILENT_TIMEOUTS = 2
+"""A member is reported as down if two checks in a row find it silent for this many election timeouts."""
 NOBODY_JOINS = -1
 
 
@@ -54,27 +54,41 @@ class Members:
         self.replica: Replica | None = None
 
     def role_changed(self, role: str) -> None:
-        """Monitor the addresses while this replica is the leader."""
+        """Monitor the members while this replica is the leader."""
         if role != "leader" and self._watching is not None:
             self._watching.cancel()
             self._watching = None
         elif role == "leader" and self._watching is None:
-            self._watching = self._tasks.start(self._keep_addresses(), "members' addresses")
+            self._watching = self._tasks.start(self._watch(), "members")
 
-    async def _keep_addresses(self) -> None:
+    async def _watch(self) -> None:
+        silent_looks: dict[int, int] = {}
         while True:
             await asyncio.sleep(LOOK_S)
-            replica = self.replica
-            if replica is None or self._store.level.number < MEMBERS_LEVEL:
-                continue
-            seats = self._peers.discovery.seats()
-            if seats == replica.raft.membership.seats or not all(seat.address for seat in seats):
-                continue
-            try:
+            if self.replica is not None:
+                silent_looks = self._report_silence(self.replica, silent_looks)
+                if self._store.level.number >= MEMBERS_LEVEL:
+                    self._record_addresses(self.replica)
+
+    def _report_silence(self, replica: Replica, before: dict[int, int]) -> dict[int, int]:
+        """Return for how many checks in a row each member has been silent. After its own pause, a leader finds all."""
+        events, oldest_ms = replica.events, replica.now_ms() - SILENT_TIMEOUTS * self._options.election_timeout_ms
+        looks: dict[int, int] = {}
+        for member, (_, _, _, last_heard_ms) in replica.raft.peer_progress().items():
+            looks[member] = before.get(member, 0) + 1 if last_heard_ms < oldest_ms else 0
+            place = events.place(replica.place_of(member))
+            if looks[member] == 2:
+                events.add("member", f"{place} is down: it does not respond to {events.own_place}")
+            elif not looks[member] and before.get(member, 0) >= 2:
+                events.add("member", f"{place} is back")
+        return looks
+
+    def _record_addresses(self, replica: Replica) -> None:
+        seats = self._peers.discovery.seats()
+        if seats != replica.raft.membership.seats and all(seat.address for seat in seats):
+            with suppress(RaftRefusal):  # another change is in progress; retry later
                 replica.raft.propose_membership(RecordSeats(seats), replica.now_ms())
-            except RaftRefusal:
-                continue  # another change is in progress; retry later
-            replica.wake()
+                replica.wake()
 
     # ---- operators' requests
 
@@ -108,7 +122,7 @@ class Members:
             return [NOBODY_JOINS, True]
         self._check_seen(replica, request)
         await self._begin(replica, lambda now_ms: replica.raft.dismiss(request.place, now_ms))
-        log.info("%s: removed %s from the group", replica.name, self._options.place(request.place))
+        replica.events.add("repair", f"{self._options.place(request.place)} is being removed from its group")
         return [present[-1], True]
 
     async def _admit(self, replica: Replica, request: ChangeMembers) -> list[int]:
@@ -161,7 +175,7 @@ class Members:
         store_id = waiting.store_id
         await self._begin(replica, lambda now_ms: replica.raft.admit(store_id, request.place, address, now_ms))
         number = replica.raft.membership.replica_of(store_id)
-        log.info("%s: admitted the store at %s as %s", replica.name, address, where)
+        replica.events.add("repair", f"the daemon at {address} was admitted as {where}")
         return [NOBODY_JOINS if number is None else number, False]
 
     def _check_seen(self, replica: Replica, request: ChangeMembers) -> None:

@@ -21,6 +21,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final
 
+from raftkv.daemons.inspection.events import EventLog
 from raftkv.daemons.last_words import last_words
 from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.catch_up import CatchUp
@@ -81,6 +82,7 @@ class Replica:
         address_of: Callable[[int], str | None],
         lagging: Callable[[Level], str | None],
         tasks: Tasks,
+        events: EventLog,
         fatal: Callable[[str], None],
         snapshot_bytes: int,
         snapshot_entries: int,
@@ -91,6 +93,7 @@ class Replica:
         self.raft = raft
         self.store = store
         self.machine = machine
+        self.events = events
         self.on_role: Callable[[str, int, int | None], None] = lambda role, term, leader: None
         self.on_applied: Callable[[], None] = lambda: None
         self.on_regressed: Callable[[int, str], None] = lambda peer, reason: None
@@ -122,6 +125,9 @@ class Replica:
         """`committed_entries` counts from this index, to exclude the log found at startup and entries covered by a
         snapshot."""
         self._known_leader: int | None = None
+        self._led_term = 0
+        """The latest term whose leader this process has known; 0 if there is none."""
+        self._was_leader = False
 
         self.catch_up = CatchUp(self, tasks)
         self.snapshots = SnapshotTransfers(
@@ -568,6 +574,7 @@ class Replica:
     # ---- role and membership changes
 
     def _role_changed(self, action: act.RoleChanged) -> None:
+        self._record_election(action)
         if action.leader is not None and action.leader != self._known_leader:
             # The first leader that a process hears of may have led before the process started. So it counts as a change
             # only if it is this replica.
@@ -583,6 +590,18 @@ class Replica:
         else:
             self._refuse_waiters(self.not_leader(), below_term=None)
         self.on_role(action.role, action.term, action.leader)
+
+    def _record_election(self, action: act.RoleChanged) -> None:
+        """Followers record an election too, so that the event outlives the leader's process."""
+        events, term, is_leader = self.events, action.term, action.role == "leader"
+        if self._was_leader and not is_leader and term == self._led_term:
+            events.add("election", f"{events.own_place} stepped down as the leader of {events.group}")
+        self._was_leader = is_leader
+        if action.leader is not None and term != self._led_term:
+            if self._led_term or is_leader:  # a process can't tell when the first leader that it hears of was elected
+                text = f"{events.place(self.place_of(action.leader))} became the leader of {events.group} (term {term})"
+                events.add("election", text, shared_id=f"term {term}")
+            self._led_term = term
 
     def _membership_changed(self, action: act.MembershipChanged) -> None:
         membership = action.membership
@@ -637,6 +656,7 @@ class Replica:
 
     def _state_replaced(self, index: int) -> None:
         """Continue from an installed snapshot that ends at entry `index`."""
+        self.events.add("repair", f"{self.events.own_place} has caught up from a snapshot")
         self.applier.state_replaced(index)
         self._counted_from += max(0, index - max(self.raft.commit_index, self._counted_from))
         self.compaction.deleted(self.machine.dead_ranges())

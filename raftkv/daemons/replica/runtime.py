@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from raftkv.daemons.inspection.events import EventLog
 from raftkv.protocol.errors import NotLeader
 from raftkv.raft.core import Raft
 from raftkv.storage.store import Store
@@ -15,6 +16,7 @@ class Runtime(Protocol):
     name: str
     raft: Raft
     store: Store
+    events: EventLog
 
     @property
     def applied_index(self) -> int: ...

@@ -70,15 +70,18 @@ class InDoubtTransactions:
         """
         loop = asyncio.get_running_loop()
         since: dict[PreparedIn, float] = {}
+        voters: dict[bytes, list[int]] = {}
         while True:
             await asyncio.sleep(LOOK_S * (0.75 + self._rng.random() / 2))
             now = loop.time()
             prepared = self._machine.participants.in_doubt()
             since = {(each.txid, each.shard): since.get((each.txid, each.shard), now) for each in prepared}
             in_doubt: dict[int, dict[bytes, list[int]]] = {}
-            voters: dict[bytes, list[int]] = {}
+            recorded, voters = voters, {}
             for txid, coordinators, shard, _ in prepared:
                 if now - since[txid, shard] >= IN_DOUBT_AFTER_S:
+                    if txid not in recorded and txid not in voters:
+                        self._record(txid, shard)
                     in_doubt.setdefault(coordinators, {}).setdefault(txid, []).append(shard)
                     voters[txid] = self._machine.participants.voters(shard, txid)
             for coordinators, txns in in_doubt.items():
@@ -86,6 +89,13 @@ class InDoubtTransactions:
                     await self._settle(coordinators, dict(list(txns.items())[:ASKED_MAX]), voters)
                 except (RaftKVError, OSError) as error:
                     log.debug("%s: %d transactions are in doubt: %s", self._name, len(txns), error)
+
+    def _record(self, txid: bytes, shard: int) -> None:
+        assert self.replica is not None
+        events, prepared = self.replica.events, self._machine.shards.serving[shard].locks.prepared[txid]
+        key = next((key for key, _ in prepared.writes), None)
+        text = f"{events.group} has waited {IN_DOUBT_AFTER_S:g} s for the outcome of a transaction"
+        events.add("transaction", text, txid=txid, key=key)
 
     async def _settle(self, coordinators: int, txns: dict[bytes, list[int]], named: dict[bytes, list[int]]) -> None:
         """Ask group `coordinators` how transactions have ended, and log the decisions that it knows.

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import random
 from collections.abc import Awaitable
 from typing import Any
@@ -45,8 +44,6 @@ from raftkv.protocol.status import MoveStatus
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import Store
 
-log = logging.getLogger("raftkv.daemons.migration")
-
 MOVES_AT_ONCE = 4
 """How many shards are copied from the same group at the same time; further ones are queued."""
 PASSES_MAX = 24
@@ -64,7 +61,6 @@ class Moves:
     def __init__(
         self, options: DaemonOptions, store: Store, machine: KvMachine, tasks: Tasks, rng: random.Random
     ) -> None:
-        self._name = options.name
         self._gid = options.gid
         self._store = store
         self._machine = machine
@@ -289,7 +285,7 @@ class Moves:
                 move.attempt = error.attempt + 1
                 return
             move.listed_s = self._loop.time()
-            log.info("%s: copying shard %d from group %d (configuration %d)", self._name, shard, gid, config_num)
+            self._record(f"is copying shard {shard} from group {gid} (configuration {config_num})")
             await self._propose(ImportStart(shard, config_num, move.attempt, gid, list_id))
             return
         if silence is not None:
@@ -325,9 +321,7 @@ class Moves:
         gid, urgency = todo.progress.source_gid, move.urgency
         move.end_pass(self._loop.time(), copier.fetches[gid].quickest_s)
         if urgency < move.urgency == Urgency.THROTTLING:
-            log.info(
-                "%s: writes to shard %d outrun its copy; asking group %d to throttle them", self._name, todo.shard, gid
-            )
+            self._record(f"asks group {gid} to throttle the writes to shard {todo.shard}, which outrun its copy")
 
     async def _renew(self, todo: Pass, move: Move) -> None:
         if self._loop.time() - move.listed_s > RENEW_S:
@@ -352,17 +346,18 @@ class Moves:
                 await self._drop(shard, incarnation, progress, move)
                 return
             move.frozen = list_id
+            self._record(f"is fetching the last changes of shard {shard}, which group {source_gid} froze")
         move.begin_pass(self._loop.time())
         if await copier.copy(todo, move):
             took_s = self._loop.time() - move.began_s
             self.durations_s.observe(took_s)
-            log.info("%s: migrated shard %d from group %d in %.1f s", self._name, shard, source_gid, took_s)
+            self._record(f"now serves shard {shard}, migrated from group {source_gid} in {took_s:.1f} s")
 
     async def _drop(self, shard: int, incarnation: Incarnation, progress: ImportProgress, move: Move) -> None:
         """End this attempt to copy the shard, because the holder has said that it is over."""
         move.attempt = incarnation.attempt + 1
         move.interrupted()
-        log.info("%s: discarding the partial copy of shard %d from group %d", self._name, shard, progress.source_gid)
+        self._record(f"is discarding its partial copy of shard {shard} from group {progress.source_gid}")
         await self._propose(ImportDrop(shard, *incarnation, progress.list_id))
 
     # ---- one release
@@ -373,6 +368,7 @@ class Moves:
         async def release() -> None:
             await self._ask(gid, ShardRelease(shard, self._gid, config_num))
             await self._propose(ImportReleased(shard, config_num))
+            self._record(f"has told group {gid} to delete its copy of shard {shard}")
 
         while not await self._try(move, release()):
             pass
@@ -381,6 +377,10 @@ class Moves:
             del self._releases[shard, config_num]
 
     # ---- inside
+
+    def _record(self, step: str) -> None:
+        assert self.replica is not None
+        self.replica.events.add("migration", f"group {self._gid} {step}")
 
     async def _ask(self, gid: int, request: ShardRequest) -> Any:
         addresses = self._machine.shards.addresses_of(self._engine(), gid)

@@ -67,6 +67,14 @@ class InspectClients(InspectRequest, tag=4):
     label = "clients"
 
 
+class InspectEvents(InspectRequest, tag=8):
+    """List the events that are at most `age_ms_max` old. Reply: an `EventsReply`. Since release 0.5.0."""
+
+    label = "events"
+
+    age_ms_max: Unsigned
+
+
 class InspectLocks(InspectRequest, tag=5):
     """List the locks that the user may read, in all shards of the group that serves `shard`.
 

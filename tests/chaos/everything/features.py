@@ -99,7 +99,7 @@ class Features:
         cluster, outcomes = self.stage.cluster, self._transactions.outcomes
         counts = self.stage.probes.hits | {
             "transactions committed": sum(count for (_, status), count in outcomes.items() if status is Status.OK),
-            "shards migrated": sum(each.log().count(": migrated shard ") for each in cluster.daemons + cluster.others),
+            "shards migrated": sum(each.log().count(" now serves shard ") for each in cluster.daemons + cluster.others),
             "replicas replaced": sum(self._nemesis.counts[kind] for kind in REPLACEMENTS),
         }
         if idle := missing(counts):

@@ -80,7 +80,7 @@ WATCH      | user               | 1=watch 2=watch 3=lock 4=wait
 PIN        | node               | 1=snapshot_served 2=snapshot_hold 3=snapshot_confirm 4=snapshot_cancel
 PIN        | user grant         | 5=snapshot_open
 PIN        | user               | 6=snapshot_release
-INSPECT    | monitor filtered   | 1=sizes 2=hot 3=slow 4=clients
+INSPECT    | monitor filtered   | 1=sizes 2=hot 3=slow 4=clients 8=events
 INSPECT    | user filtered      | 5=locks
 INSPECT    | user               | 6=lock 7=lock
 NODES      | node key           | 1=init 2=init 4=node_report
@@ -191,7 +191,7 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (EVERYONE, (Verb.HEALTH, [])),
         (USERS, (Verb.CONFIG, [-1, -1, 0])),
         (MONITORS, (Verb.STATUS, [])),
-        *[(MONITORS, (Verb.INSPECT, [InspectOp[name], 1])) for name in ("HOT", "SLOW", "CLIENTS")],
+        *[(MONITORS, (Verb.INSPECT, [InspectOp[name], 1])) for name in ("HOT", "SLOW", "CLIENTS", "EVENTS")],
         (MONITORS, (Verb.INSPECT, [InspectOp.SIZES])),
         (ADMINS, control(op.JOIN, [[1, ["g1r0:7000"]]])),
         (ADMINS, control(op.LEAVE, [9])),

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 from raftkv.daemons.shardkv import in_doubt
 from tests.machines.group.test_participants import ONE, S1, S2, TWO, A, B, group, part
@@ -31,7 +32,7 @@ def test_doubt_is_never_sent_for_a_vote(monkeypatch):
     doubts = in_doubt.InDoubtTransactions(
         options, None, replica.machine, polls, random.Random(0), SimpleNamespace(reach=reach)
     )
-    doubts.replica = object()
+    doubts.replica = Mock()
 
     async def run():
         task = asyncio.ensure_future(doubts.watch())
