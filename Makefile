@@ -1,5 +1,6 @@
 # Targets for development and CI. The only prerequisite is Python 3.11 to 3.14.
 #
+#   make demo       watch a disposable cluster survive three failures
 #   make run        start a local cluster and open the raftkv-kv shell (or run the commands on stdin)
 #   make stop       stop that cluster and keep its data
 #   make test       run the quick tests, ≤ 2 minutes on two cores
@@ -29,11 +30,14 @@ COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED
 # Runs alone; its docstring says why.
 STORM := tests/system/test_storm.py
 
-.PHONY: run stop test test-long test-in-process test-daemons test-all test-docker test-release soak
+.PHONY: demo run stop test test-long test-in-process test-daemons test-all test-docker test-release soak
 .PHONY: check check-platforms $(PLATFORM_CHECKS) test-install wheel help
 
 help:
-	@sed -n '3,13s/^# \{0,1\}//p' Makefile
+	@sed -n '3,14s/^# \{0,1\}//p' Makefile
+
+demo: $(VENV)/.installed
+	@$(BIN)/raftkv demo
 
 run: $(VENV)/.installed
 	@scripts/run

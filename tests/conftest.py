@@ -32,7 +32,7 @@ settings.register_profile(
 settings.load_profile("any machine")
 # No test meets the developer's own settings, nor the cluster that clients without an address look for.
 os.environ["XDG_CONFIG_HOME"] = os.environ["XDG_DATA_HOME"] = "/nonexistent"
-for name in ("RAFTKV_CONFIG", "RAFTKV_CONTROLLERS", "RAFTKV_DATA_DIR"):
+for name in ("RAFTKV_CONFIG", "RAFTKV_CONTEXT", "RAFTKV_CONTROLLERS", "RAFTKV_DATA_DIR"):
     os.environ.pop(name, None)
 
 DAEMON_STARTERS = {

@@ -23,6 +23,7 @@ Other commands of `raftkv`:
     node           all daemons of one machine
     daemons        controller, shardkv and coordinator; daemon_health implements `health`
     local/         a complete cluster on this machine
+    demo/          a guided tour on a disposable cluster
     secure/        certificates, the cluster key and settings for real hosts
     top/           live monitor
     bench          front end of `raftkv/bench`

@@ -23,14 +23,13 @@ from raftkv.bench.report import Report
 from raftkv.bench.scenarios import SCENARIOS
 from raftkv.cli import interrupts
 from raftkv.cli.commands.progress import phased_progress
-from raftkv.cli.credentials import click_access, client_arguments, credential_options
+from raftkv.cli.credentials import Target, click_target, credential_options
 from raftkv.cli.daemons import CONTROLLERS_HELP, AddressesType, Seconds, tls_options
 from raftkv.cli.daemons import option as setting
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.output.printers import note
-from raftkv.cli.session import NO_CONTROLLERS, TIMEOUT_S_DEFAULT
+from raftkv.cli.session import TIMEOUT_S_DEFAULT
 from raftkv.cli.written_path import WrittenPath
-from raftkv.client.settings import local_controllers
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 
@@ -152,12 +151,13 @@ def bench(**options: Any) -> int:
             raise LocalFailure(NO_CHART)
         if not chart_path.absolute().parent.is_dir():
             raise UsageError(f"--chart: there is no directory {chart_path.absolute().parent}")
-    plan = _plan(options)
+    target = click_target()
+    plan = _plan(options, target)
     is_terminal = sys.stdout is not None and sys.stdout.isatty()
     with phased_progress("starting", None, counted=False, wanted=is_terminal) as show:
         measured = _measure(plan, show)
     report = Report(measured)
-    if options["output"] == "json":
+    if target.output == "json":
         click.echo(json.dumps(report.as_object()))
     else:
         click.echo("\n".join(report.lines()))
@@ -174,15 +174,12 @@ def bench(**options: Any) -> int:
     return ExitCode.DONE
 
 
-def _plan(options: dict[str, Any]) -> Plan:
+def _plan(options: dict[str, Any], target: Target) -> Plan:
     """Build the plan of a run from the options: its workload, cluster and duration.
 
-    Raises UsageError if they contradict each other, or if no controllers are known.
+    Raises UsageError if they contradict each other.
     """
     scenario = SCENARIOS[options["scenario"]]
-    controllers = options["controllers"] or local_controllers()
-    if not controllers:
-        raise UsageError(NO_CONTROLLERS)
     if options["conflict"] is not None and scenario.conflict is None:
         usable = ", ".join(name for name, each in SCENARIOS.items() if each.conflict is not None)
         raise UsageError(f"--conflict applies to {usable}, not to {options['scenario']}")
@@ -193,13 +190,12 @@ def _plan(options: dict[str, Any]) -> Plan:
     if processes > options["clients"]:
         raise UsageError(f"--processes {processes} exceeds the number of clients ({options['clients']})")
     conflict = options["conflict"]
-    access = click_access(controllers)
-    arguments = client_arguments(access)
+    controllers, timeout_s, access, arguments, _ = target
     keys = arguments["cluster_key"].keys if "cluster_key" in arguments else ()
     return Plan(
         scenario=options["scenario"],
         controllers=controllers,
-        timeout_s=options["timeout_s"],
+        timeout_s=timeout_s,
         clients=options["clients"],
         processes=processes,
         duration_s=options["duration"],

@@ -19,7 +19,7 @@ from raftkv.cli.command_table import Argument, Command, Option
 from raftkv.cli.help import about_lines
 from raftkv.cli.main import _COMMANDS, _root
 from raftkv.cli.programs import command_table
-from raftkv.cli.shell.backslash import Interpreter, with_backslash_commands
+from raftkv.cli.shell.backslash import Interpreter, is_own, with_backslash_commands
 from raftkv.cli.shell.state import ShellState
 from raftkv.protocol.users import BY_NAME
 
@@ -146,7 +146,7 @@ def shell_rows() -> tuple[CommandRow, ...]:
     """
     # The commands are only listed, never run.
     table = with_backslash_commands(command_table("raftkv-kv"), ShellState({}), cast(Interpreter, None))
-    own = [command for command in table.commands if command.name.startswith("\\")]
+    own = [command for command in table.commands if is_own(command)]
     return tuple(replace(_table_command("raftkv-kv", command, ()), path=command.name) for command in own)
 
 

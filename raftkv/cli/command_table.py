@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import OK, Forms
-from raftkv.cli.words import SHELL_SYNTAX, Word, show_word
+from raftkv.cli.words import JSON_HINT, SHELL_SYNTAX, Word, begins_json, show_word
 
 if TYPE_CHECKING:
     from raftkv.cli.output.results import Result
@@ -28,8 +28,8 @@ class Argument:
     """One argument of a command: one word, or several if `many`.
 
     `is_value`: the word is a value, which may also come from a file (`@FILE`) or from standard input (`-`).
-    `completes` says what a shell offers for it: keys, gids, shards, txids, files, commands, places of replicas, waiting
-    daemons, nodes, users, permissions, or line (a whole command).
+    `completes` says what a shell offers for it: keys, gids, departed groups, shards, txids, files, commands, places
+    of replicas, waiting daemons, nodes, users, permissions, or line (a whole command).
     If there are `choices`, it must be one of them.
     `is_destructive`: a stray word here loses data, so scripts and the shell refuse one that looks like shell syntax.
     """
@@ -137,8 +137,7 @@ _ELSEWHERE = {
     "?": "Help",
     "\\h": "Help",
     "keys": "Scan --keys PREFIX",
-    "ls": "Scan --keys PREFIX",
-    "list": "Scan --keys PREFIX",
+    "list": "Ls PREFIX",
     "mget": "Get KEY KEY",
     **dict.fromkeys(("type", "hgetall", "lrange", "smembers", "zrange", "xrange"), "Show KEY"),
     "dbsize": "Count",
@@ -173,7 +172,7 @@ _OPTIONS_ELSEWHERE = {
     },
     "Delete": dict.fromkeys(_PREFIX_OPTIONS, "Delete --prefix PREFIX"),
     "Exists": dict.fromkeys(_PREFIX_OPTIONS, "Count PREFIX"),
-    **{name: dict.fromkeys(_PREFIX_OPTIONS, f"{name} PREFIX") for name in ("Count", "Watch", "Export")},
+    **{name: dict.fromkeys(_PREFIX_OPTIONS, f"{name} PREFIX") for name in ("Count", "Watch", "Export", "Ls")},
 }
 """What to type for the options of etcdctl, consul and redis-cli, by command."""
 
@@ -237,7 +236,7 @@ class Command:
             if argument.name.endswith(",…"):
                 yield f"write {argument.name} with commas and without spaces"
         if any(argument.is_value for argument in self.arguments):
-            yield "quote a value that contains spaces"
+            yield JSON_HINT if any(map(begins_json, words)) else "quote a value that contains spaces"
         elif self.name == "Scan" and b"-0" in words:
             yield "for `xargs -0`, use --null"
         elif self.arguments and self.arguments[-1].name == "PREFIX":  # the user's shell may have expanded a *

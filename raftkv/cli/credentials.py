@@ -6,12 +6,14 @@ import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from raftkv.cli.config_file import by_parameter, in_context
 from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.session import NO_CONTROLLERS
 from raftkv.cli.tls_files import client_tls
 from raftkv.client.access import Access, is_rereadable, rotatable
-from raftkv.client.settings import BadSettings, access_variables
+from raftkv.client.settings import BadSettings, SettingsFile, access_variables, context_name, local_controllers
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -21,15 +23,17 @@ CREDENTIAL_OPTIONS = {
     "--cluster-key": ("FILE", "authenticate with the daemons' cluster key instead of a user; grants all permissions"),
 }
 NO_PASSWORD = "the user has no password; set RAFTKV_PASSWORD, or specify --password-file or a client certificate"
+NO_PASSWORD_IN_CONTEXT = "the user has no password; a context ignores RAFTKV_PASSWORD, so give it a password_file"
+CONTEXT_HELP = "use the cluster and credentials of the table [contexts.NAME] in the settings file"
 
 
 def credential_options(function: F) -> F:
-    """Add CREDENTIAL_OPTIONS to a click command, which passes them to `click_access`."""
+    """Add --context and CREDENTIAL_OPTIONS to a click command, which then calls `click_target`."""
     from raftkv.cli.daemons import option
 
     for name, (metavar, text) in reversed(CREDENTIAL_OPTIONS.items()):
         function = option(name, metavar=metavar, help=text)(function)
-    return function
+    return option("--context", metavar="NAME", help=CONTEXT_HELP)(function)
 
 
 def select_access(
@@ -42,21 +46,40 @@ def select_access(
         raise UsageError(str(error)) from None
 
 
-def click_access(controllers: Sequence[str]) -> Access:
-    """Like `select_access`, for the running click command."""
+class Target(NamedTuple):
+    """The cluster that a click command is to use. `arguments` are for an SDK client."""
+
+    controllers: tuple[str, ...]
+    timeout_s: float
+    access: Access
+    arguments: dict[str, Any]
+    output: str
+
+
+def click_target() -> Target:
+    """Select the cluster and the credentials of the running click command. Raise UsageError."""
     import click
     from click.core import ParameterSource
 
-    context = click.get_current_context()
-    given = {
-        name: value
-        for name, value in context.params.items()
-        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-    }
-    return select_access(controllers, given, os.environ, context.default_map or {})
+    command = click.get_current_context()
+    given, variables = (
+        {name: value for name, value in command.params.items() if command.get_parameter_source(name) is source}
+        for source in (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
+    )
+    context = context_name(given, os.environ)
+    environment, file = in_context(command.obj or SettingsFile(None), context, os.environ)
+    if context:
+        variables.pop("controllers", None)
+    settings = {**command.params, **by_parameter(file), **variables, **given}
+    controllers = settings["controllers"] or local_controllers()
+    if not controllers:
+        raise UsageError(NO_CONTROLLERS)
+    access = select_access(controllers, given, environment, file)
+    arguments = client_arguments(access, context)
+    return Target(controllers, settings["timeout_s"], access, arguments, settings.get("output", "plain"))
 
 
-def client_arguments(access: Access) -> dict[str, Any]:
+def client_arguments(access: Access, context: str = "") -> dict[str, Any]:
     """Read the files, prompt for a missing password, and return the arguments for an SDK client. Raise UsageError."""
     ssl, access.tls = client_tls(*access.tls)
     if access.user is None and access.cluster_key is None:
@@ -69,7 +92,9 @@ def client_arguments(access: Access) -> dict[str, Any]:
             return {"ssl": ssl, "cluster_key": ClusterKey.load(access.cluster_key)}
         access.read_password()
         Password(access.user)  # a bad name is reported before the prompt
-        password = _prompt(access.user) if access.lacks_password else rotatable(access.password, access.password_file)
+        password = rotatable(access.password, access.password_file)
+        if access.lacks_password:
+            password = _prompt(access.user, NO_PASSWORD_IN_CONTEXT if context else NO_PASSWORD)
         Password(access.user, password or "")
     except (BadRequest, BadSettings) as error:
         raise UsageError(str(error)) from None
@@ -86,11 +111,11 @@ def reads_stdin(access: Access) -> bool:
     return False
 
 
-def _prompt(user: str) -> str:
+def _prompt(user: str, refusal: str) -> str:
     import getpass
 
     if sys.stderr is None or not sys.stderr.isatty():
-        raise UsageError(NO_PASSWORD)
+        raise UsageError(refusal)
     try:
         if not os.isatty(0):  # without a terminal, getpass would read the command's input
             os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
@@ -98,5 +123,5 @@ def _prompt(user: str) -> str:
     except (OSError, EOFError, UnicodeError):
         password = ""
     if not password:
-        raise UsageError(NO_PASSWORD)
+        raise UsageError(refusal)
     return password

@@ -73,10 +73,11 @@ _COMMANDS = {  # name: module, its click command, summary; without a module, `ra
     "coordinator": ("raftkv.cli.daemons", "coordinator", "Run one transaction coordinator replica."),
     "health": ("raftkv.cli.daemon_health", "health", "Check the health of one daemon."),
     "local": ("raftkv.cli.local.command", "local", "Start, stop and inspect a cluster on this machine."),
+    "demo": ("raftkv.cli.demo.command", "demo", "Watch a disposable cluster survive three failures."),
     "secure": ("raftkv.cli.secure.command", "secure", "Create certificates, the cluster key and settings for hosts."),
     "salvage": ("raftkv.cli.salvage.command", "salvage", "Make a backup from data directories, without a quorum."),
     "bench": ("raftkv.cli.bench", "bench", "Benchmark a running cluster; report throughput and latency."),
-    "top": ("raftkv.cli.top.screen", "top", "Monitor leaders, lag, rates, shards, migrations and transactions."),
+    "top": ("raftkv.cli.top.screen", "top", "Monitor leaders, lag, rates, shards, transactions and events."),
     "completion": ("raftkv.cli.completion", "completion", "Print a shell completion script."),
     "sim": ("raftkv.cli.verification", "sim", "Run the real daemons in a deterministic simulation, once per seed."),
     "check": ("raftkv.cli.verification", "check", "Check a recorded client history for linearizability."),
@@ -88,6 +89,7 @@ _COMMANDS = {  # name: module, its click command, summary; without a module, `ra
 _HELP = """A sharded, replicated, linearizable key-value store.
 
 \b
+  raftkv demo                             a guided tour on a disposable cluster
   raftkv local up                         start a cluster on this machine
   raftkv-kv put greeting hello            or raftkv kv put greeting hello
   raftkv-ctl status                       or raftkv ctl status
@@ -137,7 +139,7 @@ def _root() -> click.Group:
     def read_config() -> None:
         context = click.get_current_context()
         context.obj = config_file.load(os.environ)
-        context.default_map = context.obj.click_defaults()
+        context.default_map = config_file.click_defaults(context.obj)
 
     root = LazyGroup(
         name="raftkv",

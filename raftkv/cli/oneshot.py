@@ -9,10 +9,12 @@ import asyncio
 
 from raftkv.cli.calls import run_call
 from raftkv.cli.command_table import Call
-from raftkv.cli.exit_codes import ExitCode, LocalFailure, ProgramFailed, describe, exit_code_of
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, ProgramFailed, UsageError, describe, exit_code_of
 from raftkv.cli.output.printers import OutputClosed, OutputFailed, Printer, note
 from raftkv.cli.output.results import Done, Result
 from raftkv.cli.session import Session
+
+NOT_WRITTEN, UNKNOWN = "nothing was written", "outcome unknown"
 
 
 class LeaveShell(Exception):
@@ -75,7 +77,18 @@ def error_message(session: Session, call: Call | None, error: Exception) -> str:
     command = "" if call is None else call.command.name
     reported = error if call is None else for_command(call, error)
     text = describe(reported, controllers=session.settings.controllers, command=command)
+    if command == "Commit" and not isinstance(error, UsageError | LocalFailure):
+        text = _outcome_first(error, text)
     return text if call is None or text.startswith(command) else f"{call}: {text}"
+
+
+def _outcome_first(error: Exception, text: str) -> str:
+    """Return the `text` of a commit's error so that it begins with whether anything was written."""
+    from raftkv.protocol.errors import RaftKVError
+
+    if isinstance(error, RaftKVError) and error.definite and exit_code_of(error) is not ExitCode.OUTCOME_UNKNOWN:
+        return f"{NOT_WRITTEN}: {text.replace(f'; {NOT_WRITTEN}', '')}"
+    return f"{UNKNOWN}: {text.removeprefix(f'{UNKNOWN}: ')}"
 
 
 def interrupted(session: Session, call: Call) -> str:
@@ -95,8 +108,8 @@ def interrupted(session: Session, call: Call) -> str:
         if call.command.name == "Commit":
             txid = session.unsettled_at_interrupt[0].split()[-1]
             settle = f"run `Txn resolve {txid}` to determine the outcome"
-            return f"{call}: interrupted; the transaction may have committed or may still commit; {settle}"
+            return f"{call}: {UNKNOWN}: interrupted; the transaction may have committed or may still commit; {settle}"
         return f"{call}: interrupted; the write may have been applied, or may still be; read before retrying"
     if call.command.name == "Commit":
-        return f"{call}: interrupted; the transaction was aborted, nothing was written"
+        return f"{call}: {NOT_WRITTEN}: interrupted; the transaction was aborted"
     return f"{call}: interrupted; nothing was changed"

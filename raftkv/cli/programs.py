@@ -27,7 +27,7 @@ from raftkv.cli.command_table import (
     parse_count,
 )
 from raftkv.cli.confirmation import after_preview, ask_once, can_ask, preview_of
-from raftkv.cli.credentials import CREDENTIAL_OPTIONS, client_arguments, reads_stdin, select_access
+from raftkv.cli.credentials import CONTEXT_HELP, CREDENTIAL_OPTIONS, client_arguments, reads_stdin, select_access
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.oneshot import LeaveShell, run_one
 from raftkv.cli.output.forms import TEXT, one_line_of
@@ -36,7 +36,14 @@ from raftkv.cli.output.results import Done, Result, Text
 from raftkv.cli.session import TIMEOUT_S_DEFAULT, SdkConnector, Session, Settings
 from raftkv.cli.tls_files import TLS_OPTIONS
 from raftkv.cli.words import Word
-from raftkv.client.settings import OUTPUTS, local_controllers, parse_controllers, parse_output, parse_seconds
+from raftkv.client.settings import (
+    OUTPUTS,
+    context_name,
+    local_controllers,
+    parse_controllers,
+    parse_output,
+    parse_seconds,
+)
 
 WINDOW_MAX = 10_000
 
@@ -50,6 +57,7 @@ OPTIONS = (
         "the cluster of `raftkv local up`",
         program_only=True,
     ),
+    Option(("--context",), CONTEXT_HELP, str, "NAME", program_only=True),
     Option(
         ("-o", "--output"),
         "output format: plain, json or table",
@@ -246,18 +254,21 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         sys.stdout.buffer.write(f"{program}, version {__version__}\n".encode())
         sys.stdout.buffer.flush()
         return ExitCode.DONE
-    file = config_file.load(environment).client
+    given = parse(table, words, environment={}).options
+    context = context_name(given, environment)
+    environment, file = config_file.in_context(config_file.load(environment), context, environment)
+    parsed = parse(table, words, environment=environment)
     for key, value in file.items():
         parsed.options.setdefault(key, value)
     controllers = parsed.options.get("controllers") or local_controllers()
-    access = select_access(controllers, parse(table, words, environment={}).options, environment, file)
+    access = select_access(controllers, given, environment, file)
     call = None if parsed.command is None else parsed.call()
     if reads_stdin(access) and (call is None or b"-" in call.words):
         raise UsageError(
             "standard input can't supply both the input and a secret or TLS file; use a file or `<(COMMAND)`"
         )
     needs_login = call is None or call.command.name not in ("Help", "Version")
-    connector = SdkConnector(**client_arguments(access) if needs_login else {})
+    connector = SdkConnector(**client_arguments(access, context) if needs_login else {})
     cert, _, ca = access.tls
     settings = Settings(
         program,
@@ -266,6 +277,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         parsed.options.get("output") or ("table" if sys.stdout.isatty() else "plain"),
         cert,
         ca,
+        "" if "controllers" in given else context,
     )
     session = Session(settings, connector)
     out = sys.stdout.buffer

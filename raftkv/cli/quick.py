@@ -103,6 +103,8 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
         option, equals, text = argument.partition("=")
         if option in OPTIONS:
             given[OPTIONS[option]] = known.CLIENT_KEYS[OPTIONS[option]](text if equals else next(rest, ""))
+        elif option == "--context":
+            given["context"] = text if equals else next(rest)
         elif argument[:1] == "-" and not argument[1:2].isdigit():
             raise ValueError("another option, or standard input")
         else:
@@ -124,7 +126,7 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
     if len(key) > KEY_BYTES_MAX or any(value[:1] == b"@" or len(value) > VALUE_BYTES_MAX for value in values):
         raise ValueError("too large, or a file")
     _decline_pipe(known.path_of(os.environ))
-    variables, file = known.client_settings(os.environ)
+    variables, file = known.client_settings(os.environ, given)
     settings = {"timeout": known.TIMEOUT_S_DEFAULT, **file, **variables, **given}
     settings["controllers"] = settings.get("controllers") or known.local_controllers()
     if not settings["controllers"] or settings["timeout"] < TIMEOUT_S_MIN or sys.stdout is None:
@@ -222,7 +224,7 @@ def _result_in(name: str, body: list[Any]) -> Any:
 
 
 def _output(name: str, key: bytes, body: list[Any], form: str) -> bytes | None:
-    """Return what `forms` would print for this reply; None if it is unexpected, or needs escapes or a hint."""
+    """Return what `forms` would print for this reply; None if it is unexpected, or needs formatting or a hint."""
     _, _, result_type, result_name = COMMANDS[name]
     result = _result_in(name, body)
     if type(result) is not result_type and (name, result) != ("get", None):
@@ -239,7 +241,8 @@ def _output(name: str, key: bytes, body: list[Any], form: str) -> bytes | None:
         return b"" if result is None else bytes(result + b"\n")
     try:
         if form == "table":
-            return bytes(result + b"\n") if result.decode().isprintable() else None
+            may_be_json = result.lstrip()[:1] in (b"{", b"[") and sys.stdout.isatty()
+            return bytes(result + b"\n") if result.decode().isprintable() and not may_be_json else None
         fields = {"ok": True, result_name: result}
         if name == "get":
             found = {} if result is None else {"value": result.decode(), "version": body[VERSION]}

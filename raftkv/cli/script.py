@@ -84,7 +84,18 @@ class Script:
         self._code: int = ExitCode.DONE
 
     async def run(self, descriptor: int) -> int:
-        """Run all lines, and return the exit code. Raises OutputClosed, and CancelledError after Ctrl-C."""
+        """Run all lines, close the session, and return the exit code.
+
+        Raises OutputClosed, and CancelledError after Ctrl-C.
+        """
+        try:
+            return await self.run_in_session(descriptor)
+        finally:
+            await self._session.close()
+
+    async def run_in_session(self, descriptor: int) -> int:
+        """Like `run`, but the session stays open, and so does a transaction that was open before."""
+        outer = self._session.transaction
         lines = LineReader(descriptor)
         reading: asyncio.Task[bool] | None = None
         try:
@@ -108,7 +119,8 @@ class Script:
                         self._take_last_line(lines)
                     reading = None
             await self._abandon_rest()
-            await self._end_transaction()
+            if self._session.transaction is not outer:
+                await self._end_transaction()
             return self._code
         except asyncio.CancelledError:
             self._note_interrupted()
@@ -120,7 +132,8 @@ class Script:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            await self._session.close()
+            if outer is None or self._session.transaction is not outer:
+                await self._session.end_transaction()
 
     def _may_read(self) -> bool:
         """Return whether the next line may be read now, or has to wait until commands in flight are done."""

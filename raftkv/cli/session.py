@@ -96,6 +96,8 @@ class Settings:
     output: str = "plain"
     tls_cert: PemSource | None = None
     tls_ca: PemSource | None = None
+    context: str = ""
+    """The name of the context that has selected the controllers, if one has."""
 
 
 class _SnapshotReader:
@@ -234,8 +236,8 @@ class Session:
 
     async def fail_transaction(self, reason: str) -> None:
         """Abort the open transaction, which releases its locks, and refuse its commands until Commit or Abort."""
-        if self.transaction is not None and self.transaction_failure is None:
-            self.transaction_failure = reason
+        if self.transaction is not None:
+            self.transaction_failure = self.transaction_failure or reason
             self.note_outcome(self.transaction.txid, "aborted")
             await self.transaction.abort()
 

@@ -17,6 +17,7 @@ import re
 from typing import NamedTuple
 
 SPACES = b" \t\r\n\v\f"
+JSON_HINT = """put a JSON value in single quotes, as in '{"a": 1}'"""
 
 
 class WordError(ValueError):
@@ -51,13 +52,20 @@ def split_words(line: bytes) -> list[Word]:
         if line[position] in b"\"'":
             data, position = _quoted(line, position)
             if position < end and line[position] not in SPACES:
-                raise WordError(f"column {position + 1}: a space must follow the closing quote")
+                is_json = begins_json(data) or any(begins_json(word.data) for word in words)
+                hint = f"; {JSON_HINT}" if is_json else ""
+                raise WordError(f"column {position + 1}: a space must follow the closing quote{hint}")
             words.append(Word(data, quoted=True))
         else:
             start, position = position, _after(_BARE, line, position)
             words.append(Word(line[start:position]))
         position = _after(_SPACE, line, position)
     return words
+
+
+def begins_json(data: bytes) -> bool:
+    """Whether a word looks like the first part of a JSON value that was split. A hash tag closes its brace."""
+    return data[:1] in (b"{", b"[") and data.count(b"{") + data.count(b"[") > data.count(b"}") + data.count(b"]")
 
 
 def _after(pattern: re.Pattern[bytes], line: bytes, position: int) -> int:

@@ -52,9 +52,10 @@ def connect(
     "raftkv://user:secret@h1:7000,h2:7000?timeout=5". A URL may set timeout, reads, tls_cert, tls_key, tls_ca,
     password_file and cluster_key.
 
-    Without a target, the client locates the cluster as `raftkv-kv` does: from RAFTKV_CONTROLLERS, the settings file, or
-    `raftkv local up`. The timeout, TLS files and credentials in the environment and the settings file apply only in
-    this case. On a secure local cluster, credentials in the environment always apply, and the default user is `admin`.
+    Without a target, the client locates the cluster as `raftkv-kv` does: from RAFTKV_CONTEXT, RAFTKV_CONTROLLERS, the
+    settings file, or `raftkv local up`. The timeout, TLS files and credentials in the environment and the settings file
+    apply only in this case. On a secure local cluster, credentials in the environment always apply, and the default
+    user is `admin`.
 
     The other arguments are passed to `SyncRaftKV`, and take precedence. Raise BadRequest or BadTls.
     """

@@ -12,7 +12,10 @@ The settings file is `$XDG_CONFIG_HOME/raftkv/config.toml`:
     user = "app"
     password_file = "app.secret"     # or, instead of a user: cluster_key = "cluster.key"
 
-    [daemon]                         # for `raftkv controller`, `shardkv` and `coordinator`
+    [contexts.staging]               # for `--context staging`; it takes the same keys
+    controllers = ["10.1.0.1:7000"]
+
+    [daemon]                         # for `raftkv node`, `controller`, `shardkv` and `coordinator`
     log_format = "json"
 
 RAFTKV_CONFIG specifies another file, which must exist; if it is empty, no file is read. An invalid setting is never
@@ -33,10 +36,14 @@ if TYPE_CHECKING:
     from typing import Any
 
 VARIABLE = "RAFTKV_CONFIG"
-DAEMON = "daemon"
+CONTEXT_VARIABLE = "RAFTKV_CONTEXT"
+DAEMON, CONTEXTS = "daemon", "contexts"
 OUTPUTS = ("plain", "json", "table")
 TLS_KEYS = ("tls_cert", "tls_key", "tls_ca")
 FILE_KEYS = (*TLS_KEYS, "password_file", "cluster_key")
+CLUSTER_KEYS = ("controllers", "user", "password", *FILE_KEYS)
+"""The settings that belong to one cluster. A context inherits none of them, so no secret reaches another cluster."""
+_PATH_KEYS = (*FILE_KEYS, "data_dir", "audit_log")
 TIMEOUT_S_DEFAULT = 10.0
 STATE_FILE = "cluster.json"
 STATE_FORMAT = 1
@@ -47,9 +54,51 @@ class BadSettings(ValueError):
     """A setting can't be used. The text says in one line which, and why."""
 
 
-def client_settings(environment: Mapping[str, str]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the client settings of the variables and of the file, by their keys in the file. Raise BadSettings."""
-    file, variables = read_file(environment)[0], access_variables(environment)
+class SettingsFile:
+    """The tables of the settings file. `path` is where it is, or would be; None if no file is to be read."""
+
+    def __init__(
+        self,
+        path: str | None,
+        client: Mapping[str, Any] | None = None,
+        daemon: Mapping[str, Any] | None = None,
+        contexts: Mapping[str, Mapping[str, Any]] | None = None,
+    ) -> None:
+        self.path = path
+        self.client = client or {}
+        self.daemon = daemon or {}
+        self.contexts = contexts or {}
+
+    def in_context(self, name: str, environment: Mapping[str, str]) -> tuple[Mapping[str, str], dict[str, Any]]:
+        """Return the variables and the file's settings that apply to a client. Raise BadSettings.
+
+        `name` is that of a context, or empty.
+        """
+        if not name:
+            return environment, dict(self.client)
+        if name not in self.contexts:
+            known = f"it has {', '.join(self.contexts)}" if self.contexts else f"add a table [{CONTEXTS}.NAME]"
+            raise BadSettings(f"unknown context {name!r} in {self.path or 'the settings file'}; {known}")
+        ignored = {f"RAFTKV_{key.upper()}" for key in CLUSTER_KEYS}
+        inherited = {key: value for key, value in self.client.items() if key not in CLUSTER_KEYS}
+        variables = {variable: text for variable, text in environment.items() if variable not in ignored}
+        return variables, {**inherited, **self.contexts[name]}
+
+
+def context_name(given: Mapping[str, Any], environment: Mapping[str, str]) -> str:
+    """Return the selected context, or an empty name. Controllers among the `given` options override the variable."""
+    return str(given.get("context", "" if given.get("controllers") else environment.get(CONTEXT_VARIABLE, "")))
+
+
+def client_settings(
+    environment: Mapping[str, str], given: Mapping[str, Any] | None = None
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the client settings of the variables and of the file, by their keys in the file. Raise BadSettings.
+
+    The `given` options may select a context.
+    """
+    environment, file = read_file(environment).in_context(context_name(given or {}, environment), environment)
+    variables = access_variables(environment)
     for key, parse in CLIENT_KEYS.items():
         variable = f"RAFTKV_{key.upper()}"
         if text := environment.get(variable):
@@ -80,18 +129,18 @@ def path_of(environment: Mapping[str, str]) -> str | None:
         return None
 
 
-def read_file(environment: Mapping[str, str]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the file's settings for clients and for daemons; both are empty without a file. Raise BadSettings."""
+def read_file(environment: Mapping[str, str]) -> SettingsFile:
+    """Return the file's settings, which are empty without a file. Raise BadSettings."""
     path = path_of(environment)
     if path is None:
-        return {}, {}
+        return SettingsFile(path)
     try:
         with open(path, "rb") as file:
             data = file.read()
     except (FileNotFoundError, NotADirectoryError):
         if environment.get(VARIABLE):
             raise BadSettings(f"{path}: no such file (specified by {VARIABLE})") from None
-        return {}, {}
+        return SettingsFile(path)
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         raise BadSettings(f"can't read the configuration file {path}: {reason}") from None
@@ -105,10 +154,22 @@ def read_file(environment: Mapping[str, str]) -> tuple[dict[str, Any], dict[str,
         raise BadSettings(f"{path} is {what}: save it as UTF-8") from None
     except ValueError as error:
         raise BadSettings(f"{path} is not TOML: {error}") from None
-    daemon = settings.pop(DAEMON, {})
-    if not isinstance(daemon, dict):
-        raise BadSettings(f"{path}: {DAEMON} must be a table: [{DAEMON}]")
-    return _parsed(path, "", CLIENT_KEYS, settings), _parsed(path, f"{DAEMON}.", DAEMON_KEYS, daemon)
+    daemon = _table(path, DAEMON, settings.pop(DAEMON, {}))
+    if "accept_log_tail" in daemon:
+        raise BadSettings(f"{path}: {DAEMON}.accept_log_tail can lose writes at every start; use the option, once")
+    contexts = {}
+    for name, table in _table(path, CONTEXTS, settings.pop(CONTEXTS, {})).items():
+        contexts[name] = _parsed(path, f"{CONTEXTS}.{name}.", CLIENT_KEYS, _table(path, f"{CONTEXTS}.{name}", table))
+        if "controllers" not in table:
+            raise BadSettings(f"{path}: {CONTEXTS}.{name}.controllers is missing; a context doesn't inherit them")
+    client = _parsed(path, "", CLIENT_KEYS, settings)
+    return SettingsFile(path, client, _parsed(path, f"{DAEMON}.", DAEMON_KEYS, daemon), contexts)
+
+
+def _table(path: str, name: str, value: Any) -> dict[str, Any]:
+    if not isinstance(value, dict):
+        raise BadSettings(f"{path}: {name} must be a table: [{name}]")
+    return value
 
 
 def _parsed(
@@ -124,7 +185,7 @@ def _parsed(
             raise BadSettings(f"{path}: unknown key {prefix}{key}; valid keys are {', '.join(known)}")
         try:
             parsed[key] = known[key](value)
-            if key in FILE_KEYS:
+            if key in _PATH_KEYS:
                 parsed[key] = os.path.join(os.path.dirname(path), _expanded(parsed[key]))
         except (ValueError, RuntimeError) as error:  # RuntimeError: no home directory is known
             raise BadSettings(f"{path}: {prefix}{key}: {error}") from None
@@ -175,7 +236,11 @@ DAEMON_KEYS = {
     **dict.fromkeys(("snapshot_entries", "snapshot_bytes", "snapshot_bytes_per_s"), _number),
     **dict.fromkeys(("cache_bytes", "move_bytes_per_s", "watch_history_bytes"), _number),
     **dict.fromkeys(("reads", "log_level", "log_format", "cluster_key", "tls_mode", "tls_clients"), _text),
-    "notify_keyspace_events": _text,
+    **dict.fromkeys(("notify_keyspace_events", "redis_mode", "redis_errors", "auth", "audit_log", "zone"), _text),
+    **dict.fromkeys(("listen", "advertise", "metrics_listen", "redis_listen", "data_dir"), _text),
+    **dict.fromkeys(("election_timeout", "heartbeat_interval", "slow_threshold", "scrub_interval"), _seconds),
+    "scrub_bytes_per_s": _number,
+    "join": _addresses,
     **_TLS_KEYS,
 }
 

@@ -13,7 +13,9 @@ import pytest
 
 from raftkv.testing import Cluster, ClusterError, cluster
 
-CONNECTION_VARIABLES = ("RAFTKV_TLS_", "RAFTKV_USER", "RAFTKV_PASSWORD", "RAFTKV_CLUSTER_KEY", "RAFTKV_DATA_DIR")
+CONNECTION_VARIABLES = tuple(
+    f"RAFTKV_{name}" for name in ("TLS_", "USER", "PASSWORD", "CLUSTER_KEY", "DATA_DIR", "CONTEXT")
+)
 """Prefixes of the variables that say how to connect to the developer's own cluster."""
 
 

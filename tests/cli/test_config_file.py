@@ -12,13 +12,13 @@ from typing import Any
 import click
 import pytest
 
-from raftkv.cli.config_file import DAEMONS, Config, load
+from raftkv.cli.config_file import by_parameter, click_defaults, load
 from raftkv.cli.daemons import coordinator
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.local.cluster import _start
 from raftkv.cli.local.state import LocalProcess, LocalState
 from raftkv.cli.main import _root
-from raftkv.client.settings import CLIENT_KEYS, DAEMON, DAEMON_KEYS, path_of
+from raftkv.client.settings import CLIENT_KEYS, DAEMON, DAEMON_KEYS, SettingsFile, path_of
 from tests.cli.clusters import run
 from tests.manual import blocks
 from tests.nobody import NOBODY
@@ -32,7 +32,7 @@ def write(directory: Path, text: str | bytes) -> Path:
     return path
 
 
-def loaded(directory: Path, text: str | bytes) -> Config:
+def loaded(directory: Path, text: str | bytes) -> SettingsFile:
     write(directory, text)
     return load({"XDG_CONFIG_HOME": str(directory)})
 
@@ -82,7 +82,13 @@ def test_all_keys(tmp_path: Path) -> None:
     [
         ("timeot = 5", "unknown key timeot; valid keys are controllers, timeout, output, tls_cert, tls_key, tls_ca"),
         ("data_dir = '/x'", "unknown key data_dir; valid keys are"),
-        ("[daemon]\nlisten = 'h:1'", "unknown key daemon.listen; valid keys are controllers, snapshot_entries"),
+        ("[daemon]\npeers = 'h:1'", "unknown key daemon.peers; valid keys are controllers, snapshot_entries"),
+        ("[daemon]\naccept_log_tail = true", "daemon.accept_log_tail can lose writes at every start"),
+        ("[daemon]\nelection_timeout = 'long'", "daemon.election_timeout: 'long' is not a duration"),
+        ("contexts = 5", "contexts must be a table: [contexts]"),
+        ("[contexts]\na = 1", "contexts.a must be a table: [contexts.a]"),
+        ("[contexts.a]\nuser = 'me'", "contexts.a.controllers is missing"),
+        ("[contexts.a]\npassword = 'x'", "unknown key contexts.a.password; valid keys are controllers"),
         ("daemon = 5", "daemon must be a table: [daemon]"),
         ("timeout = true", "timeout: True is not a duration; use seconds"),
         ("timeout = 0", "timeout: '0' is out of range: a duration must be more than 0"),
@@ -159,19 +165,39 @@ def test_a_daemon_says_what_it_does_not_take(tmp_path: Path) -> None:
     assert ran.err.startswith(f"raftkv controller: {path}: daemon.log_level: 'loud' is not one of 'debug'")
 
 
-def test_every_key_of_the_daemons_is_an_option_of_one() -> None:
-    names = {param.name for name in DAEMONS for param in _command(name).params}
-    assert set(DAEMON_KEYS) <= names
-    for key in CLIENT_KEYS:
-        defaults = Config(Path("f"), {key: "x"}).click_defaults()
-        for name in ("bench", "health"):
-            own = {param.name for param in _command(name).params}
-            assert name == "health" or set(defaults[name]) <= own
+def test_the_daemon_table_has_every_lasting_option_of_a_node() -> None:
+    options = {param.opts[0][2:].replace("-", "_"): param.name for param in _command("node").params}
+    assert options.keys() ^ DAEMON_KEYS.keys() == {"accept_log_tail", "controllers"}
+    assert set(options.values()) ^ by_parameter(DAEMON_KEYS).keys() == {"accept_log_tail", "controllers"}
+    assert by_parameter(CLIENT_KEYS).keys() <= {param.name for param in _command("bench").params}
+
+
+def test_a_node_needs_no_option_but_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    text = """[daemon]
+    listen = "h:7000"
+    join = ["h:7000", "i:7000"]
+    data_dir = "data"
+    zone = "a"
+    election_timeout = 2
+    heartbeat_interval = "150ms"
+    slow_threshold = 0.25
+    redis_listen = "h:6379"
+    redis_mode = "cluster"
+    """
+    started = []
+    monkeypatch.setattr("raftkv.cli.node.run_node", lambda *arguments: started.extend(arguments))
+    _command("node").main([], standalone_mode=False, default_map=click_defaults(loaded(tmp_path, text))["node"])
+    options, launcher, _ = started
+    assert (options.address, options.join) == ("h:7000", ("h:7000", "i:7000"))
+    assert options.shared.data_dir == str(tmp_path / "raftkv" / "data")
+    assert launcher._shared_arguments["shardkv"] == [
+        *("--zone=a", "--election-timeout=2000ms", "--heartbeat-interval=150ms", "--slow-threshold=0.25"),
+        "--redis-mode=cluster",
+    ]
 
 
 def test_salvage_takes_only_the_output_format_from_the_file() -> None:
-    config = Config(Path("f"), {"output": "json", "timeout": "1"})
-    assert config.click_defaults()["salvage"] == {"output": "json"}
+    assert click_defaults(SettingsFile("f", {"output": "json", "timeout": "1"}))["salvage"] == {"output": "json"}
 
 
 def _command(name: str) -> click.Command:
@@ -183,9 +209,9 @@ def _command(name: str) -> click.Command:
 def test_click_takes_the_values(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: dict[str, Any] = {}
     monkeypatch.setattr(coordinator, "callback", lambda **options: seen.update(options))
-    config = Config(Path("f"), daemon={"controllers": ("h:1",), "cache_bytes": 5, "log_level": "debug"})
+    config = SettingsFile("f", daemon={"controllers": ("h:1",), "cache_bytes": 5, "log_level": "debug"})
     arguments = ["--id", "0", "--listen", "h:1", "--peers", "0=h:1", "--data-dir", "d", "--log-level", "error"]
-    coordinator.main(arguments, standalone_mode=False, default_map=config.click_defaults()["coordinator"])
+    coordinator.main(arguments, standalone_mode=False, default_map=click_defaults(config)["coordinator"])
     assert (seen["controllers"], seen["cache_bytes"], seen["log_level"]) == (("h:1",), 5, "error")
 
 
@@ -219,8 +245,13 @@ def test_the_parser_is_imported_only_if_there_is_a_file(tmp_path: Path) -> None:
 
 def test_the_manual_names_every_key() -> None:
     (example,) = blocks("docs/shell.md", "toml")
-    for key in (*CLIENT_KEYS, *DAEMON_KEYS, DAEMON):
+    for key in (*CLIENT_KEYS, DAEMON):  # the keys of that table are the options of a node
         assert re.search(rf"\b{key}\b", example.text), key
+
+
+def test_the_manuals_example_is_valid(tmp_path: Path) -> None:
+    (example,) = blocks("docs/shell.md", "toml")
+    assert list(loaded(tmp_path, example.text).contexts) == ["staging"]
 
 
 def test_a_file_as_windows_saves_it_is_read(tmp_path: Path) -> None:

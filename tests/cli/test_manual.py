@@ -46,8 +46,9 @@ class Home:
         """
         last = command.rpartition("|")[2]
         on_terminal = "raftkv" in last and not re.search(r">[^&]", last)
-        if on_terminal and " delete " in last:  # it prints its count only on a real terminal
-            options = {"cwd": self.folder, "env": self.environment, "timeout": timeout_s}
+        if on_terminal and re.match(r"raftkv-\w+ (scan|get \S+$|leave|join)|.* delete ", last, re.IGNORECASE):
+            # Their output differs on a real terminal.
+            options = {"cwd": self.folder, "env": {**self.environment, "TERM": "dumb"}, "timeout": timeout_s}
             with pexpect.spawn("bash", ["-c", command], **options) as child:
                 return child.read().decode().replace("\r\n", "\n")
         if "sleep 1;" in command:  # the page gives a script a second for two lines; here the test waits for them

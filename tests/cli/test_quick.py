@@ -182,7 +182,7 @@ def test_no_option_or_variable_is_ignored() -> None:
         quick.OPTIONS
     )
     variables = {option.environment for option in options if option.variable}
-    assert variables == {*(f"RAFTKV_{key.upper()}" for key in CLIENT_KEYS), *quick.OTHER_VARIABLES}
+    assert variables == {*(f"RAFTKV_{key.upper()}" for key in (*CLIENT_KEYS, "context")), *quick.OTHER_VARIABLES}
 
 
 # ---- arguments

@@ -52,7 +52,7 @@ def test_of_two_that_conflict_exactly_one_commits() -> None:
         statuses = [status for status, _, _ in ends]
         winner, loser = statuses.index(0), statuses.index(7)
         assert ends[winner] == (0, "OK\n", "")
-        assert "Commit: conflict: " in ends[loser][2]
+        assert "Commit: nothing was written: conflict: " in ends[loser][2]
         assert [stack.kv("get", key) for key in (one, two)] == [f"{winner}-{turn}\n"] * 2
 
 

@@ -4,7 +4,8 @@
     cluster    starts, stops and describes the cluster
     ready      waits until the cluster is ready
     members    adds and removes individual replicas
-    admission  runs the membership changes for that
+    faults     kills, pauses, resumes and starts individual replicas
+    admission  runs the membership changes for `members`
     security   TLS, the cluster key and the admin user of a secure cluster
     state      the state file in the cluster's data directory, and the port layout
     notes      a second state file, because the format of the first is frozen

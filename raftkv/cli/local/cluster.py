@@ -34,13 +34,14 @@ from raftkv.cli.local.ready import (
     log_path,
     wait_until_served,
 )
-from raftkv.cli.local.state import LocalProcess, LocalState, is_running
+from raftkv.cli.local.state import LocalProcess, LocalState, is_paused, is_running
 from raftkv.cli.local.wiping import wipe_cluster
 from raftkv.cli.output.results import count
 from raftkv.client import settings
 from raftkv.client.admin.status import UNFORMED, poll_status
 
 if TYPE_CHECKING:
+    from raftkv.client.controllers import Controllers
     from raftkv.protocol.status import StatusReply
 
 STOP_TIMEOUT_S = 15.0
@@ -107,6 +108,14 @@ def load_state(data_dir: Path) -> LocalState | None:
         raise _cant_read(data_dir, error) from None
     except ValueError as error:
         raise LocalFailure(f"{error}; {_way_on(data_dir, error)}") from None
+
+
+def require_state(data_dir: Path) -> LocalState:
+    """Like `load_state`, but also raises LocalFailure if there is no cluster."""
+    state = load_state(data_dir)
+    if state is None:
+        raise LocalFailure(f"there is no cluster in {data_dir}; `raftkv local up` starts one")
+    return state
 
 
 def _cant_read(data_dir: Path, error: OSError) -> LocalFailure:
@@ -222,12 +231,32 @@ def _keep_private(data_dir: Path, state: LocalState) -> None:
 def start_dead_and_wait(
     data_dir: Path, state: LocalState, is_new: bool, timeout_s: float, say: Say, *, secure: bool = False
 ) -> None:
-    """Start the processes that don't run, and wait until the cluster serves. Raises LocalFailure.
+    """Start or resume the processes that don't run, and wait until the cluster serves. Raises LocalFailure.
 
     With `secure`, it also restores the admin user and the authentication mode if the user has changed them.
     """
     access = security.access_to(data_dir)
     dead = [process for process in state.processes if not is_running(data_dir, process)]
+    if paused := [process for process in state.processes if is_paused(data_dir, process)]:
+        say(f"resuming {', '.join(process.title for process in paused)}")
+        send_signal(data_dir, paused, signal.SIGCONT)
+    with starting(data_dir, state, dead, is_new, say) as started:
+        with _notes(data_dir) as notes:
+            # An `up` that was refused may have noted groups that were never made.
+            joining = [gid for gid in notes.get(local_notes.JOINING, []) if state.addresses_of(gid)]
+        interrupts.run(wait_until_served(data_dir, state, access, started, is_new, timeout_s, joining))
+        if joining:
+            with _notes(data_dir) as notes:
+                del notes[local_notes.JOINING]
+        if access:
+            interrupts.run(security.settle_admin(data_dir, state, max(timeout_s, ADMISSION_S_MIN), say, repairs=secure))
+
+
+@contextlib.contextmanager
+def starting(
+    data_dir: Path, state: LocalState, dead: list[LocalProcess], is_new: bool, say: Say
+) -> Iterator[Mapping[str, subprocess.Popen[bytes]]]:
+    """Start the `dead` processes, and provide them by name to the block that waits for them. Raises LocalFailure."""
     _check_ports(dead)
     local_state.save(data_dir, state)
     if dead:
@@ -240,15 +269,7 @@ def start_dead_and_wait(
                 started[process.name] = _start(data_dir, state, process)
                 process.pid = started[process.name].pid
                 local_state.save(data_dir, state)
-        with _notes(data_dir) as notes:
-            # An `up` that was refused may have noted groups that were never made.
-            joining = [gid for gid in notes.get(local_notes.JOINING, []) if state.addresses_of(gid)]
-        interrupts.run(wait_until_served(data_dir, state, access, started, is_new, timeout_s, joining))
-        if joining:
-            with _notes(data_dir) as notes:
-                del notes[local_notes.JOINING]
-        if access:
-            interrupts.run(security.settle_admin(data_dir, state, max(timeout_s, ADMISSION_S_MIN), say, repairs=secure))
+        yield started
     except NotOurs:
         _end_children(started)
         raise
@@ -506,18 +527,24 @@ def stop_processes(data_dir: Path, processes: list[LocalProcess], timeout_s: flo
     if not running:
         say(f"nothing is running in {data_dir}")
         return
-    _signal(data_dir, running, signal.SIGTERM)
+    send_signal(data_dir, running, signal.SIGTERM)
+    send_signal(data_dir, [process for process in running if is_paused(data_dir, process)], signal.SIGCONT)
     left = _wait_for_end(data_dir, running, timeout_s)
     if left:
         say(f"{', '.join(process.title for process in left)} didn't exit within {timeout_s:g} s: killed")
-        _signal(data_dir, left, signal.SIGKILL)
-        left = _wait_for_end(data_dir, left, STOP_TIMEOUT_S)
-        if left:
-            raise LocalFailure(f"{left[0].title} (pid {left[0].pid}) can't be killed; inspect it with ps")
+        kill_processes(data_dir, left)
     say(f"stopped {count(len(running), 'process')}")
 
 
-def _signal(data_dir: Path, processes: list[LocalProcess], number: signal.Signals) -> None:
+def kill_processes(data_dir: Path, processes: list[LocalProcess]) -> None:
+    """Send SIGKILL, and wait for the processes to end. Raises LocalFailure."""
+    send_signal(data_dir, processes, signal.SIGKILL)
+    left = _wait_for_end(data_dir, processes, STOP_TIMEOUT_S)
+    if left:
+        raise LocalFailure(f"{left[0].title} (pid {left[0].pid}) can't be killed; inspect it with ps")
+
+
+def send_signal(data_dir: Path, processes: list[LocalProcess], number: signal.Signals) -> None:
     for process in processes:
         if is_running(data_dir, process) and process.pid is not None:
             with contextlib.suppress(ProcessLookupError):
@@ -536,9 +563,7 @@ def _wait_for_end(data_dir: Path, processes: list[LocalProcess], timeout_s: floa
 
 def status(data_dir: Path, timeout_s: float = STATUS_TIMEOUT_S) -> dict[str, Any]:
     """Return the object that `raftkv local status -o json` prints. Raises LocalFailure if there is no cluster."""
-    state = load_state(data_dir)
-    if state is None:
-        raise LocalFailure(f"there is no cluster in {data_dir}; `raftkv local up` starts one")
+    state = require_state(data_dir)
     return {
         "data_dir": str(data_dir),
         "controllers": list(state.controllers),
@@ -547,15 +572,17 @@ def status(data_dir: Path, timeout_s: float = STATUS_TIMEOUT_S) -> dict[str, Any
     }
 
 
-async def _process_states(data_dir: Path, state: LocalState, timeout_s: float) -> list[dict[str, Any]]:
+def client_of(data_dir: Path, state: LocalState, timeout_s: float) -> Controllers:
+    """Return a client that may ask the cluster's daemons for their status."""
     from raftkv.client.controllers import Controllers
 
+    return Controllers(state.controllers, timeout_s=timeout_s, **security.access_to(data_dir))
+
+
+async def _process_states(data_dir: Path, state: LocalState, timeout_s: float) -> list[dict[str, Any]]:
     running = {process.addr: process.pid for process in state.processes if is_running(data_dir, process)}
-    controllers = Controllers(state.controllers, timeout_s=timeout_s, **security.access_to(data_dir))
-    try:
+    async with client_of(data_dir, state, timeout_s) as controllers:
         answers = await poll_status(controllers, list(running), timeout_s)
-    finally:
-        await controllers.close()
     return [
         {
             "role": process.role,

@@ -1,4 +1,4 @@
-"""The click commands of `raftkv local` (up, status, add, remove, down), built on `cluster` and `members`."""
+"""The click commands of `raftkv local`, built on `cluster`, `members` and `faults`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import os
 import shlex
 import shutil
 import sys
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import click
@@ -18,6 +19,7 @@ from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.local import cluster as local_cluster
 from raftkv.cli.local import members as local_members
 from raftkv.cli.local import security
+from raftkv.cli.local.faults import Faults
 from raftkv.cli.local.ready import STATUS_TIMEOUT_S
 from raftkv.cli.local.state import COORDINATORS, COORDINATORS_MAX
 from raftkv.cli.output.forms import table
@@ -60,6 +62,7 @@ def local() -> None:
       raftkv local up                         2 groups of 3 replicas; prints how to connect
       raftkv local status
       raftkv local add 1/3                    add a fourth replica to group 1
+      raftkv local kill 1/leader              crash the leader of group 1
       raftkv local down --wipe                stop the cluster and delete its data
     """
     interrupts.raise_once()
@@ -222,6 +225,27 @@ def remove(place: str, data_dir: Path | None, timeout_s: float) -> None:
       raftkv local remove coordinator/2
     """
     local_members.remove(_directory(data_dir), parse_replica_name("local remove", place.encode()), timeout_s, note)
+
+
+def _fault_command(action: Callable[[Faults, Sequence[str]], None], summary: str, example: str, details: str) -> None:
+    names = "REPLICA is 1/0, controller/2, or a group's leader, as in 1/leader and coordinator/leader."
+    text = f"{summary}\n\n\b\n  raftkv local {action.__name__} {example}\n\n{names}\n{details}"
+
+    @local.command(action.__name__, help=text, short_help=summary)
+    @click.argument("replicas", metavar="REPLICA …", nargs=-1, required=True)
+    @_data_dir
+    @_change_timeout
+    def command(replicas: tuple[str, ...], data_dir: Path | None, timeout_s: float) -> None:
+        action(Faults(_directory(data_dir), timeout_s, click.echo), replicas)
+
+
+_FORMER_LEADER = "Here GROUP/leader means the group's only replica that is {}, such as a former leader."
+_fault_command(
+    Faults.kill, "Crash replicas with SIGKILL.", "1/leader", "`start` or `up` restarts them with their data."
+)
+_fault_command(Faults.pause, "Freeze replicas with SIGSTOP.", "2/0 2/1", "`resume` or `up` continues them.")
+_fault_command(Faults.resume, "Continue paused replicas.", "2/0 2/1", _FORMER_LEADER.format("paused"))
+_fault_command(Faults.start, "Restart replicas, and wait until they respond.", "1/0", _FORMER_LEADER.format("down"))
 
 
 @local.command()

@@ -74,9 +74,7 @@ def _changeable(data_dir: Path) -> LocalState:
 
     At level 0 all daemons of a group have to be started with the same `--peers`.
     """
-    state = cluster.load_state(data_dir)
-    if state is None:
-        raise LocalFailure(f"there is no cluster in {data_dir}; `raftkv local up` starts one")
+    state = cluster.require_state(data_dir)
     level = interrupts.run(level_of(state, access_to(data_dir), CHANGE_TIMEOUT_S))
     if level is None:
         raise LocalFailure(

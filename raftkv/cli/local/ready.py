@@ -78,7 +78,7 @@ async def wait_until_served(
     async with Controllers(state.controllers, timeout_s=STATUS_TIMEOUT_S, **access) as controllers:
         for process in state.processes:
             try:
-                await _wait_for_process(data_dir, state, process, started, controllers, deadline)
+                await wait_for_process(data_dir, state, process, started, controllers, deadline)
             except NotOurs:
                 raise
             except Unadmitted:
@@ -212,7 +212,7 @@ async def _wait_for_coordinators(state: LocalState, controllers: Controllers, de
         await asyncio.sleep(_POLL_S)
 
 
-async def _wait_for_process(
+async def wait_for_process(
     data_dir: Path,
     state: LocalState,
     process: LocalProcess,

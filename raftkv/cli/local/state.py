@@ -234,6 +234,19 @@ def is_running(data_dir: Path, process: LocalProcess) -> bool:
     return str(data_dir / process.name) in command_line(process.pid)
 
 
+def is_paused(data_dir: Path, process: LocalProcess) -> bool:
+    """Return whether the daemon exists, but a signal has stopped it."""
+    if not is_running(data_dir, process):
+        return False
+    try:
+        return Path(f"/proc/{process.pid}/stat").read_bytes().rpartition(b")")[2].split()[0] == b"T"
+    except OSError:  # no /proc, or the process has just ended
+        if Path("/proc/self/stat").exists():
+            return False
+    found = subprocess.run(["ps", "-p", str(process.pid), "-o", "state="], capture_output=True, check=False)
+    return found.stdout.strip().startswith(b"T")
+
+
 def command_line(pid: int) -> list[str]:
     """Return the words of a process's command line; empty if it has ended, is a zombie, or belongs to another user."""
     proc = Path("/proc") / str(pid)

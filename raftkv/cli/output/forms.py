@@ -22,6 +22,7 @@ from raftkv.cli.output.results import (
     HeldLocks,
     Lifetime,
     Missing,
+    Reassignment,
     Summary,
     Transactions,
     WatchEvent,
@@ -34,7 +35,7 @@ CELL_CHARS_MAX = 200
 """The table format truncates keys and values that are longer than this."""
 
 KEY_COLUMNS = 24
-"""The width of the key column when pairs are streamed."""
+"""The width of the key column when pairs are streamed, except on a terminal."""
 
 OutputLines = Iterable[str | bytes]
 """Lines of output without their line ends. Bytes are written unchanged, whatever they hold."""
@@ -55,21 +56,29 @@ class Forms:
     terminator: bytes = b"\n"
 
     def lines(self, result: Any, form: str, *, colours: bool = False, columns: int | None = None) -> Iterable[bytes]:
-        """Yield the lines of `result` in the output format `form`: plain, json or table.
+        """Return the lines of `result` in the output format `form`: plain, json or table.
 
         A table is fitted to a window of `columns` columns; that is None if the output is not a terminal.
         """
         if form == "json" and self.json is not None:
-            yield _json(self.json(result))
-            return
-        if form != "table":
-            yield from (line if isinstance(line, bytes) else line.encode() for line in self.plain(result))
-            return
-        for line in ((self.terminal if columns else None) or self.table or self.plain)(result):
-            if isinstance(line, bytes):
-                yield line
+            return [_json(self.json(result))]
+        if form == "table" and columns:
+            return self.in_window(self.rows(result), columns, colours)
+        lines = (self.table or self.plain)(result) if form == "table" else self.plain(result)
+        return [line if isinstance(line, bytes) else line.encode() for line in lines]
+
+    def rows(self, result: Any) -> list[str | bytes]:
+        """Return the table of `result` for a terminal, before it is fitted to the window."""
+        return list((self.terminal or self.table or self.plain)(result))
+
+    def in_window(self, rows: Sequence[str | bytes], columns: int, colours: bool) -> Iterable[bytes]:
+        """Yield the lines that show `rows` in a window. The pairs among them share a key column."""
+        _fit_key_column([row for row in rows if isinstance(row, PairRow)], columns)
+        for row in rows:
+            if isinstance(row, bytes):
+                yield row
                 continue
-            for part in line.in_window(columns) if isinstance(line, Row) and columns else (line,):
+            for part in row.in_window(columns) if isinstance(row, Row) else (row,):
                 yield (self.coloured(part) if colours and self.coloured is not None else part).encode()
 
 
@@ -178,21 +187,29 @@ class Paragraph(Row):
 
 
 class PairRow(Row):
-    """A key and its value in a streamed table, whose longest key is not known in advance."""
+    """A key and its value in a streamed table. `_fit_key_column` sets the width of the key."""
 
     def in_window(self, columns: int) -> list[str]:
         """Return the lines that show the pair. A long key gets its own line, and a long value is truncated."""
-        key, value = self._cells
-        room = max(columns - KEY_COLUMNS - 2, columns // 2)
+        (key, value), (key_room, _) = self._cells, self._widths
+        room = max(1, columns - key_room - 2)
         if width_of(value) > room:
             value = value[: room - 1]
             while width_of(value) >= room:
                 value = value[:-1]
             value += "…"
-        key_room = columns - room - 2
         if width_of(key) > key_room:
-            return [key, " " * (columns - room) + value]
+            return [key, " " * (key_room + 2) + value]
         return [f"{_padded(key, key_room)}  {value}".rstrip()]
+
+
+def _fit_key_column(rows: Sequence[PairRow], columns: int) -> None:
+    """Make the key column as wide as the longest key that leaves the values their width, or a quarter of the window."""
+    keys, values = ([width_of(row._cells[at]) for row in rows] for at in (0, 1))
+    room = columns - 2 - min(max(values, default=0), columns // 4)
+    width = max((width for width in keys if width <= room), default=2)
+    for row in rows:
+        row._widths = width, 0
 
 
 def _pair_row(key: bytes, value: bytes | None) -> PairRow:
@@ -261,10 +278,30 @@ def _value_lines(value: bytes) -> list[str]:
     return ["\t".join(map(printable, line.split(b"\t"))) for line in value.split(b"\n")]
 
 
+def _terminal_value_lines(value: bytes) -> Sequence[str]:
+    """Like `_value_lines`, but a JSON object or array is indented."""
+    from raftkv.cli.output.json_values import indented
+
+    lines = indented(value)
+    return _value_lines(value) if lines is None else [_JsonLine(printable(line.encode())) for line in lines]
+
+
+class _JsonLine(str):
+    """A line of an indented JSON value."""
+
+
+def _coloured_json(line: str) -> str:
+    from raftkv.cli.output.json_values import coloured
+
+    return coloured(line) if isinstance(line, _JsonLine) else line
+
+
 VALUE = Forms(
     plain=lambda result: [] if isinstance(result, Missing) else [result.value],
     json=_value_object,
     table=lambda result: [] if isinstance(result, Missing) else _value_lines(result.value),
+    terminal=lambda result: [] if isinstance(result, Missing) else _terminal_value_lines(result.value),
+    coloured=_coloured_json,
 )
 """How Get prints the value of a key. For a missing key it prints nothing, or null in the json format."""
 
@@ -387,7 +424,9 @@ def _contents_line(part: Summary | Element | Missing) -> OutputLines:
     return [b"\t".join(map(escape_exactly, _columns(part)))]
 
 
-def _contents_rows(part: Summary | Element | Missing) -> OutputLines:
+def _contents_rows(
+    part: Summary | Element | Missing, value_lines: Callable[[bytes], Sequence[str]] = _value_lines
+) -> OutputLines:
     if isinstance(part, Missing):
         return []
     if isinstance(part, Summary):
@@ -400,10 +439,16 @@ def _contents_rows(part: Summary | Element | Missing) -> OutputLines:
         return [f"{first.decode():>4}  {_cell(rest[0], LINE_END)}"]
     if rest:
         return [_pair_row(first, rest[0])]
-    return _value_lines(first) if "value" in part else [_cell(first, LINE_END)]
+    return value_lines(first) if "value" in part else [_cell(first, LINE_END)]
 
 
-CONTENTS = Forms(plain=_contents_line, json=_contents_object, table=_contents_rows)
+CONTENTS = Forms(
+    plain=_contents_line,
+    json=_contents_object,
+    table=_contents_rows,
+    terminal=lambda part: _contents_rows(part, _terminal_value_lines),
+    coloured=_coloured_json,
+)
 """How Show prints the summary of a key, and then each element."""
 
 
@@ -467,6 +512,24 @@ CONFIGURATION = Forms(
     json=_configuration_object,
     table=_configuration_table,
 )
+
+
+def _reassignment_lines(done: Done) -> list[str]:
+    if not isinstance(done, Reassignment):
+        return ["OK"]
+    routes: dict[tuple[int, int], list[int]] = {}
+    for shard, old, new in done.moves:
+        routes.setdefault((old, new), []).append(shard)
+    lines = ["OK"]
+    for (old, new), shards in sorted(routes.items()):
+        verb = "moved" if done.is_migrated and old and new else "reassigned" if old else "assigned"
+        source, target = f" from group {old}" if old else "", f"group {new}" if new else "no group"
+        lines.append(Paragraph(f"{verb} {shards_text(shards)}{source} to {target}"))
+    return lines if routes else ["OK", "no shard moved"]
+
+
+REASSIGNMENT = Forms(plain=OK.plain, json=OK.json, terminal=_reassignment_lines)
+"""How Join, Leave and Move report their result."""
 
 MOVES = Forms(
     plain=lambda result: ["\t".join(map(str, move)) for move in result.moves],

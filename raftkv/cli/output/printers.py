@@ -10,18 +10,20 @@ import os
 import select
 import shutil
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import IO, Any, BinaryIO
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, one_line
-from raftkv.cli.output.forms import Forms
-from raftkv.cli.output.results import DoneSoFar, Feed, Lines, Missing, Nothing, Pairs, Result, Text, Values
+from raftkv.cli.output.forms import Forms, PairRow
+from raftkv.cli.output.results import DoneSoFar, Feed, Lines, Missing, Nothing, Outcome, Pairs, Result, Text, Values
 from raftkv.client.access import SECRET_PREFIX
 from raftkv.client.settings import OUTPUTS
 
 WINDOW_COLUMNS_MIN = 60
 """Shorter lines never need wrapping: no window is that narrow."""
+FITTED_ROWS = 500
+"""On a terminal, this many pairs of a stream are held back, to find the width of their key column."""
 
 
 class OutputClosed(Exception):
@@ -53,24 +55,29 @@ class Printer:
         form = output or self.output
         columns = shutil.get_terminal_size().columns if form == "table" and self._stream.isatty() else None
         pending = bytearray()
+        held: list[str | bytes] = []
+        code = result.exit_code
+
+        def release() -> list[bytes]:
+            rows, held[:] = held[:], []
+            return list(forms.in_window(rows, columns, self._colours)) if columns else []
+
+        def lines_of(part: Any) -> Iterable[bytes]:
+            if columns is None:
+                return forms.lines(part, form)
+            rows = forms.rows(part)
+            held.extend(rows)
+            return [] if len(held) < FITTED_ROWS and any(isinstance(row, PairRow) for row in rows) else release()
+
         try:
-            if isinstance(result, Values):
-                code = ExitCode.DONE
-                async for value in result.values:
-                    lines = forms.lines(value, form, columns=columns)
+            if isinstance(result, Values | Pairs | Lines):
+                async for part in _parts_of(result):
                     if may_block:
-                        self._write(lines)
+                        self._write(lines_of(part), forms.terminator)
                     else:
-                        await self._write_when_ready(lines, b"\n", pending)
-                    code = max(code, value.exit_code)
-                return code
-            if isinstance(result, Pairs | Lines):
-                async for part in result.pairs if isinstance(result, Pairs) else result.lines:
-                    lines = forms.lines(part, form, columns=columns)
-                    if may_block:
-                        self._write(lines, forms.terminator)
-                    else:
-                        await self._write_when_ready(lines, forms.terminator, pending)
+                        await self._write_when_ready(lines_of(part), forms.terminator, pending)
+                    if isinstance(part, Outcome):
+                        code = max(code, part.exit_code)
             elif isinstance(result, Feed):
                 await result.run(partial(self._emit, forms, form))
             elif isinstance(result, Missing) and self.nil and form != "json":
@@ -80,10 +87,11 @@ class Printer:
                 self._write(_folded(lines, columns) if isinstance(result, Text) and columns else lines)
         finally:  # also after an error, whose message may say how to resume after the printed output
             self._write([bytes(pending)], b"")
+            self._write(release())
             self._flush()
         if isinstance(result, DoneSoFar):
             await result.rest()
-        return result.exit_code
+        return code
 
     async def _emit(self, forms: Forms, form: str, parts: Sequence[Any]) -> None:
         if not parts and _has_lost_reader(self._stream):
@@ -129,6 +137,10 @@ class Printer:
         return Printer(output, stream, nil=self.nil)
 
 
+def _parts_of(result: Values | Pairs | Lines) -> AsyncIterator[Any]:
+    return result.values if isinstance(result, Values) else result.pairs if isinstance(result, Pairs) else result.lines
+
+
 def _folded(lines: Iterable[bytes], columns: int) -> Iterator[bytes]:
     """Word-wrap the lines that are wider than the window."""
     from raftkv.cli.output.folding import fold
@@ -163,7 +175,7 @@ def note(text: str) -> None:
     if sys.stderr is None:
         return  # print would use standard output instead
     try:
-        line = one_line(_without_secrets(text))
+        line = one_line(without_secrets(text))
         if len(line) > WINDOW_COLUMNS_MIN and sys.stderr.isatty():
             from raftkv.cli.output.folding import folded
 
@@ -173,7 +185,7 @@ def note(text: str) -> None:
         pass
 
 
-def _without_secrets(text: str) -> str:
+def without_secrets(text: str) -> str:
     """Mask secrets and cluster keys: an error may quote one that was pasted in place of a command or an argument."""
     if SECRET_PREFIX not in text:
         return text

@@ -42,6 +42,14 @@ class DoneSoFar(Done):
     rest: Callable[[], Awaitable[None]]
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reassignment(Done):
+    """What Join, Leave and Move return for a terminal. `moves` is as in `Moves`."""
+
+    moves: Sequence[tuple[int, int, int]]
+    is_migrated: bool
+
+
 class Nothing(Outcome):
     """The command has finished, and prints nothing in any format."""
 
@@ -107,7 +115,7 @@ class Pairs(Outcome):
 
 @dataclass(frozen=True, slots=True)
 class Lines(Outcome):
-    """What Export and Show return, as it arrives: lines for a file, or a `Summary` and each `Element`."""
+    """A result that arrives in parts, such as the lines of Export. A part that is an `Outcome` sets the exit code."""
 
     lines: AsyncIterator[Any]
 
@@ -371,6 +379,11 @@ class Text(Outcome):
     """Human-readable text, such as help. It is the same in all output formats."""
 
     text: str
+    code: ExitCode = ExitCode.DONE
+
+    @property
+    def exit_code(self) -> ExitCode:
+        return self.code
 
 
 ClusterReport = ClusterHealth | ClusterReleases | Transactions | Verification | Survey

@@ -6,9 +6,9 @@
     typed_line    parses incomplete input
     highlighting  syntax highlighting
     hints         inline argument hints and history suggestions
-    completion    Tab completion; known caches keys and the shard map for it
+    completion    Tab completion; known caches keys and the shard map for it, and tab lists keys from the servers
     history       persistent command history
-    backslash     backslash commands; editor opens a value in an external editor
+    backslash     backslash commands, clear and history; editor opens a value in an external editor
     output        sends results to the screen, a pager, a file or another program
 
 One-shot commands and scripts don't import this package, because they must start fast.

@@ -1,4 +1,4 @@
-"""Backslash commands such as `\\timing`, which exist only in the shell.
+"""The commands that exist only in the shell: backslash commands such as `\\timing`, Clear and History.
 
 They are ordinary entries of the command table, so completion, highlighting, hints and help also work for them.
 """
@@ -6,20 +6,23 @@ They are ordinary entries of the command table, so completion, highlighting, hin
 from __future__ import annotations
 
 import asyncio
+import os
+import stat
 import sys
 import time
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTransaction
+from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTransaction, parse_count
 from raftkv.cli.commands.data.expiry import expiry_of
-from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.exit_codes import LocalFailure, UsageError, one_line
 from raftkv.cli.help import help_text, overview
 from raftkv.cli.oneshot import error_message
 from raftkv.cli.output.folding import folded
 from raftkv.cli.output.forms import TEXT
-from raftkv.cli.output.printers import note
+from raftkv.cli.output.printers import note, without_secrets
 from raftkv.cli.output.results import Done, Nothing, Result, Text
 from raftkv.cli.shell.editor import edit, find_editor, kept_unless_stored
 from raftkv.cli.shell.state import ShellState
@@ -30,13 +33,15 @@ if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
 WATCH_S_DEFAULT = 2.0
+HISTORY_LINES_DEFAULT = 20
+SHELL_TOPIC = "Shell"
 
 SHELL_HELP = r"""On any line:
   COMMAND | SHELL COMMAND  pipe the output to a shell command
   "two                     an open quote continues on the next line
   words"
 Keys:
-  Tab            complete commands, options, keys, groups, shards, files
+  Tab            complete commands, options, keys (level by level), groups, files
   Right          accept the dimmed suggestion from the history
   Ctrl-R         search the history; Up and Down browse it
   Ctrl-X Ctrl-E  edit the line in $EDITOR
@@ -47,12 +52,20 @@ Lines that begin with a space are not kept in the history."""
 
 
 class Interpreter(Protocol):
-    """The part of the shell that `help`, `\\?` and `\\watch` use: its commands, and how it parses and runs them."""
+    """The part of the shell that its own commands use: its commands, and how it parses and runs them."""
 
     table: CommandTable
 
     def parse_line(self, line: str) -> tuple[Call | None, str | None]: ...
     async def execute(self, call: Call, shell_command: str | None, *, paged: bool) -> None: ...
+    async def run_script(self, descriptor: int) -> int: ...
+    def clear_screen(self) -> None: ...
+    def history(self) -> list[str]: ...
+
+
+def is_own(command: Command) -> bool:
+    """Whether a command exists only in the shell."""
+    return command.topic == SHELL_TOPIC
 
 
 def with_backslash_commands(table: CommandTable, state: ShellState, interpreter: Interpreter) -> CommandTable:
@@ -95,6 +108,33 @@ def with_backslash_commands(table: CommandTable, state: ShellState, interpreter:
             examples=("\\watch 1 get greeting", "\\watch 5 scan user: | wc -l"),
             in_transaction=InTransaction.BESIDE,  # the repeated command is checked separately
         ),
+        Command(
+            "\\i",
+            "run the commands in FILE as a script",
+            partial(include, interpreter),
+            (Argument("FILE", completes="files"),),
+            details=(
+                "It stops at the first error or missing key. Its commands are part of the open transaction, if there\n"
+                "is one. A transaction that FILE begins and doesn't end is aborted."
+            ),
+            examples=("\\i setup.txt",),
+            in_transaction=InTransaction.PART,
+        ),
+        Command(
+            "Clear",
+            "clear the screen; no key is deleted",
+            partial(clear, interpreter),
+            in_transaction=InTransaction.BESIDE,
+        ),
+        Command(
+            "History",
+            f"print the last N lines that you typed (default {HISTORY_LINES_DEFAULT})",
+            partial(history, interpreter),
+            (Argument("N", required=False),),
+            examples=("History 1000 | grep put",),
+            forms=TEXT,
+            in_transaction=InTransaction.BESIDE,
+        ),
     )
     if "put" in table.by_name:
         own = (*own, _edit_command(state))
@@ -105,7 +145,7 @@ def with_backslash_commands(table: CommandTable, state: ShellState, interpreter:
         forms=TEXT,
         in_transaction=InTransaction.BESIDE,
     )
-    own = (*own, about)
+    own = tuple(replace(command, topic=SHELL_TOPIC) for command in (*own, about))
     rows = [replace(row, run=partial(show_help, interpreter)) if row.name == "Help" else row for row in table.commands]
     return replace(table, commands=(*rows, *own), by_name={})
 
@@ -137,10 +177,51 @@ async def show_help(interpreter: Interpreter, session: Session, call: Call) -> R
 
 async def show_shell_help(interpreter: Interpreter, session: Session, call: Call) -> Result:
     """Show the shell's own commands and keys only."""
-    rows = [row for row in interpreter.table.commands if row.name.startswith("\\")]
+    rows = [row for row in interpreter.table.commands if is_own(row)]
     width = max(len(row.usage) for row in rows)
     lines = [f"  {row.usage:<{width}}  {row.summary}" for row in rows]
-    return Text(folded("\n".join(["Backslash commands:", *lines, SHELL_HELP]), sys.stdout))
+    return Text(folded("\n".join(["Shell commands:", *lines, SHELL_HELP]), sys.stdout))
+
+
+async def clear(interpreter: Interpreter, session: Session, call: Call) -> Result:
+    interpreter.clear_screen()
+    return Nothing()
+
+
+async def history(interpreter: Interpreter, session: Session, call: Call) -> Result:
+    """Return the last lines of the history, with their numbers."""
+    try:
+        wanted = parse_count(call.words[0].decode("utf-8", "replace")) if call.words else HISTORY_LINES_DEFAULT
+    except ValueError as error:
+        raise UsageError(f"History: {error}") from None
+    lines = [f"{number:>5}  {one_line(line)}" for number, line in enumerate(interpreter.history(), 1)][-wanted:]
+    return Text(without_secrets("\n".join(lines))) if lines else Nothing()
+
+
+async def include(interpreter: Interpreter, session: Session, call: Call) -> Result:
+    """Run a script in the shell's session."""
+    session.open_transaction(call.options)  # refuses a transaction that has failed
+    descriptor = _open_script(call)
+    try:
+        code = await interpreter.run_script(descriptor)
+    except asyncio.CancelledError:
+        session.interrupt_advice = "the rest of the file was not run"
+        raise
+    finally:
+        os.close(descriptor)
+    if code:
+        raise LocalFailure(f"{call}: stopped; the rest of the file was not run", code)
+    return Nothing()
+
+
+def _open_script(call: Call) -> int:
+    try:
+        path = Path(os.fsdecode(call.words[0])).expanduser()
+        if not stat.S_ISREG(path.stat().st_mode):  # opening a FIFO would block the shell
+            raise UsageError(f"{call}: not a regular file")
+        return os.open(path, os.O_RDONLY)
+    except (OSError, ValueError, RuntimeError) as error:
+        raise UsageError(f"{call}: {getattr(error, 'strerror', None) or error}") from None
 
 
 async def timing(state: ShellState, session: Session, call: Call) -> Result:
@@ -192,8 +273,8 @@ async def watch(state: ShellState, interpreter: Interpreter, session: Session, c
         raise UsageError("\\watch: there is no previous command; specify one")
     state.running = None  # an error is about the repeated command
     repeated, shell_command = interpreter.parse_line(line)  # an invalid line ends \watch immediately
-    if repeated is None or repeated.command.name.startswith("\\") or repeated.command.name == "Exit":
-        raise UsageError("\\watch: can't repeat Exit or a backslash command")
+    if repeated is None or is_own(repeated.command) or repeated.command.name == "Exit":
+        raise UsageError("\\watch: can't repeat Exit or one of the shell's own commands")
     while True:
         note(f"-- {time.strftime('%H:%M:%S')}, every {interval_s:g} s: {line.strip()}")
         try:

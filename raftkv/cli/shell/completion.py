@@ -1,7 +1,7 @@
 """Tab completion in the shell: commands, options, and arguments whose kind the command table declares.
 
-It never contacts a server: candidates come from the table, the session's cache or the file system. Commands and
-options match case-insensitively, keys case-sensitively.
+It never contacts a server: candidates come from the table, the session's cache, which `tab.py` fills, or the file
+system. Commands and options match case-insensitively, keys case-sensitively.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from raftkv.cli.output.forms import as_typed, ranges
 from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.typed_line import Role, TypedWord, begin_word, typed_commands
 from raftkv.cli.words import quote_word
+from raftkv.client.ranges.names import DELIMITERS
 from raftkv.protocol.users import BY_NAME
 
 CANDIDATES_MAX = 200
@@ -67,6 +68,22 @@ def candidates(table: CommandTable, known: Known, text: str, *, asked: bool = Tr
     if not asked and [candidate.text for candidate in found] == [text[word.start :]]:
         return []
     return found
+
+
+def key_prefix(table: CommandTable, text: str) -> bytes | None:
+    """Return what has been typed of the key at the end of `text`; None if the last word is not a key."""
+    command = typed_commands(table, text)[-1]
+    if command.comment is not None or command.pipe is not None:
+        return None
+    word = begin_word(table, command, len(text))
+    argument = command.roles[-1].argument
+    return word.data if word.wrong is None and argument is not None and argument.completes == "keys" else None
+
+
+def _key_word(key: bytes) -> str:
+    """Like `as_typed`, but a hyphen or @ inside a key needs no quotes, so that typing can continue after it."""
+    masked = key[:1] + key[1:].replace(b"-", b"a").replace(b"@", b"a")
+    return key.decode() if as_typed(masked).encode() == masked else as_typed(key)
 
 
 def _of_role(
@@ -122,7 +139,7 @@ def _argument(table: CommandTable, known: Known, argument: Argument, word: Typed
     typed = word.data
     if argument.completes == "keys":
         for key in known.keys(typed):
-            yield Candidate(word.start, as_typed(key), "key")
+            yield Candidate(word.start, _key_word(key), "keys" if key.endswith(DELIMITERS) else "key")
     elif argument.completes == "txids":
         yield from _choices(known.txids(), word)
     elif argument.completes == "users":
@@ -142,6 +159,9 @@ def _argument(table: CommandTable, known: Known, argument: Argument, word: Typed
             if str(gid).startswith(last):
                 shards = ranges(known.shard_map.shards_of(gid))
                 yield Candidate(start, str(gid), f"shards {shards or '-'} at {', '.join(groups[gid])}")
+    elif argument.completes == "departed":
+        groups_left = (f"{gid}:{','.join(addresses)}" for gid, addresses in sorted(known.departed.items()))
+        yield from (Candidate(word.start, each, "has left") for each in groups_left if each.encode().startswith(typed))
     elif argument.completes == "shards" and known.shard_map is not None:
         for shard, gid in enumerate(known.shard_map.owners):
             if str(shard).startswith(typed.decode("utf-8", "replace")):

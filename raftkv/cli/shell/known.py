@@ -1,12 +1,12 @@
-"""The completion cache: the last seen shard map and group members, and keys that were recently typed or printed.
+"""The completion cache: the last seen shard map and group members, and keys that were recently listed or seen.
 
 The cache is bounded, and is discarded when the session ends.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, TypeVar
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from raftkv.cli.command_table import Call
 
@@ -22,11 +22,21 @@ KEY_BYTES_MAX = 200
 TXIDS_MAX = 50
 
 
+class Listing(NamedTuple):
+    """The first names below `prefix`, as the servers have listed them for a Tab. It is empty if they haven't."""
+
+    prefix: bytes
+    names: list[bytes]
+
+
 class Known:
     """What completion can offer: the shard map, members, keys, users and transactions that the shell has seen."""
 
     def __init__(self) -> None:
         self.shard_map: ShardMap | None = None
+        self.departed: dict[int, Sequence[str]] = {}
+        """The last addresses of the groups that have left."""
+        self.listing: Listing | None = None
         self.members: dict[str, Members] = {}
         """Who belongs to each group and who waits to, by the group's name: 1, controller."""
         self.nodes: dict[str, str] = {}
@@ -36,7 +46,9 @@ class Known:
         self._users: dict[bytes, None] = {}
 
     def keys(self, prefix: bytes) -> list[bytes]:
-        """Return the known keys that begin with `prefix`, in order."""
+        """Return the names that the servers have listed below `prefix`, or else the known keys with it, in order."""
+        if self.listing is not None and self.listing.prefix == prefix and self.listing.names:
+            return self.listing.names
         return sorted(key for key in self._keys if key.startswith(prefix))
 
     def txids(self) -> list[str]:
@@ -46,6 +58,14 @@ class Known:
     def users(self, prefix: bytes) -> list[bytes]:
         """Return the known user names that begin with `prefix`, in order."""
         return sorted(name for name in self._users if name.startswith(prefix))
+
+    def note_map(self, shard_map: ShardMap) -> None:
+        """Remember a configuration unless a later one is known, and the groups that it lacks."""
+        if self.shard_map is not None and self.shard_map.num > shard_map.num:
+            return
+        before = {**self.departed, **({} if self.shard_map is None else self.shard_map.groups)}
+        self.departed = {gid: addresses for gid, addresses in before.items() if gid not in shard_map.groups}
+        self.shard_map = shard_map
 
     def note_users(self, names: Iterable[str]) -> None:
         """Remember user names for completion."""

@@ -1,6 +1,7 @@
 """The prompt, which shows the program, the cluster, whether it is reachable, and the transaction state.
 
 raftkv-kv local>
+raftkv-kv staging>                      with --context staging
 raftkv-kv 10.0.0.1:7000 (txn: 3)>       three operations so far
 raftkv-kv 10.0.0.1:7000 (txn aborted)>  a command failed, or the transaction lost its locks; Commit or Abort ends it
 raftkv-kv 10.0.0.1:7000?>               no controller responds; the ? disappears when one does
@@ -8,9 +9,8 @@ raftkv-kv 10.0.0.1:7000?>               no controller responds; the ? disappears
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from prompt_toolkit.completion import CompleteEvent, get_common_complete_suffix
 from prompt_toolkit.filters import Filter
 from prompt_toolkit.formatted_text import StyleAndTextTuples
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
@@ -49,11 +49,10 @@ def continuation(width: int, line_number: int, wrap_count: int) -> str:
     return "" if wrap_count else "… ".rjust(width)
 
 
-def line_keys(is_open: Filter, is_line: Filter) -> KeyBindings:
+def line_keys(is_open: Filter, is_line: Filter, tab: Callable[[KeyPressEvent], None]) -> KeyBindings:
     """Return the key bindings that differ from those of prompt_toolkit.
 
-    Enter in an open quote adds a line end to the value, without indentation. Tab completes at once, not in a later turn
-    of the event loop: an Enter right behind it has to find the word complete.
+    Enter in an open quote adds a line end to the value, without indentation.
     """
     keys = KeyBindings()
 
@@ -61,19 +60,5 @@ def line_keys(is_open: Filter, is_line: Filter) -> KeyBindings:
     def _(event: KeyPressEvent) -> None:
         event.current_buffer.insert_text("\n")
 
-    @keys.add("tab", filter=is_line)
-    def _(event: KeyPressEvent) -> None:
-        buffer = event.current_buffer
-        if buffer.complete_state is not None:
-            buffer.complete_next()
-            return
-        asked = CompleteEvent(completion_requested=True)
-        found = list(buffer.completer.get_completions(buffer.document, asked))
-        if len(found) == 1:
-            buffer.apply_completion(found[0])
-        elif common := get_common_complete_suffix(buffer.document, found):
-            buffer.insert_text(common)
-        else:
-            buffer.start_completion()
-
+    keys.add("tab", filter=is_line)(tab)
     return keys

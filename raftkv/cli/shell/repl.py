@@ -35,12 +35,13 @@ from raftkv.cli.command_table import Call, CommandTable, InTransaction, parse
 from raftkv.cli.commands.admin.node_report import NodeReport
 from raftkv.cli.commands.data.transaction import may_begin
 from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
-from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
+from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug, one_line
 from raftkv.cli.oneshot import LeaveShell, error_message, interrupted
 from raftkv.cli.output.printers import OutputClosed, Printer, note
 from raftkv.cli.output.results import Configuration, Done, DoneSoFar, Feed, Found, Result, UserList
+from raftkv.cli.script import Script
 from raftkv.cli.session import Session
-from raftkv.cli.shell.backslash import with_backslash_commands
+from raftkv.cli.shell.backslash import is_own, with_backslash_commands
 from raftkv.cli.shell.completion import LineCompleter
 from raftkv.cli.shell.highlighting import STYLE, LineLexer
 from raftkv.cli.shell.hints import SuggestEarlierLines, hints
@@ -49,6 +50,7 @@ from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.output import Paged, ShellPipe, Sink, check_shell_command, find_pager, paced
 from raftkv.cli.shell.prompt import cluster_name, continuation, line_keys, prompt_pieces
 from raftkv.cli.shell.state import ShellState
+from raftkv.cli.shell.tab import TabKey
 from raftkv.cli.shell.typed_line import typed_commands
 from raftkv.cli.shell.watcher import CLIENT_TIMEOUT_S, Notice, Watcher
 from raftkv.cli.words import WordError, show_word, split_words
@@ -87,10 +89,11 @@ class Shell:
         self.session = session
         # RAFTKV_OUTPUT was read at startup. From now on the session holds the output format, which \o changes.
         self.state = ShellState({name: value for name, value in environment.items() if name != "RAFTKV_OUTPUT"})
+        self._script_table = table
         self.table = with_backslash_commands(table, self.state, self)
         self._printer = printer
         self._pager = find_pager(environment)
-        self._cluster = cluster_name(session.settings.controllers)
+        self._cluster = one_line(session.settings.context) or cluster_name(session.settings.controllers)
         self._known = Known()
         self._operations = 0
         self._own_configs: set[int] = set()
@@ -102,13 +105,14 @@ class Shell:
         self._screen = None if is_dumb else screen or create_output(always_prefer_tty=True)
         self._colours = ColorDepth.DEPTH_1_BIT if environment.get("NO_COLOR") else None
         is_open = Condition(lambda: typed_commands(self.table, self._prompt.default_buffer.text)[-1].is_open)
+        is_line = has_focus(DEFAULT_BUFFER)
         self._prompt: PromptSession[str] = PromptSession(
             history=open_history(table.program, environment),
             completer=LineCompleter(self.table, self._known),
             lexer=LineLexer(self.table),
             auto_suggest=SuggestEarlierLines(),
             input_processors=[hints(self.table)],
-            key_bindings=line_keys(is_open & has_focus(DEFAULT_BUFFER), has_focus(DEFAULT_BUFFER)),
+            key_bindings=line_keys(is_open & is_line, is_line, TabKey(self.table, self._known, session)),
             multiline=is_open,
             prompt_continuation=continuation,
             enable_open_in_editor=True,
@@ -153,6 +157,7 @@ class Shell:
         with self._prompt.input.raw_mode():  # also between two prompts, or the terminal would consume a Ctrl-D
             while True:
                 self._print_notices()
+                self._known.listing = None
                 try:
                     return await self._prompt.prompt_async(self._prompt_text, set_exception_handler=False)
                 except KeyboardInterrupt:
@@ -263,7 +268,7 @@ class Shell:
             if question is not None and not await self._ask(question):
                 note(f"{call}: not confirmed; nothing was changed")
                 return False
-            if not call.command.name.startswith("\\"):
+            if not is_own(call.command):
                 self.state.last_line = line
             completed = await self._run_interruptibly(call, shell_command)
             if call.words and call.quoted[-1:] != (True,) and call.words[-1].endswith(b";"):
@@ -303,6 +308,8 @@ class Shell:
         call = with_values(parsed.call(), on_a_line=True)
         if call.program and shell_command is not None:
             raise UsageError(f"{call.command.name}: can't pipe the output of the command after --; use sh -c '… | …'")
+        if call.command.name == "\\i" and shell_command is not None:
+            raise UsageError("\\i: can't pipe the output of a file; run it as a script instead")
         if not confirmed:
             require_yes(call)
         return replace(call, words=(*call.words, *inner)), shell_command
@@ -348,12 +355,13 @@ class Shell:
         self.state.running = call
         before = self.session.transaction
         began_s = time.perf_counter()
+        if shell_command and self.session.settings.output == "table":
+            call = replace(call, options={"output": "plain", **call.options})
         result = await run_call(self.session, call)
         self._known.note_call(call)
         self._note_result(call, before, result)
         sink = await self._sink(shell_command, paged and not isinstance(result, DoneSoFar | Feed))
-        form = self.session.settings.output
-        printer = self._printer.onto(sink.as_stream, "plain" if shell_command and form == "table" else form)
+        printer = self._printer.onto(sink.as_stream, self.session.settings.output)
         try:
             shown = paced(result, sink, self._known.note_keys)
             await printer.show(shown, call.forms, call.options.get("output"))
@@ -366,8 +374,20 @@ class Shell:
                 await sink.finish()
             if shell_command is not None and self.state.foreground_was_interrupted:
                 self._end_interrupt_echo()
-        if self.state.timing and not call.command.name.startswith("\\"):
+        if self.state.timing and not is_own(call.command):
             note(f"Time: {took_s * 1000:.1f} ms")
+
+    async def run_script(self, descriptor: int) -> int:
+        """Run a file's commands as a script would, and return its exit code."""
+        printer = self._printer.onto(self._printer.stream, self.session.settings.output)
+        script = Script(self.session, printer, self._script_table, environment=self.state.environment)
+        return await script.run_in_session(descriptor)
+
+    def clear_screen(self) -> None:
+        self._prompt.app.renderer.clear()
+
+    def history(self) -> list[str]:
+        return self._prompt.history.get_strings()
 
     def _note_result(self, call: Call, before: Transaction | None, result: Result) -> None:
         """Record the parts of a result that the shell needs later.
@@ -392,9 +412,7 @@ class Shell:
         elif isinstance(result, NodeReport):
             self._known.nodes = {each.node.address: each.state for each in result.overview.nodes}
         elif isinstance(result, Configuration):
-            known = self._known.shard_map
-            if known is None or known.num < result.shard_map.num:
-                self._known.shard_map = result.shard_map
+            self._known.note_map(result.shard_map)
 
     def _drop_typed_ahead(self) -> None:
         """Discard type-ahead: after an error in a transaction, its remaining lines must not run outside it."""

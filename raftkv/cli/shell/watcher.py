@@ -101,10 +101,8 @@ class Watcher:
                 continue
             self._set_connected(True)
             before = self._known.shard_map  # a Query may have been faster
-            if before is None or latest.num == before.num:  # replicas move without a new configuration
-                self._known.shard_map = latest
-            elif latest.num > before.num:
-                self._known.shard_map = latest
+            self._known.note_map(latest)  # also an equal number: replicas move without a new configuration
+            if before is not None and latest.num > before.num:
                 await self._tell(Notice(describe_change(before, latest), latest.num))
             await asyncio.sleep(PAUSE_S)
 

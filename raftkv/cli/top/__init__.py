@@ -1,9 +1,11 @@
 """`raftkv top`: a live monitor of the cluster.
 
     screen    the command and its redraw loop
+    entry     the same command in `raftkv-ctl`
     poll      polls all daemons, and computes rates from two polls
     view      screen layout
-    keyboard  reads key presses from the terminal
+    fullscreen
+              takes over the terminal and restores it; keyboard reads key presses
 
-It sends the same read-only requests as `raftkv-ctl Status`.
+It sends the same read-only requests as `raftkv-ctl Status` and `Events`.
 """

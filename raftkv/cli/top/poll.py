@@ -1,8 +1,8 @@
 """Polls the whole cluster for `raftkv top`, and computes rates from two polls.
 
-A poll is a Status (admin/status.py) that also records response times. If the controllers have no quorum, it polls
-the groups of the last known configuration. A group's rate counts committed log entries, and a shard's load
-counts the keys that are read and written.
+A poll is a Status (admin/status.py) that also records response times, and may fetch new events. If the controllers have
+no quorum, it polls the groups of the last known configuration. A group's rate counts committed log entries, and a
+shard's load counts the keys that are read and written.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 from raftkv.cli.commands.admin.replica_health import replicas_of
 from raftkv.cli.commands.admin.status import cluster_health
 from raftkv.cli.output.results import ClusterHealth
+from raftkv.client.admin.events import ClusterEvent, EventFeed
 from raftkv.client.admin.nodes import overview
 from raftkv.client.admin.shard_load import ShardLoad, loads_between
 from raftkv.client.admin.status import Answers, is_managed, leaders_of, poll_status, read_status
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 
 POLL_TIMEOUT_S = 1.0
 """How long one daemon may take to answer before it counts as down: a stopped one must not stop the display."""
+EVENTS_MAX = 200
 
 Group = tuple[str, int | None]
 """A Raft group: its role, and its gid if it serves shards, as in `("shardkv", 2)`."""
@@ -58,6 +60,8 @@ class Sample:
     load: Load = Load()
     answers: Answers = field(default_factory=dict)
     nodes: Overview | str | None = None  # a text says why they are unknown; None on a cluster without nodes
+    events: Sequence[ClusterEvent] = ()  # the latest, oldest first
+    event_gaps: Sequence[str] = ()
 
     def committed(self) -> dict[Group, int]:
         """Return how far the log of each group is committed: the highest commit index of its replicas."""
@@ -95,18 +99,42 @@ class Watch:
     It remembers the shard map and the coordinators for polls in which no controller answers.
     """
 
-    def __init__(self, client: Controllers, controllers: Sequence[str], timeout_s: float) -> None:
+    def __init__(
+        self, client: Controllers, controllers: Sequence[str], timeout_s: float, *, has_events: bool = False
+    ) -> None:
         self._client = client
         self._controllers = controllers
         self._poll_timeout_s = min(timeout_s, POLL_TIMEOUT_S)
         self._map: ShardMap | None = None
         self._coordinators: list[str] = []
+        self._feed = EventFeed(client, self._poll_timeout_s) if has_events else None
+        self._events: list[ClusterEvent] = []
 
     async def poll(self) -> Sample:
         """Ask all daemons. Raises RaftKVError if no controller answers, unless one has answered an earlier poll.
 
         Raises Denied or NotAuthenticated if a group refuses the user, as `cluster_health` does.
         """
+        reading = asyncio.get_running_loop().create_task(self._read_events())
+        try:
+            sample = await self._poll_status()
+            gaps = await reading
+        finally:
+            reading.cancel()
+        return replace(sample, events=self._events, event_gaps=gaps)
+
+    async def _read_events(self) -> Sequence[str]:
+        """Add the new events, and return the gaps."""
+        if self._feed is None:
+            return ()
+        try:
+            events, gaps = await self._feed.poll()
+        except RaftKVError as error:
+            return [str(error)]
+        self._events = sorted([*self._events, *events], key=lambda event: event.unix_s)[-EVENTS_MAX:]
+        return gaps
+
+    async def _poll_status(self) -> Sample:
         recorder = _Recorder(self._client, self._map, self._poll_timeout_s)
         client = cast("Controllers", recorder)
         health = await cluster_health(client, self._controllers, self._poll_timeout_s)

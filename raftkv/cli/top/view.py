@@ -8,27 +8,31 @@ from dataclasses import dataclass
 
 from rich.console import Console, ConsoleOptions, OverflowMethod, RenderableType, RenderResult
 from rich.console import Group as Stack
+from rich.rule import Rule
 from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
+from raftkv.cli.commands.admin.events import local_time, sentence
 from raftkv.cli.commands.admin.node_report import cells_of, needed_columns, summary
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.migration_progress import summary_lines
 from raftkv.cli.output.results import MoveHealth, ReplicaHealth, count
 from raftkv.cli.top.poll import Group, Sample, rates, shard_loads
+from raftkv.client.admin.events import ClusterEvent
 from raftkv.client.admin.shard_load import ShardLoad
 from raftkv.client.admin.status import UNFORMED
 from raftkv.protocol.node_messages import Overview
 
 SORTS = ("group", "state", "lag", "rate", "ms")
-KEYS = "q quit  ? help  s sort  p pause  + - interval  ↑ ↓ scroll"
+KEYS = "q quit  ? help  e events  s sort  p pause  ↑ ↓ scroll"
 LEGEND = """\
 Keys
   q         quit
   ?         show or hide this help
   a         show all problems, or only the first lines
+  e         show all events, newest first, or the tables
   s         sort replicas by group, state, lag, rate (COMMIT/S) or ms
   r         reverse the order
   p, Space  pause or resume
@@ -45,6 +49,9 @@ Columns
   READS/S   keys read per second; WRITES/S likewise
   LOAD      both together, relative to the busiest group or shard"""
 BUSIEST_SHARDS = 5
+EVENTS_SHOWN_MAX = 10
+PINNED_LINES_MIN = 12
+"""On a shorter screen, problems and transactions scroll with the tables, and there is no pane of events."""
 WAITS_SHOWN = 3
 BAR_COLUMNS = 10
 LAG_MANY = 1000
@@ -63,6 +70,7 @@ class View:
     is_terminal: bool = True
     keys: bool = True  # there is a keyboard
     legend: bool = False  # LEGEND replaces the body
+    all_events: bool = False  # the events replace the body
     all_problems: bool = False  # problems may take any number of lines
     columns: int = 80  # of the screen
     lines: int = 24
@@ -72,29 +80,49 @@ class View:
 class Screenful:
     """What rich draws as the whole screen: head, as much of the body as fits, and foot.
 
-    The body is shown from the line `view.first_line` on.
+    The body is shown from the line `view.first_line` on. `above`, `below` and the latest `events` of a sample stay on
+    the screen. The events take the room that the body leaves, and at least a twelfth of the screen.
     """
 
     head: RenderableType
     body: RenderableType
     foot: RenderableType
     view: View
+    above: Sequence[RenderableType] = ()
+    below: Sequence[RenderableType] = ()
+    events: Sample | None = None
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        height = max(1, options.max_height - 2)
         plain = options.update(height=None)
-        lines = console.render_lines(self.body, plain, pad=False)
+        above, lines, below = (
+            console.render_lines(Stack(*parts), plain, pad=False) for parts in (self.above, [self.body], self.below)
+        )
+        height = options.max_height - 2 - len(above) - len(below)
+        if self.events is not None:
+            rows = min(max(height - len(lines) - 1, options.max_height // 12), EVENTS_SHOWN_MAX)
+            pane = console.render_lines(events_pane(self.events, rows), plain, pad=False)
+            below, height = [*below, *pane], height - len(pane)
+        height = max(1, height)
         self.view.first_line = max(0, min(self.view.first_line, len(lines) - height))
         shown = lines[self.view.first_line : self.view.first_line + height]
-        yield from _line(console, self.head, plain)
-        yield Segment.line()
-        for line in shown:
+        for line in [_line(console, self.head, plain), *above, *shown, *[[]] * (height - len(shown)), *below]:
             yield from line
-            yield Segment.line()
-        for _ in range(height - len(shown)):
             yield Segment.line()
         more = len(lines) - self.view.first_line - len(shown)
         yield from _line(console, Text(f"… {count(more, 'line')} below   {KEYS}", "dim") if more else self.foot, plain)
+
+
+def events_pane(now: Sample, rows: int) -> RenderableType:
+    """Return a heading and the latest `rows` events, one line each."""
+    title = "events" + (f" (partial: {one_line(now.event_gaps[0])})" if now.event_gaps else "")
+    lines = [_event_line(event) for event in now.events[-rows:]] or [Text("none yet", "dim")]
+    for line in lines:
+        line.no_wrap, line.overflow = True, "ellipsis"
+    return Stack(Rule(Text(title, "dim"), align="left", style="dim"), *lines)
+
+
+def _event_line(event: ClusterEvent) -> Text:
+    return Text.assemble((local_time(event), "dim"), "  ", sentence(event))
 
 
 def _line(console: Console, renderable: RenderableType, options: ConsoleOptions) -> Sequence[Segment]:
@@ -108,9 +136,15 @@ def screenful(before: Sample | None, now: Sample, age_s: float, error: str, cloc
     `before` is the poll before it, from which rates are counted. `error` says why the last poll failed; empty if it
     didn't.
     """
-    keys = KEYS if view.keys else "Ctrl-C quits"
-    shown = Text(LEGEND) if view.legend else body(before, now, view)
-    return Screenful(_head(now, age_s, error, clock, view), shown, Text(keys, "dim"), view)
+    head, foot = _head(now, age_s, error, clock, view), Text(KEYS if view.keys else "Ctrl-C quits", "dim")
+    if view.legend:
+        return Screenful(head, Text(LEGEND), foot, view)
+    if view.all_events:
+        gaps = [Text(f"PARTIAL: {one_line(gap)}", "yellow") for gap in now.event_gaps]
+        return Screenful(head, Stack(*gaps, *map(_event_line, reversed(now.events))), foot, view)
+    if view.all_problems or view.lines < PINNED_LINES_MIN:
+        return Screenful(head, body(before, now, view), foot, view)
+    return Screenful(head, Stack(*_tables(before, now, view)), foot, view, _problems(now, view), _activity(now), now)
 
 
 def _head(now: Sample, age_s: float, error: str, clock: str, view: View) -> Text:
@@ -132,25 +166,33 @@ def _head(now: Sample, age_s: float, error: str, clock: str, view: View) -> Text
 
 
 def body(before: Sample | None, now: Sample, view: View) -> RenderableType:
-    """Return what stands between head and foot: problems, tables, transactions and locks."""
+    """Return the problems, tables, transactions and locks."""
+    return Stack(*_problems(now, view), *_tables(before, now, view), Text(), *_activity(now))
+
+
+def _problems(now: Sample, view: View) -> list[RenderableType]:
+    return [_Problems(now.health.problems, view), Text()] if now.health.problems else []
+
+
+def _tables(before: Sample | None, now: Sample, view: View) -> list[RenderableType]:
     speed = rates(before, now)
-    parts: list[RenderableType] = [_Problems(now.health.problems, view), Text()] if now.health.problems else []
-    if now.nodes is not None:
-        parts += [*_nodes(now.nodes, view), Text()]
+    parts: list[RenderableType] = [] if now.nodes is None else [*_nodes(now.nodes, view), Text()]
     loads = shard_loads(before, now)
     parts += [_replicas(now, speed, view), Text(), _shards(now, speed, loads, view)]
     if now.health.moves:
         parts += [Text(), _moves(now.health.moves), *map(Text, summary_lines(now.health.moves))]
     if any(load.per_s for load in loads.values()):
         parts += [Text(), _busiest(now, loads, view)]
+    return parts
+
+
+def _activity(now: Sample) -> list[RenderableType]:
     load = now.load
     oldest = f", the oldest for {load.oldest_s:.1f} s" if load.open else ""
-    parts += [
-        Text(),
+    return [
         Text(f"transactions: {load.open} open over several groups{oldest}"),
         Text(f"locks: {load.prepared} prepared, {count(load.locked_keys, 'key')} explicitly, {load.waiting} waiting"),
     ]
-    return Stack(*parts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,7 +264,7 @@ def _replicas(now: Sample, speed: Mapping[Group, float], view: View) -> Table:
             _name(replica),
             _number(replica.replica),
             Text(replica.address),  # rich would parse "[fd00::1]" as markup
-            Text(state, _state_colour(replica.state)),
+            Text(state, state_colour(replica.state)),
             _number(replica.term),
             _number(replica.commit_index),
             Text(_number(replica.lag), "yellow" if (replica.lag or 0) >= LAG_MANY else ""),
@@ -324,5 +366,5 @@ def _colour(well: bool) -> str:
     return "green" if well else "bold red"
 
 
-def _state_colour(state: str) -> str:
+def state_colour(state: str) -> str:
     return {"leader": "bold green", "follower": "", "down": "bold red"}.get(state, "yellow")

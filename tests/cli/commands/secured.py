@@ -140,7 +140,8 @@ class Simulated:
         return sum(each.refusals + each.failed_logins for each in logins)
 
     def leader(self, group: str = "g1") -> DaemonProcess:
-        return next(each for host, each in self.daemons.items() if host.startswith(group) and each.replica.is_leader)
+        running = (each for host, each in self.daemons.items() if host.startswith(group) and each.running)
+        return next(each for each in running if each.replica.is_leader)
 
     def beside(self, line: str, *workers: Callable[[RaftKV], Awaitable[Any]], login: Login = WITH_KEY) -> Ran:
         """Run a command of raftkv-ctl while each of the `workers` is called in a loop, with a client of its own."""

@@ -143,6 +143,7 @@ def test_every_kind_of_word_in_the_tables_is_known_to_completion() -> None:
     assert kinds - {""} == {
         "keys",
         "gids",
+        "departed",
         "shards",
         "txids",
         "files",

@@ -162,15 +162,20 @@ def test_completion_hints_and_suggestions_on_the_screen(tmp_path: Path) -> None:
         await rig.until(lambda: "store VALUE under KEY" in rig.screen.lines()[-1])
         rig.type("t ")
         await rig.until_last(f"{PROMPT} put KEY VALUE {PUT_OPTIONS}")
-        rig.type("u")
+        rig.type("user:")
+        await rig.until(lambda: f"{PROMPT} put user: VALUE {PUT_OPTIONS}" in rig.screen.lines())
         await rig.until(lambda: "user:2  key" in rig.screen.lines()[-1])
+        assert rig.fakes.kv_client.order == asked  # only Tab asks the servers
+        rig.type(TAB)
+        await rig.until(lambda: rig.shell._known.listing and rig.shell._prompt.default_buffer.complete_state)
+        asked.append(("ls", b"user:"))
         rig.type(TAB)
         await rig.until(lambda: f"{PROMPT} put user:1 VALUE {PUT_OPTIONS}" in rig.screen.lines())
         rig.type(TAB)
         await rig.until(lambda: f"{PROMPT} put user:2 VALUE {PUT_OPTIONS}" in rig.screen.lines())
         rig.type(" z" + ENTER)
         await rig.until(lambda: rig.screen.lines()[-2:] == ["OK", PROMPT])
-        assert rig.fakes.kv_client.order == [*asked, ("put", b"user:2")]  # no key was asked for meanwhile
+        assert rig.fakes.kv_client.order == [*asked, ("put", b"user:2")]
         rig.type("pu")  # the rest of the last line that began so
         await rig.until(lambda: rig.screen.lines().count(f"{PROMPT} put user:2 z") == 2)
         rig.type(RIGHT + ENTER)
@@ -460,8 +465,10 @@ def test_help_shows_what_only_the_shell_has(tmp_path: Path) -> None:
     async def dialogue(rig: Rig) -> None:
         assert (await rig.ask("help \\watch"))[0] == "\\watch [N] [COMMAND …]"
         assert (await rig.ask("help append"))[0] == "Append KEY SUFFIX"
-        shown = "\n".join(await rig.ask("\\?"))
-        own = {row.usage for row in rig.shell.table.commands if row.name.startswith("\\")}
+        rig.type("\\?" + ENTER)
+        await rig.until(lambda: b"Ctrl-R" in rig.out.getvalue() and rig.screen.lines()[-1] == PROMPT)
+        shown = rig.out.getvalue().decode().partition("Shell commands:")[2]
+        own = {row.usage for row in rig.shell.table.commands if row.name[0] == "\\" or row.name in ("Clear", "History")}
         assert {row.usage for row in rig.shell.table.commands if f"  {row.usage}" in shown} == own
         assert "Ctrl-R" in shown
         rig.type("help" + ENTER)

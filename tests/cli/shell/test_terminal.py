@@ -118,7 +118,7 @@ def test_a_transaction_with_a_conflict(shared_cluster: Cluster, tmp_path: Path) 
     assert shared_cluster.kv("put", "account", "50").code == 0  # somebody else
     shell.send("commit\r")
     shell.wait_for_prompt()
-    assert any(line.startswith("Commit: conflict: ") for line in shell.lines())
+    assert any(line.startswith("Commit: nothing was written: conflict: ") for line in shell.lines())
     shell.ask("get account")
     check(shell, "conflict")
     leave(shell)
@@ -133,7 +133,7 @@ def test_a_failed_command_aborts_the_transaction(shared_cluster: Cluster, tmp_pa
     shell.send("incr bob 10\r")
     ready(shell, "Incr bob: the transaction was aborted: Incr alice failed", "the transaction is aborted", aborted)
     shell.send("commit\r")
-    ready(shell, "Commit: the transaction was aborted: Incr alice failed; nothing was written", shell.prompt)
+    ready(shell, "Commit: nothing was written: the transaction was aborted: Incr alice failed", shell.prompt)
     assert (shell.ask("get bob"), shell.ask("get carol")) == (["(nil)"], ["unlocked"])
     leave(shell)
 

@@ -14,8 +14,9 @@ from rich.console import Console
 from raftkv.cli.output.results import ClusterHealth, MoveHealth, ReplicaHealth, ShardHealth
 from raftkv.cli.top.keyboard import keys_of
 from raftkv.cli.top.poll import Load, Sample, Watch, rates
-from raftkv.cli.top.screen import Display, _print_once
+from raftkv.cli.top.screen import Display, snapshot
 from raftkv.cli.top.view import SORTS, View, screenful
+from raftkv.client.admin.events import ClusterEvent
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Unavailable
 from tests.cli.fakes import FakeControllers
@@ -151,7 +152,7 @@ def test_the_legend_fits_one_screen_and_is_toggled() -> None:
 
 
 @pytest.mark.parametrize("detail", ["", " is down" * 12], ids=["short", "wrapped"])
-def test_problems_leave_room_for_the_tables(detail: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_problems_leave_room_for_the_tables(detail: str) -> None:
     now, view = sample(), View()
     now = replace(now, health=replace(now.health, problems=[f"problem {n}{detail}" for n in range(10)]))
     lines = screen(None, now, view).splitlines()
@@ -160,8 +161,7 @@ def test_problems_leave_room_for_the_tables(detail: str, capsys: pytest.CaptureF
     press("a", view)
     assert "problem 9" in screen(None, now, view)
     assert "`raftkv-ctl status` shows all" in screen(None, now, View(keys=False))
-    _print_once(now, now, View())
-    assert capsys.readouterr().out.count("UNHEALTHY: problem") == 10
+    assert snapshot(now, now, View()).text.count("UNHEALTHY: problem") == 10
 
 
 def test_the_head_says_how_old_it_is() -> None:
@@ -304,3 +304,23 @@ def test_keys() -> None:
     assert keys_of("qs\x1b[A\x1b[B\x1bOA\x1b[5~p") == ["q", "s", "up", "down", "up", "pageup", "p"]
     assert keys_of("\x1b") == keys_of("\x1b[") == keys_of("\x1b[1;5C") == []
     assert keys_of("\x1b[1;5Cq") == ["q"]
+
+
+@pytest.mark.parametrize(("columns", "lines", "events_shown"), [(80, 24, 2), (120, 40, 3), (120, 100, 10)])
+def test_problems_transactions_and_events_stay_while_the_tables_scroll(columns, lines, events_shown) -> None:
+    events = [
+        ClusterEvent(number, "1", "member", f"event {number} " + "x" * 200, b"", False, None) for number in range(30)
+    ]
+    now = replace(unwell(), events=events, event_gaps=["group 2 did not respond"])
+    now = replace(now, health=replace(now.health, replicas=list(now.health.replicas) * 6))
+    for first_line in (0, 5, 1000):
+        shown = screen(None, now, View(first_line=first_line), columns, lines).splitlines()
+        assert shown[1:3] == [f"UNHEALTHY: {problem}" for problem in now.health.problems]
+        transactions, _, heading, *pane = shown[-4 - events_shown : -1]
+        assert transactions.startswith("transactions: 2 open")
+        assert heading.startswith("events (partial: group 2 did not respond) ─")
+        assert [int(line.split()[3]) for line in pane] == list(range(30 - events_shown, 30))
+    view = View()
+    press("e", view)
+    _, partial, newest, *_ = screen(None, now, view, columns, lines).splitlines()
+    assert partial == "PARTIAL: group 2 did not respond" and " event 29" in newest

@@ -12,6 +12,7 @@ redundancy         warns of groups that would not survive the loss of a replica,
 past_owners        finds, for Status, the former owners that still hold a shard's data
 open_transactions  Txns
 hot, slow, clients Hot, Slow and Clients
+events             Events
 members            Replace, Add, Remove and Lead
 nodes              Init, Nodes, Scale, Decommission and Repair; nodes_table has their entries, node_report the output
 node_notes         what Lead, Join and Leave add on a cluster of nodes

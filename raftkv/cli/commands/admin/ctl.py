@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, Option
 from raftkv.cli.commands.admin.arguments import parse_gids, parse_groups, parse_number
 from raftkv.cli.commands.admin.backup_table import BACKUP, RESTORE
 from raftkv.cli.commands.admin.clients import CLIENTS
+from raftkv.cli.commands.admin.events import EVENTS
 from raftkv.cli.commands.admin.hot import HOT
 from raftkv.cli.commands.admin.nodes_table import NODE_COMMANDS
 from raftkv.cli.commands.admin.shards_table import BALANCE, BY, DURATION, SHARDS
@@ -16,10 +18,11 @@ from raftkv.cli.commands.admin.slow import SLOW
 from raftkv.cli.commands.admin.users_table import USER_COMMANDS
 from raftkv.cli.commands.admin.verify import VERIFY
 from raftkv.cli.exit_codes import LocalFailure, UsageError
-from raftkv.cli.output.forms import CONFIGURATION, MOVES, TRANSACTIONS, ranges
+from raftkv.cli.output.forms import CONFIGURATION, MOVES, REASSIGNMENT, TRANSACTIONS, ranges
 from raftkv.cli.output.health_forms import HEALTH, RELEASES
 from raftkv.cli.output.printers import note
-from raftkv.cli.output.results import Configuration, Done, Moves, Result
+from raftkv.cli.output.results import Configuration, Done, Moves, Reassignment, Result
+from raftkv.cli.top.entry import TOP
 from raftkv.cli.words import show_word
 
 if TYPE_CHECKING:
@@ -144,7 +147,27 @@ async def _finish(
             session.config_made = None
             raise
         session.config_made = None  # Ctrl-C (CancelledError) skips this, so that its message can name it
-    return Done({"config": config_num})
+    if unchanged or not sys.stdout.isatty():
+        return Done({"config": config_num})
+    return await _what_moved(session, call, config_num, shard)
+
+
+async def _what_moved(session: Session, call: Call, config_num: int, shard: int | None) -> Result:
+    """Return the result of a change that has succeeded, with its moves unless they can't be read."""
+    from raftkv.cli.commands.admin.migration_wait import moves_of
+    from raftkv.protocol.errors import RaftKVError
+
+    session.config_made = config_num
+    try:
+        moves = await moves_of(session.controllers(call.options), config_num)
+    except RaftKVError:
+        moves = None
+    session.config_made = None
+    if moves is None:
+        return Done({"config": config_num})
+    is_migrated = not call.options.get("no_wait") and not call.options.get("lost")
+    own = [(number, old, new) for number, old, new in moves if shard in (None, number)]
+    return Reassignment({"config": config_num}, moves=own, is_migrated=is_migrated)
 
 
 async def plan(session: Session, call: Call) -> Result:
@@ -289,7 +312,7 @@ COMMANDS = (
         "Join",
         "add groups and rebalance the shards",
         join,
-        (Argument("GID:ADDR,ADDR,…", many=True),),
+        (Argument("GID:ADDR,ADDR,…", many=True, completes="departed"),),
         (_NO_WAIT,),
         "Rebalancing migrates as few shards as possible. Each address is checked first; a daemon of another group\n"
         "or cluster is refused. Warns if a new group depends on one host or zone, or the shards divide unevenly.\n"
@@ -298,6 +321,7 @@ COMMANDS = (
         "are still behind, Join succeeds with a warning, and they catch up automatically. --no-wait skips both waits.",
         ("Join 1:10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001", "Join 1:h1:7001 2:h2:7001"),
         writes=True,
+        forms=REASSIGNMENT,
         topic="Groups and shards",
     ),
     Command(
@@ -314,6 +338,7 @@ COMMANDS = (
         ("Leave 2", "Leave 2,3", "Leave 2 --lost", "Leave coordinator --lost", "Leave 2 --force --yes"),
         danger="don't stop a group's replicas before Leave returns: until then they hold its data",
         writes=True,
+        forms=REASSIGNMENT,
         topic="Groups and shards",
     ),
     Command(
@@ -325,6 +350,7 @@ COMMANDS = (
         "The next Join or Leave rebalances, and may migrate the shard again.\n" + _WAITS,
         ("Move 3 2",),
         writes=True,
+        forms=REASSIGNMENT,
         topic="Groups and shards",
     ),
     BALANCE,
@@ -426,6 +452,8 @@ COMMANDS = (
         aliases=("health",),
         topic="Monitoring",
     ),
+    TOP,
+    EVENTS,
     SHARDS,
     Command(
         "Upgrade",

@@ -65,7 +65,7 @@ async def wait_for_change(
     from raftkv.protocol.errors import RaftKVError
 
     try:
-        moved = await _moved_by(client, config_num) if shard is None else [shard]
+        moved = [each for each, _, gid in await moves_of(client, config_num) if gid] if shard is None else [shard]
         await _wait(client, what, sorted({*moved, *also}), timeout_s, f"{outcome}, but ")
     except RaftKVError as error:
         raise LocalFailure(
@@ -119,13 +119,14 @@ async def wait_for_level(
         return f"a group has not reached the cluster version yet and will catch up automatically: {reason}"
 
 
-async def _moved_by(client: Controllers, config_num: int) -> list[int]:
+async def moves_of(client: Controllers, config_num: int) -> Sequence[tuple[int, int, int]]:
+    """Return (shard, previous owner, new owner) of each shard that a configuration has reassigned."""
     from raftkv.machines.control.balance import moves
 
     if config_num == 0:
         return []
     before, after = await client.query(config_num - 1), await client.query(config_num)
-    return [shard for shard, _, new in moves(before.owners, after.owners) if new != 0]
+    return moves(before.owners, after.owners)
 
 
 async def _wait(

@@ -3,6 +3,7 @@
 kv           Get, Put, Delete and the other commands on individual keys; the list of all commands
 show         Show, which prints a key of any type
 ranges       Scan, Count, Delete --prefix
+browsing     Ls, Where
 key_hints    hints for an absent key that looks escaped or like a glob pattern
 expiry       Ttl, Expire, Persist
 transaction  Begin, Commit, Abort, Txn

@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count, parse_lifetime
+from raftkv.cli.commands.data.browsing import LS, WHERE
 from raftkv.cli.commands.data.expiry import EXPIRY_COMMANDS, expiry_of, in_one_transaction
 from raftkv.cli.commands.data.exporting import EXPORT, SNAPSHOT
 from raftkv.cli.commands.data.importing import IMPORT
@@ -318,6 +319,8 @@ COMMANDS = (
         in_transaction=InTransaction.REFUSED,
         topic="Keys",
     ),
+    WHERE,
+    LS,
     *RANGE_COMMANDS,
     WATCH,
     *EXPIRY_COMMANDS,

@@ -129,15 +129,16 @@ def test_a_script_error_aborts_the_transaction_and_keeps_its_exit_code(
     ("error", "code", "message"),
     [
         (Conflict([b"a", b"b c"]), ExitCode.CONFLICT,
-         "Commit: conflict: keys 'a', 'b c' were changed or locked by another client; nothing was written; "
+         "Commit: nothing was written: conflict: keys 'a', 'b c' were changed or locked by another client; "
          "retry the transaction"),
         (Aborted("it lost its locks"), ExitCode.CONFLICT,
-         "Commit: the transaction was aborted: it lost its locks; nothing was written; retry the transaction"),
+         "Commit: nothing was written: the transaction was aborted: it lost its locks; retry the transaction"),
         (CommitUnknown(bytes(15) + b"\x01", "no answer"), ExitCode.OUTCOME_UNKNOWN,
          f"Commit: outcome unknown: transaction {TXID} may have committed, or may commit later (no answer); "
          f"run `Txn resolve {TXID}` to determine the outcome before retrying"),
         (Timeout("no leader"), ExitCode.UNAVAILABLE,
-         "Commit: no leader (controllers c:1); check `raftkv-ctl Status`, or increase --timeout"),
+         "Commit: nothing was written: no leader (controllers c:1); check `raftkv-ctl Status`, or increase --timeout"),
+        (KeyError("bug"), ExitCode.REFUSED, "Commit: outcome unknown: KeyError: 'bug'"),
     ],
 )  # fmt: skip
 def test_each_commit_failure_has_its_exit_code_and_message(
@@ -208,7 +209,7 @@ def test_keep_going_never_executes_half_a_transaction(
     code, out = run(shell, text, tmp_path, keep_going=True, window=window)
     assert code in (ExitCode.USAGE, ExitCode.REFUSED)
     assert set(shell.fakes.kv_client.data) == {b"c"}
-    assert "line 5: Commit: the transaction was aborted: line 3 failed" in capsys.readouterr().err
+    assert "line 5: Commit: nothing was written: the transaction was aborted: line 3 failed" in capsys.readouterr().err
     assert shell.fakes.kv_client.aborted == [bytes.fromhex(TXID)]
     assert out.splitlines()[-1] == b"OK"
 
@@ -294,13 +295,14 @@ def test_an_error_message_does_not_name_the_request_twice() -> None:
         problem = "no leader answered within 1 s"
         error = Timeout(f"{request}: {problem}", details=details._replace(problem=problem))
         call = call_of(shell, line)
-        assert error_message(shell.session, call, error).startswith(f"{call}: no leader")
+        message = error_message(shell.session, call, error).replace("nothing was written: ", "")
+        assert message.startswith(f"{call}: no leader")
 
 
 def test_an_interrupted_commit_that_was_not_sent_reports_an_abort() -> None:
     shell = Shell()
     said = interrupted(shell.session, call_of(shell, "commit"))
-    assert said == "Commit: interrupted; the transaction was aborted, nothing was written"
+    assert said == "Commit: nothing was written: interrupted; the transaction was aborted"
 
 
 def test_the_prompt_shows_the_transaction_until_it_ends_even_if_aborted() -> None:

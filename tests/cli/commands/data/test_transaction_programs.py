@@ -76,8 +76,8 @@ def test_a_conflict_exits_with_7_and_names_the_key(store: Store) -> None:
         out, err = script.communicate(b"commit\nput %s 3\n" % C, timeout=HANG_S)
         assert (script.returncode, out) == (7, b"")
     assert err.decode() == (
-        f"raftkv-kv: line 5: Commit: conflict: key '{A.decode()}' was changed or locked by another client; "
-        "nothing was written; retry the transaction\n"
+        f"raftkv-kv: line 5: Commit: nothing was written: conflict: key '{A.decode()}' was changed or locked by "
+        "another client; retry the transaction\n"
     )
     assert store.cluster.value(C) is None
 
@@ -120,7 +120,7 @@ def test_a_cross_group_commit_fails_without_coordinators(store: Store) -> None:
     store.cluster.with_coordinators = False
     ran = store.kv(stdin=b"begin\nput %s 1\nput %s 1\ncommit\n" % (A, C))
     assert ran.code == 3
-    assert "the keys span several groups, and no coordinator is registered; nothing was written" in ran.err
+    assert "nothing was written: the keys span several groups, and no coordinator is registered" in ran.err
 
 
 @pytest.mark.long

@@ -1,0 +1,7 @@
+"""`raftkv demo`: three failures on a disposable cluster. docs/tutorial.md has the same tour, to be typed.
+
+command  the click command
+stories  the steps, and the checks of their claims
+sandbox  runs the commands in a temporary directory, and removes everything afterwards
+stage    the transcript, and the live view
+"""

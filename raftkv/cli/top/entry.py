@@ -1,0 +1,35 @@
+"""The command table entry of `raftkv-ctl Top`. It imports the display only when it runs, because that is slow."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftkv.cli.command_table import Call, Command, Option
+from raftkv.cli.output.forms import TEXT
+from raftkv.client.settings import parse_seconds
+
+if TYPE_CHECKING:
+    from raftkv.cli.output.results import Result
+    from raftkv.cli.session import Session
+
+
+async def _top(session: Session, call: Call) -> Result:
+    from raftkv.cli.top.screen import monitor
+    from raftkv.cli.top.view import View
+
+    view = View(interval_s=call.options.get("interval", 1.0), is_terminal=call.options.get("output") != "plain")
+    client = session.controllers(call.options)
+    return await monitor(client, session.settings.controllers, session.timeout_s(call.options), view)
+
+
+TOP = Command(
+    "Top",
+    "monitor the cluster until you press q",
+    _top,
+    (),
+    (Option(("--interval",), "polling interval", parse_seconds, "SECONDS", "1", variable=False),),
+    "The same as `raftkv top`. In a pipe, or with `-o plain`, it prints once; exit code 5 if anything is unhealthy.",
+    ("Top", "Top --interval 5"),
+    forms=TEXT,
+    topic="Monitoring",
+)
