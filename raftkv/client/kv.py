@@ -309,8 +309,10 @@ class RaftKV:
                 for each in batch:
                     yield each.name
 
-    def _names(self, prefix: bytes | str, delimiter: bytes | str | None) -> AsyncGenerator[list[Name], None]:
-        return name_batches(self._scanner(key_range(prefix), keys_only=True), delimiters_of(delimiter))
+    def _names(
+        self, prefix: bytes | str, delimiter: bytes | str | None, expected: int | None = None
+    ) -> AsyncGenerator[list[Name], None]:
+        return name_batches(self._scanner(key_range(prefix), keys_only=True), delimiters_of(delimiter), expected)
 
     async def count(
         self,

@@ -117,6 +117,16 @@ class StorageEngine(RowSource, Protocol):
         """Like `get`, but the result may end after HEAD_BYTES. This is fast for a large row that was read recently."""
         ...
 
+    def skip(
+        self, rows: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes
+    ) -> tuple[tuple[bytes, bytes] | None, Iterator[tuple[bytes, bytes]]]:
+        """Continue a `scan` at `start`, which is faster than a new one. Return its next pair, and the rest.
+
+        `rows` must have yielded a pair below `start`, and no write may have followed. The result ends between `end`
+        and the end of the scan.
+        """
+        ...
+
     def pin(self) -> Pin:
         """Return the current rows, which later writes don't change. Raises the errors of `write`."""
         ...

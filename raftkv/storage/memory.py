@@ -141,6 +141,12 @@ class MemoryEngine:
         self._check_readable(start, end)
         return iter(_between(self._state, start, end))
 
+    def skip(
+        self, rows: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes
+    ) -> tuple[tuple[bytes, bytes] | None, Iterator[tuple[bytes, bytes]]]:
+        rows = self.scan(start, end)
+        return next(rows, None), rows
+
     def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         self._check_readable(start, end)
         return reversed(_between(self._state, start, end))

@@ -22,11 +22,11 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from time import monotonic
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 import rocksdict
 from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions, WriteBatch
@@ -318,6 +318,18 @@ class RocksEngine:
         note_work(SEEK_WORK_BYTES)
         return self._walk(cursor, options)
 
+    def skip(
+        self, rows: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes
+    ) -> tuple[tuple[bytes, bytes] | None, Iterator[tuple[bytes, bytes]]]:
+        try:
+            key, row = cast("Generator[tuple[bytes, bytes], bytes, None]", rows).send(start)
+        except StopIteration:
+            return None, rows
+        if key >= start:
+            return (key, row), rows
+        rows = self.scan(start, end)  # during a write stall a scan is merged, and ignores what it is sent
+        return next(rows, None), rows
+
     def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         try:
             self._settle()
@@ -367,8 +379,8 @@ class RocksEngine:
         for pin in self._pins:
             pin.close()
 
-    def _walk(self, cursor: RdictIter, options: ReadOptions) -> Iterator[tuple[bytes, bytes]]:
-        """Return the pairs from the cursor on. Raises EngineFailed at a block that can't be read.
+    def _walk(self, cursor: RdictIter, options: ReadOptions) -> Generator[tuple[bytes, bytes], bytes | None, None]:
+        """Yield the pairs from the cursor on, or from a key that is sent. Raises EngineFailed at an unreadable block.
 
         `Rdict.items` would just end there. `options` is an argument only to stay alive: it holds the bytes of the upper
         bound, and RocksDB has no more than a pointer to them.
@@ -377,8 +389,13 @@ class RocksEngine:
         while (found := key()) is not None:
             row: bytes = value()
             note_work(len(row))
-            yield found, row
-            step()
+            start = yield found, row
+            if start is None:
+                step()
+            else:
+                began_s = self.waits.begin()
+                cursor.seek(start)
+                self.waits.end(began_s)
         try:
             cursor.status()
         except Exception as error:

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple, TypeVar
 from raftkv.cli.output.printers import Printer
 from raftkv.cli.programs import command_table
 from raftkv.cli.session import Session, Settings
-from raftkv.client.kv import RaftKV
 from raftkv.client.losses import Forecast
 from raftkv.client.members import MemberChange
 from raftkv.client.ranges.names import Name, delimiters_of
@@ -132,13 +131,11 @@ class FakeKv:
                 await self.gates[key].wait()
             yield key, self.data[key]
 
-    async def _names(self, prefix, delimiter):
+    async def _names(self, prefix, delimiter, expected=None):
         await self._enter("ls", prefix)
         keys = [key for key in self.data if key.startswith(prefix)]
         if keys:
             yield sorted({Name.of(key, prefix, delimiters_of(delimiter)) for key in keys})
-
-    ls = RaftKV.ls
 
     async def incr(self, key: bytes, by: int = 1) -> int:
         return await self.run_transaction(lambda txn: txn.incr(key, by))

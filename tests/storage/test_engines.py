@@ -117,6 +117,14 @@ class EngineContract(RuleBasedStateMachine):
         expected = sorted((k, v) for k, v in self.state.items() if start <= k < end)
         assert list(self.engine.scan(start, end)) == expected
 
+    @rule(start=keys, target_key=keys, end=keys)
+    def skip(self, start: bytes, target_key: bytes, end: bytes) -> None:
+        rows = self.engine.scan(start, end)
+        if next(rows, (target_key,))[0] < target_key:
+            first, rest = self.engine.skip(rows, target_key, end)
+            expected = sorted((k, v) for k, v in self.state.items() if target_key <= k < end)
+            assert [*filter(None, [first]), *rest] == expected
+
     @rule(start=keys, end=keys)
     def begin_scan(self, start: bytes, end: bytes) -> None:
         expected = sorted((k, v) for k, v in self.state.items() if start <= k < end)
@@ -802,3 +810,23 @@ def test_reads_scans_and_writes_report_progress(tmp_path: Path) -> None:
             work()
         assert notify.call_count == len(rows)
     engine.close()
+
+
+def test_skip_during_a_write_stall_sees_the_rows_that_are_only_in_memory(tmp_path, monkeypatch) -> None:
+    def stall() -> None:
+        raise WriteStall("for the test")
+
+    async def main() -> None:
+        engine = RocksEngine(str(tmp_path))
+        engine.write(dict.fromkeys([b"a", b"b", b"c", b"e"], b"old"))
+        assert len(list(engine.scan(b"a", b"z"))) == 4
+        engine.write({b"d": b"new"})
+        with monkeypatch.context() as patch:
+            patch.setattr(engine, "_settle", stall)
+            rows = engine.scan(b"a", b"z")
+            next(rows)
+            first, rows = engine.skip(rows, b"c0", b"z")
+            assert (first, list(rows)) == ((b"d", b"new"), [(b"e", b"old")])
+        engine.close()
+
+    asyncio.run(main())

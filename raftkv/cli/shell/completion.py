@@ -22,7 +22,7 @@ from raftkv.cli.words import quote_word
 from raftkv.client.ranges.names import DELIMITERS
 from raftkv.protocol.users import BY_NAME
 
-CANDIDATES_MAX = 200
+CANDIDATES_MAX = 100
 FILES_SEEN_MAX = 2_000
 
 

@@ -64,10 +64,10 @@ class TabKey:
 
     async def _first_names(self, prefix: bytes) -> list[bytes]:
         names: list[bytes] = []
-        async with aclosing(self._session.kv({}).ls(prefix)) as listed:
-            async for name in listed:
-                names.append(name)
-                if len(names) == CANDIDATES_MAX:
+        async with aclosing(self._session.kv({})._names(prefix, None, CANDIDATES_MAX)) as batches:
+            async for batch in batches:
+                names += [each.name for each in batch]
+                if len(names) >= CANDIDATES_MAX:
                     break
         return names
 

@@ -43,21 +43,27 @@ def delimiters_of(delimiter: bytes | str | None) -> tuple[bytes, ...]:
     return (data,)
 
 
-async def name_batches(scanner: Scanner, delimiters: tuple[bytes, ...]) -> AsyncGenerator[list[Name], None]:
-    """Yield the names below the prefix of a scanner for keys only, in byte order."""
+async def name_batches(
+    scanner: Scanner, delimiters: tuple[bytes, ...], expected: int | None = None
+) -> AsyncGenerator[list[Name], None]:
+    """Yield the names below the prefix of a scanner for keys only, in byte order.
+
+    A caller that will stop after `expected` names says so, and gets smaller pages.
+    """
     prefix, servers_skip = scanner.prefix, await scanner.level() >= NAMES_LEVEL
     scanner.delimiters = delimiters if servers_skip else ()
+    keys_max = expected if servers_skip else SCAN_KEYS
     last: Name | None = None
     while True:
         scanned = 0
-        async with aclosing(await scanner.begin(None if servers_skip else SCAN_KEYS)) as batches:
+        async with aclosing(await scanner.begin(keys_max)) as batches:
             async for batch in batches:
                 scanned += len(batch)
                 names = [name for name in {Name.of(key, prefix, delimiters): 0 for key, _ in batch} if name != last]
                 if names:
                     last = names[-1]
                     yield names
-        if servers_skip or scanned < SCAN_KEYS or last is None:
+        if keys_max is None or scanned < keys_max or last is None:
             return
         low = KeyRange(last.name).end if last.is_prefix else last.name + b"\0"
         if low is None:

@@ -159,7 +159,7 @@ class ReadRequests:
             elif type(request) is Check:
                 answer = self._machine.reads.versions(self._store.engine, request.shard, request.keys)
             elif type(request) is Range:
-                answer = self._machine.range_reads.read(self._store.engine, request, self._may_seek).to_wire()
+                answer = self._machine.range_reads.read(self._store.engine, request, self._store.engine).to_wire()
             else:
                 answer = LOOKUPS[type(request)](self._machine, self._store.engine, request)
         except Locked as refusal:
@@ -170,9 +170,6 @@ class ReadRequests:
             client.refuse(request_id, problem)
         else:
             client.reply(request_id, answer)
-
-    def _may_seek(self) -> bool:
-        return not self._store.waits.is_cold
 
     def _handle_pinned(self, client: ClientConnection, request_id: int, request: PinnedRead) -> None:
         reading = (client, request_id, request.read, 0.0)

@@ -10,10 +10,9 @@ With delimiters, each shard seeks past the subtree of a key that the page has.
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.machines.group.keyspace import EXPIRED_MAX, SKIPS_MAX, key_of
+from raftkv.machines.group.keyspace import EXPIRED_MAX, SKIPS_MAX, key_of, row_range
 from raftkv.machines.key_ranges import subtree_of
 from raftkv.machines.records import RangePage
 from raftkv.protocol.errors import Locked
@@ -23,12 +22,12 @@ if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
     from raftkv.machines.group.placement import Placement
     from raftkv.machines.group.shards import Shard, Shards
-    from raftkv.storage.engine import RowSource
+    from raftkv.storage.engine import RowSource, StorageEngine
 
 HEADS_BYTES_MAX: Final = 512 * 1024
 """A merge reads the first row of each shard again for every page. Beyond this total it leaves the other shards
 unserved, and the client reads them separately."""
-SEEKS_MAX: Final = 256
+SEEKS_MAX: Final = 512
 """How often a page seeks past a subtree, in all its shards together. That takes about as long as a full page."""
 
 Head = Any
@@ -44,18 +43,19 @@ class RangeReads:
         self._placement = placement
         self._keyspace = keyspace
 
-    def read(self, engine: RowSource, request: Range, may_seek: Callable[[], bool] | None = None) -> RangePage:
+    def read(self, engine: RowSource, request: Range, seeker: StorageEngine | None = None) -> RangePage:
         """Return the reply. Raise WrongGroup unless the first shard is served here, or Locked.
 
-        A seek past a subtree reads rows that weren't prefetched. Unless `may_seek()`, the page ends there instead.
+        `seeker` is `engine`, unless that is a pin. Without it a page ends where it would seek past a subtree. It also
+        does on a cold engine, because those rows weren't prefetched.
         """
         self._placement.served(request.shard)
         is_count = request.range_flags & COUNT_ONLY != 0
-        page = self._count(engine, request) if is_count else self._scan(engine, request, may_seek)
+        page = self._count(engine, request) if is_count else self._scan(engine, request, seeker)
         page.origin = [self._shards.gid, self._shards.config_num, self._shards.history.end]
         return page
 
-    def _scan(self, engine: RowSource, request: Range, may_seek: Callable[[], bool] | None) -> RangePage:
+    def _scan(self, engine: RowSource, request: Range, seeker: StorageEngine | None) -> RangePage:
         page = RangePage()
         heads: list[Head] = []
         heads_bytes = 0
@@ -84,7 +84,7 @@ class RangeReads:
                 row_key, row = first
                 heads.append((key_of(shard, row_key), row, rows, shard))
                 heads_bytes += len(row)
-        covered = self._merge(engine, page, heads, request, may_seek)
+        covered = self._merge(page, heads, request, seeker)
         if page.resume is not None:
             page.resume = max(page.resume, covered)
         if writer and not page.keys and page.resume == locked_at:
@@ -104,9 +104,7 @@ class RangeReads:
                     page.resume = stop
                     low, high = _bounds(page, request)
 
-    def _merge(
-        self, engine: RowSource, page: RangePage, heads: list[Head], request: Range, may_seek: Callable[[], bool] | None
-    ) -> bytes:
+    def _merge(self, page: RangePage, heads: list[Head], request: Range, seeker: StorageEngine | None) -> bytes:
         """Fill the page with the keys before `page.resume`, and move that if the page is full earlier.
 
         Return the end of the last subtree that has a key in the page; it is empty if there is none.
@@ -129,11 +127,12 @@ class RangeReads:
                 break
             bytes_left -= len(key) + len(row)
             if covered and key < covered:
-                if not seeks_left or may_seek is None or not may_seek():
+                if not seeks_left or seeker is None or seeker.waits.is_cold:
                     page.resume = covered
                     break
                 seeks_left -= 1
-                rows = self._keyspace.rows(engine, shard, prefix, covered, request.high if stop is None else stop)
+                start, end = row_range(shard, prefix, covered, request.high if stop is None else stop)
+                following, rows = seeker.skip(rows, start, end)
             else:
                 try:
                     found = self._keyspace.decode(shard, key, row)
@@ -156,7 +155,7 @@ class RangeReads:
                             page.resume = None
                             break
                         covered = subtree.end
-            following = next(rows, None)
+                following = next(rows, None)
             if following is not None:
                 row_key, row = following
                 insort(heads, (key_of(shard, row_key), row, rows, shard))

@@ -54,7 +54,9 @@ def test_ls_agrees_with_a_model(level, seed, monkeypatch):
         await kv.put_many(dict.fromkeys(strings, b"v"))  # this also advances the groups' time
         for prefix in [b"", b"", b"\xff", b"/" * 8192, *(random_key(2) for _ in range(25))]:
             for delimiter in (None, rng.choice([b"\xff", b"\0", b"a/", b"\xff\xff", "é".encode(), b"nowhere"])):
-                assert await listed(kv, prefix, delimiter=delimiter) == model(strings + collections, prefix, delimiter)
+                expected = model(strings + collections, prefix, delimiter)
+                assert await listed(kv, prefix, delimiter=delimiter) == expected
+                assert [each.name async for batch in kv._names(prefix, delimiter, 9) for each in batch] == expected
 
     with TxnRig(seed, servers=1, level=level) as rig:
         clerk = rig.clerk()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,6 +20,7 @@ from raftkv.protocol.messages import Verb
 from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, Range
 from raftkv.protocol.watch_messages import DELETE
 from raftkv.storage.engine import Reach
+from raftkv.storage.memory import MemoryEngine
 from tests import wire as op
 from tests.machines.group import test_moves
 from tests.machines.group.test_moves import SHARD, Group
@@ -270,9 +273,10 @@ def test_slice_ends_at_its_upper_bound() -> None:
 # ---- RANGE with delimiters
 
 
-def listed(group: Filled, may_seek=lambda: True, **fields: Any) -> RangePage:
+def listed(group: Filled, is_cold: bool = False, **fields: Any) -> RangePage:
     request = replace(Range(KEYS_ONLY, 0, b"", b"", None, list(range(10)), 1000, 1 << 20, 0, (b"/",)), **fields)
-    return group.machine.range_reads.read(group.engine, request, may_seek)
+    seeker = SimpleNamespace(waits=SimpleNamespace(is_cold=is_cold), skip=partial(MemoryEngine.skip, group.engine))
+    return group.machine.range_reads.read(group.engine, request, seeker)
 
 
 @pytest.mark.parametrize("keys_per_name", [50, 500])
@@ -285,9 +289,9 @@ def test_rows_read_for_names_do_not_depend_on_their_subtrees(keys_per_name: int,
     assert len(rows) <= 5 * 11
 
 
-def test_page_resumes_after_the_subtree_when_it_may_not_seek(monkeypatch) -> None:
+def test_page_resumes_after_the_subtree_on_a_cold_engine_or_after_many_seeks(monkeypatch) -> None:
     group = Filled([b"a", b"b/1", b"c/1", b"c/2", b"d"])
-    page = listed(group, lambda: False)
+    page = listed(group, is_cold=True)
     assert (page.keys, page.resume) == ([b"a", b"b/1", b"c/1"], b"c0")
     monkeypatch.setattr(range_reads, "SEEKS_MAX", 0)
     assert listed(group).resume == b"c0"
