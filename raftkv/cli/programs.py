@@ -37,6 +37,7 @@ from raftkv.cli.session import TIMEOUT_S_DEFAULT, SdkConnector, Session, Setting
 from raftkv.cli.tls_files import TLS_OPTIONS
 from raftkv.cli.words import Word
 from raftkv.client.settings import (
+    CONTEXT_VARIABLE,
     OUTPUTS,
     context_name,
     local_controllers,
@@ -241,7 +242,7 @@ def _resume(program: str, arguments: Sequence[str], sent_with: Mapping[str, Any]
 def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str]) -> int:
     table = command_table(program)
     words = [Word(os.fsencode(argument)) for argument in arguments]
-    parsed = parse(table, words, environment=environment)
+    parsed = parse(table, words, environment={})
     if parsed.options.get("help"):
         from raftkv.cli.help import help_text
 
@@ -254,8 +255,10 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         sys.stdout.buffer.write(f"{program}, version {__version__}\n".encode())
         sys.stdout.buffer.flush()
         return ExitCode.DONE
-    given = parse(table, words, environment={}).options
+    given = parsed.options
     context = context_name(given, environment)
+    if "context" in given:  # or a command under `Lock` would write to another cluster than that of its lock
+        os.environ[CONTEXT_VARIABLE] = context
     environment, file = config_file.in_context(config_file.load(environment), context, environment)
     parsed = parse(table, words, environment=environment)
     for key, value in file.items():

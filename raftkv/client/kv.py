@@ -301,8 +301,8 @@ class RaftKV:
         """Yield the names one level below `prefix`, in byte order, like the entries of a directory.
 
         A name is a key of any type, cut after the first delimiter that follows the prefix. `/` and `:` are both
-        delimiters unless `delimiter` is given. The cost depends on the number of names, not on the keys below them.
-        This is not atomic.
+        delimiters unless `delimiter` is given. A name costs at most one seek in each shard, however many keys are
+        below it. This is not atomic.
         """
         async with contextlib.aclosing(self._names(prefix, delimiter)) as batches:
             async for batch in batches:

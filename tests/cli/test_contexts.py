@@ -36,6 +36,7 @@ def settings(tmp_path, monkeypatch):
         (tmp_path / f"{name}.secret").write_text(f"secret-of-{name}")
     (tmp_path / "config.toml").write_text(SETTINGS)
     monkeypatch.setenv("RAFTKV_CONFIG", str(tmp_path / "config.toml"))
+    monkeypatch.setenv("RAFTKV_CONTEXT", "")
 
 
 def general_path(arguments, monkeypatch):
@@ -101,6 +102,12 @@ def test_an_unknown_context_is_refused_with_the_known_ones(client, monkeypatch):
     with pytest.raises((UsageError, ValueError, BadRequest), match=r"unknown context 'prdo' in .*; it has open, prod"):
         client([], monkeypatch)
     assert programs.main("raftkv-kv", ["get", "k"]) == 2
+
+
+def test_programs_that_a_command_runs_inherit_its_context(monkeypatch):
+    monkeypatch.setenv("RAFTKV_CONTROLLERS", "not an address")
+    general_path(["--context", "prod"], monkeypatch)
+    assert general_path([], monkeypatch) == PROD
 
 
 def test_daemons_and_the_local_cluster_ignore_the_context(monkeypatch):

@@ -52,7 +52,6 @@ LIKELY_SEEDS = {
     "checkpoint released while it is read": 7,
     "cluster version raised by a command that old releases skip": 4,
     "a frozen shard is read": 13,
-    "a parked read skips its checks": 4,
     "messages from a newly admitted member ignored": 27,
     "new leader ignores the write barrier": 2,
     "damaged checkpoint offered again": 22,
@@ -108,6 +107,8 @@ LIKELY_SEEDS = {
     "salvage ranks logs by length": 5,
     "requeue ignores locks": 2,
     "rebuilt collection keeps its generation": 7,
+    "slice missing from the change list": 10,
+    "a parked read skips its checks": 4,
     "any engine failure counts as damage": 2,
 }
 """Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""

@@ -231,7 +231,8 @@ class Stories:
         self._check(is_exact, f"all {len(counter.values):,} acknowledged increments were applied exactly once")
 
     async def _check_balances(self, alice: int, bob: int) -> None:
-        await self._steps.run("raftkv-kv get alice bob")
+        for line in (await self._steps.run("raftkv-kv get alice bob", is_quiet=True)).splitlines():
+            self._steps.show("{:<5}  {}".format(*line.split()))  # as on a terminal
         found = [value and value.text for value in (await self._kv.get_many(["alice", "bob"])).values()]
         self._check(found == [str(alice), str(bob)], f"the money adds up: {alice} + {bob} = {alice + bob}")
 

@@ -210,7 +210,7 @@ async def include(interpreter: Interpreter, session: Session, call: Call) -> Res
     finally:
         os.close(descriptor)
     if code:
-        raise LocalFailure(f"{call}: stopped; the rest of the file was not run", code)
+        raise LocalFailure(f"{call}: the script failed", code)
     return Nothing()
 
 

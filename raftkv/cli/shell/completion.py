@@ -81,9 +81,11 @@ def key_prefix(table: CommandTable, text: str) -> bytes | None:
 
 
 def _key_word(key: bytes) -> str:
-    """Like `as_typed`, but a hyphen or @ inside a key needs no quotes, so that typing can continue after it."""
+    """Like `as_typed`, but typing can continue: a hyphen or @ needs no quotes, and after a delimiter they stay open."""
     masked = key[:1] + key[1:].replace(b"-", b"a").replace(b"@", b"a")
-    return key.decode() if as_typed(masked).encode() == masked else as_typed(key)
+    if as_typed(masked).encode() == masked:
+        return key.decode()
+    return as_typed(key).removesuffix('"' if key.endswith(DELIMITERS) else "")
 
 
 def _of_role(

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Call, Command, Option
-from raftkv.cli.output.forms import TEXT
+from raftkv.cli.output.forms import TEXT, Forms
+from raftkv.cli.output.health_forms import HEALTH
 from raftkv.client.settings import parse_seconds
 
 if TYPE_CHECKING:
@@ -14,12 +15,16 @@ if TYPE_CHECKING:
 
 
 async def _top(session: Session, call: Call) -> Result:
+    from raftkv.cli.commands.admin.status import cluster_health
     from raftkv.cli.top.screen import monitor
     from raftkv.cli.top.view import View
 
-    view = View(interval_s=call.options.get("interval", 1.0), is_terminal=call.options.get("output") != "plain")
-    client = session.controllers(call.options)
-    return await monitor(client, session.settings.controllers, session.timeout_s(call.options), view)
+    output = call.options.get("output") or session.settings.output
+    client, controllers = session.controllers(call.options), session.settings.controllers
+    if output == "json":
+        return await cluster_health(client, controllers, session.timeout_s(call.options))
+    view = View(interval_s=call.options.get("interval", 1.0), is_terminal=output == "table")
+    return await monitor(client, controllers, session.timeout_s(call.options), view)
 
 
 TOP = Command(
@@ -28,8 +33,9 @@ TOP = Command(
     _top,
     (),
     (Option(("--interval",), "polling interval", parse_seconds, "SECONDS", "1", variable=False),),
-    "The same as `raftkv top`. In a pipe, or with `-o plain`, it prints once; exit code 5 if anything is unhealthy.",
+    "The same as `raftkv top`. In a pipe, or with `-o plain`, it prints once; exit code 5 if anything is unhealthy.\n"
+    "`-o json` prints the object of Status.",
     ("Top", "Top --interval 5"),
-    forms=TEXT,
+    forms=Forms(plain=TEXT.plain, json=HEALTH.json),
     topic="Monitoring",
 )

@@ -128,6 +128,7 @@ class Replica:
         self._led_term = 0
         """The latest term whose leader this process has known; 0 if there is none."""
         self._was_leader = False
+        self._followed: int | None = None
 
         self.catch_up = CatchUp(self, tasks)
         self.snapshots = SnapshotTransfers(
@@ -596,7 +597,10 @@ class Replica:
         events, term, is_leader = self.events, action.term, action.role == "leader"
         if self._was_leader and not is_leader and term == self._led_term:
             events.add("election", f"{events.own_place} stepped down as the leader of {events.group}")
-        self._was_leader = is_leader
+        elif action.role == "precandidate" and self._followed is not None:
+            leader = events.place(self.place_of(self._followed))
+            events.add("election", f"{events.own_place} no longer hears from its leader {leader}")
+        self._was_leader, self._followed = is_leader, None if is_leader else action.leader
         if action.leader is not None and term != self._led_term:
             if self._led_term or is_leader:  # a process can't tell when the first leader that it hears of was elected
                 text = f"{events.place(self.place_of(action.leader))} became the leader of {events.group} (term {term})"

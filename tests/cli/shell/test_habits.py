@@ -45,6 +45,27 @@ def test_tab_completes_one_level_at_a_time(tmp_path):
     in_shell(tmp_path, dialogue, b"my-app/users:ada", b"my-app/users:bob/age", b"other")
 
 
+def test_a_quote_stays_open_below_a_name_that_needs_it(tmp_path):
+    async def dialogue(rig):
+        rig.type("get my" + TAB)
+        await until_typed(rig, 'get "my dir/')
+        rig.type("c" + TAB)
+        await until_typed(rig, 'get "my dir/cat"')
+
+    in_shell(tmp_path, dialogue, b"my dir/a b", b"my dir/cat")
+
+
+def test_ls_runs_beside_a_transaction_and_says_so(tmp_path):
+    async def dialogue(rig):
+        await rig.ask("begin", "raftkv-kv c:1 (txn: 0)>")
+        await rig.ask("put new 1", "raftkv-kv c:1 (txn: 1)>")
+        said, *names = await rig.ask("ls", "raftkv-kv c:1 (txn: 1)>")
+        assert "not part of the transaction" in said and names == ["old"]
+        assert await rig.ask("commit") == ["OK"]
+
+    in_shell(tmp_path, dialogue, b"old")
+
+
 def test_typing_goes_on_while_the_servers_are_silent_and_a_late_answer_is_dropped(tmp_path):
     async def dialogue(rig):
         rig.kv.gates[b"g"] = answer = asyncio.Event()

@@ -60,8 +60,8 @@ async def _events(session: Session, call: Call) -> Result:
 
 def sentence(event: ClusterEvent) -> str:
     """Return the event as one line, with its key and transaction."""
-    key = [f"key {clipped(key_cell(event.key), KEY_COLUMNS_MAX)}"] if event.has_key else []
-    details = ", ".join([*key, *([f"ID {event.txid.hex()}"] if event.txid else [])])
+    key = "hidden key" if event.key is None else f"key {clipped(key_cell(event.key), KEY_COLUMNS_MAX)}"
+    details = ", ".join(filter(None, [key if event.has_key else "", f"ID {event.txid.hex()}" if event.txid else ""]))
     return one_line(event.text) + (f" ({details})" if details else "")
 
 

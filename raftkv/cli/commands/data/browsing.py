@@ -11,6 +11,7 @@ from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Opt
 from raftkv.cli.commands.data.ranges import hint_at_glob
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import Forms, Paragraph, as_typed, json_bytes, printable
+from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Lines, Result
 from raftkv.cli.words import escape_bytes
 
@@ -25,6 +26,8 @@ LEADER_TIMEOUT_S = 3.0
 async def ls(session: Session, call: Call) -> Result:
     """Return the names one level below PREFIX."""
     prefix = call.words[0] if call.words else b""
+    if session.in_transaction:
+        note(f"{session.settings.program}: Ls is not part of the transaction, and doesn't see its writes")
 
     async def names() -> AsyncIterator[Name]:
         is_empty = True
@@ -129,10 +132,11 @@ LS = Command(
     (Argument("PREFIX", required=False, completes="keys"),),
     (Option(("--delimiter",), "the text that ends a name", _parse_delimiter, "D", "both / and :", variable=False),),
     "Prints one full name per line, in byte order and escaped as by Scan. A name is a key of any type, cut after\n"
-    "the first delimiter that follows PREFIX. The cost depends on the number of names, not on the keys below\n"
-    "them. The listing is not atomic.",
+    "the first delimiter that follows PREFIX. A name costs at most one seek in each shard, however many keys are\n"
+    "below it. The listing is not atomic, and not part of the open transaction.",
     ("Ls", "Ls user:", "Ls com.example. --delimiter ."),
     forms=_NAMES,
+    in_transaction=InTransaction.BESIDE,
     topic="Ranges",
 )
 WHERE = Command(

@@ -52,6 +52,15 @@ def test_an_election_is_listed_once_and_outlives_its_leader(cluster):
     assert f"{new} became the leader of group 1 (term {term})" in sentences(cluster.ctl("events"))
 
 
+def test_the_last_replica_reports_the_loss_of_its_leader_once(cluster):
+    leader = cluster.leader()
+    cluster.daemons[cluster.follower()].kill()
+    leader.kill()
+    cluster.world.run(10)
+    lost = f"no longer hears from its leader 1/{leader.options.replica}"
+    assert sum(line.endswith(lost) for line in sentences(cluster.ctl("events"))) == 1
+
+
 def test_a_leader_without_a_quorum_steps_down(cluster):
     leader = cluster.leader()
     cluster.isolate(leader.host)
@@ -130,7 +139,7 @@ def test_keys_and_transaction_ids_are_hidden_and_never_logged(cluster, caplog):
     with caplog.at_level(logging.INFO):
         cluster.run(commit)
     waited, typed = "group 1 has waited 3 s for the outcome of a transaction", f'"secret/\\x1b[2J{key.decode()[11:]}"'
-    assert f"{waited} (key (hidden))" in sentences(cluster.ctl("events", monitor))
+    assert f"{waited} (hidden key)" in sentences(cluster.ctl("events", monitor))
     assert f"{waited} (key {typed})" in sentences(cluster.ctl("events", reader))
     (for_admins,) = (line for line in sentences(cluster.ctl("events")) if waited in line)
     assert re.fullmatch(re.escape(f"{waited} (key {typed}, ID ") + r"[0-9a-f]{32}\)", for_admins)
@@ -138,6 +147,10 @@ def test_keys_and_transaction_ids_are_hidden_and_never_logged(cluster, caplog):
     assert cluster.ctl("events", app).code == 1
     assert (cluster.kv("ls", app).code, cluster.kv("ls secret/ --delimiter [", app).out) == (1, "secret/\\x1b[\n")
     assert cluster.kv("where anything", app).code == 0
+
+
+def test_top_in_json_is_the_status(cluster):
+    assert json.loads(cluster.ok("top -o json")).keys() == json.loads(cluster.ok("status -o json")).keys()
 
 
 def test_a_sentence_is_one_printable_line():
