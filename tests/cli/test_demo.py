@@ -131,6 +131,7 @@ def test_the_tutorial_prints_what_it_shows(tmp_path):
         PATH=f"{BIN}{os.pathsep}{os.environ['PATH']}",
         TMPDIR=str(tmp_path),
         TERM="dumb",
+        RAFTKV_ELECTION_TIMEOUT="3s",  # `where` must not meet an election that a busy machine has caused
         **dict.fromkeys(("RAFTKV_TIMEOUT", "RAFTKV_UP_TIMEOUT", "RAFTKV_DOWN_TIMEOUT"), "600"),
         **in_coordinators(tmp_path, PATIENT_COORDINATORS),
     )

@@ -167,3 +167,10 @@ def test_restore_completes_a_prepared_transaction_and_drops_its_range_lock(folde
         assert target.ctl("restore", str(folder / "backups")).code == 0
         kv.put(prefix + "new", "1")
         assert [found.value for _, found in kv.scan(prefix)] == [b"3", b"1"]
+
+
+def test_ls_skips_subtrees_in_rocksdb(shared_cluster):
+    with shared_cluster.client() as kv:
+        kv.put_many({f"tree/{name:02}/{number}": "v" for name in range(60) for number in range(50)})
+        kv.delete_prefix("tree/07/")
+        assert list(kv.ls("tree/")) == [b"tree/%02d/" % name for name in range(60) if name != 7]

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from asyncio.subprocess import Process
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import TypeVar
 
@@ -155,8 +155,8 @@ class Stories:
             await run("raftkv local up --groups 3", is_quiet=True)
             await run("raftkv-kv where counter")
             shards = (await self._controllers.query()).shards_of(3)
-            states = dict((await _until(lambda: self._leader(3), "a leader of group 3"))["shards"])
-            has_moved = await self._owner("counter") == 3 and all(states.get(shard) == "serving" for shard in shards)
+            await _until(lambda: self._serving(3, shards), "group 3 to serve its shards")
+            has_moved = await self._owner("counter") == 3
             self._check(has_moved, f"group 3 serves {shards_text(shards)}, and took the counter from group {before}")
         found = {key.decode(): value.text async for key, value in self._kv.scan("user:")}
         self._check(found == users, f"all {USERS:,} users still have their values")
@@ -248,6 +248,11 @@ class Stories:
     async def _owner(self, key: str) -> int:
         shard_map = await self._controllers.query()
         return shard_map.owner(shard_of(key.encode(), shard_map.shards))
+
+    async def _serving(self, gid: int, shards: Sequence[int]) -> StatusReply | None:
+        """Return the status of a group's leader if that serves all these shards."""
+        leader = await self._leader(gid)
+        return leader if leader and all(dict(leader["shards"]).get(each) == "serving" for each in shards) else None
 
     async def _leader(self, gid: int | None) -> StatusReply | None:
         """Return the status of a group's leader, or for None of the coordinators' leader."""

@@ -55,8 +55,9 @@ class Top(Screen):
 
 
 def shape(screen: Screen) -> str:
-    """The screen without what is different every time: numbers, and with them widths."""
-    lines = [re.sub(r"\d+([.,:]\d+)*", "N", line) for line in screen.lines]
+    """The screen without what is different every time: numbers, and with them widths, and the events."""
+    text = re.sub(r"\n+(transactions: .*\n.*\nevents).*\n(\d\d:.*\n)+", r"\n\1\n", screen.text)
+    lines = [re.sub(r"\d+([.,:]\d+)*", "N", line) for line in text.splitlines()]
     return "".join(re.sub(r" {2,}", "  ", line) + "\n" for line in lines)
 
 
