@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -30,6 +31,7 @@ class Leader:
     """The part of a `Replica` that changes members, over a simulated core."""
 
     name = "1/1"
+    events = Mock()
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
