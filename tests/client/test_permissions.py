@@ -80,7 +80,7 @@ ROWS = {
     "RaftKV": {
         **dict.fromkeys(("get", "trace"), row("read", KEY)),
         **dict.fromkeys(("get_many", "existing"), row("read", [KEY])),
-        **dict.fromkeys(("scan", "count"), row("read", "{a}")),
+        **dict.fromkeys(("scan", "count", "ls"), row("read", "{a}")),
         "scan_shard": row("read", SHARD, b"{a}", limit=9),
         "scan_shards": row("read", [SHARD], b"{a}", limit=9),
         **dict.fromkeys(("put", "append"), row("write", KEY, "1")),
