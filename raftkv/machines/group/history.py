@@ -169,6 +169,7 @@ class History:
             return
         self.pack_run()
         self.recent = self._chunk_ends[-1] + 1 if self._chunks else 0
+        self._open.append(b"")  # so that a single run is copied, too: the encoder leaves spare room in its result
         self._chunks.append(b"".join(self._open))
         self._chunk_ends.append(self._next - 1)
         self.size_bytes += len(self._chunks[-1])

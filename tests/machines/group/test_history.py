@@ -247,7 +247,7 @@ def test_the_accounted_size_is_close_to_the_memory_used() -> None:
         used_bytes = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
-    assert 0.9 < history.size_bytes / history.bytes_max <= 1 and used_bytes < 1.25 * history.bytes_max
+    assert 0.9 < history.size_bytes / history.bytes_max <= 1 and used_bytes < 1.1 * history.bytes_max
 
 
 @pytest.mark.parametrize("earlier", [0, 1, CHUNK_RECORDS_MAX - 1])
