@@ -82,6 +82,24 @@ groups:
           summary: "p99 WAL fsync latency is {{ $value | humanizeDuration }} at {{ $labels.instance }}"
           action: "Every write waits for an fsync. Check for other I/O on the disk"
 
+      - alert: RaftKVDiskLow
+        expr: >-
+          raftkv_disk_free_bytes < 2 ^ 30 + raftkv_engine_table_bytes / 10
+          or raftkv_node_free_bytes < 2 ^ 30
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} has only {{ $value | humanize1024 }}B free"
+          action: "Delete keys or other files, enlarge the disk, or add a group on other machines"
+
+      - alert: RaftKVDiskFilling
+        expr: predict_linear(raftkv_disk_free_bytes[1h], 12 * 3600) < 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "at the present rate, the disk of {{ $labels.instance }} is full within 12 hours"
+          action: "Find out what is growing. Delete keys or other files, enlarge the disk, or add a group on other machines"
+
       - alert: RaftKVMigrationStuck
         expr: max by (gid) (raftkv_migrations_waiting) > 0
         for: 5m
@@ -123,7 +141,7 @@ groups:
           summary: "the cluster has never been backed up"
           action: "Schedule a nightly raftkv-ctl backup"
 
-      # The remaining alerts are for clusters of nodes. Only the controllers' leader exports their metrics.
+      # The remaining alerts are for clusters of nodes. Only the controllers' leader exports the cluster-wide metrics.
       - alert: RaftKVNodeSilent
         expr: max(sum by (instance) (raftkv_nodes{state=~"silent|dead"})) > 0
         for: 1m
@@ -131,6 +149,22 @@ groups:
         annotations:
           summary: "{{ $value }} node(s) have stopped reporting to the controllers"
           action: "Run raftkv-ctl nodes to see which. Restart each one, or decommission it if it is lost"
+
+      - alert: RaftKVNodeNotReady
+        expr: raftkv_node_ready == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "the node at {{ $labels.instance }} is not ready"
+          action: "Run raftkv-ctl nodes, or request /readyz?verbose from the node, to see the cause"
+
+      - alert: RaftKVDaemonRestarting
+        expr: increase(raftkv_node_daemon_restarts_total[1h]) >= 3
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "the {{ $labels.role }} daemon of group {{ $labels.gid }} keeps crashing or hanging on {{ $labels.instance }}"
+          action: "Search the node's log for 'will be restarted' to see the cause"
 
       - alert: RaftKVGroupDegraded
         # The range bridges the gap in the series when the controllers change their leader.

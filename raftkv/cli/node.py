@@ -37,7 +37,13 @@ _FILES = ("tls_cert", "tls_key", "tls_ca", "cluster_key")
 @option("--advertise", metavar="HOST:PORT", help="This node's address, if other machines can't use that of --listen.")
 @option("--metrics-listen", metavar="HOST:PORT", help="HTTP address for /metrics, /targets, /livez and /readyz.")
 @option("--redis-listen", metavar="HOST:PORT", help="Address to listen on for Redis clients.")
-def node(*, join: tuple[str, ...], **values: Any) -> int:
+@option("--max-replicas", type=click.IntRange(min=1), metavar="N", help="The most daemons to run, to limit memory.")
+@option(
+    "--replace-previous",
+    is_flag=True,
+    help="With an empty --data-dir, rebuild the previous node's replicas at once. Only if no disk can be unmounted.",
+)
+def node(*, join: tuple[str, ...], max_replicas: int | None, replace_previous: bool, **values: Any) -> int:
     """Run all daemons of one machine. The cluster places, repairs and balances its replicas across the nodes.
 
     \b
@@ -51,7 +57,8 @@ def node(*, join: tuple[str, ...], **values: Any) -> int:
             if values[name] and Path(values[name]).is_fifo():
                 raise BadOptions(f"--{name.replace('_', '-')} must be a file, not a pipe, because each daemon reads it")
         peers = {0: values["advertise"] or values["listen"]}
-        options = NodeOptions(daemon_options(**values, role="controller", replica=0, peers=peers), join)
+        shared = daemon_options(**values, role="controller", replica=0, peers=peers)
+        options = NodeOptions(shared, join, max_replicas or 0, replace_previous)
     except (BadOptions, BadRequest, UsageError, OSError) as error:
         raise UsageError(f"node: {str(error).replace('--peers', '--advertise')}") from None
     run_node(options, Launcher({str(role.name): list(_inherited(role, values)) for role in _ROLES}), say_ready)

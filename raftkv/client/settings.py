@@ -217,6 +217,12 @@ def parse_output(value: Any) -> str:
     return value.lower()
 
 
+def _boolean(value: Any) -> bool:
+    if not isinstance(value, bool):
+        raise ValueError(f"{value!r} is neither true nor false")
+    return value
+
+
 def _number(value: Any) -> int:
     if isinstance(value, bool) or not isinstance(value, int):
         raise ValueError(f"{value!r} is not a whole number")
@@ -239,7 +245,8 @@ DAEMON_KEYS = {
     **dict.fromkeys(("notify_keyspace_events", "redis_mode", "redis_errors", "auth", "audit_log", "zone"), _text),
     **dict.fromkeys(("listen", "advertise", "metrics_listen", "redis_listen", "data_dir"), _text),
     **dict.fromkeys(("election_timeout", "heartbeat_interval", "slow_threshold", "scrub_interval"), _seconds),
-    "scrub_bytes_per_s": _number,
+    **dict.fromkeys(("scrub_bytes_per_s", "max_replicas"), _number),
+    "replace_previous": _boolean,
     "join": _addresses,
     **_TLS_KEYS,
 }

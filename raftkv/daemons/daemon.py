@@ -36,6 +36,7 @@ from raftkv.daemons.replica.backups import Backups
 from raftkv.daemons.replica.lag_probe import LagProbe
 from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers.peers import Peers
+from raftkv.daemons.replica.reachability import Reachability
 from raftkv.daemons.replica.readiness import DOUBTFUL, Check, readiness
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.replica.scrub import Scrub
@@ -51,6 +52,7 @@ from raftkv.protocol.requests.backups import BackupRequest
 from raftkv.protocol.requests.cluster import ChangeMembers, Forwards, GetHealth, GetStatus, Transfer, UsersRequest
 from raftkv.protocol.requests.gateway import GatewayRequest
 from raftkv.protocol.requests.inspection import InspectClients, InspectEvents, InspectSlow
+from raftkv.protocol.requests.nodes import DialBack, ForwardRedis
 from raftkv.protocol.status import StatusReply
 from raftkv.protocol.transport.connection import Server
 from raftkv.protocol.transport.holdings import Holdings
@@ -144,6 +146,8 @@ class Daemon:
         self._stopping = False
         self.replica: Replica | None = None
         self.scrub: Scrub | None = None
+        self.reachability: Reachability | None = None
+        """Only under a node."""
 
     # ---- start
 
@@ -214,6 +218,8 @@ class Daemon:
             ChangeMembers: self._members.change,
             BackupRequest: self._backups.handle,
             GatewayRequest: self._gateway,
+            DialBack: self._dial_back,
+            ForwardRedis: self._forward_redis,
             InspectSlow: inspect.slow,
             InspectEvents: inspect.events,
             InspectClients: inspect.clients,
@@ -366,6 +372,9 @@ class Daemon:
         self._tasks.start(self.scrub.run(), "scrub")
         if options.cluster_key is not None:
             self._tasks.start(self._confirm_users(replica), "confirm-users")
+        if options.supervision is not None:
+            self.reachability = Reachability(options, replica, self._tasks)
+            self._tasks.start(self.reachability.run(), "reachability")
         if self._probes_lag:
             self._lag_probe = LagProbe(replica, options.election_timeout_ms)
             self._tasks.start(self._lag_probe.run(), "lag-probe")
@@ -475,9 +484,11 @@ class Daemon:
 
     def status(self, shows_secrets: bool = True) -> StatusReply:
         """Return the answer to a STATUS request. Without `shows_secrets` it has no keys and no transaction IDs."""
-        return self._reporter.report(
-            self.replica, self.readiness(), self._role.status(shows_secrets), self._loop.time()
-        )
+        of_role = self._role.status(shows_secrets)
+        status = self._reporter.report(self.replica, self.readiness(), of_role, self._loop.time())
+        if self._redis is not None and self._redis.wants_shared:
+            status["takes_redis"] = True
+        return status
 
     def readiness(self) -> list[Check]:
         """Return the checks that say whether this replica can do its part. Each has what is wrong, or None."""
@@ -513,6 +524,10 @@ class Daemon:
         return 0 if self._server is None else len(self._server.connections)
 
     @property
+    def redis(self) -> RedisListener | None:
+        return self._redis
+
+    @property
     def gateway(self) -> Gateway | None:
         return None if self._redis is None else self._redis.gateway
 
@@ -534,6 +549,17 @@ class Daemon:
         if self._redis is None:
             raise BadRequest(f"{self.options.name} does not serve Redis clients: it runs without --redis-listen")
         client.reply(request_id, self._redis.gateway.bus.handle(request))
+
+    def _dial_back(self, client: ClientConnection, request_id: int, request: DialBack) -> None:
+        if self.reachability is None:
+            raise Unavailable("this daemon is not a member of a group that nodes run")
+        self.reachability.dial_back(client, request_id)
+
+    def _forward_redis(self, client: ClientConnection, request_id: int, request: ForwardRedis) -> None:
+        if self._redis is None or not self._redis.is_able or self._stopping or client.login.users_num >= 0:
+            raise Unavailable(f"{self.options.name} does not serve the Redis clients of nodes")
+        client.reply(request_id, None)
+        client.connection.hand_over(self._redis.forwarded(request.origin))
 
     # ---- what must never happen
 

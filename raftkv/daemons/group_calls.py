@@ -276,6 +276,7 @@ class GroupCalls:
                     del self._dialling[address]
         hello = channel.server_hello
         if hello.role != self._role or hello.gid != gid:
+            channel.misdirected()
             raise WrongPeer(f"{address} is {hello}, not a replica of {self._name(gid)}")
         return channel
 

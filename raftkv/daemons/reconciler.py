@@ -23,14 +23,14 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.controller import UpdateNodeTable
 from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.nodes import operations
+from raftkv.machines.nodes import operations, permits
 from raftkv.machines.nodes.facts import SILENT_S, ClusterFacts, Facts
 from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.overview import overview
 from raftkv.machines.nodes.planner import plan
 from raftkv.machines.nodes.steps import Handover, MembersRequest, Plan, Transfers
 from raftkv.protocol.errors import BadRequest, Busy, Malformed, RaftKVError, Unavailable
-from raftkv.protocol.levels import too_old
+from raftkv.protocol.levels import PERMITS_LEVEL, too_old
 from raftkv.protocol.node_messages import (
     NOT_INITIALIZED,
     Description,
@@ -54,6 +54,7 @@ from raftkv.protocol.requests.nodes import (
     CreateCluster,
     Decommission,
     DescribeNode,
+    Drain,
     GetOverview,
     NodeReport,
     NodesRequest,
@@ -77,6 +78,7 @@ class _Reporter(NamedTuple):
     """The process that last reported under a node ID."""
 
     boot: bytes
+    address: str
     client: ClientConnection
     heard_s: float
 
@@ -299,14 +301,26 @@ class Reconciler:
                 f"another process is reporting as node {report.node}, from {last.client.connection.peername}; "
                 "if this machine is a clone, stop it and empty its --data-dir"
             )
+        if node is None:
+            self._check_address_is_free(report.node)
         if last is None and len(self._reporters) >= 2 * NODES_MAX:
             raise Busy(f"a cluster has at most {NODES_MAX} nodes")
-        self._reporters[report.node.id] = _Reporter(report.boot, client, now_s)
+        self._reporters[report.node.id] = _Reporter(report.boot, report.node.address, client, now_s)
         self._leading().heard(report, now_s)
         if node is None:
             self._wake.set()
         duties = None if node is None or report.revision >= table.revision else table.duties_of(node)
-        return Orders(self._machine.cluster_id, self._options.address, duties)
+        return Orders(self._machine.cluster_id, self._options.address, duties, permits.why_unready(table, node))
+
+    def _check_address_is_free(self, node: Node) -> None:
+        table = self._machine.nodes.table
+        for other, reporter in self._reporters.items():
+            is_present = other not in table.nodes or table.nodes[other].state is not NodeState.REMOVED
+            if other != node.id and reporter.address == node.address and is_present and not reporter.client.closed:
+                raise BadRequest(
+                    f"another node is running as {node}, and reports from {reporter.client.connection.peername}; "
+                    "if this machine's settings are copied, correct its --listen or --advertise"
+                )
 
     def _check_report(self, report: Report, known: Node | None) -> None:
         present = (each for each in self._machine.nodes.table.nodes.values() if each.state is NodeState.ACTIVE)
@@ -331,7 +345,7 @@ class Reconciler:
         else:
             client.reply(request_id, reply)
 
-    async def _execute(self, request: NodesRequest) -> list[bytes] | None:
+    async def _execute(self, request: NodesRequest) -> list[bytes] | str | None:
         async with self._changing:
             facts, reply = self._facts(), None
             if isinstance(request, CreateCluster):
@@ -342,11 +356,26 @@ class Reconciler:
                 raise Busy("the controllers are waiting for the nodes' reports")
             elif isinstance(request, Scale):
                 change = operations.scale(facts, request.groups)
+            elif isinstance(request, Drain):
+                return await self._drain(facts, request.node)
             else:
                 assert isinstance(request, Decommission)
                 change = operations.decommission(facts, request.departure)
-                reply = [node.id for node in operations.named_nodes(facts, request.departure.node)]
+                reply = [node.id for node in operations.departing_nodes(facts, request.departure)]
             if change is not None:
                 await self._commit(facts.table.revision, facts.cluster.config_num, change)
                 self._wake.set()
             return reply
+
+    async def _drain(self, facts: Facts, name: str) -> str:
+        if facts.cluster.level < PERMITS_LEVEL:
+            raise BadRequest(f"permits need cluster version {PERMITS_LEVEL}; run `raftkv-ctl upgrade`")
+        nodes = [node.id for node in operations.named_nodes(facts, name) if node.state is not NodeState.REMOVED]
+        granted = permits.grant(facts, overview(facts, (), 0), nodes)
+        if isinstance(granted, str):
+            return granted
+        if granted is not None:
+            await self._commit(facts.table.revision, facts.cluster.config_num, granted)
+        for node in nodes:
+            self._leading().permitted(node, self._loop.time())
+        return ""

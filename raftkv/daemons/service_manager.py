@@ -20,12 +20,14 @@ INTERVAL_S = 1.0
 class ServiceManager:
     """The manager whose socket is at `address`, the value of NOTIFY_SOCKET. If that is empty, nobody is told.
 
-    `status` says in one line how the daemon fares. `systemctl status` shows it.
+    `status` says in one line how the daemon fares. `systemctl status` shows it. If the unit has a watchdog, the
+    daemon `is_watched`, and sends a keep-alive every INTERVAL_S for as long as its event loop runs.
     """
 
-    def __init__(self, address: str, status: Callable[[], str]) -> None:
+    def __init__(self, address: str, status: Callable[[], str], *, is_watched: bool = False) -> None:
         self._address = f"\0{address[1:]}" if address.startswith("@") else address
         self._status = status
+        self._is_watched = is_watched
         self._state = ""
         self._told = ""
         """The last message that the socket took."""
@@ -42,7 +44,9 @@ class ServiceManager:
 
     def _look(self) -> None:
         message = f"{self._state}\nSTATUS={self._status()}"
-        if message != self._told:
+        if self._is_watched:
+            self._send(f"{message}\nWATCHDOG=1")
+        elif message != self._told:
             self._send(message)
         self._timer = asyncio.get_running_loop().call_later(INTERVAL_S, self._look)
 

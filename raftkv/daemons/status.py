@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePath
 from typing import TYPE_CHECKING
@@ -65,6 +66,8 @@ class StatusReporter:
             "leader": None if raft is None or raft.leader is None else peers.directory.replica_id_of(raft.leader),
             "zone": options.zone,
         }
+        with suppress(OSError):
+            report["free_bytes"] = store.free_bytes()
         if options.certificate_expiry is not None:
             report["certificate_expiry"] = options.certificate_expiry.unix_s, options.certificate_expiry.what
         if options.supervision is not None:

@@ -39,6 +39,8 @@ def replica_status(daemon: Daemon) -> ReplicaStatus:
         store.integrity.damage is not None,
         _leader_view(daemon, replica) if replica is not None and is_established else None,
         NOBODY if replica is None or replica.raft.leader is None else replica.raft.leader,
+        daemon.redis is not None and daemon.redis.wants_shared,
+        daemon.redis is not None and daemon.redis.has_shared,
     )
 
 
@@ -47,6 +49,8 @@ def _leader_view(daemon: Daemon, replica: Replica) -> LeaderView:
     index = raft.membership_index if raft.membership_index <= raft.commit_index else -1
     unheard = tuple(raft.node.plans.unheard(replica.now_ms()))
     view = LeaderView(raft.committed_membership.encode(), index, unheard, plan_waits_for(replica))
+    if daemon.reachability is not None:
+        view = view._replace(unreachable=daemon.reachability.unreachable())
     if not isinstance(daemon.role, ShardKvRole):
         return view
     machine = daemon.role.machine

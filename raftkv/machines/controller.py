@@ -76,7 +76,7 @@ from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
 from raftkv.machines.shard_map import GROUPS_MAX, NO_GROUP, ShardMap
 from raftkv.machines.users import UserTable
 from raftkv.protocol import errors
-from raftkv.protocol.levels import DELETED_GROUPS_LEVEL
+from raftkv.protocol.levels import DELETED_GROUPS_LEVEL, PERMITS_LEVEL
 from raftkv.protocol.losses import Loss, Losses
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, GroupId, GroupState
 from raftkv.protocol.restores import CLOSED, Restore
@@ -331,6 +331,8 @@ class ShardMapMachine(SessionedMachine):
         changes_map = groups.keys() != latest.groups.keys()
         if changes_map and (self.restore.is_on or not 0 < len(groups) <= GROUPS_MAX):
             return [BUSY, "the shard map can't be changed now"]
+        if self.level < PERMITS_LEVEL:
+            decoded = decoded._replace(permits=None)  # as release 0.4.0 does
         self.nodes.write(view, decoded, self._map_time_ms)
         for group in decoded.dropped_groups if self.level >= DELETED_GROUPS_LEVEL else ():
             self._directory.unpublish(view, group.role, group.gid)

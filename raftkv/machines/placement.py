@@ -29,6 +29,11 @@ def host_of(address: str) -> str:
     return LOCAL_HOST if host in _LOCAL_ALIASES else host
 
 
+def canonical(address: str) -> str:
+    """Return a text that is equal for all spellings of one HOST:PORT. It is for comparisons, not for dialling."""
+    return f"{host_of(address)}:{address.rpartition(':')[2].lstrip('0')}"
+
+
 def is_local(addresses: Iterable[str]) -> bool:
     """Return whether all addresses have the same loopback host, as those of a development cluster do."""
     hosts = {host_of(address) for address in addresses}

@@ -103,6 +103,12 @@ NAMES_LEVEL: Final = 4
 EVENTS_LEVEL: Final = 4
 """A daemon that supports this version keeps a log of events."""
 
+PERMITS_LEVEL: Final = 4
+"""From this cluster version on, the node table has the permits of `drain`."""
+
+DIAL_BACK_LEVEL: Final = 4
+"""A daemon that supports this version dials its leader on request."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

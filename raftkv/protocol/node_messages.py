@@ -83,6 +83,13 @@ class Fault(IntEnum):
     """Its log contradicts its group's, and may be the only copy of acknowledged writes."""
 
 
+class Unreachable(NamedTuple):
+    """A member that talks on its old connections, but accepts no new ones. `problem` is the error of the last dial."""
+
+    number: int
+    problem: str
+
+
 class LeaderView(NamedTuple):
     """A leader's view of its group.
 
@@ -98,10 +105,14 @@ class LeaderView(NamedTuple):
     config_num: int = 0
     is_settled: bool = True
     imported_bytes: int = 0
+    unreachable: tuple[Unreachable, ...] = ()
 
 
 class ReplicaStatus(NamedTuple):
-    """A running daemon's state. `problem` is its first failing readiness check. It `follows` a member ID, or -1."""
+    """A running daemon's state. `problem` is its first failing readiness check. It `follows` a member ID, or -1.
+
+    It `wants_redis` if it is able to serve the node's Redis address, and `has_redis` while it listens there.
+    """
 
     term: int
     level: int
@@ -109,6 +120,8 @@ class ReplicaStatus(NamedTuple):
     is_damaged: bool
     leader: LeaderView | None
     follows: int = -1
+    wants_redis: bool = False
+    has_redis: bool = False
 
 
 class ChildMessage(NamedTuple):
@@ -119,6 +132,14 @@ class ChildMessage(NamedTuple):
     text: str = ""
 
 
+class Origin(NamedTuple):
+    """A Redis client that a node forwards: its address, the node's, and the common name of its certificate."""
+
+    peername: str
+    sockname: str
+    certificate: str | None
+
+
 # ---- between a node and the controllers
 
 
@@ -127,7 +148,7 @@ class ChildReport(NamedTuple):
 
     `status` is None unless the daemon responds. `is_stopped` says that the assignment is retired and its process has
     exited. Only then is `number` final: the member ID in its directory, or -1 if it has never joined. It `is_starting`
-    from its first launch until its first status.
+    from its first launch until its first status. `last_failure` is the cause of the latest of its `restarts`.
     """
 
     id: int
@@ -140,13 +161,16 @@ class ChildReport(NamedTuple):
     problem: str = ""
     size_bytes: int = 0
     is_starting: bool = False
+    restarts: int = 0
+    last_failure: str = ""
 
 
 class Report(NamedTuple):
     """A node's heartbeat.
 
     `boot` identifies the process. `revision` is that of the orders that it has made durable. A node `is_seed` if it is
-    in its own `--join`. `kept` are the directories that it won't delete. `problem` says why it can't take orders.
+    in its own `--join`. `kept` are the directories that it won't delete. `problem` says why it can't take orders,
+    and `warnings` what else is wrong. `replicas_max` and `replaces_previous` are its options; 0 is no limit.
     """
 
     node: Node
@@ -159,6 +183,9 @@ class Report(NamedTuple):
     children: tuple[ChildReport, ...]
     kept: tuple[str, ...] = ()
     problem: str = ""
+    warnings: tuple[str, ...] = ()
+    replicas_max: int = 0
+    replaces_previous: bool = False
 
 
 class Duties(NamedTuple):
@@ -172,21 +199,26 @@ class Duties(NamedTuple):
 
 
 class Orders(NamedTuple):
-    """The reply to a report. `duties` is None if the node has the latest ones, or isn't registered yet."""
+    """The reply to a report. `duties` is None if the node has the latest ones, or isn't registered yet.
+
+    `problem` says why the node must not call itself ready.
+    """
 
     cluster_id: bytes
     leader: str
     duties: Duties | None
+    problem: str = ""
 
 
 # ---- operators
 
 
 class Departure(NamedTuple):
-    """`node` is an address, which stands for all nodes there, or a node ID in hex."""
+    """`node` and each of the `others` is an address, which stands for all nodes there, or a node ID in hex."""
 
     node: str
     cancel: bool = False
+    others: tuple[str, ...] = ()
 
 
 class Repair(NamedTuple):
@@ -197,7 +229,7 @@ class Repair(NamedTuple):
 
 
 class ReplicaSummary(NamedTuple):
-    """`state` is leader, follower, joining, down, damaged or retired."""
+    """`state` is leader, follower, joining, down, damaged or retired. One that `is_failing` runs, but is of no use."""
 
     group: GroupId
     replica: int
@@ -205,6 +237,7 @@ class ReplicaSummary(NamedTuple):
     state: str
     size_bytes: int
     problem: str
+    is_failing: bool = False
 
 
 class NodeSummary(NamedTuple):
@@ -218,10 +251,11 @@ class NodeSummary(NamedTuple):
     replicas: tuple[ReplicaSummary, ...]
     kept: tuple[str, ...]
     problem: str
+    warnings: tuple[str, ...] = ()
 
 
 class GroupSummary(NamedTuple):
-    """`healthy` counts the voters that the leader hears and that aren't damaged; 0 without a leader."""
+    """`healthy` counts the voters that the leader hears and that aren't damaged or failing; 0 without a leader."""
 
     id: GroupId
     state: GroupState

@@ -148,8 +148,18 @@ class Assignment(NamedTuple):
         return f"{self.group.label}/{self.replica}"
 
 
+class Permit(NamedTuple):
+    """Lets a node stop. `boot` identifies the process that was running then; it is empty if the node was silent."""
+
+    node: bytes
+    boot: bytes
+
+
 class Change(NamedTuple):
-    """One decision: the rows to write and to drop. The shard map follows the states of the shardkv groups."""
+    """One decision: the rows to write and to drop. The shard map follows the states of the shardkv groups.
+
+    `permits` replaces all permits. It needs cluster version 4.
+    """
 
     reason: str
     policy: Policy | None = None
@@ -159,6 +169,7 @@ class Change(NamedTuple):
     dropped_nodes: tuple[bytes, ...] = ()
     dropped_groups: tuple[GroupId, ...] = ()
     dropped_assignments: tuple[int, ...] = ()
+    permits: tuple[Permit, ...] | None = None
 
 
 class Decision(NamedTuple):

@@ -107,6 +107,7 @@ class Media:
         """Fault: the next sync fails with this error number."""
         self.capacity_bytes: int | None = None
         """Fault: the disk is full when its files have so many bytes."""
+        self.is_read_only = False
         self.garbles = False
         """Fault: a power failure leaves random bytes in the writes that are in flight."""
         self.on_event: Callable[[str], None] = lambda event: None
@@ -496,6 +497,8 @@ class SimDisk(MediaDisk):
             if self.power_lasts_steps == 0:
                 self._lose_power()
             self.power_lasts_steps -= 1
+        if self.media.is_read_only:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS), path)
         number = self.media.failing
         if number is not None and operation == "sync":
             self.media.failing = None

@@ -322,11 +322,8 @@ class SimLoop(asyncio.AbstractEventLoop):
         return self.interface.listen(factory, host, port)
 
     def look_up(self, host: str) -> list[str]:
-        """Return the host itself as its only address, because the simulated network knows hosts by name.
-
-        `protocol/transport/lookup.py` calls this.
-        """
-        return [host]
+        """`protocol/transport/lookup.py` calls this. The simulated network knows hosts by name."""
+        return [self.interface.network.look_up(self.interface.host, host)]
 
     async def create_connection(  # type: ignore[override]
         self, factory: Callable[[], Any], host: str, port: int, **options: Any

@@ -1,4 +1,4 @@
-"""The simulated network: TCP as a process observes it. Hosts are addressed by name, without DNS.
+"""The simulated network: TCP as a process observes it. A name resolves to the host of that name.
 
 A connection is two one-way pipes. Written data arrives in order, after the link's latency. While a link is down, its
 data is held back, which models TCP retransmission. The data arrives some time after the link is restored, unless the
@@ -35,6 +35,9 @@ WINDOW_BYTES = 256 * 1024
 SYN_AGAIN_S = (1.0, 3.0, 7.0, 15.0, 31.0)
 """When TCP tries again to connect, in seconds after the first attempt."""
 CONNECT_TIMEOUT_S = 63.0
+LOOKUP_S_MAX = 10.0
+IP_PREFIX = "ip-"
+"""With this before its name, a host is found without a lookup."""
 RETRANSMIT_S_MAX = 2.0
 """Data that a cut has held back arrives at most so long after the link is mended. It also never takes longer than the
 cut did, because TCP doubles the time between its attempts."""
@@ -386,6 +389,12 @@ class Network:
         self.on_event: Callable[[str], None] = lambda event: None
         """Called with the name of each rare event, so that the run's `Probes` can count it."""
         self.segments = 0
+        self.wrong_names: dict[str, str | None] = {}
+        """Fault: these names resolve to another host, or to none."""
+        self.late_names: set[str] = set()
+        self.without_resolver: set[str] = set()
+        self.without_new_connections: set[str] = set()
+        """Fault: a firewall in front of these hosts drops every SYN."""
         self._links: dict[tuple[str, str], Link] = {}
         self._pipes = 0
         self._ephemeral_port = 32768
@@ -440,8 +449,20 @@ class Network:
 
     # ---- connecting
 
+    def look_up(self, source: str, name: str) -> str:
+        if name.startswith(IP_PREFIX):
+            return name.removeprefix(IP_PREFIX)
+        host = None if source in self.without_resolver else self.wrong_names.get(name, name)
+        if host is None:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return host
+
     def dial(self, interface: Interface, host: str, port: int, connected: asyncio.Future[SimTransport]) -> None:
-        self._syn(interface, host, port, connected, 0, self.scheduler.now)
+        if host in self.late_names and self.rng.random() < 0.7:
+            begun = self.scheduler.now + self.rng.uniform(0.0, LOOKUP_S_MAX)
+            self.scheduler.at(begun, self._syn, interface, host, port, connected, 0, begun)
+        else:
+            self._syn(interface, host, port, connected, 0, self.scheduler.now)
 
     def _syn(
         self,
@@ -458,7 +479,7 @@ class Network:
         there, back = self.link(interface.host, host), self.link(host, interface.host)
         target = self.interfaces.get(host)
         lossy = self.profile.loss + there.loss + back.loss
-        lost = bool(lossy) and self.rng.random() < lossy
+        lost = (bool(lossy) and self.rng.random() < lossy) or host in self.without_new_connections
         if there.blocked or back.blocked or target is None or not target.on or lost:
             if attempt < len(SYN_AGAIN_S):
                 again = begun + SYN_AGAIN_S[attempt]
@@ -485,7 +506,8 @@ class Network:
         target = listener.interface
         self._ephemeral_port = 32768 + (self._ephemeral_port + 1 - 32768) % 28000
         near = SimTransport(self, interface.loop, interface, (target.host, port))
-        far = SimTransport(self, target.loop, target, (interface.host, self._ephemeral_port))
+        source = IP_PREFIX + interface.host if interface.host in self.wrong_names else interface.host
+        far = SimTransport(self, target.loop, target, (source, self._ephemeral_port))
         there = self.link(interface.host, target.host)
         self._pipes += 2
         near.out = far.into = Pipe(self._pipes, near, far, there, back)

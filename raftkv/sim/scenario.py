@@ -242,7 +242,8 @@ class NodesPlan:
     `nodes/faults.py`, and `cluster.groups` is the initial scale.
 
     `zoned`, `keyed` and `interrupted_init` are the shares of the seeds with three zones, with a cluster key, and with
-    an `init` that is interrupted. The operator scales to at most `groups_max`.
+    an `init` that is interrupted. The operator scales to at most `groups_max`. Unless `writable_within_s` is 0, a new
+    client must be able to write every shard within that time, while every group has a majority on healthy machines.
     """
 
     machines: Range = (0.0, 0.0)
@@ -251,6 +252,7 @@ class NodesPlan:
     interrupted_init: float = 0.0
     repair_after_s: Range = (2.0, 2.0)
     groups_max: int = 3
+    writable_within_s: float = 0.0
 
 
 @dataclass(frozen=True)

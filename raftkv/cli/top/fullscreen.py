@@ -21,7 +21,7 @@ def live_console() -> Console | None:
     """Return a console for standard output if that is a terminal that can be redrawn."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="replace")  # arrows, where the terminal's encoding has none
-    # An exported size would hold for ever, whatever becomes of the window: ask the terminal.
+    # Exported COLUMNS and LINES would override the size of the window, even after a resize.
     console = Console(_environ={name: value for name, value in os.environ.items() if name not in ("COLUMNS", "LINES")})
     return console if sys.stdout.isatty() and not console.is_dumb_terminal else None
 

@@ -12,7 +12,7 @@ from raftkv.client.rpc.calls import Route, fixed_route
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.routing import LATEST
 from raftkv.machines.nodes.operations import check_creation
-from raftkv.machines.placement import host_of
+from raftkv.machines.placement import canonical, host_of
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable
 from raftkv.protocol.node_messages import Creation, Departure, Description, Overview, Repair
 from raftkv.protocol.node_records import CONTROLLER, Node
@@ -20,6 +20,7 @@ from raftkv.protocol.requests.nodes import (
     CreateCluster,
     Decommission,
     DescribeNode,
+    Drain,
     GetOverview,
     NodesRequest,
     Scale,
@@ -52,9 +53,17 @@ async def scale(client: Controllers, groups: int) -> None:
     await _ask_leader(client, Scale(groups))
 
 
-async def decommission(client: Controllers, node: str, *, cancel: bool = False) -> list[bytes]:
-    """Start to empty the nodes with this address or ID, and return their IDs. They leave the overview when done."""
-    return list(await _ask_leader(client, Decommission(Departure(node, cancel))))
+async def decommission(client: Controllers, node: str, *others: str, cancel: bool = False) -> list[bytes]:
+    """Start to empty the nodes with these addresses or IDs, and return their IDs. They leave the overview when done."""
+    leaving = list(await _ask_leader(client, Decommission(Departure(node, cancel, others))))
+    for other in others:  # release 0.4.0 ignores them in the first request
+        leaving += await _ask_leader(client, Decommission(Departure(other, cancel)))
+    return list(dict.fromkeys(leaving))
+
+
+async def ask_for_permit(client: Controllers, node: str) -> str:
+    """Get or renew a node's permit to stop. Return why it must wait instead; else an empty text."""
+    return str(await _ask_leader(client, Drain(node)))
 
 
 async def set_repair(client: Controllers, is_on: bool | None, after_ms: int | None = None) -> None:
@@ -92,15 +101,16 @@ async def _examine(client: Controllers) -> list[Description]:
     """Return the descriptions of the nodes in `--join`, if all agree and none knows of a cluster."""
     given = await _describe(client, client._cluster.addresses)
     first = next(iter(given.values()))
-    join = sorted(set(first.join))
+    spellings = {canonical(address): address for address in first.join}
+    join = sorted(spellings.values())
     described = given | await _describe(client, [address for address in join if address not in given])
     for address, each in described.items():
-        if sorted(set(each.join)) != join:
+        if set(map(canonical, each.join)) != spellings.keys():
             raise BadRequest(
                 f"the nodes disagree on --join: {first.node} has {','.join(first.join)}, but {each.node} has "
                 f"{','.join(each.join)}; restart them with the same list"
             )
-        if address in join and each.node.address != address:
+        if address in join and canonical(each.node.address) != canonical(address):
             raise BadRequest(f"--join lists {address}, but that node's address is {each.node}; use the same spelling")
         if each.has_key != first.has_key:
             raise BadRequest(f"only one of {first.node} and {each.node} has --cluster-key; give all nodes the same key")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import re
+from contextlib import suppress
 from typing import Any
 
 from raftkv import __version__
@@ -129,7 +130,10 @@ class DaemonCollector:
         misses = {}
         if replica is not None:
             misses = {("prefetched",): replica.prefetcher.fetches, ("blocking",): replica.prefetcher.blocking_reads}
-        return {
+        free = {}
+        with suppress(OSError):
+            free["raftkv_disk_free_bytes"] = store.free_bytes()
+        return free | {
             "raftkv_wal_fsync_duration_seconds": meters.disk.syncs,
             "raftkv_wal_append_bytes_total": meters.disk.appended_bytes,
             "raftkv_wal_disk_bytes": store.wal.bytes_on_disk + store.kept_log.bytes_on_disk,

@@ -60,6 +60,7 @@ METRICS = (
     Metric("raftkv_wal_fsync_duration_seconds", HISTOGRAM, "Latency of write-ahead log writes, including fsync."),
     Metric("raftkv_wal_append_bytes_total", COUNTER, "Bytes appended to the write-ahead log."),
     Metric("raftkv_wal_disk_bytes", GAUGE, "Size of the write-ahead log files."),
+    Metric("raftkv_disk_free_bytes", GAUGE, "Free space on the file system of the data directory."),
     Metric("raftkv_engine_flush_duration_seconds", HISTOGRAM, "Duration of engine flushes before log compaction."),
     Metric("raftkv_engine_checkpoint_duration_seconds", HISTOGRAM, "Time to create a checkpoint for a snapshot."),
     Metric("raftkv_engine_keys", GAUGE, "Estimated rows in the storage engine, including sessions and other metadata."),
@@ -199,7 +200,7 @@ METRICS = (
     ),
     Metric("raftkv_node_ready", GAUGE, "1 if the node's /readyz returns 200, otherwise 0.", roles=NODE),
     Metric("raftkv_node_daemon_up", GAUGE, "1 if the daemon responds to its node, otherwise 0.", ("role", "gid"), NODE),
-    Metric("raftkv_node_daemon_restarts_total", COUNTER, "Unrequested exits and failed starts.", ("role", "gid"), NODE),
+    Metric("raftkv_node_daemon_restarts_total", COUNTER, "Crashes, hangs and failed starts.", ("role", "gid"), NODE),
     Metric(
         "raftkv_node_contact_age_seconds", GAUGE, "Time since the controllers responded, or since the node started.",
         roles=NODE,

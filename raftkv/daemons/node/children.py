@@ -1,4 +1,4 @@
-"""One replica on a node: starts its daemon, restarts it with backoff, stops it, and reports its state.
+"""One replica on a node: starts its daemon, restarts it if it exits or hangs, stops it, and reports its state.
 
 A directory that has held a store is never created again. The replica would come back without its log and its vote, and
 an initial member could bootstrap a second group.
@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from raftkv.daemons.node.directory import DOWN_SUFFIX, NodeDirectory, Recorded
+from raftkv.daemons.node.hangs import Activity, Silence
 from raftkv.daemons.options import BadOptions, DaemonOptions
 from raftkv.protocol.node_messages import ChildMessage, ChildReport, Fault, ReplicaStatus
 from raftkv.protocol.node_records import Assignment
@@ -39,6 +40,9 @@ class Process(Protocol):
     def outcome(self) -> ChildMessage | None:
         """Return why it has exited; None while it runs."""
 
+    def activity(self) -> Activity | None:
+        """Return None if the operating system doesn't tell."""
+
     def stop(self) -> None:
         """Ask it to shut down gracefully."""
 
@@ -61,6 +65,8 @@ class Child:
         self._fault = recorded.verdict
         self._problem = ""
         self._has_responded = False
+        self._last_failure = self._hang = ""
+        self._silence: Silence | None = None
         self._started_s = self._next_start_s = 0.0
         self._backoff_s = 0.0
         self._kill_s: float | None = None
@@ -92,6 +98,8 @@ class Child:
             encodable(self._problem[:PROBLEM_CHARACTERS_MAX]),
             self.size_bytes,
             self.process is not None and not self._has_responded and not self.restarts,
+            self.restarts,
+            encodable(self._last_failure[:PROBLEM_CHARACTERS_MAX]),
         )
 
     def tend(self, now_s: float, *, is_wanted: bool) -> bool:
@@ -107,7 +115,7 @@ class Child:
         return is_wanted and may_run and self.process is None and now_s >= self._next_start_s
 
     def start(self, launch: Launch, options: Callable[[], DaemonOptions], now_s: float) -> None:
-        self._started_s = now_s
+        self._started_s, self._silence, self._hang = now_s, Silence(now_s, is_starting=True), ""
         try:
             self.process = launch(options())
         except (BadOptions, OSError) as error:
@@ -132,16 +140,27 @@ class Child:
         if outcome is not None:
             was_stopping, self.process, self._kill_s = self._kill_s is not None, None, None
             if not was_stopping or outcome.fault in _KEPT:
-                self._failed(outcome.fault, outcome.text, now_s)
-        elif status is not None:
-            self._fault, self._problem = Fault.NONE, ""
+                self._failed(outcome.fault, self._hang or outcome.text, now_s)
+        elif status is None:
+            self._kill_if_hung(self.process, now_s)
+        else:
+            self._fault, self._problem, self._silence = Fault.NONE, "", None
             if status.is_damaged:
                 self._set_verdict(Fault.DAMAGED)
             elif status.problem is None and self.recorded.verdict is Fault.DAMAGED:
                 self.recorded = self.recorded._replace(verdict=Fault.NONE)
 
+    def _kill_if_hung(self, process: Process, now_s: float) -> None:
+        if self._silence is None:
+            self._silence = Silence(now_s, is_starting=False)
+            self._problem = "its process is not responding; the node kills it if it hangs"
+        if not self._hang and (verdict := self._silence.verdict(process.activity(), now_s)) is not None:
+            self._hang = verdict
+            process.kill()
+
     def _failed(self, fault: Fault, text: str, now_s: float) -> None:
         self.restarts += 1
+        self._last_failure = text
         self._fault, self._problem = fault, text
         if fault in _KEPT:
             self._set_verdict(fault)

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
+from raftkv.machines.placement import canonical
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.node_messages import Fault
 from raftkv.protocol.node_records import NODE_ID_BYTES, Assignment, NodeState
@@ -85,6 +86,11 @@ class NodeDirectory:
             self._check_empty()
             return NodeFile(VERSION, disk.entropy(NODE_ID_BYTES), address)
         file = _decode(path, disk.read(path))
+        if file.address != address and canonical(file.address) == canonical(address) and not file.is_unused:
+            raise WrongDirectory(
+                f"data directory {self.path} belongs to the node at {file.address}; spell its address in that way, "
+                f"not {address}"
+            )
         if file.address != address and not file.is_unused:
             raise WrongDirectory(
                 f"data directory {self.path} belongs to the node at {file.address}, not {address}; a node's address is "

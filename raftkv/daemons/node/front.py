@@ -8,6 +8,7 @@ than the leader's address to a client without the cluster key.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
@@ -181,3 +182,8 @@ class Front:
 def _refuse(connection: Connection, request_id: int, error: RaftKVError) -> None:
     error = BadRequest(error.reason) if isinstance(error, Malformed) else error
     connection.send(encode_error_reply(request_id, *error.to_wire()))
+
+
+def listen_reason(error: OSError) -> str:
+    """Return the system's text, without the address that asyncio adds."""
+    return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)

@@ -19,6 +19,7 @@ from typing import Final
 
 import msgpack
 
+from raftkv.daemons.node.hangs import Activity, activity_of
 from raftkv.daemons.options import DaemonOptions
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.node_messages import ChildMessage, Fault, ReplicaStatus
@@ -95,6 +96,9 @@ class ChildProcess:
             return self._message
         how = f"exited with status {code}" if code >= 0 else f"was killed ({signal.strsignal(-code)})"
         return ChildMessage(None, Fault.CRASHED, f"process {self._process.pid} {how}")
+
+    def activity(self) -> Activity | None:
+        return activity_of(self._process.pid)
 
     def stop(self) -> None:
         self._input.close()

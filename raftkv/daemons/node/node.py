@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -18,16 +19,19 @@ from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.node import seeds
 from raftkv.daemons.node.children import KILL_AFTER_S, Child, Launch
 from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded, WrongDirectory
-from raftkv.daemons.node.front import Front
+from raftkv.daemons.node.front import Front, listen_reason
 from raftkv.daemons.node.options import NodeOptions
+from raftkv.daemons.node.redis_port import RedisPort
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.nodes.operations import check_creation
+from raftkv.machines.placement import canonical
 from raftkv.machines.rules import is_address
+from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, ClusterKey
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import ID_BYTES
-from raftkv.protocol.messages import Hello
+from raftkv.protocol.messages import Hello, decode_config_reply
 from raftkv.protocol.node_messages import Description, Duties, Orders, Report
 from raftkv.protocol.node_records import (
     CONTROLLER,
@@ -43,6 +47,7 @@ from raftkv.protocol.node_records import (
     slot_address,
 )
 from raftkv.protocol.requests.base import Request
+from raftkv.protocol.requests.cluster import GetConfig
 from raftkv.protocol.requests.nodes import NodeReport, StartController
 from raftkv.protocol.transport.strangers import Strangers
 from raftkv.protocol.typed import decode, encodable
@@ -58,6 +63,8 @@ MEASURE_S: Final = 10.0
 DIAGNOSE_S: Final = 5.0
 """After this long without contact, and as often from then on, the node looks for the cause."""
 INTRODUCTION_S_MAX: Final = 2.0
+STALL_S: Final = 30.0
+"""A disk that takes longer for one step of supervision is reported as stalled."""
 KEPT_LISTED_MAX: Final = 16
 POLL_S: Final = 0.05
 
@@ -98,7 +105,11 @@ class NodeDaemon:
         self.contact_s: float | None = None
         """When the controllers last answered, in loop time."""
         self.contact_problem = "it has not reached the controllers yet"
-        self.disk_problem = ""
+        self._write_problem = self._front_problem = self._bind_problem = self._cluster_problem = ""
+        self._delete_problems: dict[int, str] = {}
+        self._disk_since_s: float | None = None
+        """Set while supervision may be waiting for the disk."""
+        self._is_removed = self.file.state is NodeState.REMOVED
         self._launch = launch
         self._fatal = fatal
         self._loop = asyncio.get_running_loop()
@@ -108,6 +119,10 @@ class NodeDaemon:
         self._key = None if key is None else _ProvenKey(key, disk.entropy)
         self._calls = GroupCalls(self._hello, CONTROLLER, ssl=options.shared.client_ssl)
         self._front = Front(options, self._tasks, disk.entropy, self._serve_init, strangers)
+        self._redis: RedisPort | None = None
+        if options.shared.redis_listen is not None:
+            rng = random.Random(self._boot)
+            self._redis = RedisPort(options, self._hello, self._find_daemons, self._tasks, rng, strangers)
         self._orders: Orders | None = None
         self._wake = asyncio.Event()
         self._has_reported = asyncio.Event()
@@ -125,7 +140,7 @@ class NodeDaemon:
         """Raise StorageError or OSError if the directory or the address can't be used. Nothing has changed then."""
         options, directory = self.options, self.directory
         found = await seeds.probe(options, self._key, (*options.join, *self.file.controllers, *self.file.nodes))
-        if (problem := seeds.mismatch(found, self.file, directory.path)) is not None:
+        if (problem := seeds.mismatch(found, options.join, self.file, directory.path)) is not None:
             raise WrongDirectory(problem)
         self._front.cluster_id = self.file.cluster_id
         if not self.file.is_unused:
@@ -138,16 +153,18 @@ class NodeDaemon:
             self.file = directory.read(options.address)
             await directory.write(self.file)
         for seed in found:
-            if (
-                seed.address in options.join
-                and self.file.cluster_id
-                and seed.cluster_id not in (b"", self.file.cluster_id)
-            ):
-                log.warning("%s: %s in --join belongs to another cluster; ignoring it", options.name, seed.address)
+            if self.file.cluster_id and seed.cluster_id not in (b"", self.file.cluster_id):
+                log.warning("%s: %s belongs to another cluster; ignoring it", options.name, seed.address)
         self._adopt(self.file)
         self.free_bytes = directory.free_bytes()
         self._tasks.start(self._supervise(), "supervise")
         self._tasks.start(self._keep_reporting(), "report")
+        self._tasks.start(self._check_binding(), "check binding")
+        if self._redis is not None:
+            self._tasks.start(self._redis.run(lambda: self.all_children), "redis port")
+
+    async def _check_binding(self) -> None:
+        self._bind_problem = await seeds.misbound(self.options) or ""
 
     async def introduce(self) -> None:
         """Wait briefly for the first report, so that an operator's next command can count on this node."""
@@ -179,16 +196,34 @@ class NodeDaemon:
         return [*self.children.values(), *self._released]
 
     def problems(self) -> list[str]:
-        """Return why the node isn't ready; nothing if all its voters are."""
-        if self.file.state is NodeState.REMOVED:
+        """Return why the node isn't ready; nothing if all its voters are, and it serves all its addresses."""
+        if self._is_removed:
             return ["it is decommissioned"]
-        found = [problem for problem in (self.contact_problem, self.disk_problem) if problem]
+        redis = "" if self._redis is None else self._redis.problem
+        own = self.contact_problem, self._cluster_problem, self.disk_problem, self._front_problem, redis
+        found = [problem for problem in own if problem]
         for child in self.children.values():
             report = child.report()
             problem = (report.problem or "it is starting") if report.status is None else report.status.problem
             if problem is not None and child.assignment.state is AssignmentState.ACTIVE:
                 found.append(f"{child.assignment}: {problem}")
         return found
+
+    @property
+    def disk_problem(self) -> str:
+        if self._disk_since_s is not None and self._loop.time() - self._disk_since_s >= STALL_S:
+            return f"the disk of {self.directory.path} has not responded for {STALL_S:g} s"
+        return self._write_problem or next(iter(self._delete_problems.values()), "")
+
+    def _warnings(self) -> tuple[str, ...]:
+        redis = self._redis.problem if self._redis is not None and self._redis.is_lasting else ""
+        topics = {"front": self._front_problem, "binding": self._bind_problem, "redis": redis}
+        for topic, text in topics.items():
+            if text:
+                self._warn(topic, text)
+            else:
+                self._warned.pop(topic, None)
+        return tuple(encodable(text) for text in topics.values() if text)
 
     # ---- reports
 
@@ -205,20 +240,34 @@ class NodeDaemon:
             self.file.revision,
             PRESENT.name,
             PRESENT.highest,
-            self.options.address in self.options.join,
+            self.options.is_seed,
             self.free_bytes,
             tuple(child.report() for child in self.children.values()),
             tuple(map(encodable, self.kept)),
             encodable(self.disk_problem),
+            self._warnings(),
+            self.options.replicas_max,
+            self.options.replaces_previous,
         )
+
+    async def _ask_controllers(self, request: Request) -> object:
+        addresses = tuple(dict.fromkeys((*self.file.controllers, *self.options.join, *self.file.nodes)))
+        return await self._calls.ask(CONTROLLERS.gid, addresses, request)
+
+    async def _find_daemons(self) -> list[str]:
+        if not self.file.cluster_id or self._is_removed:
+            return []
+        reply = decode_config_reply(await self._ask_controllers(GetConfig(-1, -1, 0)))
+        try:
+            return [address for group in ShardMap.decode(reply.encoded_map).groups.values() for address in group]
+        except ValueError as error:
+            raise Malformed(str(error)) from None
 
     async def _keep_reporting(self) -> None:
         diagnose_s = self._loop.time() + DIAGNOSE_S
         while True:
-            addresses = tuple(dict.fromkeys((*self.file.controllers, *self.options.join, *self.file.nodes)))
             try:
-                reply = await self._calls.ask(CONTROLLERS.gid, addresses, NodeReport(self._report()))
-                self._on_orders(decode(Orders, reply))
+                self._on_orders(decode(Orders, await self._ask_controllers(NodeReport(self._report()))))
                 diagnose_s = self._loop.time() + DIAGNOSE_S
             except (RaftKVError, OSError) as error:
                 if self._loop.time() >= diagnose_s:
@@ -233,10 +282,12 @@ class NodeDaemon:
         if orders.duties is not None:
             _check_duties(orders.duties, self.file)
             self._orders = orders
+            self._is_removed |= orders.duties.state is NodeState.REMOVED  # even if the disk can't record it
             self._wake.set()
         if self._warned.pop("contact", None):
             log.info("%s: the controllers are responding", self.options.name)
         self.contact_s, self.contact_problem = self._loop.time(), ""
+        self._cluster_problem = orders.problem
         self._front.heard_from(orders.leader)
 
     async def _diagnose(self, error: Exception) -> None:
@@ -261,10 +312,12 @@ class NodeDaemon:
     async def _supervise(self) -> None:
         while True:
             self._wake.clear()
+            self._disk_since_s = self._loop.time()
             async with self._writing:
                 await self._record()
             await self._tend()
             await self._measure()
+            self._disk_since_s = None
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._interval_s()):
                     await self._wake.wait()
@@ -278,7 +331,7 @@ class NodeDaemon:
         file = self.file._replace(replicas=self._recorded())
         if orders is not None and orders.duties is not None and orders.duties.revision > file.revision:
             file = _after(file, orders.cluster_id, orders.duties)
-        if file == self.file and not self.disk_problem:
+        if file == self.file and not self._write_problem:
             return
         if await self._write(file):
             self._adopt(file)
@@ -292,10 +345,10 @@ class NodeDaemon:
         try:
             await self.directory.write(file)
         except OSError as error:
-            self.disk_problem = f"it can't write to {self.directory.path}: {error.strerror or error}"
-            self._warn("disk", self.disk_problem)
+            self._write_problem = f"it can't write to {self.directory.path}: {error.strerror or error}"
+            self._warn("disk", self._write_problem)
             return False
-        self.disk_problem = ""
+        self._write_problem = ""
         self._warned.pop("disk", None)
         return True
 
@@ -304,8 +357,6 @@ class NodeDaemon:
         if file.cluster_id != before.cluster_id:
             log.info("%s: joined cluster %s", name, file.cluster_id.hex())
             self._front.cluster_id = file.cluster_id
-        if file.state is NodeState.REMOVED:
-            self._warn("state", "it is decommissioned; stop it, or start it with an empty --data-dir to add it again")
         if [each.assignment for each in file.replicas] != [each.assignment for each in before.replicas]:
             self._busy_until_s = self._loop.time() + BUSY_S
         former, self.children = self.children, {}
@@ -319,26 +370,33 @@ class NodeDaemon:
 
     async def _tend(self) -> None:
         now_s = self._loop.time()
+        if self._is_removed:
+            self._warn("state", "it is decommissioned; stop it, or start it with an empty --data-dir to add it again")
         for child in self._released:
             child.stop(now_s)
         self._released = [child for child in self._released if child.process is not None]
         newest = {child.assignment.slot: child for child in self.children.values() if child.assignment.is_live}
         for child in list(self.children.values()):
             assignment = child.assignment
-            if child.tend(now_s, is_wanted=newest.get(assignment.slot) is child) and self._is_free(assignment.slot):
+            is_wanted = newest.get(assignment.slot) is child and not self._is_removed
+            if child.tend(now_s, is_wanted=is_wanted) and self._is_free(assignment.slot):
                 if assignment.slot == CONTROLLER_SLOT:
                     self._front.close()
                 file = self.file
                 options = partial(self.options.of_daemon, assignment, file.cluster_id, file.controllers, file.shards)
                 child.start(self._launch, options, now_s)
-        if self._is_free(CONTROLLER_SLOT):
-            try:
-                await self._front.listen()
-            except OSError as error:
-                self._warn("front", f"can't listen on {self.options.shared.listen}: {error.strerror or error}")
+        self._front_problem = await self._listen() if self._is_free(CONTROLLER_SLOT) else ""
+        self._delete_problems = {key: text for key, text in self._delete_problems.items() if key in self.children}
         for child in list(self.children.values()):
             if child.assignment.state is AssignmentState.DELETING and child.is_stopped:
                 await self._delete(child)
+
+    async def _listen(self) -> str:
+        try:
+            await self._front.listen()
+        except OSError as error:
+            return f"it can't listen on {self.options.shared.listen}: {listen_reason(error)}"
+        return ""
 
     def _is_free(self, slot: int) -> bool:
         return not any(child.process is not None and child.assignment.slot == slot for child in self.all_children)
@@ -348,11 +406,13 @@ class NodeDaemon:
         try:
             await self.directory.delete(child.recorded)
         except OSError as error:
-            self._warn(assignment.directory, f"can't delete {assignment.directory}: {error.strerror or error}")
+            self._delete_problems[assignment.id] = f"it can't delete {assignment.directory}: {error.strerror or error}"
+            self._warn(assignment.directory, self._delete_problems[assignment.id])
             return
         action = "kept the directory of" if child.recorded.verdict else "deleted"
         log.info("%s: %s the retired %s, %s", self.options.name, action, assignment, assignment.directory)
         del self.children[assignment.id]
+        self._warned.pop(assignment.directory, None)
         self._measure_s = 0.0
 
     async def _measure(self) -> None:
@@ -373,9 +433,8 @@ class NodeDaemon:
         check_creation(creation)
         async with self._writing:
             known = self._description()
-            own = [
-                each for each in creation.controllers if (each.node, each.address) == (self.file.id, known.node.address)
-            ]
+            identity = self.file.id, canonical(known.node.address)
+            own = [each for each in creation.controllers if (each.node, canonical(each.address)) == identity]
             if known.is_initialized or known.foreign:
                 raise BadRequest(f"{self.options.name} knows of an existing cluster")
             if not own or known.controllers not in ((), tuple(each.address for each in creation.controllers)):

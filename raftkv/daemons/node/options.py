@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from raftkv.daemons.options import BadOptions, DaemonOptions
-from raftkv.machines.placement import is_local
+from raftkv.machines.placement import canonical, is_local
 from raftkv.machines.rules import is_address
 from raftkv.protocol.addresses import format_address, is_any_host, parse_address
 from raftkv.protocol.node_messages import Supervision
@@ -23,10 +23,15 @@ from raftkv.storage.disk import join
 
 @dataclass(frozen=True, slots=True)
 class NodeOptions:
-    """`shared` has the options that all daemons inherit. Its addresses and `data_dir` are the node's own."""
+    """`shared` has the options that all daemons inherit. Its addresses and `data_dir` are the node's own.
+
+    `replicas_max` is 0 if there is no limit.
+    """
 
     shared: DaemonOptions
     join: tuple[str, ...]
+    replicas_max: int = 0
+    replaces_previous: bool = False
 
     def __post_init__(self) -> None:
         host, port = parse_address(self.address)
@@ -41,6 +46,11 @@ class NodeOptions:
         for address in (self.address, *self.join):
             if not is_address(address) or is_any_host(parse_address(address)[0]):
                 raise BadOptions(f"{address!r} is not the address of a machine; use its IP address or DNS name")
+        for address in filter(None, (self.shared.listen, self.shared.metrics_listen, self.shared.redis_listen)):
+            try:
+                parse_address(address)[0].encode("idna")
+            except UnicodeError:
+                raise BadOptions(f"{address!r} has an invalid host name") from None
         for name, other in (
             ("--metrics-listen", self.shared.metrics_listen),
             ("--redis-listen", self.shared.redis_listen),
@@ -51,6 +61,10 @@ class NodeOptions:
     @property
     def address(self) -> str:
         return self.shared.address
+
+    @property
+    def is_seed(self) -> bool:
+        return canonical(self.address) in map(canonical, self.join)
 
     @property
     def name(self) -> str:

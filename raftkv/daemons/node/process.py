@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import socket
 import time
 from collections.abc import Callable
 from functools import partial
@@ -16,12 +15,15 @@ from raftkv.daemons.last_words import last_words
 from raftkv.daemons.lifecycle import end, fill_standard_descriptors, handle_signals
 from raftkv.daemons.logs import configure_logging, flush
 from raftkv.daemons.node.children import Launch
+from raftkv.daemons.node.front import listen_reason
+from raftkv.daemons.node.init_process import fork_if_first
 from raftkv.daemons.node.node import NodeDaemon
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.service_manager import ServiceManager
-from raftkv.protocol.addresses import format_address, parse_address
+from raftkv.protocol.addresses import format_address, listening_hosts, parse_address
 from raftkv.protocol.node_records import NODE_PORTS
 from raftkv.protocol.transport.descriptors import raise_limit
+from raftkv.protocol.transport.lookup import look_up
 from raftkv.protocol.transport.strangers import Strangers
 from raftkv.storage.disk import OsDisk, Worker
 from raftkv.storage.errors import DiskFailed, StorageError
@@ -34,6 +36,7 @@ log = logging.getLogger("raftkv.daemons.node")
 
 def run_node(options: NodeOptions, launch: Launch, on_ready: Callable[[str], None]) -> NoReturn:
     """Run until a signal or a failure ends the process. `on_ready` is called in a thread, as in `run_daemon`."""
+    fork_if_first()
     fill_standard_descriptors()
     configure_logging(options.shared.log_level, options.shared.log_format, {"role": "node"})
     raise_limit()
@@ -55,18 +58,22 @@ async def _serve(options: NodeOptions, launch: Launch, on_ready: Callable[[str],
         raise DiskFailed.of(error, shared.data_dir) from None
     metrics = None if shared.metrics_listen is None else await _serve_metrics(node, shared.metrics_listen)
     if node.file.is_unused:
-        _check_ports(options)
+        await _check_ports(options)
     try:
         await node.start()
     except OSError as error:
         if error.filename is not None:
             raise DiskFailed.of(error, shared.data_dir) from None
-        end(f"{options.name}: can't listen on {shared.listen}: {_reason(error)}")
+        end(f"{options.name}: can't listen on {shared.listen}: {listen_reason(error)}")
     stopping = handle_signals(options.name, partial(_kill_children, node))
     log.info("%s: raftkv %s, node ID %s, ports %s", options.name, __version__, node.file.id.hex(), options.ports)
     await node.introduce()
     Worker("ready").submit(on_ready, (f"raftkv {options.name} is ready",), lambda result, error: None)
-    manager = ServiceManager(os.environ.get("NOTIFY_SOCKET", ""), lambda: "; ".join(node.problems()) or "ready")
+    manager = ServiceManager(
+        os.environ.get("NOTIFY_SOCKET", ""),
+        lambda: "; ".join(node.problems()) or "ready",
+        is_watched="WATCHDOG_USEC" in os.environ,
+    )
     manager.tell("READY=1")
     if metrics is not None:
         metrics.transition = None
@@ -87,7 +94,7 @@ async def _serve_metrics(node: NodeDaemon, address: str) -> NodeMetrics:
     try:
         await metrics.http.listen(*parse_address(address))
     except OSError as error:
-        end(f"{node.options.name}: can't listen on {address}: {_reason(error)} (--metrics-listen)")
+        end(f"{node.options.name}: can't listen on {address}: {listen_reason(error)} (--metrics-listen)")
     return metrics
 
 
@@ -97,18 +104,18 @@ def _kill_children(node: NodeDaemon) -> None:
             child.process.kill()
 
 
-def _check_ports(options: NodeOptions) -> None:
+async def _check_ports(options: NodeOptions) -> None:
     """Before a node is first used, exit if another program has one of its ports. Later only one daemon would suffer."""
     host, first = parse_address(options.shared.listen)
     wanted = [(host, port, f"; a node needs the ports {options.ports}") for port in range(first, first + NODE_PORTS)]
     if options.shared.redis_listen is not None:
         wanted.append((*parse_address(options.shared.redis_listen), " (--redis-listen)"))
+    resolved: dict[str, list[str]] = {}
     for host, port, remark in wanted:
         try:
-            socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
+            if host not in resolved:
+                resolved[host] = await look_up(host)
+            for each in resolved[host]:
+                (await asyncio.get_running_loop().create_server(asyncio.Protocol, listening_hosts(each), port)).close()
         except OSError as error:
-            end(f"{options.name}: can't listen on {format_address(host, port)}: {_reason(error)}{remark}")
-
-
-def _reason(error: OSError) -> str:
-    return os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or str(error)
+            end(f"{options.name}: can't listen on {format_address(host, port)}: {listen_reason(error)}{remark}")

@@ -26,6 +26,7 @@ from raftkv.protocol.limits import (
     LOGIN_TIMEOUT_S,
     WRITE_HIGH_WATER_BYTES,
 )
+from raftkv.protocol.node_messages import Origin
 from raftkv.protocol.transport.connection import keep_alive
 from raftkv.protocol.transport.descriptors import shortage
 from raftkv.protocol.transport.holdings import NOTED_BYTES_MIN, Holdings
@@ -53,9 +54,15 @@ stranger counts, because a client may wait for one of its handshakes before it c
 
 
 class RedisConnection(asyncio.Protocol):
-    """The socket of one client. It is the `Client` of its session, and a `Holder` of `holdings`."""
+    """The socket of one client. It is the `Client` of its session, and a `Holder` of `holdings`.
 
-    def __init__(self, gateway: Gateway, holdings: Holdings, strangers: Strangers | None = None) -> None:
+    With an `origin`, the socket is a node's, whose address and certificate must not be taken for the client's.
+    """
+
+    def __init__(
+        self, gateway: Gateway, holdings: Holdings, strangers: Strangers | None = None, origin: Origin | None = None
+    ) -> None:
+        self._origin = origin
         self.session = Session(gateway.next_id(), gateway.databases_obstacle, self)
         self.pipeline = Pipeline(gateway, self.session, self._pump)
         self.transport: asyncio.Transport | None = None
@@ -88,6 +95,8 @@ class RedisConnection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         session.peername = _address(transport.get_extra_info("peername"))
         session.sockname = _address(transport.get_extra_info("sockname"))
+        if self._origin is not None:
+            session.peername, session.sockname, _ = self._origin
         session.opened_s = session.active_s = self._loop.time()
         self.transport.set_write_buffer_limits(high=CLIENT_HIGH_WATER_BYTES, low=CLIENT_LOW_WATER_BYTES)
         keep_alive(transport.get_extra_info("socket"))
@@ -224,7 +233,8 @@ class RedisConnection(asyncio.Protocol):
     def _note_certificate(self) -> None:
         """The TLS handshake ends after `connection_made`, and before the first data."""
         assert self.transport is not None
-        login, name = self.session.login, self.transport.get_extra_info("common_name")
+        login, origin = self.session.login, self._origin
+        name = self.transport.get_extra_info("common_name") if origin is None else origin.certificate
         if name != login.certificate:
             login.certificate = name
             self._gateway.logins.log_out(login)

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from raftkv.daemons.replica.readiness import Check
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
+    from raftkv.protocol.node_messages import Origin
     from raftkv.protocol.transport.holdings import Holdings
     from raftkv.protocol.transport.strangers import Strangers
     from raftkv.storage.store import Store
@@ -69,6 +70,7 @@ class RedisListener:
         self._server: asyncio.Server | None = None
         self._shared: asyncio.Server | None = None
         """Listens at the Redis address of the daemon's node, while this daemon has it."""
+        self.wants_shared = False
 
     async def listen(self, strangers: Strangers | None = None) -> None:
         """Begin to accept clients. Raise OSError if the address can't be used."""
@@ -82,19 +84,33 @@ class RedisListener:
             gateway.tasks.start(gateway.nodes.watch(), "redis-nodes")
 
     async def share(self, address: str, readiness: Callable[[], list[Check]], strangers: Strangers | None) -> None:
-        """Compete with the node's other shardkv daemons for its Redis address. Only a voter of a joined group holds it.
+        """Compete with the node's other shardkv daemons for its Redis address.
 
         With SO_REUSEPORT a client's pool would span daemons, but a SCAN cursor is valid in only one.
         """
-        machine = self._role.machine
         while True:
             await asyncio.sleep(SHARE_RETRY_S)
-            replica, groups = self._role.replica, {} if machine.config is None else machine.config.groups
-            if machine.gid not in groups or replica is None or not replica.raft.node.is_voter:
+            self.wants_shared = self.is_able and not any(problem for _, problem in readiness())
+            if not self.is_able:
                 self._release_shared()
-            elif self._shared is None and not any(problem for _, problem in readiness()):
-                with suppress(OSError):
+            elif self._shared is None and self.wants_shared:
+                with suppress(OSError):  # the node reports it if no daemon has the address
                     self._shared = await self._bind(address, strangers)
+
+    @property
+    def is_able(self) -> bool:
+        """Whether this is a voter of a joined group. Others may lack the shard map, and miss Pub/Sub messages."""
+        machine, replica = self._role.machine, self._role.replica
+        is_joined = machine.config is not None and machine.gid in machine.config.groups
+        return is_joined and replica is not None and replica.raft.node.is_voter
+
+    @property
+    def has_shared(self) -> bool:
+        return self._shared is not None
+
+    def forwarded(self, origin: Origin) -> asyncio.Protocol:
+        """Return the protocol for a client that another node forwards."""
+        return RedisConnection(self.gateway, self._holdings, None, origin)
 
     def _release_shared(self) -> None:
         if self._shared is not None:

@@ -89,6 +89,8 @@ class WriteQueue:
         self.delay = QueueingDelay()
         self.background: frozenset[type[Command]] = frozenset()
         """The commands that don't count as clients' requests."""
+        self.screen: Callable[[Command], RaftKVError | None] | None = None
+        """While this is set, it returns the refusal of each command that must not be logged."""
         self._client_queued_ms = 0
         self._times: dict[int, Batch] = {}
         """The times of each entry in `_logged` that came through this queue."""
@@ -102,6 +104,9 @@ class WriteQueue:
             return
         if self._is_paced and self._exceeds_pace(len(encoded)) and self._is_clients(command):
             self.refuse(deliver, token, Busy("writes are slowed until the storage engine's compactions catch up"))
+            return
+        if self.screen is not None and (error := self.screen(command)) is not None:
+            self.refuse(deliver, token, error)
             return
         if not self._client_queued_ms and self._is_clients(command):
             self._client_queued_ms = self._now_ms()

@@ -49,9 +49,7 @@ class Reads:
             found.trace = self._keyspace.last_version(engine, self._shards.serving[number], key, found)
         return found
 
-    def query(
-        self, engine: RowSource, number: int, key: bytes, operations: list[Operation]
-    ) -> tuple[Found, list[Any]]:
+    def query(self, engine: RowSource, number: int, key: bytes, operations: list[Operation]) -> tuple[Found, list[Any]]:
         """Return the key, and the replies to operations that only read it. Raise TooLarge or BadRequest."""
         found = self.get(engine, number, key)
         return found, self._collections.query(engine, self._shards.serving[number], key, found, operations)

@@ -10,6 +10,7 @@
     scaling      the steps that create and end groups
     leaders      chooses leadership transfers
     targets      which nodes may take a replica, and which is best
+    permits      when a node may stop
     operations   validates operators' commands, and turns them into changes
     overview     the report of `raftkv-ctl nodes`
 

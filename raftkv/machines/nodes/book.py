@@ -25,6 +25,7 @@ from raftkv.protocol.node_records import (
     GroupState,
     Node,
     NodeState,
+    Permit,
     Policy,
 )
 from raftkv.protocol.typed import unpack
@@ -37,8 +38,9 @@ _HEAD: Final = NODE_TABLE_PREFIX + b"h"
 _NODE: Final = NODE_TABLE_PREFIX + b"n"
 _GROUP: Final = NODE_TABLE_PREFIX + b"g"
 _ASSIGNMENT: Final = NODE_TABLE_PREFIX + b"a"
+_PERMIT: Final = NODE_TABLE_PREFIX + b"p"
 
-Row = TypeVar("Row", Node, Group, Assignment)
+Row = TypeVar("Row", Node, Group, Assignment, Permit)
 
 
 class _Head(NamedTuple):
@@ -61,6 +63,7 @@ class NodeBook:
             {each.id: each for each in _rows(engine, _NODE, Node)},
             {each.id: each for each in _rows(engine, _GROUP, Group)},
             {each.id: each for each in _rows(engine, _ASSIGNMENT, Assignment)},
+            tuple(_rows(engine, _PERMIT, Permit)),
         )
 
     def state_of(self, role: str, gid: int) -> GroupState | None:
@@ -84,6 +87,11 @@ class NodeBook:
         return any(host == its_host and 0 <= port - first < NODE_PORTS for its_host, first in present)
 
     def write(self, view: Overlay, change: Change, time_ms: int) -> None:
+        if change.permits is not None:
+            for permit in self.table.permits:
+                view.delete(_PERMIT + permit.node)
+            for permit in change.permits:
+                view.put(_PERMIT + permit.node, msgpack.packb(permit))
         self.table = table = self.table.after(change, time_ms)
         view.put(_HEAD, msgpack.packb(_Head(table.revision, table.policy, table.decisions)))
         assignments = [each._replace(revision=table.revision) for each in change.assignments]

@@ -59,18 +59,25 @@ def _follow_node(facts: Facts, each: NodeFacts) -> Iterator[Step]:
     if not each.is_silent and node.state is not NodeState.LEAVING:
         return
     rows = facts.table.of_node(node.id)
-    if any(row.is_live for row in rows) or (rows and not each.is_silent):
+    if any(row.is_live for row in rows) or (rows and not each.is_silent and not cannot_clean_up(facts, each)):
         return
     dropped = tuple(row.id for row in rows)
     if node.state is NodeState.LEAVING:
         removed = node._replace(state=NodeState.REMOVED)
         yield Change(f"node {node} is decommissioned", nodes=(removed,), dropped_assignments=dropped)
-    elif any(other.report is not None and other.node.address == node.address for other in facts.nodes):
+    elif any(other.report is not None and other.key == each.key for other in facts.nodes):
         reason = f"forgot the previous node at {node}, because it has no replicas and another node has its address"
         yield Change(reason, dropped_nodes=(node.id,), dropped_assignments=dropped)
     elif node.state is NodeState.ACTIVE and each.silent_s >= repair_delay_s(facts.policy) and not facts.is_paused:
         reason = f"node {node} is dead: it is silent, and no group depends on it any more"
         yield Change(reason, nodes=(node._replace(state=NodeState.DEAD),))
+
+
+def cannot_clean_up(facts: Facts, each: NodeFacts) -> bool:
+    """Whether a node's disk keeps it from deleting directories that their groups no longer need."""
+    held = (group for group in facts.groups if any(replica.node is each for replica in group.replicas))
+    is_repaired = all(group.is_repaired(facts.policy) for group in held if group.is_in_service)
+    return each.report is not None and bool(each.report.problem) and is_repaired
 
 
 # ---- memberships
@@ -134,6 +141,8 @@ def _clean_up(group: GroupFacts, policy: Policy) -> Iterator[Step]:
             is_stopped = replica.child is not None and replica.child.is_stopped
             if row.state is AssignmentState.RETIRED and is_stopped and group.is_in_service:
                 yield Wait(f"the directory of the retired {replica} is kept until {group.id} is fully repaired")
+            elif report.problem:
+                yield Wait(f"the retired {replica} can't be deleted, because {report.problem}")
             else:
                 yield Wait(f"the retired {replica} is being stopped and deleted{replica.cause}")
     if group.state is GroupState.ENDED and not group.replicas and group.id.role == SHARDKV:

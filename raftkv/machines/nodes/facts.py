@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from raftkv.machines.nodes.table import Table
-from raftkv.machines.placement import host_of
+from raftkv.machines.placement import canonical, host_of
 from raftkv.protocol.node_messages import ChildReport, Fault, LeaderView, ReplicaStatus, Report
 from raftkv.protocol.node_records import Assignment, AssignmentState, GroupId, GroupState, Node, NodeState, Policy
 from raftkv.raft.membership import Membership
@@ -27,7 +27,9 @@ STARTING_S: Final = 120.0
 CALM_S: Final = 30.0
 """Balancing waits this long after a disturbance, and between leadership transfers, unless the repair delay is less."""
 FREE_BYTES_MIN: Final = 256 << 20
-"""The free space that a copy must leave. A full disk would stop all daemons of the node."""
+"""The free space that copies and clients' writes must leave. A full disk would stop all daemons of the node."""
+LOW_BYTES: Final = 1 << 30
+"""A disk is low on space if it has less free than this plus a tenth of the data on it."""
 
 _DATA_FAULTS: Final = {
     Fault.DAMAGED: "is damaged",
@@ -53,12 +55,33 @@ class ClusterFacts(NamedTuple):
 
 @dataclass(frozen=True)
 class NodeFacts:
-    """`report` is None unless it is recent. A node `is_shunned` for a while after a new replica has failed there."""
+    """`report` is None unless it is recent. A node `is_shunned` for a while after a replica has failed there.
+
+    `rival` is the report of another running node that has the same address. `permit_s` is the age of its permit.
+    """
 
     node: Node
     report: Report | None
     silent_s: float
     is_shunned: bool = False
+    rival: Report | None = None
+    permit_s: float = 0.0
+
+    @cached_property
+    def key(self) -> str:
+        return canonical(self.node.address)
+
+    @property
+    def is_superseded(self) -> bool:
+        """Whether a node with a new directory has its address, and vouches that this one's is lost."""
+        return self.is_silent and self.rival is not None and self.rival.replaces_previous
+
+    @property
+    def problem(self) -> str:
+        """Why a running node can't be given any replica; else empty."""
+        if self.report is not None and self.rival is not None:
+            return f"node {self.rival.node.id.hex()} runs with the same address; stop the one with copied settings"
+        return "" if self.report is None else self.report.problem
 
     @cached_property
     def host(self) -> str:
@@ -77,6 +100,13 @@ class NodeFacts:
         return self.node.address
 
 
+class Ailment(NamedTuple):
+    """Why a replica is of no use although its leader hears it now and then, and for how long that has been so."""
+
+    text: str
+    duration_s: float
+
+
 @dataclass(frozen=True, slots=True)
 class ReplicaFacts:
     """One assignment. If it is joining, or its group is forming, `stalled_s` says how long it has not responded."""
@@ -85,6 +115,7 @@ class ReplicaFacts:
     node: NodeFacts
     child: ChildReport | None
     stalled_s: float = 0.0
+    ailment: Ailment | None = None
 
     @property
     def status(self) -> ReplicaStatus | None:
@@ -106,6 +137,9 @@ class ReplicaFacts:
         """Why its data can't be used any more, if that is known."""
         return _DATA_FAULTS.get(self.fault)
 
+    def has_ailed_for(self, duration_s: float) -> bool:
+        return self.ailment is not None and self.ailment.duration_s >= duration_s
+
     def failure(self, policy: Policy) -> str | None:
         """Return why a new replica must be cancelled; None if it may still succeed."""
         report = self.node.report
@@ -118,6 +152,8 @@ class ReplicaFacts:
         limit_s = STARTING_S if self.is_starting else STALLED_S
         if self.stalled_s >= limit_s:
             return f"it has not responded for {limit_s:g} s" + self.cause
+        if self.ailment is not None and self.has_ailed_for(STALLED_S):
+            return self.ailment.text
         return None
 
     @property
@@ -147,6 +183,8 @@ class MemberFacts:
 
     @property
     def damage(self) -> str | None:
+        if self.replica is not None and self.replica.node.is_superseded and not self.is_heard:
+            return _DATA_FAULTS[Fault.LOST]
         if self.replica is None or self.replica.child is None:
             return None
         if self.replica.fault is Fault.REJECTED and self.is_heard:  # it was replaced after the leader's report
@@ -154,8 +192,12 @@ class MemberFacts:
         return self.replica.damage if self.replica.child.store in (b"", self.store) else _DATA_FAULTS[Fault.LOST]
 
     @property
+    def ailment(self) -> Ailment | None:
+        return None if self.replica is None else self.replica.ailment
+
+    @property
     def is_healthy(self) -> bool:
-        return self.votes and self.is_heard and self.damage is None
+        return self.votes and self.is_heard and self.damage is None and self.ailment is None
 
 
 class Leadership(NamedTuple):
@@ -239,3 +281,10 @@ class Facts:
 
 def repair_delay_s(policy: Policy) -> float:
     return max(policy.repair_after_ms / 1000, DELAY_S_MIN)
+
+
+def low_space(free_bytes: int, data_bytes: int = 0) -> str | None:
+    """Return a warning if a disk is about to fill."""
+    if free_bytes >= LOW_BYTES + data_bytes // 10:
+        return None
+    return f"its disk has only {free_bytes >> 20} MiB free; delete keys or other files, or enlarge it"

@@ -177,6 +177,13 @@ def _needs(facts: Facts, group: GroupFacts, leader: Leadership) -> Iterator[Need
         elif is_dead(facts, voter):
             reason = f"its leader has not heard it for {repair_delay_s(facts.policy):g} s"
             yield Need(group, voter.replica_id, voter, Urgency.REPAIR, reason)
+        elif voter.ailment is not None and not has_healthy_majority(group, leader):
+            yield Wait(f"{name}: {voter.ailment.text}; it stays, because most replicas of {group.id} are failing")
+        elif voter.ailment and voter.replica and voter.replica.has_ailed_for(repair_delay_s(facts.policy)):
+            yield Need(group, voter.replica_id, voter, Urgency.REPAIR, voter.ailment.text)
+        elif voter.ailment is not None:
+            outlook = "it will be replaced if that lasts for the repair delay"
+            yield Wait(f"{name}: {voter.ailment.text}; {outlook if facts.policy.repairs else 'repair is off'}")
         elif voter.unheard_s is not None and not facts.is_paused:
             left_s = math.ceil(repair_delay_s(facts.policy) - voter.unheard_s)
             outlook = f"it will be replaced in {left_s} s" if facts.policy.repairs else "repair is off"
@@ -184,6 +191,11 @@ def _needs(facts: Facts, group: GroupFacts, leader: Leadership) -> Iterator[Need
     if all_heard and len(leader.voters) < facts.policy.replicas:
         missing = min(set(range(facts.policy.replicas)) - {voter.replica_id for voter in leader.voters})
         yield Need(group, missing, None, Urgency.REPAIR, f"{group.id} has only {len(leader.voters)} voters")
+
+
+def has_healthy_majority(group: GroupFacts, leader: Leadership) -> bool:
+    """Otherwise the cause is probably common to all machines, such as a name server, and a copy doesn't help."""
+    return group.healthy >= leader.membership.quorum
 
 
 def is_dead(facts: Facts, voter: MemberFacts) -> bool:

@@ -7,12 +7,14 @@ among the controllers restarts them, so that a partition or a power failure neve
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from raftkv.machines.nodes.facts import (
     SILENT_S,
     STALLED_S,
+    Ailment,
     ClusterFacts,
     Facts,
     GroupFacts,
@@ -20,9 +22,10 @@ from raftkv.machines.nodes.facts import (
     MemberFacts,
     NodeFacts,
     ReplicaFacts,
+    repair_delay_s,
 )
 from raftkv.machines.nodes.table import Table
-from raftkv.protocol.node_messages import ChildReport, Report
+from raftkv.protocol.node_messages import ChildReport, ReplicaStatus, Report
 from raftkv.protocol.node_records import Assignment, AssignmentState, Group, GroupId, GroupState, Node, NodeState
 from raftkv.raft.membership import Membership
 
@@ -31,10 +34,16 @@ ELECTION_GAP_S: Final = 10.0
 DISTURBANCE_S: Final = 2.0
 """A voter that is unheard for less time, as just after an election, doesn't postpone balancing."""
 SHUNNED_S_MAX: Final = 600.0
+LOOP_RESTARTS: Final = 3
+STABLE_S: Final = 30.0
+"""A replica is in a crash loop after LOOP_RESTARTS restarts, until it has responded for STABLE_S."""
 
 
 class _Contact(NamedTuple):
+    """A node's latest report, and when its process was first and last heard."""
+
     report: Report
+    first_s: float
     heard_s: float
 
 
@@ -53,6 +62,15 @@ class _Shun(NamedTuple):
     until_s: float
 
 
+class _Restarts(NamedTuple):
+    """A replica's restarts since it was last stable. `run` changes with each, and `up_s` is when it then responded."""
+
+    run: tuple[bytes, int]
+    number: int = 0
+    span: _Span = _Span(0.0, 0.0)
+    up_s: float | None = None
+
+
 class Observer:
     """Times are seconds on any monotonic clock."""
 
@@ -62,6 +80,8 @@ class Observer:
         """When each node was first seen in the table."""
         self._spans: dict[Hashable, _Span] = {}
         self._shuns: dict[bytes, _Shun] = {}
+        self._restarts: dict[int, _Restarts] = {}
+        self._permitted_s: dict[bytes, float] = {}
         self._disturbed_s = self._transferred_s = now_s
 
     @property
@@ -71,22 +91,27 @@ class Observer:
     def heard(self, report: Report, now_s: float) -> None:
         before = self._contacts.get(report.node.id)
         if before is None or before.report.boot != report.boot:
+            before = _Contact(report, now_s, now_s)
             self._disturbed_s = now_s
             self._shuns.pop(report.node.id, None)
-        self._contacts[report.node.id] = _Contact(report, now_s)
+        self._contacts[report.node.id] = _Contact(report, before.first_s, now_s)
 
     def transferred(self, now_s: float) -> None:
         self._transferred_s = now_s
 
+    def permitted(self, node: bytes, now_s: float) -> None:
+        """Restart the timer of a node's permit."""
+        self._permitted_s[node] = now_s
+
     def observe(self, table: Table, cluster: ClusterFacts, now_s: float) -> Facts:
         """Return the current facts, and advance the timers. Call this at least every few seconds."""
         self._forget(table, now_s)
-        nodes = {
-            node.id: self._node(node, now_s) for node in table.nodes.values() if node.state is not NodeState.REMOVED
-        }
+        present = (node for node in table.nodes.values() if node.state is not NodeState.REMOVED)
+        nodes = {each.node.id: each for each in self._with_rivals([self._node(node, now_s) for node in present])}
         is_paused = too_many_silent(list(nodes.values()))
         if is_paused:
             self._spans.clear()
+            self._restarts.clear()
         children = {
             (each.node.id, child.id): child for each in nodes.values() if each.report for child in each.report.children
         }
@@ -96,7 +121,8 @@ class Observer:
         groups = tuple(self._group(group, rows[group.id], nodes, children, now_s) for group in table.groups.values())
         for group in groups:
             for replica in group.live:
-                if _is_new(group.state, replica.assignment) and replica.failure(table.policy) is not None:
+                has_failed = _is_new(group.state, replica.assignment) and replica.failure(table.policy) is not None
+                if has_failed or replica.has_ailed_for(repair_delay_s(table.policy)):
                     self._shun(replica.assignment, now_s)
         if _is_disturbed(list(nodes.values()), groups):
             self._disturbed_s = now_s
@@ -120,12 +146,28 @@ class Observer:
         self._listed_s = {node: self._listed_s.get(node, now_s) for node in table.nodes}
         self._shuns = {node: shun for node, shun in self._shuns.items() if node in table.nodes}
         self._spans = {key: span for key, span in self._spans.items() if now_s - span.last_s <= ELECTION_GAP_S}
+        self._restarts = {row: each for row, each in self._restarts.items() if row in table.assignments}
+        self._permitted_s = {each.node: self._permitted_s.get(each.node, now_s) for each in table.permits}
 
     def _node(self, node: Node, now_s: float) -> NodeFacts:
         contact, shun = self._contacts.get(node.id), self._shuns.get(node.id)
         silent_s = now_s - (self._listed_s[node.id] if contact is None else contact.heard_s)
         report = contact.report if contact is not None and silent_s < SILENT_S else None
-        return NodeFacts(node, report, silent_s, shun is not None and now_s < shun.until_s)
+        is_shunned = shun is not None and now_s < shun.until_s
+        return NodeFacts(node, report, silent_s, is_shunned, None, now_s - self._permitted_s.get(node.id, now_s))
+
+    def _with_rivals(self, nodes: Sequence[NodeFacts]) -> Iterator[NodeFacts]:
+        """Just after a disk replacement, the previous node's report is still recent, but the two never ran together."""
+        running: dict[str, list[_Contact]] = defaultdict(list)
+        for each in nodes:
+            if each.report is not None:
+                running[each.key].append(self._contacts[each.node.id])
+        for each in nodes:
+            others = [other for other in running[each.key] if other.report is not each.report]
+            if each.report is not None:
+                own = self._contacts[each.node.id]
+                others = [other for other in others if other.first_s < own.heard_s and own.first_s < other.heard_s]
+            yield replace(each, rival=others[0].report) if others else each
 
     def _group(
         self,
@@ -136,6 +178,7 @@ class Observer:
         now_s: float,
     ) -> GroupFacts:
         replicas = [ReplicaFacts(row, nodes[row.node], children.get((row.node, row.id))) for row in rows]
+        replicas = [replace(each, ailment=self._crash_loop(each, now_s)) for each in replicas]
         leader = self._leadership(group.id, replicas, now_s)
         members = () if leader is None else leader.members
         heard = {member.replica.assignment.id for member in members if member.is_heard and member.replica is not None}
@@ -145,11 +188,27 @@ class Observer:
                 continue
             responds = replica.status is not None if leader is None else row.id in heard
             stalled_s = self._duration_s((row.id, replica.is_starting), not responds, now_s) or 0.0
-            replicas[position] = ReplicaFacts(row, replica.node, replica.child, stalled_s)
+            replicas[position] = replace(replica, stalled_s=stalled_s)
         return GroupFacts(group.id, group.state, tuple(replicas), leader)
 
-    def _leadership(self, group: GroupId, replicas: Sequence[ReplicaFacts], now_s: float) -> Leadership | None:
-        """Return the leader of the highest term that a replica has reported, if that leader has reported."""
+    def _crash_loop(self, replica: ReplicaFacts, now_s: float) -> Ailment | None:
+        """Count the restarts of a replica's daemon, and those of its node."""
+        row, child, report = replica.assignment, replica.child, replica.node.report
+        restarts = self._restarts.get(row.id)
+        if child is not None and report is not None:
+            run = report.boot, child.restarts
+            restarts = self._restarts[row.id] = _after(restarts or _Restarts(run), run, child.status, now_s)
+        if restarts is None or restarts.number < LOOP_RESTARTS or not row.is_live:
+            return None
+        cause = f" ({child.last_failure})" if child is not None and child.last_failure else ""
+        last_s = now_s if replica.status is None else restarts.span.last_s
+        return Ailment(f"it keeps restarting{cause}", last_s - restarts.span.first_s)
+
+    def _leadership(self, group: GroupId, replicas: list[ReplicaFacts], now_s: float) -> Leadership | None:
+        """Return the leader of the highest term that a replica has reported, if that leader has reported.
+
+        Give the `replicas` that it finds unreachable their ailment.
+        """
         statuses = [(each, each.status) for each in replicas if each.status is not None and each.assignment.is_live]
         term = max((status.term for _, status in statuses), default=0)
         for replica, status in statuses:
@@ -158,10 +217,15 @@ class Observer:
             membership = Membership.decode(status.leader.membership)
             if is_outdated(membership, replicas):
                 continue
-            members = []
+            members, unreachable = [], dict(status.leader.unreachable)
             for number in membership.members:
                 seat, store = membership.seat_of(number), membership.store_of(number) or b""
                 assigned = next((each for each in replicas if _is_member(each.assignment, number, store)), None)
+                unreachable_s = self._duration_s((group, number, "dial"), number in unreachable, now_s)
+                if assigned is not None and assigned.ailment is None and unreachable_s is not None:
+                    ailment = Ailment(f"it accepts no new connections ({unreachable[number]})", unreachable_s)
+                    position, assigned = replicas.index(assigned), replace(assigned, ailment=ailment)
+                    replicas[position] = assigned
                 address = seat.address if seat is not None else assigned.assignment.address if assigned else ""
                 unheard_s = self._duration_s((group, number), number in status.leader.unheard, now_s)
                 votes = number in membership.voters
@@ -185,6 +249,17 @@ class Observer:
         if shun is None or (shun.assignment < failed.id and now_s >= shun.until_s):
             duration_s = STALLED_S if shun is None else min(2 * shun.duration_s, SHUNNED_S_MAX)
             self._shuns[failed.node] = _Shun(failed.id, duration_s, now_s + duration_s)
+
+
+def _after(restarts: _Restarts, run: tuple[bytes, int], status: ReplicaStatus | None, now_s: float) -> _Restarts:
+    if run != restarts.run:
+        first_s = restarts.span.first_s if restarts.number else now_s
+        return _Restarts(run, restarts.number + 1, _Span(first_s, now_s))
+    if status is None:
+        return restarts._replace(up_s=None)
+    if restarts.up_s is None:
+        return restarts._replace(up_s=now_s)
+    return _Restarts(run) if now_s - restarts.up_s >= STABLE_S else restarts
 
 
 def too_many_silent(nodes: Sequence[NodeFacts]) -> bool:

@@ -6,14 +6,14 @@ Each function raises BadRequest if the cluster can't do what is asked, and retur
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
 from raftkv.machines.nodes.facts import Facts
 from raftkv.machines.nodes.moves import other_nodes, size_of
 from raftkv.machines.nodes.targets import Targets
-from raftkv.machines.placement import host_of
+from raftkv.machines.placement import canonical, host_of
 from raftkv.machines.rules import is_address
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import BadRequest, show_value
@@ -49,6 +49,8 @@ def check_node(node: Node, others: Iterable[Node] = ()) -> None:
         raise BadRequest(f"a node uses {NODE_PORTS} ports, so its first one must be at most {65_536 - NODE_PORTS}")
     for other in others:
         is_near = host_of(other.address) == host_of(node.address) and other.address != node.address
+        if is_near and canonical(other.address) == canonical(node.address):
+            raise BadRequest(f"{node} is another spelling of the address of node {other}; use the same spelling")
         if is_near and abs(split_address(other.address)[1] - port) < NODE_PORTS:
             raise BadRequest(f"the ports of {node} and {other} overlap; a node uses {NODE_PORTS} ports")
 
@@ -102,47 +104,59 @@ def scale(facts: Facts, groups: int) -> Change | None:
     return Change(f"an operator set the scale to {groups}", facts.policy._replace(groups=groups))
 
 
+def is_named(node: Node, name: str) -> bool:
+    return name.lower() == node.id.hex() or canonical(name) == canonical(node.address)
+
+
 def named_nodes(facts: Facts, name: str) -> list[Node]:
     """Return the nodes with this address or ID. Decommissioned ones count only if there is no other."""
-    named = [node for node in facts.table.nodes.values() if name in (node.address, node.id.hex())]
+    named = [node for node in facts.table.nodes.values() if is_named(node, name)]
     if not named:
         raise BadRequest(f"there is no node {show_value(name)}; `raftkv-ctl nodes` lists the addresses")
     return [node for node in named if node.state is not NodeState.REMOVED] or named
 
 
+def departing_nodes(facts: Facts, departure: Departure) -> list[Node]:
+    named = (node for name in (departure.node, *departure.others) for node in named_nodes(facts, name))
+    return list(dict.fromkeys(named))
+
+
 def decommission(facts: Facts, departure: Departure) -> Change | None:
-    nodes = named_nodes(facts, departure.node)
-    address = nodes[0].address
+    """Either all the nodes leave, or none."""
+    nodes = departing_nodes(facts, departure)
+    addresses = list(dict.fromkeys(node.address for node in nodes))
+    names = ", ".join(addresses)
     if departure.cancel:
-        if nodes[0].state is NodeState.REMOVED:
-            raise BadRequest(f"{address} is already decommissioned; to add it again, start it with an empty --data-dir")
+        if gone := next((node for node in nodes if node.state is NodeState.REMOVED), None):
+            raise BadRequest(f"{gone} is already decommissioned; to add it again, start it with an empty --data-dir")
         staying = tuple(node._replace(state=NodeState.ACTIVE) for node in nodes if node.state is NodeState.LEAVING)
-        return Change(f"an operator cancelled the decommissioning of {address}", nodes=staying) if staying else None
+        return Change(f"an operator cancelled the decommissioning of {names}", nodes=staying) if staying else None
     present = [node for node in nodes if node.state in (NodeState.ACTIVE, NodeState.DEAD)]
     if not present:
         return None
-    _check_unambiguous(facts, nodes)
+    for name in (departure.node, *departure.others):
+        _check_unambiguous(facts, named_nodes(facts, name))
     leaving = {node.id: node._replace(state=NodeState.LEAVING) for node in present}
     after = replace(
         facts, nodes=tuple(replace(each, node=leaving.get(each.node.id, each.node)) for each in facts.nodes)
     )
-    _check_evacuation(after, address)
-    return Change(f"an operator is decommissioning {address}", nodes=tuple(leaving.values()))
+    _check_evacuation(after, addresses)
+    return Change(f"an operator is decommissioning {names}", nodes=tuple(leaving.values()))
 
 
 def _check_unambiguous(facts: Facts, nodes: list[Node]) -> None:
     """After a disk was replaced, its address stands for a lost node and for a healthy one."""
     named = [each for each in facts.nodes if each.node in nodes]
-    if len({each.is_silent for each in named}) > 1:
+    if len(named) > 1 and not all(each.is_silent for each in named):
         listed = ", ".join(f"{each.node.id.hex()} is {'silent' if each.is_silent else 'up'}" for each in named)
         raise BadRequest(f"{nodes[0]} has had several data directories: {listed}; specify one by its ID")
 
 
-def _check_evacuation(facts: Facts, address: str) -> None:
+def _check_evacuation(facts: Facts, addresses: Sequence[str]) -> None:
     """Raise BadRequest unless all replicas of the leaving nodes can move."""
     targets = Targets(facts)
     leaving = {each.node.id for each in facts.nodes if each.node.state is NodeState.LEAVING}
-    for group in facts.groups:
+    for group in sorted(facts.groups, key=size_of, reverse=True):
         role, size_bytes = group.id.role, size_of(group)
         evicted = [each for each in group.placed if each.assignment.node in leaving]
         others = [node for node in other_nodes(group, -1) if node.node.id not in leaving]
@@ -150,9 +164,10 @@ def _check_evacuation(facts: Facts, address: str) -> None:
             ranked = targets.ranked(role, others, size_bytes)
             if not ranked:
                 reason = targets.explain(role, others, size_bytes)
-                also = "" if replica.node.node.address == address else f" while {replica.node} is leaving"
-                raise BadRequest(f"{address} can't be decommissioned{also}: {replica} has to move, but {reason}")
-            targets.reserve(ranked[0], role, 0)
+                also = "" if replica.node.node.address in addresses else f" while {replica.node} is leaving"
+                names = ", ".join(addresses)
+                raise BadRequest(f"{names} can't be decommissioned{also}: {replica} has to move, but {reason}")
+            targets.reserve(ranked[0], role, 0, size_bytes)
             others.append(ranked[0])
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from raftkv.machines.nodes.facts import Facts, NodeFacts, ReplicaFacts
+from raftkv.machines.nodes.facts import Facts, NodeFacts, ReplicaFacts, low_space
 from raftkv.machines.nodes.scaling import is_scaled
 from raftkv.protocol.node_messages import Fault, GroupSummary, NodeSummary, Overview, ReplicaSummary
 from raftkv.protocol.node_records import AssignmentState, GroupState, NodeState
@@ -41,8 +41,10 @@ def _node(each: NodeFacts, replicas: tuple[ReplicaSummary, ...]) -> NodeSummary:
         state = "up" if report is not None else "unknown" if each.is_unknown else "silent"
     if report is None:
         return NodeSummary(each.node, state, silent_ms, "", 0, replicas, (), "")
+    low = low_space(report.free_bytes, sum(child.size_bytes for child in report.children))
+    warnings = (*report.warnings, *([] if low is None else [low]))
     return NodeSummary(
-        each.node, state, silent_ms, report.release, report.free_bytes, replicas, report.kept, report.problem
+        each.node, state, silent_ms, report.release, report.free_bytes, replicas, report.kept, each.problem, warnings
     )
 
 
@@ -59,4 +61,7 @@ def _replica(replica: ReplicaFacts, is_leader: bool) -> ReplicaSummary:
     problem = ""
     if child is not None and row.is_live:
         problem = child.problem if status is None or state == "joining" else status.problem or ""
-    return ReplicaSummary(row.group, row.replica, row.address, state, 0 if child is None else child.size_bytes, problem)
+    if replica.ailment is not None and state != "damaged":
+        problem = replica.ailment.text
+    size_bytes = 0 if child is None else child.size_bytes
+    return ReplicaSummary(row.group, row.replica, row.address, state, size_bytes, problem, replica.ailment is not None)

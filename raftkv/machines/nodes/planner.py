@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftkv.machines.nodes import bookkeeping, leaders, moves, scaling
+from raftkv.machines.nodes import bookkeeping, leaders, moves, permits, scaling
 from raftkv.machines.nodes.facts import CALM_S, Facts
 from raftkv.machines.nodes.steps import Handover, MembersRequest, Plan, Step, Transfers, Wait
 from raftkv.machines.nodes.targets import Targets
@@ -28,6 +28,7 @@ def plan(facts: Facts) -> Plan:
 
 def _steps(facts: Facts) -> Iterator[Step]:
     yield from bookkeeping.steps(facts)
+    yield from permits.steps(facts)
     unknown = [str(each) for each in facts.nodes if each.is_unknown]
     if unknown:
         yield Wait(f"waiting for the first report of {', '.join(unknown)}")
@@ -53,7 +54,7 @@ def is_healthy(facts: Facts) -> bool:
     groups = [group for group in facts.groups if group.state is not GroupState.ENDED]
     if not all(group.healthy >= facts.policy.replicas for group in groups):
         return False
-    return scaling.is_scaled(facts) and not facts.cluster.is_restoring
+    return scaling.is_scaled(facts) and not facts.cluster.is_restoring and not facts.table.permits
 
 
 def _balancing(facts: Facts, targets: Targets) -> Iterator[Step]:

@@ -16,6 +16,7 @@ from raftkv.protocol.node_records import (
     GroupId,
     Node,
     NodeState,
+    Permit,
     Policy,
 )
 
@@ -37,6 +38,7 @@ class Table:
     nodes: Mapping[bytes, Node] = field(default_factory=dict)
     groups: Mapping[GroupId, Group] = field(default_factory=dict)
     assignments: Mapping[int, Assignment] = field(default_factory=dict)
+    permits: tuple[Permit, ...] = ()
 
     def after(self, change: Change, time_ms: int = 0) -> Table:
         revision = self.revision + 1
@@ -48,6 +50,7 @@ class Table:
             _updated(self.nodes, {each.id: each for each in change.nodes}, change.dropped_nodes),
             _updated(self.groups, {each.id: each for each in change.groups}, change.dropped_groups),
             _updated(self.assignments, assignments, change.dropped_assignments),
+            self.permits if change.permits is None else change.permits,
         )
 
     def of_group(self, group: GroupId) -> list[Assignment]:
@@ -55,6 +58,9 @@ class Table:
 
     def of_node(self, node: bytes) -> list[Assignment]:
         return [each for each in self.assignments.values() if each.node == node]
+
+    def has_permit(self, node: bytes) -> bool:
+        return any(permit.node == node for permit in self.permits)
 
     def addresses_of(self, group: GroupId) -> tuple[str, ...]:
         """Return the addresses of the group's daemons that should run."""

@@ -39,16 +39,18 @@ class Targets:
         self._slots: dict[str, set[int]] = defaultdict(set)
         """The slots in use at each address, including those of a previous node there."""
         self._receiving: set[bytes] = set()
+        self._reserved_bytes: Counter[bytes] = Counter()
         self._holding: dict[str, dict[bytes, NodeFacts]] = defaultdict(dict)
         """The nodes at each address that have replicas."""
+        nodes = {each.node.id: each for each in facts.nodes}  # `decommission` changes only these
         for group in facts.groups:
             for replica in group.placed:
                 self.counts.add(replica.node, group.id.role)
             for replica in group.replicas:
                 row = replica.assignment
-                self._slots[replica.node.node.address].add(row.slot)
+                self._slots[replica.node.key].add(row.slot)
                 if row.is_live:
-                    self._holding[replica.node.node.address][row.node] = replica.node
+                    self._holding[replica.node.key][row.node] = nodes[row.node]
                 if row.state is AssignmentState.JOINING:
                     self._receiving.add(row.node)
         zones = counted_zones(facts.nodes)
@@ -72,22 +74,26 @@ class Targets:
             return f"zone {node.node.zone} would hold too many replicas of the group"
         return None
 
-    def obstacle(self, node: NodeFacts, role: str, size_bytes: int) -> str | None:
-        """Return why an active node can't take a replica of this size now."""
+    def obstacle(self, node: NodeFacts, role: str, size_bytes: int, source: NodeFacts | None = None) -> str | None:
+        """Return why an active node can't take a replica of this size now. `source` has the one that it replaces."""
         report = node.report
         if report is None:
             return "it is silent"
-        if report.problem:
-            return report.problem
+        if node.problem:
+            return node.problem
+        if self._facts.table.has_permit(node.node.id):
+            return "it is about to stop"
         if report.highest < self._facts.cluster.level:
             return f"it runs release {report.release}, which is too old"
         if self.has_predecessor(node):
             return "the previous node at its address may still come back"
         if node.is_shunned:
-            return "a new replica has recently failed there"
-        if role != CONTROLLER and len(self._slots[node.node.address] - {CONTROLLER_SLOT}) >= SLOTS_MAX:
+            return "a replica has recently failed there"
+        if role != CONTROLLER and len(self._slots[node.key] - {CONTROLLER_SLOT}) >= SLOTS_MAX:
             return f"it has {SLOTS_MAX} replicas, which is the limit"
-        needed_bytes = 2 * size_bytes + FREE_BYTES_MIN
+        if 0 < report.replicas_max <= self.counts.total(node) - (node is source):
+            return f"it has reached its --max-replicas, {report.replicas_max}"
+        needed_bytes = self._reserved_bytes[node.node.id] + 2 * size_bytes + FREE_BYTES_MIN
         if report.free_bytes < needed_bytes:
             return f"it has less than {needed_bytes >> 20} MiB of free disk space"
         return None
@@ -98,7 +104,8 @@ class Targets:
             other.node.id != node.node.id
             and other.node.state is NodeState.ACTIVE
             and other.silent_s < repair_delay_s(self._facts.policy)
-            for other in self._holding[node.node.address].values()
+            and not other.is_superseded
+            for other in self._holding[node.key].values()
         )
 
     def ranked(
@@ -115,7 +122,7 @@ class Targets:
         able = (
             node
             for node in self._facts.active_nodes
-            if self.conflict(node, others) is None and self.obstacle(node, role, size_bytes) is None
+            if self.conflict(node, others) is None and self.obstacle(node, role, size_bytes, source) is None
         )
         return sorted(able, key=rank)
 
@@ -124,15 +131,17 @@ class Targets:
         reasons = [
             f"{node}: {reason}"
             for node in self._facts.active_nodes
-            if node not in others and (reason := self.conflict(node, others) or self.obstacle(node, role, size_bytes))
+            if node.node.id not in {other.node.id for other in others}
+            and (reason := self.conflict(node, others) or self.obstacle(node, role, size_bytes))
         ]
         listed = "; ".join(reasons[:4]) + ("; …" if len(reasons) > 4 else "")
         return f"no other node can take a replica ({listed})" if reasons else "there are too few nodes; add one"
 
-    def reserve(self, node: NodeFacts, role: str, assignment_id: int) -> int:
+    def reserve(self, node: NodeFacts, role: str, assignment_id: int, size_bytes: int = 0) -> int:
         """Count a new replica on the node, and return its slot. Slots rotate, so a retry avoids a busy port."""
         self.counts.add(node, role)
-        used = self._slots[node.node.address]
+        self._reserved_bytes[node.node.id] += size_bytes
+        used = self._slots[node.key]
         rotation = ((assignment_id + step) % SLOTS_MAX + 1 for step in range(SLOTS_MAX))
         slot = CONTROLLER_SLOT if role == CONTROLLER else next(slot for slot in rotation if slot not in used)
         used.add(slot)

@@ -1,6 +1,7 @@
 """NODES requests: the steps of `init`, the nodes' reports, and operators' commands. `node_messages.py` has the records.
 
-Whatever listens at a node's address answers DESCRIBE and START. Only the controllers' leader answers the others.
+Whatever listens at a node's address answers DESCRIBE and START. Any daemon answers `DialBack` and
+`ForwardRedis`. Only the controllers' leader answers the others.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Self, get_type_hints
 
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.node_messages import Creation, Departure, Repair, Report
+from raftkv.protocol.node_messages import Creation, Departure, Origin, Repair, Report
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.requests.cluster import AdminRequest
 from raftkv.protocol.typed import decode
@@ -98,3 +99,26 @@ class SetRepair(NodesRequest, AdminRequest, tag=8):
 
     def audit(self) -> dict[str, object]:
         return {"is_on_and_after_ms": self.repair}
+
+
+class Drain(NodesRequest, AdminRequest, tag=9):
+    """Grant or renew a node's permit to stop. Reply: why it must wait; empty once it has the permit. Since 0.5.0."""
+
+    node: str
+
+    def audit(self) -> dict[str, object]:
+        return {"node": self.node}
+
+
+class DialBack(NodesRequest, tag=10):
+    """Have a follower open a new connection to its leader. Reply: why that failed; else empty. Since 0.5.0."""
+
+    needs_key = True
+
+
+class ForwardRedis(NodesRequest, tag=11):
+    """After the reply, the connection carries the bytes of this Redis client instead of frames. Since 0.5.0."""
+
+    needs_key = True
+
+    origin: Origin

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from raftkv.protocol.addresses import is_ip_address, split_address
 from raftkv.protocol.errors import (
     ConnectFailed,
     ConnectionLost,
@@ -20,6 +21,7 @@ from raftkv.protocol.errors import (
     Malformed,
     NoAnswer,
     NotAuthenticated,
+    NotLeader,
     RaftKVError,
     TlsRefused,
     WrongPeer,
@@ -124,7 +126,19 @@ class Channel:
         hello = self.server_hello
         if hello.role != role or hello.gid != gid:
             expected = f"a replica of group {gid}" if role == "shardkv" else f"a {role}"
+            self.misdirected()
             raise WrongPeer(f"{self.address} is {hello}, not {expected}; check the addresses")
+
+    def misdirected(self) -> None:
+        """Close an idle channel whose host name has led to the wrong daemon, so that the name is resolved again."""
+        if not self._pending and not is_ip_address(split_address(self.address)[0]):
+            self.close()
+
+    def hand_over(self, protocol: asyncio.Protocol) -> None:
+        """Close this channel, and give its transport to another protocol. Raise ConnectFailed if it has closed."""
+        if self._connection is None or self._connection.closing:
+            raise ConnectFailed(self.address, "closed")
+        self._connection.hand_over(protocol)
 
     def fileno(self) -> int:
         """Return the file descriptor of the connection's socket, or -1 if there is no socket, or none any more."""
@@ -241,6 +255,8 @@ class Channel:
         request = self._pending.pop(request_id, None)
         if request is not None:  # otherwise it has timed out or was cancelled
             deliver, _, _ = request
+            if isinstance(error, NotLeader) and error.leader_address == self.address:
+                self.misdirected()
             deliver(body if error is None else error)
 
     def _take_interim(self, frame: list[Any]) -> None:

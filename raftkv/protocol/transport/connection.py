@@ -221,6 +221,15 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
+    def hand_over(self, protocol: asyncio.Protocol) -> None:
+        """Send the queued frames, and give the transport to another protocol. To its owner, this connection is lost."""
+        self._flush()
+        transport = self._transport
+        assert transport is not None
+        self.connection_lost(None)
+        transport.set_protocol(protocol)
+        protocol.connection_made(transport)
+
     def cut_off(self, error: Busy) -> None:
         """Close the connection of a client that buffers too many bytes, and free them immediately."""
         self._is_counted, self.holdings = False, None

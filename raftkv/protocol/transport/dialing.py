@@ -32,6 +32,7 @@ async def dial(
     *,
     ssl: ssl.SSLContext | None,
     timeout_s: float,
+    via: str = "",
 ) -> Connection:
     """Connect, send the result of `hello()`, authenticate, and wait for the other end's hello.
 
@@ -40,6 +41,8 @@ async def dial(
 
     `timeout_s` limits the TCP connection, and then the time without progress. The handshake takes up to three round
     trips, and a limit on their sum would fail every attempt on a slow link or a busy machine.
+
+    `via` is an IP address to use instead of resolving the host. The certificate must still be the host's.
     """
     host, port = parse_address(address)
     connection: Connection | None = None
@@ -47,9 +50,9 @@ async def dial(
     try:
         async with asyncio.timeout(timeout_s):
             if ssl is None:
-                connection = await _connect(handshake.connection, host, port, timeout_s)
+                connection = await _connect(handshake.connection, via or host, port, timeout_s)
             else:
-                connection = await handshake.connect_with_tls(host, port, ssl, timeout_s)
+                connection = await handshake.connect_with_tls(host, via or host, port, ssl, timeout_s)
         handshake.send_hello(connection)
         while not hello_reply.done():
             steps = handshake.steps
@@ -97,12 +100,14 @@ class _Handshake:
         connection.on_frame = partial(self._on_first_frame, connection.on_frame)
         return connection
 
-    async def connect_with_tls(self, host: str, port: int, context: ssl.SSLContext, timeout_s: float) -> Connection:
+    async def connect_with_tls(
+        self, host: str, via: str, port: int, context: ssl.SSLContext, timeout_s: float
+    ) -> Connection:
         """Connect by TCP, and start the TLS handshake without waiting for it. Data is buffered until it completes."""
         from raftkv.protocol.transport.tls_layer import TlsLayer
 
         connection = self.connection()
-        self._tls = await _connect(lambda: TlsLayer(connection, context, host), host, port, timeout_s)
+        self._tls = await _connect(lambda: TlsLayer(connection, context, host), via, port, timeout_s)
         return connection
 
     def send_hello(self, connection: Connection) -> None:

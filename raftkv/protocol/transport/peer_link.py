@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+from raftkv.protocol.addresses import is_ip_address, parse_address
 from raftkv.protocol.errors import ConnectFailed, ConnectionLost, Malformed, RaftKVError
 from raftkv.protocol.frames import KIND
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S, PEER_QUEUE_BYTES_MAX, PEER_UNACKED_TIMEOUT_MS
@@ -57,6 +58,8 @@ class PeerLink:
         self.dropped = 0
         self.tried = False
         """Whether the first attempt to connect has ended, successfully or not."""
+        self.seen_at = ""
+        """The IP address from which the peer has last connected. Its name may still resolve to an earlier one."""
         self._hello = hello
         self._rng = rng
         self._on_up = on_up
@@ -136,6 +139,7 @@ class PeerLink:
                     attempt.hello_reply,
                     ssl=self._ssl,
                     timeout_s=CONNECT_TIMEOUT_S,
+                    via=self._via(),
                 )
                 if generation != self._generation:
                     connection.abort()  # `reconnect` was called meanwhile: our hello is outdated
@@ -157,6 +161,11 @@ class PeerLink:
             await asyncio.wait([self._pause], timeout=backoff_s * (0.5 + self._rng.random() / 2))
             backoff_s = BACKOFF_S_MIN if self._pause.done() else min(2 * backoff_s, BACKOFF_S_MAX)
             self._pause = None
+
+    def _via(self) -> str:
+        """Every other round of attempts goes to `seen_at`, if the peer's address is a name."""
+        is_turn = self._failures // len(self.addresses) % 2 == 1
+        return self.seen_at if is_turn and not is_ip_address(parse_address(self.address)[0]) else ""
 
     async def _use(self, connection: Connection, reply: Hello, lost: asyncio.Future[None]) -> None:
         """Keep the link up on this connection until `lost` is done. Raise the RaftKVError that `on_up` raises."""

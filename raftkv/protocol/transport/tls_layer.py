@@ -163,6 +163,9 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def is_closing(self) -> bool:
         return self._closing or self._transport.is_closing()
 
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._connection = cast(asyncio.Protocol, protocol)
+
     def pause_reading(self) -> None:
         self._transport.pause_reading()
 

@@ -85,6 +85,10 @@ class Census:
         """The stores that their nodes have reported as damaged."""
         self.abandoned: set[str] = set()
         """The directories whose assignments were dropped without a deletion, because their node or group was gone."""
+        self.hung: set[int] = set()
+        """The assignments whose daemons a fault has made hang."""
+        self.ailing_s: dict[int, float] = {}
+        """When each assignment's daemon was first restarted, or first reported as unreachable."""
         self.decided_s = 0.0
         """When the reconciler last changed the table or transferred a leadership."""
 
@@ -142,10 +146,19 @@ class Census:
         self.condemned.update(child.store for child in report.children if child.fault is Fault.DAMAGED)
         self.condemned.update(child.store for child in report.children if child.status and child.status.is_damaged)
         is_same = before is not None and before.report.boot == report.boot
+        for child in report.children:
+            if child.restarts or (before is not None and not is_same):
+                self.ailing_s.setdefault(child.id, now_s)
+            if "it hung" in child.last_failure and child.id not in self.hung:
+                self._cluster.violate(f"SlowDaemonIsNotKilled: assignment {child.id} on {report.node}")
         self.contacts[report.node.id] = Contact(report, now_s, before.booted_s if before and is_same else now_s)
 
     def note_status(self, child: ChildProcess, status: ReplicaStatus) -> None:
         now_s, unheard = self._scheduler.now, self.group(child.group).unheard
+        for number, _ in () if status.leader is None else status.leader.unreachable:
+            for row in self.table.of_group(child.group):
+                if row.number == number or not row.is_initial:
+                    self.ailing_s.setdefault(row.id, now_s)
         for number in () if status.leader is None else status.leader.unheard:
             before = unheard.get(number)
             is_new = before is None or now_s - before.last_s > EPISODE_GAP_S

@@ -14,6 +14,7 @@ from raftkv.protocol.node_records import CONTROLLER, COORDINATOR, SHARDKV, Group
 from raftkv.sim.auth.credentials import SeededKey
 from raftkv.sim.cluster import PORT, Cluster, Group, redis_address
 from raftkv.sim.nodes import convergence
+from raftkv.sim.nodes.availability import Availability
 from raftkv.sim.nodes.census import Census
 from raftkv.sim.nodes.invariants import PlacementInvariants
 from raftkv.sim.nodes.machine import DATA_DIR, ChildProcess, Machine
@@ -26,6 +27,7 @@ from raftkv.storage.errors import DirectoryInUse
 ZONES = "abc"
 FOREIGN_FILE = "notes"
 """An operator's file in each node's directory."""
+_EXCUSES = ("No space left", "Read-only file system")
 
 
 class NodeCluster(Cluster):
@@ -114,6 +116,8 @@ class NodeCluster(Cluster):
         for machine in self.machines:
             if machine.node is not None:
                 machine.volume.create_file(FOREIGN_FILE)
+        if self.scenario.nodes.writable_within_s:
+            self.stranger(Availability(self).run)
         if self.scenario.backups.every_s[1]:
             self._start_backups()
         for number in range(len(self.workload.processes)):
@@ -140,7 +144,8 @@ class NodeCluster(Cluster):
         self.say(f"{child.host}: {text}")
         fault, store = fault_of(text), child.volume.stores.get(child.directory)
         self.probes.hit(f"nodes: child exited as {fault.name.lower()}")
-        is_explained = fault is Fault.REJECTED or store in self.census.lost or "No space left" in text
+        is_explained = fault is Fault.REJECTED or store in self.census.lost or any(each in text for each in _EXCUSES)
+        is_explained |= "Address already in use" in text and child.machine.ailments > 0
         if "bug in raftkv" in text or not is_explained:
             self.violate(f"UnexpectedExit: {child.host}: {text}")
 

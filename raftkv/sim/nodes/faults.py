@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -23,6 +24,7 @@ from raftkv.storage.errors import EngineFailed
 
 T = TypeVar("T")
 MACHINES_MAX = 6
+LASTING_S = 45.0
 
 
 class Until(NamedTuple):
@@ -57,9 +59,24 @@ class Stage:
     def delay_s(self) -> float:
         return repair_delay_s(self.cluster.census.table.policy)
 
+    @property
+    def is_directed(self) -> bool:
+        """Whether the scenario has only one fault, so that nothing else can delay the cluster's response to it."""
+        return len(self.cluster.scenario.nemesis.faults) == 1
+
     def some_time(self) -> float:
         """Draw less than an election timeout, less than the repair delay, or more."""
         return self.rng.choice((0.5, 0.5 * self.delay_s, self.delay_s + 8)) * self.rng.uniform(0.5, 1.3)
+
+    def long_time(self) -> float:
+        """Draw some time, or more than the cluster may take to become writable again."""
+        return self.rng.choice((self.some_time(), LASTING_S))
+
+    def expect(self, holds: Callable[[], object], timeout_s: float, violation: str) -> Script:
+        """Wait until a condition holds. It must, if the scenario `is_directed`."""
+        yield Until(holds, timeout_s)
+        if not holds() and not self.healed and self.is_directed:
+            self.cluster.violate(violation)
 
     def expendable(self) -> list[Machine]:
         return [machine for machine in self.machines if self.may_lose(machine)]
@@ -98,7 +115,8 @@ class Stage:
     def partition(self, left: Sequence[Machine], right: Sequence[Machine], wait: float | Until) -> Script:
         self.cluster.say(f"{_names(left)} cut off from {_names(right)}")
         heal = cut_between(self.cluster.world.network, [each.host for each in left], [each.host for each in right])
-        yield wait
+        with ailing(left):
+            yield wait
         heal()
 
     def isolate(self, machines: Sequence[Machine], wait: float | Until) -> Script:
@@ -120,6 +138,15 @@ class Stage:
         census.lost.update(census.stores_on(before))
         census.lost.difference_update(set(census.stores_on(machine.volume)) - census.damaged)
         return before
+
+
+@contextmanager
+def ailing(machines: Sequence[Machine]) -> Iterator[None]:
+    for machine in machines:
+        machine.ailments += 1
+    yield
+    for machine in machines:
+        machine.ailments -= 1
 
 
 def _names(machines: Sequence[Machine]) -> str:

@@ -102,6 +102,11 @@ class PlacementInvariants:
                 violated("TableFollowsMap", f"{group.id} is {group.state.name}; the map has {self._census.joined}")
         if table.revision == before.revision:
             return
+        if table.permits != before.permits:
+            permitted = (row for row in table.assignments.values() if row.is_live and table.has_permit(row.node))
+            holders = Counter(group for group, _ in {(row.group, table.nodes[row.node].address) for row in permitted})
+            if max(holders.values(), default=0) > 1:
+                violated("OnePermitPerGroup", f"the nodes {[each.node.hex() for each in table.permits]} may all stop")
         reasons = [each.reason for each in table.decisions if each.revision > before.revision]
         for reason in reasons:
             self._cluster.say(f"decision: {reason}")
@@ -186,6 +191,9 @@ class PlacementInvariants:
         numbers = [each.number for each in sources if each.is_live]
         if "has not heard" in reason:
             since_s = min((group.unheard[each].first_s for each in numbers if each in group.unheard), default=math.inf)
+            self._require(self._scheduler.now - since_s >= _delay_s(table) - SLACK_S, "RepairWaitsForTheDelay", reason)
+        elif "keeps restarting" in reason or "accepts no new" in reason:
+            since_s = min(self._census.ailing_s.get(each.id, math.inf) for each in sources)
             self._require(self._scheduler.now - since_s >= _delay_s(table) - SLACK_S, "RepairWaitsForTheDelay", reason)
         elif "is damaged" in reason or "has lost" in reason:
             stores = [group.membership.store_of(number) for number in numbers]

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.daemons.last_words import ForGood, fault_of
 from raftkv.daemons.node.directory import WrongDirectory
+from raftkv.daemons.node.hangs import Activity
 from raftkv.daemons.node.node import NodeDaemon
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.options import DaemonOptions
@@ -113,7 +114,13 @@ class ChildProcess(DaemonProcess):
         self.after_turn = lambda _: cluster.after_turn(self)
         self.store = b""
         """Its store ID, once it takes part in its group."""
+        self.read_s = machine.read_s
+        self.hangs = False
+        """Fault: it is paused, and doesn't just wait for a CPU."""
         self._is_stopping = False
+
+    def activity(self) -> Activity | None:
+        return Activity(0.0, not self.hangs)
 
     def status(self) -> ReplicaStatus | None:
         daemon = self.daemon
@@ -194,7 +201,10 @@ class NodeProcess(ClientProcess):
 
 
 class Machine:
-    """`misconfigured` are the directories whose daemons exit at once although their data is intact."""
+    """`misconfigured` are the directories whose daemons exit at once although their data is intact.
+
+    `ailments` counts the faults in progress that leave the machine running, but not healthy.
+    """
 
     def __init__(self, cluster: NodeCluster, name: str, options: NodeOptions) -> None:
         self.cluster = cluster
@@ -210,6 +220,8 @@ class Machine:
         self.process: NodeProcess | None = None
         self.disks: list[SharedDisk] = []
         self.misconfigured: set[str] = set()
+        self.ailments = 0
+        self.read_s = cluster.world.read_s
         self._children: list[ChildProcess] = []
 
     def __str__(self) -> str:
@@ -225,11 +237,12 @@ class Machine:
     def node(self) -> NodeDaemon | None:
         return self.process.node if self.process is not None and self.process.running else None
 
-    def boot(self) -> None:
+    def boot(self, *, starts_node: bool = True) -> None:
         if self.kernel is None:
             self.kernel = Interface(self.cluster.world.network, self.host)
             self.clock.restart(self.cluster.world.scheduler.now, self.rng.uniform(1.0, 60.0))
-        self.start_node()
+        if starts_node:
+            self.start_node()
 
     def start_node(self) -> None:
         if self.kernel is not None and (self.process is None or not self.process.running):
@@ -248,6 +261,11 @@ class Machine:
             self.volume.media.forget_unsynced()
             self.kernel.on = False
             self.kernel = None
+
+    def set_read_s(self, read_s: float) -> None:
+        self.read_s = read_s
+        for child in self.children:
+            child.read_s = read_s
 
     def open_disk(self, loop: SimLoop) -> SharedDisk:
         self.disks = [*(disk for disk in self.disks if disk.alive), SharedDisk(self, loop)]

@@ -9,12 +9,18 @@ from __future__ import annotations
 import math
 
 from raftkv.sim.nemesis.nemesis import Nemesis
-from raftkv.sim.nodes import ambushes
+from raftkv.sim.nodes import ailments, ambushes, maintenance
 from raftkv.sim.nodes.cluster import NodeCluster
 from raftkv.sim.nodes.faults import SCRIPTS, Script, Stage, Until
 from raftkv.sim.scenario import NemesisPlan
 
-__all__ = ["SCRIPTS", "MachineNemesis", "ambushes"]  # importing `ambushes` registers its scripts
+__all__ = [
+    "SCRIPTS",
+    "MachineNemesis",
+    "ailments",
+    "ambushes",
+    "maintenance",
+]  # importing these registers their scripts
 
 POLL_S = 0.02
 

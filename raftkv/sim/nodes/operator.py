@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.client.admin import nodes
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 5.0
 RETRY_S = 0.5
+CLEAN_UP_DELAY_MS = 9_000
 INTERRUPT_S = (0.005, 3.0)
 
 Action = Callable[[Controllers], Awaitable[object]]
@@ -90,15 +92,17 @@ class Operator:
         await self._insist(lambda client: nodes.set_repair(client, True, self._repair_after_ms))
 
     async def clean_up(self) -> None:
-        """After the faults, turn repair on, replace missing machines, and decommission those that are gone.
+        """After the faults, turn repair on with a short delay, replace missing machines, and decommission those that are gone.
 
         Repair must need no command, so the last step waits for full redundancy, unless repair is paused.
         """
         cluster = self._cluster
         while True:
             with suppress(RaftKVError):
-                if not cluster.census.table.policy.repairs:
-                    await self._execute(lambda client: nodes.set_repair(client, True))
+                policy = cluster.census.table.policy
+                if not policy.repairs or policy.repair_after_ms > CLEAN_UP_DELAY_MS:
+                    after_ms = min(policy.repair_after_ms, CLEAN_UP_DELAY_MS)
+                    await self._execute(partial(nodes.set_repair, is_on=True, after_ms=after_ms))
                 self._add_missing_machines()
                 await self._decommission_missing_machines()
             await asyncio.sleep(RETRY_S)

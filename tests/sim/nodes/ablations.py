@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import math
 from collections.abc import Iterator
@@ -10,15 +11,20 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from raftkv.client.admin import drain, nodes
 from raftkv.daemons import controller
 from raftkv.daemons.node import children, directory, node
 from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded
 from raftkv.daemons.node.front import Front
+from raftkv.daemons.node.hangs import Activity, Silence
+from raftkv.daemons.node.redis_port import RedisPort
 from raftkv.daemons.reconciler import Reconciler
+from raftkv.daemons.replica import reachability
 from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers.bootstrap import Bootstrap
+from raftkv.daemons.shardkv import disk_reserve
 from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.nodes import bookkeeping, facts, moves, observer, planner, scaling, targets
+from raftkv.machines.nodes import bookkeeping, facts, moves, observer, operations, permits, planner, scaling, targets
 from raftkv.machines.nodes.book import NodeBook
 from raftkv.machines.nodes.facts import Facts, GroupFacts, ReplicaFacts
 from raftkv.machines.nodes.observer import Observer
@@ -27,6 +33,8 @@ from raftkv.protocol.errors import NotLeader
 from raftkv.protocol.node_messages import Fault
 from raftkv.protocol.node_records import AssignmentState, Change, GroupState
 from raftkv.protocol.requests.nodes import NodeReport
+from raftkv.protocol.transport.channel import Channel
+from raftkv.protocol.transport.peer_link import PeerLink
 from raftkv.sim.nodes.machine import ChildProcess
 from raftkv.sim.scenario import Scenario, parse
 from tests.sim.ablations import Patch
@@ -223,6 +231,57 @@ def pause_holds_everything(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(moves, "necessary", lambda known, able: () if known.is_paused else necessary(known, able))
 
 
+# ---- partial failures and maintenance
+
+
+def silence_is_a_hang(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ChildProcess, "activity", lambda self: Activity(0.0, False))
+
+
+def any_failed_dial_moves_the_leader(patch: pytest.MonkeyPatch) -> None:
+    def own_fault(findings: list[Any]) -> Any:
+        return ([each.member for each in findings], "a dial failed") if any(each.there for each in findings) else None
+
+    patch.setattr(reachability, "own_fault", own_fault)
+
+
+def fullest_disk_stops_writes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(disk_reserve, "fullest_needed", lambda known, quorum: min(known))
+
+
+def drain_waits_for_health_only(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(nodes, "ask_for_permit", lambda client, node: asyncio.sleep(0, ""))
+
+
+def drain_ignores_health(patch: pytest.MonkeyPatch) -> None:
+    for module in (permits, drain):
+        patch.setattr(module, "why_needed", lambda overview, nodes: None)
+
+
+def drain_ignores_leaders(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(drain, "_leaders", lambda replicas: [])
+
+
+def leaving_predecessor_is_awaited(patch: pytest.MonkeyPatch) -> None:
+    def has_predecessor(self: Targets, node: facts.NodeFacts) -> bool:
+        return any(other is not node for other in self._holding[node.key].values())
+
+    patch.setattr(Targets, "has_predecessor", has_predecessor)
+
+
+def addresses_compared_as_text(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Reconciler, "_check_address_is_free", lambda self, node: None)
+    patch.setattr(operations, "check_node", lambda node, others=(): None)
+
+
+def with_writes(scenario: Scenario) -> Scenario:
+    return replace(scenario, nodes=replace(scenario.nodes, writable_within_s=30))
+
+
+def with_redis(scenario: Scenario) -> Scenario:
+    return replace(scenario, workload=replace(scenario.workload, redis=1.0))
+
+
 SLOW_START = setting(controller, "FOUNDING_WAIT_S", 0.0)
 CALM = directed(seconds=15)
 GROWING = directed("add_machine", machines=3, groups=2)
@@ -232,7 +291,77 @@ LATE_REPORTS = directed("late_reports", machines=3, groups=2)
 BAD_ORDERS = directed("bad_orders", machines=3, seconds=15)
 OUTAGES = directed("power_loss", repair_after_s=8)
 
+WRONG_NAME = with_writes(directed("wrong_name", groups=2, seconds=70))
+NAME_SERVER = directed("break_name_server", seconds=35)
+FULL_DISKS = directed("fill_disks", machines=3, seconds=50)
+DRAINS = replace(
+    directed("drain_and_restart", machines=5, groups=2, seconds=45, repair_after_s=30), liveness_seconds=150
+)
+ABANDONED = replace(directed("abandon_permit", machines=3, seconds=90), liveness_seconds=150)
+NEW_DISK = directed("replace_disk", machines=3, seconds=65, repair_after_s=300)
+
 ABLATIONS = {
+    "leader that accepts no connections keeps leading": Ablation(
+        returning(reachability, "own_fault", None), WRONG_NAME, "KeysAreWritable"
+    ),
+    "any failed dial moves the leader": Ablation(
+        any_failed_dial_moves_the_leader, NAME_SERVER, "CommonCauseMovesNothing"
+    ),
+    "unreachable follower counts as healthy": Ablation(
+        returning(reachability.Reachability, "unreachable", ()), WRONG_NAME, "UnreachableIsRepaired"
+    ),
+    "failing majority is replaced": Ablation(
+        returning(moves, "has_healthy_majority", True), NAME_SERVER, "CommonCauseMovesNothing"
+    ),
+    "failing replica is replaced without the delay": Ablation(
+        setting(ReplicaFacts, "has_ailed_for", lambda self, duration_s: self.ailment is not None),
+        directed("crash_loop", seconds=50, repair_after_s=20),
+        "RepairWaitsForTheDelay",
+    ),
+    "connection to the wrong daemon is kept": Ablation(
+        returning(Channel, "misdirected", None),
+        directed("swap_names", machines=3, seconds=40),
+        "WrongRecordIsForgotten",
+    ),
+    "peer's new address is not tried": Ablation(
+        returning(PeerLink, "_via", ""), directed("new_ip", machines=3), "NewAddressIsFound"
+    ),
+    "any contact ends a crash loop": Ablation(
+        setting(observer, "STABLE_S", 0.0), directed("crash_loop", seconds=80, repair_after_s=31), "CrashLoopIsRepaired"
+    ),
+    "hung daemon is left alone": Ablation(
+        returning(Silence, "verdict", None), directed("hang_child", machines=3, seconds=60), "HungDaemonIsKilled"
+    ),
+    "slow daemon is taken for hung": Ablation(
+        silence_is_a_hang, directed("starve_machines", machines=3, seconds=60), "SlowDaemonIsNotKilled"
+    ),
+    "decommission waits for a broken disk": Ablation(
+        returning(bookkeeping, "cannot_clean_up", False), directed("read_only_disk", seconds=60), "DecommissionEnds"
+    ),
+    "no disk reserve": Ablation(returning(disk_reserve, "adds_data", False), FULL_DISKS, "ReserveIsForDeletions"),
+    "deletions can't use the reserve": Ablation(
+        returning(disk_reserve, "adds_data", True), FULL_DISKS, "ReserveIsForDeletions"
+    ),
+    "one full disk stops its group": Ablation(fullest_disk_stops_writes, FULL_DISKS, "FullMinorityStopsNothing"),
+    "taken Redis port is ignored": Ablation(
+        setting(RedisPort, "_listen", lambda self, **_: asyncio.sleep(0, "")),
+        with_redis(directed("take_port", machines=3, seconds=40)),
+        "ReadyNodeServes",
+    ),
+    "second node at one address registers": Ablation(
+        addresses_compared_as_text, directed("copy_settings", machines=3, seconds=16), "OneNodePerAddress"
+    ),
+    "node with a new disk is ready at once": Ablation(
+        returning(permits, "why_unready", ""), NEW_DISK, "NewDiskIsNotReady"
+    ),
+    "decommissioned predecessor is awaited": Ablation(
+        leaving_predecessor_is_awaited, NEW_DISK, "PreviousNodeCanBeDecommissioned"
+    ),
+    "drain takes no permit": Ablation(drain_waits_for_health_only, DRAINS, "DrainKeepsAMajority"),
+    "several permits in one group": Ablation(returning(permits, "rival_permit", None), DRAINS, "OnePermitPerGroup"),
+    "permit is granted beside an unready replica": Ablation(drain_ignores_health, DRAINS, "DrainKeepsAMajority"),
+    "drain leaves the leaders": Ablation(drain_ignores_leaders, DRAINS, "DrainMovesLeaders"),
+    "permit never expires": Ablation(setting(permits, "PERMIT_S", math.inf), ABANDONED, "PermitExpires"),
     "init ignores nodes that look for their controllers": Ablation(
         setting(Front, "foreign", ""), directed("init_unmounted_seeds"), "GroupBootstrapsOnce"
     ),

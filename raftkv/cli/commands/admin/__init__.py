@@ -14,7 +14,7 @@ open_transactions  Txns
 hot, slow, clients Hot, Slow and Clients
 events             Events
 members            Replace, Add, Remove and Lead
-nodes              Init, Nodes, Scale, Decommission and Repair; nodes_table has their entries, node_report the output
+nodes              Init, Nodes, Scale, Drain, Decommission and Repair; with nodes_table, and node_report for output
 node_notes         what Lead, Join and Leave add on a cluster of nodes
 upgrade            Upgrade
 verify             Verify

@@ -68,6 +68,8 @@ def summary(overview: Overview) -> str:
     up = sum(bool(each.release) for each in overview.nodes)  # a leaving node may be up, too
     degraded = sum(each.healthy < policy.replicas for each in overview.groups if each.state is not GroupState.FORMING)
     redundancy = f"{count(degraded, 'group')} degraded" if degraded else "all replicas healthy"
+    if troubled := sum(bool(troubles(each)) for each in overview.nodes):
+        redundancy += f", but {count(troubled, 'node')} in trouble"
     delay = f" after {_delay_text(policy.repair_after_ms)}" if repair_state(overview) == "on" else ""
     return (
         f"{up} of {count(len(overview.nodes), 'node')} up; scale {policy.groups}, {count(policy.replicas, 'replica')} "
@@ -124,8 +126,13 @@ def cells_of(node: NodeSummary) -> dict[str, str]:
     return dict(zip(COLUMNS, cells, strict=True))
 
 
+def troubles(node: NodeSummary) -> list[str]:
+    """Return what is wrong with the node itself."""
+    return [text for text in (node.problem, *node.warnings) if text]
+
+
 def _notes(node: NodeSummary) -> list[str]:
-    notes = [node.problem] if node.problem else []
+    notes = troubles(node)
     notes += [f"{each.group.label}/{each.replica}: {each.problem}" for each in members(node) if each.problem]
     if node.kept:
         notes.append(f"keeps {', '.join(node.kept)} in its data directory; delete what you don't need for a salvage")
@@ -156,4 +163,5 @@ def _object(node: NodeSummary) -> Mapping[str, Any]:
         ],
         "kept": list(node.kept),
         "problem": node.problem or None,
+        "warnings": list(node.warnings),
     }

@@ -1,4 +1,4 @@
-"""`raftkv-ctl Init`, `Nodes`, `Scale`, `Decommission` and `Repair`.
+"""`raftkv-ctl Init`, `Nodes`, `Scale`, `Drain`, `Decommission` and `Repair`.
 
 The controllers do the work, so interrupting a command that waits never undoes anything.
 """
@@ -17,8 +17,12 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, one_line
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Result
 from raftkv.client.admin import nodes as sdk
+from raftkv.client.admin.drain import MustStay
+from raftkv.client.admin.drain import drain as drain_node
 from raftkv.machines.nodes.facts import DELAY_S_MIN
+from raftkv.machines.nodes.permits import PERMIT_S
 from raftkv.protocol.errors import Busy, Unavailable
+from raftkv.protocol.levels import PERMITS_LEVEL
 
 if TYPE_CHECKING:
     from raftkv.cli.command_table import Call
@@ -47,7 +51,10 @@ async def init(session: Session, call: Call) -> Result:
             await sdk.initialize(client, **given)
     except sdk.AlreadyInitialized as error:
         if not await _is_resumable(session, call, given):
-            raise LocalFailure(f"Init: {error}; nothing was changed; `raftkv-ctl Nodes` shows it") from None
+            if not call.options.get("if_needed"):
+                raise LocalFailure(f"Init: {error}; nothing was changed; `raftkv-ctl Nodes` shows it") from None
+            note(f"{session.settings.program}: {error}; nothing was changed")
+            return Done()
     overview = await _wait(session, call, lambda overview: overview.is_scaled and _all_joined(overview))
     return Done({"nodes": len(overview.nodes), "groups": overview.policy.groups})
 
@@ -88,10 +95,28 @@ async def scale(session: Session, call: Call) -> Result:
     return Done({"groups": groups})
 
 
+async def drain(session: Session, call: Call) -> Result:
+    name = call.words[0].decode(errors="replace")
+    client, timeout_s = session.controllers(call.options), session.timeout_s(call.options)
+    try:
+        with _on_interrupt(session, "don't stop the node"), progress(str(call), None, counted=False) as show:
+            has_permit = await drain_node(client, name, timeout_s, lambda reason: show(0, f"\n{one_line(reason)}"))
+    except MustStay as error:
+        raise LocalFailure(f"Drain: {error.args[0]}", ExitCode.UNAVAILABLE) from None
+    advice = f"{name} may be stopped within {PERMIT_S:g} s"
+    if not has_permit:
+        advice = (
+            f"{name} may be stopped, but it holds no permit, because the cluster version is below {PERMITS_LEVEL}; "
+            "stop no other node until it is back"
+        )
+    note(f"{session.settings.program}: {advice}")
+    return Done({"node": name, "permit_s": PERMIT_S if has_permit else None})
+
+
 async def decommission(session: Session, call: Call) -> Result:
-    name, cancel = call.words[0].decode(errors="replace"), bool(call.options.get("cancel"))
+    names, cancel = [word.decode(errors="replace") for word in call.words], bool(call.options.get("cancel"))
     with _on_interrupt(session, UNKNOWN):
-        leaving = await sdk.decommission(session.controllers(call.options), name, cancel=cancel)
+        leaving = await sdk.decommission(session.controllers(call.options), *names, cancel=cancel)
 
     def is_done(overview: Overview) -> bool:
         states = {each.state for each in overview.nodes if each.node.id in leaving}
@@ -101,8 +126,9 @@ async def decommission(session: Session, call: Call) -> Result:
 
     if not cancel and not call.options.get("no_wait"):
         await _wait(session, call, is_done)
-        note(f"{session.settings.program}: {name} has no replicas any more, and can be shut down")
-    return Done({"node": name})
+        for name in names:
+            note(f"{session.settings.program}: {name} has no replicas any more, and can be shut down")
+    return Done({"node": names[0], "nodes": names})
 
 
 async def repair(session: Session, call: Call) -> Result:

@@ -43,6 +43,7 @@ NODE_COMMANDS = (
             Option(("--groups",), "number of shard groups", parse_count, "N", "one per three nodes", variable=False),
             Option(("--replicas",), "replicas per group: 1, 3, 5 or 7", parse_count, "N", "3", variable=False),
             Option(("--shards",), "number of shards", parse_count, "N", "32", variable=False),
+            Option(("--if-needed",), "succeed, and change nothing, if the cluster exists", variable=False),
         ),
         "All nodes in --join must be running with the same --join. If they have a cluster key, use --cluster-key.\n"
         "The numbers of replicas and shards are permanent. A rerun resumes an interrupted Init, and is refused after\n"
@@ -77,10 +78,22 @@ NODE_COMMANDS = (
         topic=_TOPIC,
     ),
     Command(
-        "Decommission",
-        "move all replicas off a node, and remove it",
-        _handler("decommission"),
+        "Drain",
+        "wait until a node may be stopped",
+        _handler("drain"),
         (Argument("NODE", completes="nodes"),),
+        details="Waits until the node's groups keep a majority without it, and moves its leaders away. It then has a\n"
+        "permit for 60 s, or until it restarts; only one node of any group has one at a time. Exits with 3 if the\n"
+        "node must still run after --timeout. Below cluster version 4 there is no permit: drain one node at a time.",
+        examples=("Drain 10.0.0.2:7000 --timeout 600",),
+        writes=True,
+        topic=_TOPIC,
+    ),
+    Command(
+        "Decommission",
+        "move all replicas off nodes, and remove them",
+        _handler("decommission"),
+        (Argument("NODE", many=True, completes="nodes"),),
         (Option(("--cancel",), "keep the node; moves in progress finish", variable=False), _NO_WAIT),
         "NODE is its HOST:PORT, or its ID if two nodes have that address. Keep it running until the command returns.\n"
         f"A dead node's replicas are replaced without the repair delay. Refused if they can't be placed.\n{_WAITS}",

@@ -1,4 +1,4 @@
-"""The cluster-wide findings of `Status`: authentication, backups, TLS certificates and the cluster version."""
+"""The cluster-wide findings of `Status`: authentication, backups, disks, TLS certificates and the cluster version."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.shard_health import RESTORING
 from raftkv.client.admin.status import UNFORMED, Answers, leader_of
+from raftkv.machines.nodes.facts import low_space
+from raftkv.machines.placement import host_of
 from raftkv.protocol.certificates import Expiry, expiry_of
 
 if TYPE_CHECKING:
@@ -63,6 +65,13 @@ def certificates_of(answers: Answers) -> list[str]:
         for expiry, addresses in sorted(users.items())
         if (warning := expiry.warning(time.time()))
     ]
+
+
+def disks_of(answers: Answers) -> list[str]:
+    """Return a warning for each host on which a daemon's disk is about to fill."""
+    free = sorted((answer["free_bytes"], at) for at, answer in answers.items() if answer and "free_bytes" in answer)
+    fullest = {host_of(address): (address, low_space(free_bytes)) for free_bytes, address in reversed(free)}
+    return sorted(f"{address}: {warning}" for address, warning in fullest.values() if warning)
 
 
 def client_certificate(cert: PemSource | None, ca: PemSource | None) -> list[str]:

@@ -5,17 +5,20 @@ It is read-only, and an unresponsive replica never prevents the others from bein
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftkv.cli.commands.admin.notices import authentication_of, certificates_of, levels_of, note_backups
+from raftkv.cli.commands.admin.node_report import troubles
+from raftkv.cli.commands.admin.notices import authentication_of, certificates_of, disks_of, levels_of, note_backups
 from raftkv.cli.commands.admin.past_owners import holder_of, states_of, waiting_moves
 from raftkv.cli.commands.admin.redundancy import NO_GROUP_JOINED, NO_GROUP_YET, redundancy_warnings, voters_of
 from raftkv.cli.commands.admin.replica_health import replicas_of, view_of
 from raftkv.cli.commands.admin.shard_health import estimates_of, moves_of, shards_of
 from raftkv.cli.output.results import ClusterHealth, MoveHealth, ShardHealth
+from raftkv.client.admin import nodes
 from raftkv.client.admin.past_owners import Past, look_back
 from raftkv.client.admin.status import SEE_NODES, STATUS_TIMEOUT_S, Answers, Poller, is_managed, leaders_of
 from raftkv.client.members import Group, members_of
@@ -96,10 +99,30 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
     notices += expiring
     notices += levels_of(answers, len(replicas), problems)
     mode, lines = authentication_of({replica.address: answers.get(replica.address) for replica in replicas})
-    if problems and shard_map is not None and is_managed(answers):
-        lines.append(SEE_NODES)
+    if not is_managed(answers):
+        warnings += disks_of(answers)
+    elif shard_map is not None:
+        await _note_nodes(client, problems, notices, warnings)
+        lines += [SEE_NODES] if problems else []
     number = shard_map.num if shard_map else None
     return ClusterHealth(number, replicas, shards, moves, problems, notices + lines, mode, warnings)
+
+
+async def _note_nodes(client: Controllers, problems: list[str], notices: list[str], warnings: list[str]) -> None:
+    """Add what only the nodes know: why a daemon is down, which ones keep failing, and what ails a machine."""
+    try:
+        async with asyncio.timeout(STATUS_TIMEOUT_S):
+            overview = await nodes.overview(client)
+    except (RaftKVError, TimeoutError):
+        return
+    for node in overview.nodes:
+        warnings += [f"node {node.node}: {text}" for text in troubles(node)]
+        if node.state == "silent":
+            warnings.append(f"node {node.node} does not report to the controllers")
+        for replica in node.replicas:
+            if replica.problem and (replica.is_failing or replica.state == "down"):
+                text = f"{replica.group}: the replica at {replica.address}: {replica.problem}"
+                (problems if replica.is_failing else notices).append(text)
 
 
 async def _poll(poller: Poller, problems: list[str], addresses: Sequence[str]) -> dict[str, StatusReply | None]:

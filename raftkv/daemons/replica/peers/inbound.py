@@ -125,4 +125,6 @@ class Inbound:
         self._discovery.on_hello(number, hello)
         link = transport.links.get(number)
         if link is not None:
+            if self._options.supervision is not None:
+                link.seen_at = connection.peername.rpartition(":")[0].strip("[]")
             link.skip_backoff()
