@@ -21,7 +21,7 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import caught_up, propose
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.commands.controller import UpdateNodeTable
+from raftkv.machines.commands.controller import UpdateNodeTable, UpdatePermits
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.nodes import operations, permits
 from raftkv.machines.nodes.facts import SILENT_S, ClusterFacts, Facts
@@ -48,6 +48,7 @@ from raftkv.protocol.node_records import (
     GroupState,
     Node,
     NodeState,
+    PermitChange,
 )
 from raftkv.protocol.requests.cluster import GetStatus, Transfer
 from raftkv.protocol.requests.nodes import (
@@ -168,6 +169,7 @@ class Reconciler:
                 except RaftKVError as error:
                     log.debug("%s: can't %s: %s", self._options.name, planned.change.reason, error)
                     return Plan()
+        self._refusals = {group: text for group, text in self._refusals.items() if group in facts.table.groups}
         for request in planned.requests:
             self._ask(request.group, partial(self._change_members, request))
         for handover in planned.handovers:
@@ -203,9 +205,12 @@ class Reconciler:
             raise Busy("the controllers have just elected a leader")
         return self._observer
 
-    async def _commit(self, revision: int, config_num: int, change: Change) -> None:
+    async def _commit(self, revision: int, config_num: int, change: Change | PermitChange) -> None:
         assert self.replica is not None
-        await propose(self.replica, UpdateNodeTable(revision, config_num, msgpack.packb(change)))
+        if isinstance(change, PermitChange):
+            await propose(self.replica, UpdatePermits(revision, msgpack.packb(change)))
+        else:
+            await propose(self.replica, UpdateNodeTable(revision, config_num, msgpack.packb(change)))
         self.decisions += 1
         self._record(f"decision {revision + 1}: {change.reason}")
 

@@ -35,6 +35,7 @@ from raftkv.machines.commands.controller import (
     RestoreMark,
     SetGroupAddresses,
     UpdateNodeTable,
+    UpdatePermits,
 )
 from raftkv.machines.control.balance import rebalance
 from raftkv.machines.control.directory import LISTINGS_MAX, Directory
@@ -76,9 +77,9 @@ from raftkv.machines.sessions import SESSION_CACHE_WEIGHT, SESSION_LIFETIME_MS
 from raftkv.machines.shard_map import GROUPS_MAX, NO_GROUP, ShardMap
 from raftkv.machines.users import UserTable
 from raftkv.protocol import errors
-from raftkv.protocol.levels import DELETED_GROUPS_LEVEL, PERMITS_LEVEL
+from raftkv.protocol.levels import DELETED_GROUPS_LEVEL
 from raftkv.protocol.losses import Loss, Losses
-from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, GroupId, GroupState
+from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, GroupId, GroupState, PermitChange
 from raftkv.protocol.restores import CLOSED, Restore
 from raftkv.protocol.typed import unpack
 from raftkv.protocol.users import Mode
@@ -109,6 +110,7 @@ class ShardMapMachine(SessionedMachine):
                 on(InitCluster, self._init),
                 on(InitClosedCluster, self._init_closed),
                 on(UpdateNodeTable, self._update_node_table),
+                on(UpdatePermits, self._update_permits),
             ]
         )
         self.nodes = NodeBook()
@@ -331,13 +333,17 @@ class ShardMapMachine(SessionedMachine):
         changes_map = groups.keys() != latest.groups.keys()
         if changes_map and (self.restore.is_on or not 0 < len(groups) <= GROUPS_MAX):
             return [BUSY, "the shard map can't be changed now"]
-        if self.level < PERMITS_LEVEL:
-            decoded = decoded._replace(permits=None)  # as release 0.4.0 does
         self.nodes.write(view, decoded, self._map_time_ms)
         for group in decoded.dropped_groups if self.level >= DELETED_GROUPS_LEVEL else ():
             self._directory.unpublish(view, group.role, group.gid)
         if changes_map:
             self._save_config(view, _rebalanced(latest, groups))
+        return [OK, self.nodes.table.revision]
+
+    def _update_permits(self, view: Overlay, command: UpdatePermits) -> Result:
+        if not self.is_current(command.revision, self.config_num):
+            return [BUSY, "the node table has changed"]
+        self.nodes.write_permits(view, unpack(PermitChange, command.change), self._map_time_ms)
         return [OK, self.nodes.table.revision]
 
     def is_current(self, revision: int, config_num: int) -> bool:

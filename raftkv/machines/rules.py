@@ -22,6 +22,7 @@ from raftkv.machines.commands.controller import (
     SetGroupAddresses,
     SetSecret,
     UpdateNodeTable,
+    UpdatePermits,
     UserCommand,
 )
 from raftkv.machines.commands.coordinator import Begin, End, Fence, RecordCommand
@@ -64,7 +65,7 @@ from raftkv.protocol.limits import (
     VALUE_BYTES_MAX,
 )
 from raftkv.protocol.long_work import note_work
-from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change
+from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, PermitChange
 from raftkv.protocol.parts import Part, ScannedRange
 from raftkv.protocol.typed import unpack
 from raftkv.protocol.users import (
@@ -320,9 +321,9 @@ def _group_addresses(command: SetGroupAddresses, shards: int, level: int) -> Res
     return refusal or _refuse_addresses(command.gid, [address for _, address in command.members])
 
 
-def _node_change(command: UpdateNodeTable, shards: int, level: int) -> Result | None:
+def _node_change(command: UpdateNodeTable | UpdatePermits, shards: int, level: int) -> Result | None:
     try:
-        unpack(Change, command.change)
+        unpack(Change if isinstance(command, UpdateNodeTable) else PermitChange, command.change)
     except Malformed as error:
         return bad_request(f"malformed change: {error}")
     return None
@@ -433,6 +434,7 @@ _RULES: Final[list[tuple[type[Command], Rule]]] = [
     *_for(BootstrapGroup, _role, _bootstrap),
     *_for(SetGroupAddresses, _role, _group_addresses),
     *_for(UpdateNodeTable, _node_change),
+    *_for(UpdatePermits, _node_change),
     *_for(UpdateUsers, _user_rows),
     *_for(UserCommand, _user_name),
     *_for(SetSecret, _secret),

@@ -155,11 +155,15 @@ class Permit(NamedTuple):
     boot: bytes
 
 
-class Change(NamedTuple):
-    """One decision: the rows to write and to drop. The shard map follows the states of the shardkv groups.
+class PermitChange(NamedTuple):
+    """One decision that replaces all permits. It needs cluster version 4."""
 
-    `permits` replaces all permits. It needs cluster version 4.
-    """
+    reason: str
+    permits: tuple[Permit, ...]
+
+
+class Change(NamedTuple):
+    """One decision: the rows to write and to drop. The shard map follows the states of the shardkv groups."""
 
     reason: str
     policy: Policy | None = None
@@ -169,7 +173,6 @@ class Change(NamedTuple):
     dropped_nodes: tuple[bytes, ...] = ()
     dropped_groups: tuple[GroupId, ...] = ()
     dropped_assignments: tuple[int, ...] = ()
-    permits: tuple[Permit, ...] | None = None
 
 
 class Decision(NamedTuple):

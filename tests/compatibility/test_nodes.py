@@ -155,6 +155,9 @@ class Rollout:
     def switch(self, number: int, how: str, version: str) -> None:
         cluster, node = self.cluster, self.cluster.nodes[number]
         before = table_of(cluster.overview()), cluster.directories()
+        if how == "stop":
+            drained = cluster.attempt(NEW, f"raftkv-ctl --timeout {HANG_S} drain {node.address}")
+            assert drained.code == 0 and "holds no permit" in drained.err, drained
         end(node, how)
         cluster.start([node], version)
         after = table_of(cluster.wait_healthy()), cluster.directories()

@@ -317,3 +317,46 @@ tests:
             exp_annotations:
               summary: "repair is paused because too many nodes are silent"
               action: "Check the network and the silent nodes. Decommission those that are lost"
+
+  - interval: 1m
+    name: low and filling disks, a node that is not ready, and a daemon that keeps restarting
+    input_series:
+      - {series: 'raftkv_disk_free_bytes{instance="small"}', values: 2147483648x200}
+      - {series: 'raftkv_engine_table_bytes{instance="small"}', values: 0x200}
+      - {series: 'raftkv_disk_free_bytes{instance="large"}', values: 2147483648x200}
+      - {series: 'raftkv_engine_table_bytes{instance="large"}', values: 21474836480x200}
+      - {series: 'raftkv_disk_free_bytes{instance="filling"}', values: 100000000000-200000000x200}
+      - {series: 'raftkv_node_ready{instance="n1"}', values: 1x5 0x20}
+      - {series: 'raftkv_node_daemon_restarts_total{instance="n1", role="shardkv", gid="1"}', values: 0x5 1+1x20}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: RaftKVDiskLow
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: large}
+            exp_annotations:
+              summary: "the disk of large has only 2GiB free"
+              action: "Delete keys or other files, enlarge the disk, or add a group on other machines"
+      - {eval_time: 30m, alertname: RaftKVDiskFilling}
+      - eval_time: 70m
+        alertname: RaftKVDiskFilling
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: filling}
+            exp_annotations:
+              summary: "at the present rate, the disk of filling is full within 12 hours"
+              action: "Find out what is growing. Delete keys or other files, enlarge the disk, or add a group on other machines"
+      - {eval_time: 10m, alertname: RaftKVNodeNotReady}
+      - eval_time: 20m
+        alertname: RaftKVNodeNotReady
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1}
+            exp_annotations:
+              summary: "the node at n1 is not ready"
+              action: "Run raftkv-ctl nodes, or request /readyz?verbose from the node, to see the cause"
+      - {eval_time: 7m, alertname: RaftKVDaemonRestarting}
+      - eval_time: 15m
+        alertname: RaftKVDaemonRestarting
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1, role: shardkv, gid: "1"}
+            exp_annotations:
+              summary: "the shardkv daemon of group 1 keeps crashing or hanging on n1"
+              action: "Search the node's log for 'will be restarted' to see the cause"

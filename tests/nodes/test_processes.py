@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -128,6 +129,29 @@ def test_ctrl_c_while_the_daemons_start_is_clean(node: Node) -> None:
     assert node.wait() == 0
     assert node.processes() == {}
     assert "Traceback" not in node.recent_log() and "will be restarted" not in node.recent_log()
+
+
+def test_drain_refuses_to_stop_the_only_replica(cluster: NodeCluster, node: Node) -> None:
+    ran = cluster.run("raftkv-ctl", "drain", node.address)
+    assert ran.code == 3 and "each group has only one replica" in ran.err, ran
+
+
+def test_first_process_reaps_orphans_and_passes_on_signals() -> None:
+    program = """if True:
+        import os, signal, subprocess, sys, time
+        from raftkv.daemons.node.init_process import fork_if_first
+        fork_if_first()
+        orphan = int(subprocess.check_output("sleep 0 > /dev/null & echo $!", shell=True))
+        while os.path.exists(f"/proc/{orphan}"):
+            time.sleep(0.01)
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+        os.kill(1, signal.SIGTERM)
+        time.sleep(3600)
+    """
+    unshare = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    if subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode:
+        pytest.skip("no PID namespace can be created")
+    assert subprocess.run([*unshare, sys.executable, "-c", program], timeout=HANG_S, check=False).returncode == 7
 
 
 @pytest.mark.release

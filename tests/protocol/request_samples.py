@@ -2,7 +2,7 @@
 
 import msgpack
 
-from raftkv.protocol.node_messages import ChildReport, Creation, Departure, Repair, Report
+from raftkv.protocol.node_messages import ChildReport, Creation, Departure, Origin, Repair, Report
 from raftkv.protocol.node_records import Node
 from raftkv.protocol.parts import Part, ScannedRange
 from raftkv.protocol.request_codec import RequestKinds, decode
@@ -27,6 +27,7 @@ NODE, NODE_ARRAY = Node(b"n" * 8, "n:1", "z"), [b"n" * 8, "n:1", "z", 1]
 PARTS = [Part(0, [(b"r", 5)], [(b"w", b"v")])]
 SCANNED = [Part(0, [], [], [ScannedRange(b"p", b"p1", None, 2)])]
 
+CHILD_ARRAY = [10, 4, ID, None, False, -1, 0, "", 0, False, 0, ""]
 SAMPLES = [
     (commands.WriteRequest(b"c"), 1, [9, b"c"]),
     (commands.TxnRequest(b"c"), 9, [9, b"c"]),
@@ -112,12 +113,15 @@ SAMPLES = [
     (
         nodes.NodeReport(Report(NODE, b"b", 5, "0.4.0", 3, True, 99, (ChildReport(10, 4, ID, None),))),
         22,
-        [4, [NODE_ARRAY, b"b", 5, "0.4.0", 3, True, 99, [[10, 4, ID, None, False, -1, 0, "", 0, False]], [], ""]],
+        [4, [NODE_ARRAY, b"b", 5, "0.4.0", 3, True, 99, [CHILD_ARRAY], [], "", [], 0, False]],
     ),
     (nodes.GetOverview(), 22, [5, None]),
     (nodes.Scale(2), 22, [6, 2]),
-    (nodes.Decommission(Departure("n:1")), 22, [7, ["n:1", False]]),
+    (nodes.Decommission(Departure("n:1")), 22, [7, ["n:1", False, []]]),
     (nodes.SetRepair(Repair(True)), 22, [8, [True, None]]),
+    (nodes.Drain("n:1"), 22, [9, "n:1"]),
+    (nodes.DialBack(), 22, [10, None]),
+    (nodes.ForwardRedis(Origin("c:1", "n:2", None)), 22, [11, ["c:1", "n:2", None]]),
     (
         gateway.GatewayMessages("a:1", 77, 5, 500, [[0, b"c", b"m"], []], False),
         16,

@@ -96,7 +96,7 @@ def test_node_unit_differs_only_in_its_command_files_and_timeouts() -> None:
     )
     assert {line.partition("=")[0] for line in daemon ^ node} == {
         *("Description", "ExecStart", "Environment", "EnvironmentFile", "RequiresMountsFor", "StateDirectory"),
-        *("TimeoutStartSec", "TimeoutStopSec"),
+        *("TimeoutStartSec", "TimeoutStopSec", "WatchdogSec"),
     }
     (timeout_s,) = settings("TimeoutStopSec", NODE_UNIT)
     assert int(timeout_s) > KILL_AFTER_S
@@ -124,6 +124,8 @@ class Service:
         self._socket.settimeout(HANG_S)
         variables = {"NOTIFY_SOCKET": f"@{address}"}
         unit = NODE_UNIT if name == "node" else UNIT
+        for seconds in settings("WatchdogSec", unit):
+            variables["WATCHDOG_USEC"] = f"{seconds}000000"
         assigned = settings("Environment", unit)
         if credentials is not None:
             assigned += [line.replace("%d", str(credentials)) for line in settings("Environment", DROP_IN)]
@@ -188,6 +190,7 @@ def test_node_starts_with_all_example_settings(tmp_path: Path) -> None:
         ready = service.hear()
         assert ready["READY"] == "1"
         assert "controllers" in ready["STATUS"]
+        assert [service.hear()["WATCHDOG"] for _ in range(2)] == ["1", "1"]
         assert (tmp_path / "raftkv" / "node").exists()
     finally:
         assert service.stop() == 0

@@ -5,6 +5,7 @@ inspection     operators' questions to one daemon
 events         merges the event logs of all daemons
 shard_load     measures the shards' requests; shard_sizes measures their data
 nodes          creates and changes a cluster of nodes
+drain          prepares a node for a stop
 upgrade        the releases of all daemons
 past_owners    the previous owners of shards
 """

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 POLL_S: Final = 0.3
 
 
-class MustStay(Unavailable):
+class MustStay(Exception):
     """The node may not be stopped."""
 
 
@@ -45,8 +45,6 @@ async def drain(
                 try:
                     level = (await client._cluster.router.fetch(client._cluster.call("drain"), LATEST)).level
                     obstacle = await _step(client, node, has_permits=level >= PERMITS_LEVEL)
-                except MustStay:
-                    raise
                 except (Unavailable, Busy, OutcomeUnknown) as error:
                     obstacle = str(error)
                 if not obstacle:

@@ -21,6 +21,7 @@
     compaction    log compaction, and reclaiming the disk space of deleted data
     scrub         checks the data directory in the background, and reacts to damage
     lag_probe     checks whether the replica has caught up with its group
+    reachability  finds replicas that accept no new connections, and has such a leader hand over
     readiness     readiness checks, for probes and for STATUS
 
 This package is independent of shards and transactions, which belong to the roles.

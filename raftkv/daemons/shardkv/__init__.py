@@ -3,6 +3,7 @@
     role            assembles the request handlers, and runs the leader's background tasks
     serving         checks that the group has formed, this replica leads, and the shard is served here
     writes          submits clients' writes to the log
+    disk_reserve    refuses writes that add data before the disks are full
     slice_queue     paces the slices of prefix deletions
     reads           answers reads after a read barrier
     lookups         answers scans and other reads from the applied state

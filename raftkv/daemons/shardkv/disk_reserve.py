@@ -92,8 +92,9 @@ def adds_data(command: Command) -> bool:
 
 
 def _item_adds(item: WireItem) -> bool:
-    if isinstance(item, list) and len(item) == 2 and isinstance(item[0], bytes):
-        return _operations_add(item[0])
+    match item:
+        case [bytes(operations), bytes()]:
+            return _operations_add(operations)
     return item is not None
 
 

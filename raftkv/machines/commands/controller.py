@@ -62,6 +62,16 @@ class UpdateNodeTable(Command, tag=103):
     change: bytes
 
 
+class UpdatePermits(Command, tag=104):
+    """Apply an encoded `node_records.PermitChange`, unless the node table has changed since it was made."""
+
+    label = "permit"
+    since = 4
+
+    revision: int
+    change: bytes
+
+
 # ---- the shard map
 
 

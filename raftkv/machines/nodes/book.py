@@ -7,6 +7,7 @@ table and the policy follow in the same entry, so the reconciler never undoes a 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import msgpack
@@ -26,6 +27,7 @@ from raftkv.protocol.node_records import (
     Node,
     NodeState,
     Permit,
+    PermitChange,
     Policy,
 )
 from raftkv.protocol.typed import unpack
@@ -87,11 +89,6 @@ class NodeBook:
         return any(host == its_host and 0 <= port - first < NODE_PORTS for its_host, first in present)
 
     def write(self, view: Overlay, change: Change, time_ms: int) -> None:
-        if change.permits is not None:
-            for permit in self.table.permits:
-                view.delete(_PERMIT + permit.node)
-            for permit in change.permits:
-                view.put(_PERMIT + permit.node, msgpack.packb(permit))
         self.table = table = self.table.after(change, time_ms)
         view.put(_HEAD, msgpack.packb(_Head(table.revision, table.policy, table.decisions)))
         assignments = [each._replace(revision=table.revision) for each in change.assignments]
@@ -104,6 +101,15 @@ class NodeBook:
                 view.put(prefix + msgpack.packb(row.id), msgpack.packb(row))
             for key in dropped:
                 view.delete(prefix + msgpack.packb(key))
+
+    def write_permits(self, view: Overlay, change: PermitChange, time_ms: int) -> None:
+        for permit in self.table.permits:
+            view.delete(_PERMIT + permit.node)
+        permits = {permit.node: permit for permit in change.permits}
+        for node, permit in permits.items():
+            view.put(_PERMIT + node, msgpack.packb(permit))
+        self.table = replace(self.table, permits=tuple(sorted(permits.values())))
+        self.write(view, Change(change.reason), time_ms)
 
     def follow_map(self, view: Overlay, config: ShardMap, time_ms: int) -> None:
         """Follow a new configuration. This does nothing if the reconciler has made it."""

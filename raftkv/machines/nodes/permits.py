@@ -15,7 +15,7 @@ from raftkv.machines.nodes.steps import Step, Wait
 from raftkv.machines.nodes.table import Table
 from raftkv.machines.placement import canonical
 from raftkv.protocol.node_messages import NodeSummary, Overview, ReplicaSummary
-from raftkv.protocol.node_records import AssignmentState, Change, GroupId, GroupState, Node, NodeState, Permit
+from raftkv.protocol.node_records import AssignmentState, GroupId, GroupState, Node, NodeState, Permit, PermitChange
 
 PERMIT_S: Final = 60.0
 """How long a permit lasts. An election among the controllers extends it."""
@@ -26,16 +26,16 @@ def steps(facts: Facts) -> Iterator[Step]:
     for permit in facts.table.permits:
         holder, others = nodes.get(permit.node), tuple(each for each in facts.table.permits if each != permit)
         if holder is None:
-            yield Change("dropped the permit of a node that is gone", permits=others)
+            yield PermitChange("dropped the permit of a node that is gone", others)
         elif holder.report is not None and permit.boot not in (b"", holder.report.boot):
-            yield Change(f"node {holder} has restarted, and returns its permit", permits=others)
+            yield PermitChange(f"node {holder} has restarted, and returns its permit", others)
         elif holder.permit_s >= PERMIT_S:
-            yield Change(f"the permit of node {holder} has expired", permits=others)
+            yield PermitChange(f"the permit of node {holder} has expired", others)
         else:
             yield Wait(f"{holder} has a permit to stop")
 
 
-def grant(facts: Facts, overview: Overview, nodes: Collection[bytes]) -> Change | str | None:
+def grant(facts: Facts, overview: Overview, nodes: Collection[bytes]) -> PermitChange | str | None:
     """Return the change that gives these nodes their permits, or why they must wait; None if they have them."""
     obstacle = rival_permit(facts.table, nodes) or why_needed(overview, nodes)
     if obstacle is not None:
@@ -45,7 +45,7 @@ def grant(facts: Facts, overview: Overview, nodes: Collection[bytes]) -> Change 
     permits = tuple(sorted([*(each for each in facts.table.permits if each.node not in nodes), *granted]))
     if permits == facts.table.permits:
         return None
-    return Change(f"an operator is draining {asking[0]}, which may stop", permits=permits)
+    return PermitChange(f"an operator is draining {asking[0]}, which may stop", permits)
 
 
 def rival_permit(table: Table, nodes: Collection[bytes]) -> str | None:

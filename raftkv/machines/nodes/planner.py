@@ -12,13 +12,13 @@ from raftkv.machines.nodes import bookkeeping, leaders, moves, permits, scaling
 from raftkv.machines.nodes.facts import CALM_S, Facts
 from raftkv.machines.nodes.steps import Handover, MembersRequest, Plan, Step, Transfers, Wait
 from raftkv.machines.nodes.targets import Targets
-from raftkv.protocol.node_records import Change, GroupState, NodeState
+from raftkv.protocol.node_records import Change, GroupState, NodeState, PermitChange
 
 
 def plan(facts: Facts) -> Plan:
     steps = list(_steps(facts))
     return Plan(
-        next((step for step in steps if isinstance(step, Change)), None),
+        next((step for step in steps if isinstance(step, Change | PermitChange)), None),
         tuple(step for step in steps if isinstance(step, MembersRequest)),
         next((step for step in steps if isinstance(step, Transfers)), None),
         tuple(dict.fromkeys(step.text for step in steps if isinstance(step, Wait))),

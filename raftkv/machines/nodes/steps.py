@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftkv.protocol.node_records import Change, GroupId
+from raftkv.protocol.node_records import Change, GroupId, PermitChange
 from raftkv.protocol.requests.cluster import ChangeMembers
 
 
@@ -45,13 +45,13 @@ class Wait(NamedTuple):
     text: str
 
 
-Step = Change | MembersRequest | Transfers | Handover | Wait
+Step = Change | PermitChange | MembersRequest | Transfers | Handover | Wait
 
 
 class Plan(NamedTuple):
     """`change` is the most urgent one. It must be applied, and the rest planned again, before any other."""
 
-    change: Change | None = None
+    change: Change | PermitChange | None = None
     requests: tuple[MembersRequest, ...] = ()
     transfers: Transfers | None = None
     waits: tuple[str, ...] = ()

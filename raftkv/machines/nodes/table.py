@@ -50,7 +50,7 @@ class Table:
             _updated(self.nodes, {each.id: each for each in change.nodes}, change.dropped_nodes),
             _updated(self.groups, {each.id: each for each in change.groups}, change.dropped_groups),
             _updated(self.assignments, assignments, change.dropped_assignments),
-            self.permits if change.permits is None else change.permits,
+            self.permits,
         )
 
     def of_group(self, group: GroupId) -> list[Assignment]:

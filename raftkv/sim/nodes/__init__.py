@@ -1,4 +1,4 @@
-"""A simulated cluster of nodes: the controllers place, repair and balance the daemons while whole machines fail.
+"""A simulated cluster of nodes: the controllers place, repair and balance the daemons while machines fail.
 
 machine      a machine's power, disk and ports, its node process and that node's children
 cluster      the machines of one run
@@ -9,4 +9,7 @@ convergence  the placement that the cluster must reach after the faults
 nemesis      runs the faults, which are scripts
 faults       faults of machines, processes, disks and the network, and operators' commands
 ambushes     faults that wait for a rare moment, or that combine several failures
+ailments     partial failures of processes, disks, names and ports
+maintenance  drains, new disks, and the replacement of every machine
+availability checks that new clients can write while every group has a healthy majority
 """

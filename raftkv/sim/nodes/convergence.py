@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.node.directory import DAMAGED_SUFFIX
 from raftkv.protocol.node_records import SHARDKV, AssignmentState, GroupState, NodeState
 from raftkv.sim.nodes.machine import ChildProcess
@@ -25,6 +26,7 @@ def problems(cluster: NodeCluster) -> Iterator[str]:
     yield from (f"FullRedundancy: {text}" for text in missing_replicas(cluster))
     yield from (f"ScaleIsReached: {text}" for text in _wrong_groups(cluster))
     yield from (f"NothingIsLeftOver: {text}" for text in _leftovers(cluster))
+    yield from (f"MemoryIsBounded: {text}" for text in _growth(cluster))
     yield from (f"PlacementIsBalanced: {text}" for text in _imbalances(cluster))
 
 
@@ -69,6 +71,20 @@ def _leftovers(cluster: NodeCluster) -> Iterator[str]:
     for each in table.nodes.values():
         if each.state is not NodeState.REMOVED and (each.state is not NodeState.ACTIVE or each.id not in present):
             yield f"node {each} ({each.id.hex()}) is {each.state.name.lower()}"
+
+
+def _growth(cluster: NodeCluster) -> Iterator[str]:
+    """A process that runs for years must forget the replicas and groups that are gone."""
+    table = cluster.census.table
+    for machine in cluster.machines:
+        if machine.node is not None and (gone := machine.node._warned.keys() & machine.volume.launches.keys()):
+            yield f"the node of {machine} remembers {sorted(gone)}"
+    for child in cluster.children:
+        if child.daemon is not None and child.started and isinstance(child.daemon.role, ControllerRole):
+            reconciler = child.daemon.role.reconciler
+            restarts = () if reconciler._observer is None else reconciler._observer._restarts
+            if stale := [*(reconciler._refusals.keys() - table.groups.keys()), *set(restarts) - set(table.assignments)]:
+                yield f"the reconciler on {child.host} remembers {stale}"
 
 
 def _imbalances(cluster: NodeCluster) -> Iterator[str]:

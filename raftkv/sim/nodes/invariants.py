@@ -28,6 +28,7 @@ from raftkv.protocol.node_records import (
     GroupState,
     Node,
     NodeState,
+    PermitChange,
 )
 from raftkv.raft.invariants import violated
 from raftkv.sim.probes import DECISIONS
@@ -71,8 +72,8 @@ class PlacementInvariants:
             self._census.note_report(report)
             return orders._replace(duties=self._cluster.bad_duties.get(report.node.id, orders.duties))
 
-        async def observed_commit(revision: int, config_num: int, change: Change) -> None:
-            if revision == self._census.table.revision:  # otherwise it will be refused
+        async def observed_commit(revision: int, config_num: int, change: Change | PermitChange) -> None:
+            if isinstance(change, Change) and revision == self._census.table.revision:  # a stale one is refused
                 self._check_decision(self._census.table, change)
             await commit(revision, config_num, change)
 

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.client.admin import nodes
+from raftkv.client.admin.drain import MustStay
 from raftkv.client.controllers import Controllers
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.node_records import NodeState
@@ -48,7 +49,7 @@ class Operator:
             cluster.say(f"the operator runs {text}")
             try:
                 await self._execute(action, addresses)
-            except (RaftKVError, nodes.AlreadyInitialized) as error:
+            except (RaftKVError, nodes.AlreadyInitialized, MustStay) as error:
                 outcome.error = error
                 cluster.say(f"{text} failed: {error}")
             outcome.is_done = True
@@ -92,7 +93,7 @@ class Operator:
         await self._insist(lambda client: nodes.set_repair(client, True, self._repair_after_ms))
 
     async def clean_up(self) -> None:
-        """After the faults, turn repair on with a short delay, replace missing machines, and decommission those that are gone.
+        """After the faults, turn on a quick repair, replace missing machines, and decommission those that are gone.
 
         Repair must need no command, so the last step waits for full redundancy, unless repair is paused.
         """

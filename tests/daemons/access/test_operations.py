@@ -83,10 +83,10 @@ PIN        | user               | 6=snapshot_release
 INSPECT    | monitor filtered   | 1=sizes 2=hot 3=slow 4=clients 8=events
 INSPECT    | user filtered      | 5=locks
 INSPECT    | user               | 6=lock 7=lock
-NODES      | node key           | 1=init 2=init 4=node_report
+NODES      | node key           | 1=init 2=init 4=node_report 10=dial_back 11=forward_redis
 NODES      | node key audited   | 3=init
 NODES      | monitor            | 5=nodes
-NODES      | admin audited      | 6=scale 7=decommission 8=repair
+NODES      | admin audited      | 6=scale 7=decommission 8=repair 9=drain
 """
 """Each operation's cluster-wide permission and flags, its number, and its name in errors and audit records.
 

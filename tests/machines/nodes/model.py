@@ -22,13 +22,13 @@ from raftkv.protocol.node_messages import (
     ReplicaStatus,
     Report,
 )
-from raftkv.protocol.node_records import COORDINATOR, SHARDKV, AssignmentState, GroupId, GroupState, Node
+from raftkv.protocol.node_records import COORDINATOR, SHARDKV, AssignmentState, GroupId, GroupState, Node, PermitChange
 from raftkv.protocol.requests.cluster import RemoveReplica
 from raftkv.raft.membership import Membership, Seat
 from tests.machines.support import Controllers
-from tests.wire import PLACE, REGISTER
+from tests.wire import PERMIT, PLACE, REGISTER
 
-LEVEL = 3
+LEVEL = 4
 DELAY_S = 40
 
 
@@ -39,6 +39,9 @@ class Machine:
     is_up: bool = True
     reaches_controllers: bool = True
     free_bytes: int = 1 << 40
+    boot: bytes = b"boot"
+    replicas_max: int = 0
+    replaces_previous: bool = False
 
 
 def store_of(assignment):
@@ -57,6 +60,7 @@ class Model:
         self.leaders: dict[GroupId, int] = {}
         self.faults: dict[int, Fault] = {}
         self.starting: set[int] = set()
+        self.restarts: Counter[int] = Counter()
         self.numbers: dict[int, int] = {}
         """The member IDs that nodes find in retired directories."""
         self.size_bytes = 0
@@ -87,6 +91,8 @@ class Model:
 
     def commit(self, change):
         command = [PLACE, self.table.revision, self.controllers.machine.config_num, msgpack.packb(change)]
+        if isinstance(change, PermitChange):
+            command = [PERMIT, self.table.revision, msgpack.packb(change)]
         assert self.controllers.run_one(command)[0] == 0, change
         self.reasons.append(change.reason)
 
@@ -188,10 +194,14 @@ class Model:
             child = ChildReport(row.id, row.revision, store_of(row), status if self._runs(row) else None)
             child = child._replace(fault=self.faults.get(row.id, Fault.NONE), is_starting=row.id in self.starting)
             child = child._replace(number=self.numbers.get(row.id, -1))
+            child = child._replace(restarts=self.restarts[row.id], last_failure="it was killed")
             if row.state is not AssignmentState.DELETING:
                 children.append(child._replace(is_stopped=not row.is_live, size_bytes=self.size_bytes))
         revision = self.table.revision
-        return Report(machine.node, b"", revision, "0.4.0", LEVEL, machine.is_seed, machine.free_bytes, tuple(children))
+        report = Report(machine.node, machine.boot, revision, "0.5.0", LEVEL, machine.is_seed, machine.free_bytes, ())
+        return report._replace(
+            children=tuple(children), replicas_max=machine.replicas_max, replaces_previous=machine.replaces_previous
+        )
 
     def _admit(self, group, body):
         old = self.memberships[group]

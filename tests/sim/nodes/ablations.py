@@ -315,7 +315,7 @@ ABLATIONS = {
     ),
     "failing replica is replaced without the delay": Ablation(
         setting(ReplicaFacts, "has_ailed_for", lambda self, duration_s: self.ailment is not None),
-        directed("crash_loop", seconds=50, repair_after_s=20),
+        replace(directed("crash_loop", seconds=50, repair_after_s=20), liveness_seconds=150),
         "RepairWaitsForTheDelay",
     ),
     "connection to the wrong daemon is kept": Ablation(
@@ -359,7 +359,7 @@ ABLATIONS = {
     ),
     "drain takes no permit": Ablation(drain_waits_for_health_only, DRAINS, "DrainKeepsAMajority"),
     "several permits in one group": Ablation(returning(permits, "rival_permit", None), DRAINS, "OnePermitPerGroup"),
-    "permit is granted beside an unready replica": Ablation(drain_ignores_health, DRAINS, "DrainKeepsAMajority"),
+    "permit is granted beside an unready replica": Ablation(drain_ignores_health, DRAINS, "DrainKeepsAMajority", 4),
     "drain leaves the leaders": Ablation(drain_ignores_leaders, DRAINS, "DrainMovesLeaders"),
     "permit never expires": Ablation(setting(permits, "PERMIT_S", math.inf), ABANDONED, "PermitExpires"),
     "init ignores nodes that look for their controllers": Ablation(

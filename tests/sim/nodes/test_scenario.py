@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
 from raftkv.sim.nemesis import check_faults
 from raftkv.sim.run import run_seed
 from raftkv.sim.scenario import ScenarioError, load, parse
+from tests.sim.nodes.ablations import directed
 
 SEED = 4
 SECONDS = 20
@@ -26,6 +28,21 @@ def test_trace_does_not_depend_on_the_process_or_its_hash_seed() -> None:
     environment = {**os.environ, "PYTHONHASHSEED": "4242"}
     output = subprocess.check_output([sys.executable, "-m", "raftkv.sim", *arguments], env=environment, text=True)
     assert f"trace {report.trace_hash}" in output
+
+
+@pytest.mark.long
+def test_reader_keeps_working_while_every_machine_is_replaced() -> None:
+    report = run_seed(1, directed("replace_every_machine", machines=3, seconds=45))
+    assert report.passed, report.violations
+    assert report.probes["nodes: node decommissioned"] >= 3
+
+
+@pytest.mark.release
+@pytest.mark.timeout(1800)
+def test_largest_cluster_repairs_a_crash_loop() -> None:
+    report = run_seed(1, replace(directed("crash_loop", machines=128, seconds=45), liveness_seconds=150))
+    assert report.passed, report.violations
+    assert report.probes["nodes: replica in a crash loop replaced"]
 
 
 @pytest.mark.parametrize(("machines", "fault"), [(3, "kill_leader"), (0, "late_mount")])

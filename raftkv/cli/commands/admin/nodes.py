@@ -102,7 +102,7 @@ async def drain(session: Session, call: Call) -> Result:
         with _on_interrupt(session, "don't stop the node"), progress(str(call), None, counted=False) as show:
             has_permit = await drain_node(client, name, timeout_s, lambda reason: show(0, f"\n{one_line(reason)}"))
     except MustStay as error:
-        raise LocalFailure(f"Drain: {error.args[0]}", ExitCode.UNAVAILABLE) from None
+        raise LocalFailure(f"Drain: {error}", ExitCode.UNAVAILABLE) from None
     advice = f"{name} may be stopped within {PERMIT_S:g} s"
     if not has_permit:
         advice = (

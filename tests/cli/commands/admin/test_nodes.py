@@ -16,6 +16,7 @@ from rich.console import Console
 from raftkv.cli.command_table import parse
 from raftkv.cli.commands.admin import nodes as commands
 from raftkv.cli.commands.admin.node_report import NodeReport
+from raftkv.cli.commands.admin.notices import disks_of
 from raftkv.cli.commands.admin.status import cluster_health
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.oneshot import execute, interrupted
@@ -145,6 +146,23 @@ def test_terminal_shows_ids_and_releases_only_where_they_tell_nodes_apart() -> N
     assert {"ID", "RELEASE"} <= set(header.split())
 
 
+def test_nodes_and_status_name_the_causes_of_partial_failures(fake: NodeCluster) -> None:
+    failing = node(2).replicas[2]._replace(problem="it keeps restarting (killed)", is_failing=True)
+    sick = node(2)._replace(replicas=(failing,), warnings=("its disk has only 42 MiB free",))
+    fake.overviews = [WELL._replace(nodes=(node(1), sick, node(3)))]
+    shown = run(shell_on(fake), "nodes")[1]
+    assert "1/1: it keeps restarting (killed)" in shown and "42 MiB" in shown and "but 1 node in trouble" in shown
+    health = asyncio.run(cluster_health(cast("Any", fake), CONTROLLERS, 1.0))
+    assert "group 1: the replica at db2.example.com:7000: it keeps restarting (killed)" in health.problems
+    assert "node db2.example.com:7000: its disk has only 42 MiB free" in health.warnings
+
+
+def test_status_warns_once_for_each_host_of_hand_started_daemons_with_a_low_disk() -> None:
+    free = {"a:1": 42 << 20, "a:2": 43 << 20, "b:1": 2 << 30}
+    [warning] = disks_of({address: {"free_bytes": size} for address, size in free.items()} | {"c:1": None})
+    assert warning.startswith("a:1: its disk has only 42 MiB free")
+
+
 def test_nodes_as_json(fake: NodeCluster) -> None:
     fake.overviews = [UNWELL]
     shown = json.loads(run(shell_on(fake), "nodes -o json")[1])
@@ -158,8 +176,8 @@ def test_nodes_as_json(fake: NodeCluster) -> None:
     ("line", "sent"),
     [
         ("scale 4 --no-wait", ("SCALE", 4)),
-        ("decommission b:7000 --no-wait", ("DECOMMISSION", ("b:7000", False))),
-        ("decommission b:7000 --cancel", ("DECOMMISSION", ("b:7000", True))),
+        ("decommission b:7000 --no-wait", ("DECOMMISSION", ("b:7000", False, ()))),
+        ("decommission b:7000 --cancel", ("DECOMMISSION", ("b:7000", True, ()))),
         ("repair OFF", ("REPAIR", (False, None))),
         ("repair on --after 10m", ("REPAIR", (True, 600_000))),
         ("repair --after 90", ("REPAIR", (None, 90_000))),
