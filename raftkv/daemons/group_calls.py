@@ -34,6 +34,7 @@ from raftkv.protocol.errors import (
 from raftkv.protocol.levels import RELAYING_LEVEL
 from raftkv.protocol.limits import MEMBERS_MAX
 from raftkv.protocol.messages import Hello
+from raftkv.protocol.node_messages import NOT_INITIALIZED
 from raftkv.protocol.request_codec import encode, in_relay
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.transport.channel import Channel
@@ -307,10 +308,13 @@ def _abort_if_unresponsive(channel: Channel, heard: int, error: RaftKVError) -> 
 
 def _nobody(name: str, addresses: Sequence[str], tried: dict[str, RaftKVError]) -> RaftKVError:
     """Return the error that says why nobody answered: what a replica said, that none leads, or that none answers."""
+    has_members = any(isinstance(error, (NotLeader, OutcomeUnknown)) for error in tried.values())
     for error in tried.values():
+        if has_members and NOT_INITIALIZED in str(error):
+            continue  # from a node with a new disk
         if isinstance(error, Unavailable) and not isinstance(error, ConnectFailed):
             return error
-    if any(isinstance(error, (NotLeader, OutcomeUnknown)) for error in tried.values()):
+    if has_members:
         return Unavailable(f"{name} has no leader")
     for error in tried.values():
         if isinstance(error, (TlsRefused, NotAuthenticated)):

@@ -24,6 +24,7 @@ from raftkv.protocol.errors import (
     NotLeader,
     RaftKVError,
     TlsRefused,
+    Unavailable,
     WrongPeer,
 )
 from raftkv.protocol.frames import KIND, exact_fields
@@ -130,7 +131,7 @@ class Channel:
             raise WrongPeer(f"{self.address} is {hello}, not {expected}; check the addresses")
 
     def misdirected(self) -> None:
-        """Close an idle channel whose host name has led to the wrong daemon, so that the name is resolved again."""
+        """Close an idle channel whose host name may have led to the wrong daemon, so that the name is resolved again."""
         if not self._pending and not is_ip_address(split_address(self.address)[0]):
             self.close()
 
@@ -255,7 +256,7 @@ class Channel:
         request = self._pending.pop(request_id, None)
         if request is not None:  # otherwise it has timed out or was cancelled
             deliver, _, _ = request
-            if isinstance(error, NotLeader) and error.leader_address == self.address:
+            if isinstance(error, (NotLeader, Unavailable)) and self.server_hello.address not in ("", self.address):
                 self.misdirected()
             deliver(body if error is None else error)
 
