@@ -153,7 +153,7 @@ class PeerLink:
             except RaftKVError as error:
                 self._failures += 1
                 attempt.refusal = error
-            if attempt.refusal is not None:
+            if attempt.refusal is not None and generation == self._generation:  # a new hello may be accepted
                 self._on_refused(attempt.refusal)
                 backoff_s = BACKOFF_S_MAX
             self.tried = True

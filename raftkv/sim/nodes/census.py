@@ -81,6 +81,8 @@ class Census:
         self.lost: set[bytes] = set()
         """The stores that a fault has damaged or taken away."""
         self.damaged: set[bytes] = set()
+        self.suspected: set[bytes] = set()
+        """The lost stores whose files are in fact intact, so that a later scrub may clear them."""
         self.condemned: set[bytes] = set()
         """The stores that their nodes have reported as damaged."""
         self.abandoned: set[str] = set()

@@ -32,7 +32,8 @@ def problems(cluster: NodeCluster) -> Iterator[str]:
 
 def missing_replicas(cluster: NodeCluster) -> Iterator[str]:
     census = cluster.census
-    running = {child.store for child in cluster.children} - census.lost
+    undamaged = {each.store for each in cluster.children if each.replica and not each.replica.store.integrity.damage}
+    running = {child.store for child in cluster.children} - (census.lost - (census.suspected & undamaged))
     for group_id, state in census.table.groups.values():
         voters = census.group(group_id).voters
         living = len(running.intersection(voters))

@@ -279,6 +279,7 @@ def bad_table(stage: Stage) -> Script:
     """The daemon finds damage while it runs, as a scrub does, and goes on voting."""
     if (child := _doomed_replica(stage)) and (replica := child.replica) and child.loop is not None:
         stage.cluster.say(f"{child.directory} on {child.host} finds a bad table")
+        stage.cluster.census.suspected.add(child.store)
         child.loop.post(
             replica.store.note_failure, EngineFailed(child.directory, "Corruption: block checksum mismatch")
         )

@@ -333,3 +333,30 @@ def test_the_end_of_an_earlier_connection_does_not_affect_the_link() -> None:
         await peer.stop()
 
     run("virtual", main)
+
+
+@both_loops
+def test_refusal_of_an_outdated_hello_is_ignored(loop: str) -> None:
+    """A replica that has been admitted meanwhile would exit because of it."""
+
+    class SlowPeer(Peer):
+        def _on_frame(self, connection: Connection, frame: list[Any]) -> None:
+            if not self.hellos:
+                self.hellos.append(decode_hello(frame))
+                owner.link.reconnect()
+                raise ReplicaMustBeReplaced("not a member yet")
+            super()._on_frame(connection, frame)
+
+    async def main() -> None:
+        nonlocal owner
+        peer = SlowPeer()
+        await peer.start()
+        owner = Owner(peer.port)
+        owner.link.start()
+        await until(lambda: owner.events == ["up"])
+        assert owner.refusals == []
+        await owner.close()
+        await peer.stop()
+
+    owner = None
+    run(loop, main)
