@@ -84,7 +84,7 @@ groups:
 
       - alert: RaftKVDiskLow
         expr: >-
-          raftkv_disk_free_bytes < 2 ^ 30 + raftkv_engine_table_bytes / 10
+          raftkv_disk_free_bytes < 2 ^ 30 + clamp_max(raftkv_engine_table_bytes, 2 ^ 31) + raftkv_engine_table_bytes / 10
           or raftkv_node_free_bytes < 2 ^ 30
         for: 1m
         labels: {severity: critical}

@@ -486,7 +486,7 @@ class Daemon:
         """Return the answer to a STATUS request. Without `shows_secrets` it has no keys and no transaction IDs."""
         of_role = self._role.status(shows_secrets)
         status = self._reporter.report(self.replica, self.readiness(), of_role, self._loop.time())
-        if self._redis is not None and self._redis.wants_shared:
+        if self._redis is not None and self.options.supervision is not None and self._redis.is_able:
             status["takes_redis"] = True
         return status
 

@@ -12,6 +12,7 @@ import msgpack
 
 from raftkv.daemons.last_words import fault_of
 from raftkv.daemons.replica.readiness import CONFIGURATION
+from raftkv.daemons.shardkv.disk_reserve import Screen
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.status import plan_waits_for
 from raftkv.protocol.node_messages import ChildMessage, LeaderView, ReplicaStatus
@@ -53,6 +54,8 @@ def _leader_view(daemon: Daemon, replica: Replica) -> LeaderView:
         view = view._replace(unreachable=daemon.reachability.unreachable())
     if not isinstance(daemon.role, ShardKvRole):
         return view
+    if isinstance(screen := replica.writes.screen, Screen):
+        view = view._replace(refusal=screen.text)
     machine = daemon.role.machine
     shards = machine.shards
     is_settled = shards.here.keys() == shards.serving.keys() == shards.ours and not machine.imports.releases

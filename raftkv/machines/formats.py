@@ -213,6 +213,7 @@ NOT_REPLICATED: Final = frozenset(
         "machines.group.watch_reads.LISTED_MAX",
         "machines.nodes.facts.DELAY_S_MIN",
         "machines.nodes.facts.FREE_BYTES_MIN",
+        "machines.nodes.facts.RESERVE_BYTES_MAX",
         "machines.nodes.observer.SHUNNED_S_MAX",
         "machines.nodes.operations.REPAIR_AFTER_MS_MAX",
         "machines.nodes.operations.REPAIR_AFTER_MS_MIN",

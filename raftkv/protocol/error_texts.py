@@ -1,6 +1,6 @@
 """Error texts that daemons match in each other's replies.
 
-These errors have no wire code of their own, and daemons of release 0.3.0 recognize them by their text. The texts are
+These errors have no wire code of their own, and daemons of earlier releases recognize them by their text. The texts are
 therefore part of the protocol, and must never change.
 """
 
@@ -16,3 +16,6 @@ STALE_FORWARDER: Final = "the daemon that forwards this request has not received
 
 REQUIRES_CLUSTER_VERSION: Final = "requires cluster version"
 """Part of the `BadRequest` for a command above the group's version. A Redis gateway reports it as a transient error."""
+
+RESERVED_FOR_DELETIONS = "is reserved for deletions"
+"""In the Busy of a group whose disks are nearly full. A coordinator then aborts, and clients don't retry."""

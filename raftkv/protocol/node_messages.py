@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -95,7 +96,7 @@ class LeaderView(NamedTuple):
 
     `membership` is the encoded committed one, and `seen` its log index, or -1 while a later one is uncommitted.
     `unheard` are member IDs. A group `is_settled` if it holds exactly its shards of configuration `config_num`, and
-    owes no release. `imported_bytes` shows the progress of migrations.
+    owes no release. `imported_bytes` shows the progress of migrations. `refusal` says why it refuses writes.
     """
 
     membership: bytes
@@ -106,6 +107,7 @@ class LeaderView(NamedTuple):
     is_settled: bool = True
     imported_bytes: int = 0
     unreachable: tuple[Unreachable, ...] = ()
+    refusal: str = ""
 
 
 class ReplicaStatus(NamedTuple):
@@ -138,6 +140,12 @@ class Origin(NamedTuple):
     peername: str
     sockname: str
     certificate: str | None
+
+
+TUNNEL_HEADER = struct.Struct(">QI")
+"""The number of reply bytes that have reached a forwarded client's socket, and the length of the input that follows."""
+END_OF_INPUT = 0xFFFF_FFFF
+"""The length that stands for a half-close."""
 
 
 # ---- between a node and the controllers
@@ -229,7 +237,7 @@ class Repair(NamedTuple):
 
 
 class ReplicaSummary(NamedTuple):
-    """`state` is leader, follower, joining, down, damaged or retired. One that `is_failing` runs, but is of no use."""
+    """`state` is leader, follower, joining, down, damaged or retired. No restart helps one that `is_failing`."""
 
     group: GroupId
     replica: int
@@ -255,11 +263,15 @@ class NodeSummary(NamedTuple):
 
 
 class GroupSummary(NamedTuple):
-    """`healthy` counts the voters that the leader hears and that aren't damaged or failing; 0 without a leader."""
+    """`healthy` counts the voters that the leader hears and that aren't damaged or failing; 0 without a leader.
+
+    `refusal` says why the group refuses writes that add data.
+    """
 
     id: GroupId
     state: GroupState
     healthy: int
+    refusal: str = ""
 
 
 class Overview(NamedTuple):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import socket
 import time
 from collections.abc import Iterator
@@ -15,6 +17,7 @@ import redis
 from raftkv.cli.commands.admin.node_report import members
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.addresses import parse_address
+from raftkv.protocol.limits import LOGIN_TIMEOUT_S
 from raftkv.protocol.node_records import NODE_PORTS, SHARDKV
 from raftkv.protocol.tls import client_context
 from tests.cli.clusters import run
@@ -49,6 +52,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeCluster]:
         cluster.ctl("repair", "off")
         cluster.secret = cluster.ctl("secret", "app").strip()
         cluster.ctl("allow", "app", "write")
+        cluster.ctl("allow", "app", "admin")
         cluster.wait_redundant()
         yield cluster
 
@@ -108,6 +112,36 @@ def test_forwarded_client_has_its_own_address_and_login(cluster: NodeCluster) ->
         assert client.set("billing/1", "v")
         with pytest.raises(redis.exceptions.NoPermissionError):
             client.set("other", "v")
+
+
+def test_job_is_requeued_if_the_forwarding_node_dies_with_it(cluster: NodeCluster) -> None:
+    node = forwarder(cluster)
+    direct = next(each for each in cluster.nodes if list(each.data_dir.glob("shardkv-*")))
+    with connect(cluster, node) as worker, connect(cluster, direct) as producer:
+        producer.rpush("jobs", "first")
+        assert worker.blpop("jobs") == (b"jobs", b"first")
+        connection = worker.connection_pool.get_connection()
+        connection.send_command("BLPOP", "jobs", 0)
+        wait_until(lambda: any("b" in each["flags"] for each in worker.client_list()))
+        os.kill(node.pid, signal.SIGSTOP)
+        producer.rpush("jobs", "second")
+        wait_until(lambda: not producer.llen("jobs"))
+        node.kill_all()
+        wait_until(lambda: producer.lrange("jobs", 0, -1) == [b"second"])
+    start(node)
+
+
+def test_forwarded_client_may_finish_its_handshake_late(cluster: NodeCluster) -> None:
+    node, folder = forwarder(cluster), cluster.folder / "pki/clients/billing"
+    context = client_context(str(folder / "tls.pem"), str(folder / "tls.key"), str(folder / "ca.pem"))
+    cluster.ctl("secret", "billing", "--certificate")
+    cluster.ctl("allow", "billing", "write", "billing/")
+    with connect(cluster, node) as client, socket.create_connection(redis_address(node), HANG_S) as plain:
+        time.sleep(LOGIN_TIMEOUT_S + 0.5)
+        with context.wrap_socket(plain, server_hostname=node.host) as secured:
+            secured.sendall(b"SET billing/late v\r\n")
+            assert secured.recv(100) == b"+OK\r\n"
+        assert client.get("billing/late") == b"v"
 
 
 def test_taken_redis_port_is_reported_until_it_is_free(cluster: NodeCluster) -> None:

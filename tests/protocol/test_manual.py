@@ -131,7 +131,7 @@ def test_the_error_codes_and_actions() -> None:
 
 def test_node_operations_have_the_documented_numbers() -> None:
     assert f"NODES (verb {Verb.NODES:d})" in TEXT
-    assert re.findall(r"\| (\d+) ([A-Z]+) \|", TEXT) == [(f"{op:d}", op.name) for op in NodesOp]
+    assert re.findall(r"\| (\d+) ([A-Z_]+) \|", TEXT) == [(f"{op:d}", op.name) for op in NodesOp]
 
 
 def test_the_limits_and_other_numbers() -> None:

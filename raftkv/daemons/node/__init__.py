@@ -5,7 +5,8 @@
     directory  its data directory: what it has recorded, and the replicas' directories
     children   starts, restarts, stops and deletes the replicas
     hangs      tells a daemon that hangs from one that is slow
-    redis_port keeps its Redis address served, if necessary by forwarding
+    redis_port keeps its Redis address served
+    forwarding copies a Redis client's bytes to and from another node's daemon
     front      answers at the node's address while no controller runs there
     seeds      finds out what is wrong with the addresses in `--join`
     launcher   starts daemons as child processes

@@ -4,6 +4,7 @@ A module imports only from those listed below it:
 
     listener      accepts clients
     connection    one client's socket: buffers and backpressure
+    tunnel        the connection of a client that another node forwards
     pipeline      one client's commands, started and answered in order
     worker/       the process that runs scripts
     admission     the checks that every command passes

@@ -96,6 +96,7 @@ class BlockingCommands:
             send((result.reply if isinstance(result, Served) else result) if is_delivered else DISCONNECT)
             if isinstance(result, Served) and result.has_receipt:
                 is_delivered = is_delivered and not (client is not None and client.is_broken)
+                is_delivered = is_delivered and (client is None or await client.is_passed_on())
                 while is_delivered and client is not None and client.unsent_bytes:
                     await asyncio.sleep(PAUSE_S)
                     is_delivered = session.client is not None or client.has_sent_all

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from raftkv.daemons.redis.pipeline import Pipeline
 from raftkv.daemons.redis.session.login import is_stranger
 from raftkv.daemons.redis.session.state import Buffers, Session
+from raftkv.daemons.redis.tunnel import Tunnel
 from raftkv.daemons.redis.wire.errors import DISCONNECT
 from raftkv.daemons.redis.wire.parser import Parser, ProtocolError
 from raftkv.daemons.redis.wire.replies import error_line
@@ -26,7 +27,6 @@ from raftkv.protocol.limits import (
     LOGIN_TIMEOUT_S,
     WRITE_HIGH_WATER_BYTES,
 )
-from raftkv.protocol.node_messages import Origin
 from raftkv.protocol.transport.connection import keep_alive
 from raftkv.protocol.transport.descriptors import shortage
 from raftkv.protocol.transport.holdings import NOTED_BYTES_MIN, Holdings
@@ -56,13 +56,13 @@ stranger counts, because a client may wait for one of its handshakes before it c
 class RedisConnection(asyncio.Protocol):
     """The socket of one client. It is the `Client` of its session, and a `Holder` of `holdings`.
 
-    With an `origin`, the socket is a node's, whose address and certificate must not be taken for the client's.
+    With a `tunnel`, the socket is a node's, whose address and certificate must not be taken for the client's.
     """
 
     def __init__(
-        self, gateway: Gateway, holdings: Holdings, strangers: Strangers | None = None, origin: Origin | None = None
+        self, gateway: Gateway, holdings: Holdings, strangers: Strangers | None = None, tunnel: Tunnel | None = None
     ) -> None:
-        self._origin = origin
+        self.tunnel = tunnel
         self.session = Session(gateway.next_id(), gateway.databases_obstacle, self)
         self.pipeline = Pipeline(gateway, self.session, self._pump)
         self.transport: asyncio.Transport | None = None
@@ -95,8 +95,8 @@ class RedisConnection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
         session.peername = _address(transport.get_extra_info("peername"))
         session.sockname = _address(transport.get_extra_info("sockname"))
-        if self._origin is not None:
-            session.peername, session.sockname, _ = self._origin
+        if self.tunnel is not None:
+            session.peername, session.sockname, _ = self.tunnel.origin
         session.opened_s = session.active_s = self._loop.time()
         self.transport.set_write_buffer_limits(high=CLIENT_HIGH_WATER_BYTES, low=CLIENT_LOW_WATER_BYTES)
         keep_alive(transport.get_extra_info("socket"))
@@ -164,6 +164,9 @@ class RedisConnection(asyncio.Protocol):
     def is_broken(self) -> bool:
         """Whether the socket has failed, but `connection_lost` hasn't been called yet. Writes are dropped then."""
         return self.transport is not None and self.transport.is_closing()
+
+    async def is_passed_on(self) -> bool:
+        return self.tunnel is None or await self.tunnel.confirms()
 
     def buffers(self) -> Buffers:
         socket = None if self.transport is None else self.transport.get_extra_info("socket")
@@ -233,8 +236,8 @@ class RedisConnection(asyncio.Protocol):
     def _note_certificate(self) -> None:
         """The TLS handshake ends after `connection_made`, and before the first data."""
         assert self.transport is not None
-        login, origin = self.session.login, self._origin
-        name = self.transport.get_extra_info("common_name") if origin is None else origin.certificate
+        login, tunnel = self.session.login, self.tunnel
+        name = self.transport.get_extra_info("common_name") if tunnel is None else tunnel.origin.certificate
         if name != login.certificate:
             login.certificate = name
             self._gateway.logins.log_out(login)
@@ -310,7 +313,10 @@ class RedisConnection(asyncio.Protocol):
         output = self.pipeline.output
         if output:
             if self.transport is not None:
-                self.transport.write(output[0] if len(output) == 1 else b"".join(output))
+                joined = output[0] if len(output) == 1 else b"".join(output)
+                self.transport.write(joined)
+                if self.tunnel is not None:
+                    self.tunnel.written_bytes += len(joined)
             output.clear()
             self.pipeline.output_bytes = 0
 

@@ -19,10 +19,12 @@ from raftkv.daemons.redis.scripting.messages import Ask, Lacks
 from raftkv.daemons.redis.scripting.pool import Launch, ProcessWorker
 from raftkv.daemons.redis.session.login import Lack, refuse
 from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.tunnel import Tunnel
 from raftkv.daemons.redis.wire.errors import resolve
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import SYNTAX, Refusal
 from raftkv.protocol.addresses import listening_hosts, parse_address
+from raftkv.protocol.errors import Busy
 from raftkv.protocol.transport.connection import accepting
 from raftkv.protocol.transport.descriptors import backlog
 
@@ -39,6 +41,7 @@ if TYPE_CHECKING:
     from raftkv.storage.store import Store
 
 SHARE_RETRY_S = 0.25
+FORWARDED_STRANGERS_MAX = 512
 LACKS_MAX = 1_024
 """How many audited refusals of scripts a session remembers. A retry audits further ones again."""
 
@@ -71,6 +74,8 @@ class RedisListener:
         self._shared: asyncio.Server | None = None
         """Listens at the Redis address of the daemon's node, while this daemon has it."""
         self.wants_shared = False
+        self._forwarded: list[RedisConnection] = []
+        """The clients of other nodes that may not have logged in yet, oldest first."""
 
     async def listen(self, strangers: Strangers | None = None) -> None:
         """Begin to accept clients. Raise OSError if the address can't be used."""
@@ -110,7 +115,13 @@ class RedisListener:
 
     def forwarded(self, origin: Origin) -> asyncio.Protocol:
         """Return the protocol for a client that another node forwards."""
-        return RedisConnection(self.gateway, self._holdings, None, origin)
+        waiting = [each for each in self._forwarded if each.transport is not None and each.needs_login()]
+        for oldest in waiting[:-FORWARDED_STRANGERS_MAX]:
+            oldest.cut_off(Busy("too many forwarded clients have not logged in"))
+        tunnel = Tunnel(origin)
+        tunnel.inner = connection = RedisConnection(self.gateway, self._holdings, None, tunnel)
+        self._forwarded = [*waiting[-FORWARDED_STRANGERS_MAX:], connection]
+        return tunnel
 
     def _release_shared(self) -> None:
         if self._shared is not None:

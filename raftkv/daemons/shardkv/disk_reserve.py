@@ -1,7 +1,8 @@
 """Refuses writes that add data before they fill the disks of a group's majority. This runs on leaders under nodes.
 
 A daemon exits when its disk is full, and then nothing can be deleted either. Deletions need room for their log entries
-and for compactions, so they may use the reserve. A minority that lacks room must never stop the group.
+and for compactions, so they may use the reserve, which is that of migrations. A minority that lacks room must never
+stop the group.
 """
 
 from __future__ import annotations
@@ -14,14 +15,17 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.shardkv.move_room import disk_room
 from raftkv.machines.collections import operations as ops
 from raftkv.machines.commands import keys
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.maintenance import RestoreFill, RestorePieces
 from raftkv.machines.commands.transactions import TxnCommit, TxnPrepare, TxnVote
 from raftkv.machines.nodes.facts import FREE_BYTES_MIN
+from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import Busy, RaftKVError
-from raftkv.protocol.move_messages import decode_room_reply
+from raftkv.protocol.limits import MEMBERS_MAX
+from raftkv.protocol.move_messages import DiskRoom, decode_room_reply
 from raftkv.protocol.parts import WireItem
 from raftkv.protocol.requests.migration import ShardRoom
 
@@ -43,44 +47,48 @@ async def keep_reserve(options: DaemonOptions, replica: Replica) -> None:
     """Run until cancelled, which must happen when the replica stops leading."""
     calls = GroupCalls(named_client(options, replica.store), ssl=options.client_ssl)
 
-    async def free_bytes(member: int) -> int | None:
+    rooms: dict[int, DiskRoom] = {}
+
+    async def measure(member: int) -> None:
+        """A member that is heard but doesn't answer keeps its last figures."""
         with suppress(RaftKVError, OSError):
             if member == replica.raft.replica:
-                return replica.store.free_bytes()
-            if member not in unheard and (address := replica.address_of(member)) is not None:
+                rooms[member] = disk_room(options, replica.store)
+            elif (address := replica.address_of(member)) is not None:
                 request = ShardRoom(shard=0, to_gid=options.gid, config_num=1)
-                return decode_room_reply(await calls.ask_replica(options.gid, address, request)).free_bytes
-        return None
+                rooms[member] = decode_room_reply(await calls.ask_replica(options.gid, address, request))
 
     try:
         while True:
             membership, unheard = replica.raft.membership, replica.raft.node.plans.unheard(replica.now_ms())
-            answers = await gather_ordered(map(free_bytes, membership.voters), len(membership.voters))
-            known = [(free, each) for free, each in zip(answers, membership.voters, strict=True) if free is not None]
-            free, member = fullest_needed(known, membership.quorum) if known else (FREE_BYTES_MIN, -1)
+            heard = [voter for voter in membership.voters if voter not in unheard]
+            await gather_ordered(map(measure, heard), MEMBERS_MAX)
+            rooms = {voter: rooms[voter] for voter in heard if voter in rooms}
+            known = [(room.free_bytes - max(room.reserve_bytes, FREE_BYTES_MIN), at) for at, room in rooms.items()]
+            spare_bytes, member = fullest_needed(known, membership.quorum) if known else (0, -1)
             replica.writes.screen = None
-            if free < FREE_BYTES_MIN:
-                replica.writes.screen = _Screen(options.place(replica.place_of(member)), free)
-            await asyncio.sleep(min(max(POLL_S_MIN, (free - FREE_BYTES_MIN) / FILL_BYTES_PER_S), POLL_S_MAX))
+            if spare_bytes < 0:
+                replica.writes.screen = Screen(options.place(replica.place_of(member)), rooms[member].free_bytes)
+            await asyncio.sleep(min(max(POLL_S_MIN, spare_bytes / FILL_BYTES_PER_S), POLL_S_MAX))
     finally:
         replica.writes.screen = None
         calls.close()
 
 
 def fullest_needed(known: list[tuple[int, int]], quorum: int) -> tuple[int, int]:
-    """Return the (free bytes, member) with the least room that the group can't do without."""
+    """Return the (spare bytes, member) with the least room that the group can't do without."""
     return min(sorted(known)[-quorum:])
 
 
-class _Screen:
+class Screen:
     def __init__(self, replica: str, free_bytes: int) -> None:
-        self._text = (
-            f"the disk of replica {replica} is nearly full, and its last {free_bytes >> 20} MiB are reserved for "
-            "deletions; delete keys or other files"
+        self.text = (
+            f"the disk of replica {replica} is nearly full, and the rest, {free_bytes >> 20} MiB, "
+            f"{RESERVED_FOR_DELETIONS}; delete keys or other files"
         )
 
     def __call__(self, command: Command) -> Busy | None:
-        return Busy(self._text) if adds_data(command) else None
+        return Busy(self.text) if adds_data(command) else None
 
 
 def adds_data(command: Command) -> bool:

@@ -14,13 +14,13 @@ from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
+from raftkv.machines.nodes.facts import RESERVE_BYTES_MAX
 from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.protocol.levels import MIGRATION_LEVEL
 from raftkv.protocol.move_messages import DiskRoom, decode_room_reply
 from raftkv.protocol.requests.migration import ShardRoom
 from raftkv.storage.store import Store
 
-RESERVE_BYTES_MAX = 2 << 30
 RESERVED_LOGS = 7
 """A replica keeps room for its log and memtables (128 MiB by default), and for a compaction, which needs at most the
 size of its tables."""

@@ -29,7 +29,7 @@ CALM_S: Final = 30.0
 FREE_BYTES_MIN: Final = 256 << 20
 """The free space that copies and clients' writes must leave. A full disk would stop all daemons of the node."""
 LOW_BYTES: Final = 1 << 30
-"""A disk is low on space if it has less free than this plus a tenth of the data on it."""
+RESERVE_BYTES_MAX: Final = 2 << 30
 
 _DATA_FAULTS: Final = {
     Fault.DAMAGED: "is damaged",
@@ -136,6 +136,10 @@ class ReplicaFacts:
     def damage(self) -> str | None:
         """Why its data can't be used any more, if that is known."""
         return _DATA_FAULTS.get(self.fault)
+
+    @property
+    def is_failing(self) -> bool:
+        return self.ailment is not None or (self.status is None and self.fault is Fault.MISCONFIGURED)
 
     def has_ailed_for(self, duration_s: float) -> bool:
         return self.ailment is not None and self.ailment.duration_s >= duration_s
@@ -283,8 +287,13 @@ def repair_delay_s(policy: Policy) -> float:
     return max(policy.repair_after_ms / 1000, DELAY_S_MIN)
 
 
+def has_room(free_bytes: int, size_bytes: int) -> bool:
+    """Whether a replica of this size is clear of the reserve that `daemons/shardkv/disk_reserve.py` keeps."""
+    return free_bytes >= min(FREE_BYTES_MIN + size_bytes, RESERVE_BYTES_MAX)
+
+
 def low_space(free_bytes: int, data_bytes: int = 0) -> str | None:
-    """Return a warning if a disk is about to fill."""
-    if free_bytes >= LOW_BYTES + data_bytes // 10:
+    """Return a warning if a disk is about to fill. That comes before its replicas reach their reserve."""
+    if free_bytes >= LOW_BYTES + min(data_bytes, RESERVE_BYTES_MAX) + data_bytes // 10:
         return None
     return f"its disk has only {free_bytes >> 20} MiB free; delete keys or other files, or enlarge it"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from raftkv.machines.nodes.facts import Facts, NodeFacts, ReplicaFacts, low_space
+from raftkv.machines.nodes.facts import Facts, GroupFacts, NodeFacts, ReplicaFacts, low_space
 from raftkv.machines.nodes.scaling import is_scaled
 from raftkv.protocol.node_messages import Fault, GroupSummary, NodeSummary, Overview, ReplicaSummary
 from raftkv.protocol.node_records import AssignmentState, GroupState, NodeState
@@ -25,12 +25,16 @@ def overview(facts: Facts, waits: Iterable[str], time_ms: int) -> Overview:
         facts.cluster.config_num,
         facts.policy,
         tuple(_node(each, tuple(replicas[each.node.id])) for each in facts.nodes),
-        tuple(GroupSummary(group.id, group.state, group.healthy) for group in facts.groups if group not in ended),
+        tuple(_group(group) for group in facts.groups if group not in ended),
         facts.is_paused,
         is_scaled(facts) and is_cleaned_up,
         tuple(waits),
         facts.table.decisions,
     )
+
+
+def _group(group: GroupFacts) -> GroupSummary:
+    return GroupSummary(group.id, group.state, group.healthy, "" if group.leader is None else group.leader.view.refusal)
 
 
 def _node(each: NodeFacts, replicas: tuple[ReplicaSummary, ...]) -> NodeSummary:
@@ -64,4 +68,4 @@ def _replica(replica: ReplicaFacts, is_leader: bool) -> ReplicaSummary:
     if replica.ailment is not None and state != "damaged":
         problem = replica.ailment.text
     size_bytes = 0 if child is None else child.size_bytes
-    return ReplicaSummary(row.group, row.replica, row.address, state, size_bytes, problem, replica.ailment is not None)
+    return ReplicaSummary(row.group, row.replica, row.address, state, size_bytes, problem, replica.is_failing)

@@ -10,12 +10,21 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from raftkv.machines.nodes.facts import Facts
+from raftkv.machines.nodes.facts import Facts, has_room
 from raftkv.machines.nodes.steps import Step, Wait
 from raftkv.machines.nodes.table import Table
 from raftkv.machines.placement import canonical
 from raftkv.protocol.node_messages import NodeSummary, Overview, ReplicaSummary
-from raftkv.protocol.node_records import AssignmentState, GroupId, GroupState, Node, NodeState, Permit, PermitChange
+from raftkv.protocol.node_records import (
+    SHARDKV,
+    AssignmentState,
+    GroupId,
+    GroupState,
+    Node,
+    NodeState,
+    Permit,
+    PermitChange,
+)
 
 PERMIT_S: Final = 60.0
 """How long a permit lasts. An election among the controllers extends it."""
@@ -68,8 +77,8 @@ def why_needed(overview: Overview, nodes: Collection[bytes]) -> str | None:
     quorum = overview.policy.replicas // 2 + 1
     for group in overview.groups:
         own = [(node, replica) for node, replica in placed[group.id] if node.node.id in nodes]
-        # A node reports a daemon that is down, but the daemons of a silent node may be running.
-        if all(node.release and replica.state == "down" for node, replica in own):
+        # Any other daemon that is reported as down may be slow or starting, and needed a moment later.
+        if all(node.release and replica.state == "down" and replica.is_failing for node, replica in own):
             continue
         if group.state is GroupState.FORMING or any(replica.state == "joining" for _, replica in placed[group.id]):
             return f"{group.id} is getting a new replica"
@@ -80,6 +89,9 @@ def why_needed(overview: Overview, nodes: Collection[bytes]) -> str | None:
             return f"{group.id} would lose its majority{''.join(causes)}"
         if group.healthy - sum(is_ready(replica) for _, replica in own) < quorum:
             return f"{group.id} {'would lose its majority' if group.healthy else 'has no leader'}"
+        full = [node for node, each in others if is_ready(each) and not has_room(node.free_bytes, each.size_bytes)]
+        if group.id.role == SHARDKV and not group.refusal and len(others) - len(unready) - len(full) < quorum:
+            return f"{group.id} would refuse writes, because the disk of {full[0].node} is nearly full"
     return None
 
 

@@ -117,7 +117,7 @@ class DialBack(NodesRequest, tag=10):
 
 
 class ForwardRedis(NodesRequest, tag=11):
-    """After the reply, the connection carries the bytes of this Redis client instead of frames. Since 0.5.0."""
+    """After the reply, the connection is a tunnel for this Redis client (`daemons/redis/tunnel.py`). Since 0.5.0."""
 
     needs_key = True
 

@@ -131,7 +131,7 @@ class Channel:
             raise WrongPeer(f"{self.address} is {hello}, not {expected}; check the addresses")
 
     def misdirected(self) -> None:
-        """Close an idle channel whose host name may have led to the wrong daemon, so that the name is resolved again."""
+        """Close an idle channel whose host name may have led to the wrong daemon, so that it is resolved again."""
         if not self._pending and not is_ip_address(split_address(self.address)[0]):
             self.close()
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
@@ -14,6 +15,7 @@ from raftkv.client.admin import nodes
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.addresses import parse_address
+from raftkv.protocol.errors import Aborted, Busy, Timeout
 from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, NodeState
 from raftkv.sim.nodes.faults import LASTING_S, Script, Stage, Until, ailing, script
 from raftkv.sim.nodes.machine import FREE_BYTES, ChildProcess, Machine
@@ -144,7 +146,13 @@ def fill_disks(stage: Stage) -> Script:
         async def act(_: Controllers) -> None:
             known = cluster.present_controllers()
             async with RaftKV(known, timeout_s=5.0, rng=stage.rng, cluster_key=cluster.key) as kv:
-                await (kv.put("filler", "") if name == "put" else kv.delete("filler"))
+                if name != "transaction":
+                    await (kv.put("filler", "") if name == "put" else kv.delete("filler"))
+                    return
+                with suppress(Aborted, Busy, Timeout):
+                    async with kv.transaction() as txn:
+                        for number in range(16):
+                            await txn.put(f"filler/{number}", "")
 
         outcome = cluster.human.run(name, act)
         return lambda: outcome.is_done and outcome.error is None
@@ -162,6 +170,7 @@ def fill_disks(stage: Stage) -> Script:
     yield from stage.expect(attempt("delete"), 8.0, "ReserveIsForDeletions: a delete has failed")
     yield 1.0
     yield from stage.expect(lambda: not has_put(), 0.0, "ReserveIsForDeletions: a put has used it")
+    yield from stage.expect(attempt("transaction"), 8.0, "RefusalIsDefinite: a transaction's outcome is unknown")
     for volume in volumes:
         volume.free_bytes = FREE_BYTES
 

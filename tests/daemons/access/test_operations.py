@@ -212,6 +212,9 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (ADMINS, (Verb.NODES, [NodesOp.SCALE, 2])),
         (ADMINS, (Verb.NODES, [NodesOp.DECOMMISSION, ["a:7000", False]])),
         (ADMINS, (Verb.NODES, [NodesOp.REPAIR, [True, 1000]])),
+        (ADMINS, (Verb.NODES, [NodesOp.DRAIN, "a:7000"])),
+        (NODES, (Verb.NODES, [NodesOp.DIAL_BACK, None])),
+        (NODES, (Verb.NODES, [NodesOp.FORWARD_REDIS, ["c:1", "a:6379", "admin"]])),
         (ADMINS, control(op.SECRET, "other", bytes(32), False)),
         (ADMINS, control(op.ALLOW, "other", READ, b"")),
         (ADMINS, control(op.DENY, "other", CHANNEL, b"")),
@@ -396,12 +399,14 @@ def test_a_missing_login_or_cluster_wide_permission_is_refused_before_decoding(
     rig = shared.rig
     for_users = [rig.write(op.PUT, None), read(ReadOp.GET, None), (Verb.COORDINATE, [CoordinateOp.COMMIT])]
     for_others = [rig.control(op.JOIN, None), txn(op.TXN_VOTE), (Verb.TRANSFER, []), (Verb.RESTORE, [b""])]
-    with patch.object(dispatch, "decode") as decode, patch.object(Codec, "decode_untrusted") as decode_command:
+    spy = patch.object(dispatch, "decode", wraps=dispatch.decode)
+    with spy as decode, patch.object(Codec, "decode_untrusted") as decode_command:
         for request in for_users + for_others:
             assert type(shared.ask("anonymous", request, is_relayed=is_relayed)) is NotAuthenticated, request
         for request in for_others:
             assert type(shared.ask("write", request, is_relayed=is_relayed)) is Denied, request
-    assert not decode.called and not decode_command.called
+    verbs = {verb for verb, _ in for_users + for_others}  # the daemons poll each other meanwhile
+    assert [call for call in decode.call_args_list if call.args[0].verb in verbs] == [] and not decode_command.called
 
 
 def test_a_follower_redirects_an_unknown_command_but_does_not_relay_it(shared: Shared) -> None:

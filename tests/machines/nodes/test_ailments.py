@@ -71,7 +71,7 @@ def test_disk_warning_grows_with_the_data():
     machine.free_bytes = 2 * GIB
     model.run(1)
     assert summary(model, machine).warnings == ()
-    model.size_bytes = 4 * GIB
+    model.size_bytes = GIB // 2
     model.run(1)
     assert "only 2048 MiB free" in summary(model, machine).warnings[0]
 
@@ -156,7 +156,27 @@ def test_only_one_node_of_a_group_has_a_permit_until_it_restarts():
     model.starting.update(row.id for row in model.rows(first))
     assert model.run(2) == ["node n0:7000 has restarted, and returns its permit"]
     assert "would lose its majority" in ask(model, second)
-    assert ask(model, first) is None, "its daemons are down, so its stop costs nothing"
+
+
+def test_only_a_lastingly_broken_node_may_stop_while_its_groups_lack_a_majority():
+    model = Model().settle()
+    first, second, _ = model.machines
+    rows = model.rows(first)
+    model.starting.update(row.id for row in (*rows, *model.rows(second)))
+    model.run(2)
+    assert "would lose its majority" in ask(model, first)
+    model.faults.update({row.id: Fault.MISCONFIGURED for row in rows})
+    model.run(2)
+    assert ask(model, first) is None
+
+
+def test_node_may_not_stop_if_a_full_disk_would_then_refuse_writes():
+    model = Model().settle()
+    first, _, full = model.machines
+    full.free_bytes = 200 << 20
+    model.run(1)
+    assert ask(model, first) == "group 1 would refuse writes, because the disk of n2:7000 is nearly full"
+    assert ask(model, full) is None
 
 
 def test_permit_of_a_silent_node_lasts_until_it_expires():

@@ -13,6 +13,7 @@ import pytest
 
 from raftkv.client.admin import drain, nodes
 from raftkv.daemons import controller
+from raftkv.daemons.coordinator import broadcasts
 from raftkv.daemons.node import children, directory, node
 from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded
 from raftkv.daemons.node.front import Front
@@ -293,7 +294,7 @@ OUTAGES = directed("power_loss", repair_after_s=8)
 
 WRONG_NAME = with_writes(directed("wrong_name", groups=2, seconds=70))
 NAME_SERVER = directed("break_name_server", seconds=35)
-FULL_DISKS = directed("fill_disks", machines=3, seconds=50)
+FULL_DISKS = directed("fill_disks", machines=3, groups=2, seconds=50)
 DRAINS = replace(
     directed("drain_and_restart", machines=5, groups=2, seconds=45, repair_after_s=30), liveness_seconds=150
 )
@@ -341,6 +342,9 @@ ABLATIONS = {
     "no disk reserve": Ablation(returning(disk_reserve, "adds_data", False), FULL_DISKS, "ReserveIsForDeletions"),
     "deletions can't use the reserve": Ablation(
         returning(disk_reserve, "adds_data", True), FULL_DISKS, "ReserveIsForDeletions"
+    ),
+    "coordinator repeats a request that the reserve refuses": Ablation(
+        setting(broadcasts, "RESERVED_FOR_DELETIONS", "never"), FULL_DISKS, "RefusalIsDefinite"
     ),
     "one full disk stops its group": Ablation(fullest_disk_stops_writes, FULL_DISKS, "FullMinorityStopsNothing"),
     "taken Redis port is ignored": Ablation(

@@ -33,6 +33,7 @@ class NodeReport(Survey):
         sentences = [
             *(["Latest decisions:", *(f"  {each}" for each in decisions), ""] if decisions else []),
             *(f"NOTE: {each.node}: {note}" for each in overview.nodes for note in _notes(each)),
+            *(f"NOTE: {refusal}" for refusal in refusals(overview)),
             *(f"WAITING: {wait}" for wait in overview.waits),
             summary(overview),
         ]
@@ -46,6 +47,7 @@ class NodeReport(Survey):
                 {"role": each.id.role, "gid": each.id.gid, "state": each.state.name.lower(), "healthy": each.healthy}
                 for each in overview.groups
             ],
+            "refusals": refusals(overview),
             "scale": policy.groups,
             "replicas": policy.replicas,
             "repair": repair_state(overview),
@@ -124,6 +126,10 @@ def cells_of(node: NodeSummary) -> dict[str, str]:
         " ".join(names) or "-",
     ]
     return dict(zip(COLUMNS, cells, strict=True))
+
+
+def refusals(overview: Overview) -> list[str]:
+    return [f"{each.id} refuses writes that add data: {each.refusal}" for each in overview.groups if each.refusal]
 
 
 def troubles(node: NodeSummary) -> list[str]:

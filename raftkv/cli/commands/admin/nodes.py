@@ -50,24 +50,27 @@ async def init(session: Session, call: Call) -> Result:
             show(0, "starting the controllers")
             await sdk.initialize(client, **given)
     except sdk.AlreadyInitialized as error:
-        if not await _is_resumable(session, call, given):
+        actual, has_groups = await _creation_of(session, call)
+        differing = [f"--{name} {actual[name]}" for name in given if actual.get(name, given[name]) != given[name]]
+        if has_groups or differing:
             if not call.options.get("if_needed"):
                 raise LocalFailure(f"Init: {error}; nothing was changed; `raftkv-ctl Nodes` shows it") from None
-            note(f"{session.settings.program}: {error}; nothing was changed")
+            instead = f", which has {' '.join(differing)}" if differing else ""
+            note(f"{session.settings.program}: {error}{instead}; nothing was changed")
             return Done()
     overview = await _wait(session, call, lambda overview: overview.is_scaled and _all_joined(overview))
     return Done({"nodes": len(overview.nodes), "groups": overview.policy.groups})
 
 
-async def _is_resumable(session: Session, call: Call, given: dict[str, int]) -> bool:
-    """Whether an earlier Init with the same options has created the cluster, and no group has joined yet."""
+async def _creation_of(session: Session, call: Call) -> tuple[dict[str, int], bool]:
+    """Return the existing cluster's options, and whether a group has joined. If none has, Init can be resumed."""
     client = session.controllers(call.options)
     try:
         overview, config = await sdk.overview(client), await client.query()
     except Unavailable:
-        return False
+        return {}, True
     actual = {"groups": overview.policy.groups, "replicas": overview.policy.replicas, "shards": config.shards}
-    return config.num == 0 and given.items() <= actual.items()
+    return actual, config.num > 0
 
 
 def _all_joined(overview: Overview) -> bool:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftkv.cli.commands.admin.node_report import troubles
+from raftkv.cli.commands.admin.node_report import refusals, troubles
 from raftkv.cli.commands.admin.notices import authentication_of, certificates_of, disks_of, levels_of, note_backups
 from raftkv.cli.commands.admin.past_owners import holder_of, states_of, waiting_moves
 from raftkv.cli.commands.admin.redundancy import NO_GROUP_JOINED, NO_GROUP_YET, redundancy_warnings, voters_of
@@ -115,6 +115,7 @@ async def _note_nodes(client: Controllers, problems: list[str], notices: list[st
             overview = await nodes.overview(client)
     except (RaftKVError, TimeoutError):
         return
+    problems += refusals(overview)
     for node in overview.nodes:
         warnings += [f"node {node.node}: {text}" for text in troubles(node)]
         if node.state == "silent":

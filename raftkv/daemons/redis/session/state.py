@@ -37,6 +37,9 @@ class Client(Protocol):
     @property
     def is_broken(self) -> bool: ...
 
+    async def is_passed_on(self) -> bool:
+        """Return whether the node that forwards this client, if any, has written all replies so far to its socket."""
+
     def buffers(self) -> Buffers: ...
 
     def push(self, message: bytes) -> None:
