@@ -12,8 +12,7 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import NamedTuple, cast
 
-from raftkv.protocol.addresses import listening_hosts
-from raftkv.protocol.transport.connection import keep_alive
+from raftkv.protocol.transport.connection import keep_alive, listen
 from raftkv.protocol.transport.descriptors import backlog, shortage
 
 log = logging.getLogger("raftkv.daemons.http_server")
@@ -48,9 +47,7 @@ class HttpServer:
 
     async def listen(self, host: str, port: int) -> None:
         """Begin to accept connections. Raise OSError if the address can't be used."""
-        loop = asyncio.get_running_loop()
-        hosts = listening_hosts(host)
-        self._server = await loop.create_server(lambda: _HttpConnection(self), hosts, port, backlog=backlog())
+        self._server = await listen(lambda: _HttpConnection(self), host, port, backlog())
 
     def close(self) -> None:
         """Stop listening, and abort all connections."""

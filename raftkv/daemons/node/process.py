@@ -20,8 +20,9 @@ from raftkv.daemons.node.init_process import fork_if_first
 from raftkv.daemons.node.node import NodeDaemon
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.service_manager import ServiceManager
-from raftkv.protocol.addresses import format_address, listening_hosts, parse_address
+from raftkv.protocol.addresses import format_address, parse_address
 from raftkv.protocol.node_records import NODE_PORTS
+from raftkv.protocol.transport.connection import listen
 from raftkv.protocol.transport.descriptors import raise_limit
 from raftkv.protocol.transport.lookup import look_up
 from raftkv.protocol.transport.strangers import Strangers
@@ -116,6 +117,6 @@ async def _check_ports(options: NodeOptions) -> None:
             if host not in resolved:
                 resolved[host] = await look_up(host)
             for each in resolved[host]:
-                (await asyncio.get_running_loop().create_server(asyncio.Protocol, listening_hosts(each), port)).close()
+                (await listen(asyncio.Protocol, each, port, backlog=1)).close()
         except OSError as error:
             end(f"{options.name}: can't listen on {format_address(host, port)}: {listen_reason(error)}{remark}")

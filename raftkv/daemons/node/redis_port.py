@@ -18,7 +18,7 @@ from raftkv.daemons.node.forwarding import ForwardedClient, Upstream
 from raftkv.daemons.node.front import listen_reason
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.tasks import Tasks
-from raftkv.protocol.addresses import listening_hosts, parse_address
+from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.node_records import SHARDKV, AssignmentState
@@ -26,7 +26,7 @@ from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.cluster import GetStatus
 from raftkv.protocol.requests.nodes import ForwardRedis
 from raftkv.protocol.transport.channel import Channel
-from raftkv.protocol.transport.connection import accepting
+from raftkv.protocol.transport.connection import accepting, listen
 from raftkv.protocol.transport.descriptors import backlog
 from raftkv.protocol.transport.strangers import Strangers
 
@@ -100,11 +100,8 @@ class RedisPort:
 
     async def _listen(self, *, is_own_silent: bool) -> str:
         if self._server is None:
-            host, port = parse_address(self._address)
             try:
-                self._server = await self._loop.create_server(
-                    self._accept, listening_hosts(host), port, backlog=backlog()
-                )
+                self._server = await listen(self._accept, *parse_address(self._address), backlog())
             except OSError as error:
                 if is_own_silent and not self.is_lasting:  # a daemon that hangs keeps the address until it is killed
                     return self._waiting

@@ -23,9 +23,9 @@ from raftkv.daemons.redis.tunnel import Tunnel
 from raftkv.daemons.redis.wire.errors import resolve
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import SYNTAX, Refusal
-from raftkv.protocol.addresses import listening_hosts, parse_address
+from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import Busy
-from raftkv.protocol.transport.connection import accepting
+from raftkv.protocol.transport.connection import accepting, listen
 from raftkv.protocol.transport.descriptors import backlog
 
 if TYPE_CHECKING:
@@ -142,8 +142,7 @@ class RedisListener:
                 strangers=strangers,
             )
 
-        loop = asyncio.get_running_loop()
-        return await loop.create_server(factory, listening_hosts(host), port, backlog=backlog())
+        return await listen(factory, host, port, backlog())
 
     def stop_listening(self) -> None:
         self._release_shared()

@@ -11,6 +11,8 @@ sent. A slow reader therefore affects only itself, and its buffered replies are 
 from __future__ import annotations
 
 import asyncio
+import errno
+import os
 import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
@@ -63,6 +65,21 @@ def keep_alive(sock: Any) -> None:
         option = getattr(socket, name, None)
         if option is not None:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+async def listen(factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, backlog: int) -> asyncio.Server:
+    """Return a server that is listening. Raise OSError.
+
+    If another process begins to listen between our bind and our listen, uvloop closes the socket without an error.
+    """
+    hosts = listening_hosts(host) if port else host  # each would take a free port of its own
+    server = await asyncio.get_running_loop().create_server(factory, hosts, port, backlog=backlog)
+    sockets: list[Any] = list(server.sockets)
+    if not sockets or None in sockets:
+        server.close()
+        number = errno.EADDRINUSE if sockets else errno.EAFNOSUPPORT
+        raise OSError(number, os.strerror(number))
+    return server
 
 
 def accepting(
@@ -417,9 +434,7 @@ class Server:
             connection = _Accepted(server, label)
             return accepting(connection, connection.needs_login, ssl, accepts_plain=accepts_plain, strangers=strangers)
 
-        loop = asyncio.get_running_loop()
-        hosts = listening_hosts(host) if port else host  # each would take a free port of its own
-        server._server = await loop.create_server(factory, hosts, port, backlog=backlog())
+        server._server = await listen(factory, host, port, backlog())
         return server
 
     @property
