@@ -74,7 +74,7 @@ async def listen(factory: Callable[[], asyncio.BaseProtocol], host: str, port: i
     """
     hosts = listening_hosts(host) if port else host  # each would take a free port of its own
     server = await asyncio.get_running_loop().create_server(factory, hosts, port, backlog=backlog)
-    sockets: list[Any] = list(server.sockets)
+    sockets = cast(Any, server).sockets  # uvloop has a list, where compiled code would insist on a tuple
     if not sockets or None in sockets:
         server.close()
         number = errno.EADDRINUSE if sockets else errno.EAFNOSUPPORT
