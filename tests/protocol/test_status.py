@@ -94,7 +94,7 @@ def test_replies_of_all_roles_match_their_types() -> None:
     )
     records = [each for each in vars(status).values() if is_typeddict(each) and each not in parts]
     declared = {(record.__name__, name) for record in records for name in record.__annotations__}
-    optional = {("StatusReply", "certificate_expiry"), ("StatusReply", "node_directory")}
+    optional = {("StatusReply", name) for name in ("certificate_expiry", "node_directory", "takes_redis")}
     assert declared - seen == optional, "all fields occurred, except those of TLS and of nodes"
 
 

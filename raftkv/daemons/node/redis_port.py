@@ -37,6 +37,8 @@ TIMEOUT_S: Final = 5.0
 DIALS_MAX: Final = 8
 ASKED_MAX: Final = 3
 """How many other daemons are tried in one round."""
+NOT_APPLIED: Final = "LOADING nothing was applied; try again"
+"""The workers of job queues survive this error, unlike most others."""
 
 
 class RedisPort:
@@ -68,6 +70,7 @@ class RedisPort:
         self._target: Channel | None = None
         """A connection to the daemon that gets the clients."""
         self._served_s = 0.0
+        self._left_until_s = self._loop.time() + GRACE_S
         self._dials = asyncio.Semaphore(DIALS_MAX)
         self._clients: dict[ForwardedClient, None] = {}
         self._waiting = f"nothing serves Redis clients at {self._address} yet"
@@ -78,25 +81,29 @@ class RedisPort:
         return self.problem not in ("", self._waiting)
 
     async def run(self, children: Callable[[], Sequence[Child]]) -> None:
-        left_until_s = self._loop.time() + GRACE_S
         try:
             while True:
-                own = [each for each in children() if each.assignment.group.role == SHARDKV and each.process]
-                statuses = [status for each in own if (status := each.report().status) is not None]
-                is_coming = any(status.wants_redis for status in statuses) or any(map(_is_coming, children()))
-                if any(status.has_redis for status in statuses):
-                    self.problem, left_until_s = "", self._loop.time() + GRACE_S
-                elif self._server is not None and any(status.wants_redis for status in statuses):
-                    self._close()
-                    left_until_s = self._loop.time() + GRACE_S
-                elif self._server is None and is_coming and self._loop.time() < left_until_s:
-                    self.problem = self._waiting
-                else:
-                    problem = await self._listen(is_own_silent=len(statuses) < len(own))
-                    self.problem = problem or await self._aim(is_coming=is_coming)
+                self.problem = await self._tend([each for each in children() if each.assignment.group.role == SHARDKV])
                 await asyncio.sleep(INTERVAL_S)
         finally:
             self._close()
+
+    async def _tend(self, own: list[Child]) -> str:
+        """Listen only with a daemon to forward to, because scripts take an open port for a working one."""
+        statuses = [status for each in own if (status := each.report().status) is not None]
+        has_it, wants_it = any(each.has_redis for each in statuses), any(each.wants_redis for each in statuses)
+        has_voter = any(each.assignment.state is AssignmentState.ACTIVE for each in own)
+        if has_it or (wants_it and self._server is not None):
+            self._close()
+            self._left_until_s = self._loop.time() + GRACE_S
+            return "" if has_it else self._waiting
+        if not wants_it and (problem := await self._aim(has_voter=has_voter)):
+            self._left_until_s = self._loop.time() + GRACE_S
+            return problem
+        if self._server is None and has_voter and self._loop.time() < self._left_until_s:
+            return self._waiting
+        problem = await self._listen(is_own_silent=len(statuses) < sum(each.process is not None for each in own))
+        return problem or (self._waiting if wants_it else "")
 
     async def _listen(self, *, is_own_silent: bool) -> str:
         if self._server is None:
@@ -108,7 +115,7 @@ class RedisPort:
                 return f"it can't listen on {self._address} for Redis clients: {listen_reason(error)}"
         return ""
 
-    async def _aim(self, *, is_coming: bool) -> str:
+    async def _aim(self, *, has_voter: bool) -> str:
         """Keep the target through an election or a short stall, because a change disconnects all clients."""
         target, now_s = self._target, self._loop.time()
         problem = None if target is None else await self._examine(target)
@@ -129,7 +136,7 @@ class RedisPort:
                     return ""
                 channel.close()
                 problem = problem or found
-        if is_coming or not addresses:
+        if has_voter or not addresses:
             return self._waiting
         reason = problem or "none responds that has --redis-listen, and release 0.5.0 or later"
         return f"it has no daemon for the Redis clients at {self._address}, and no other node's is ready: {reason}"
@@ -172,7 +179,7 @@ class RedisPort:
         try:
             async with self._dials:
                 if self._target is None:
-                    client.refuse("TRYAGAIN this node has not found a daemon that serves Redis clients yet")
+                    client.refuse(f"{NOT_APPLIED} (this node has found no daemon for its Redis clients yet)")
                     return
                 channel = await self._open(self._target.address)
                 try:
@@ -181,11 +188,4 @@ class RedisPort:
                 finally:
                     channel.close()
         except RaftKVError:
-            client.refuse("TRYAGAIN the daemon that serves this node's Redis clients is not responding")
-
-
-def _is_coming(child: Child) -> bool:
-    """Whether this is a shardkv voter that is not ready yet."""
-    assignment, status = child.assignment, child.report().status
-    is_voter = assignment.group.role == SHARDKV and assignment.state is AssignmentState.ACTIVE
-    return is_voter and (status is None or status.problem is not None)
+            client.refuse(f"{NOT_APPLIED} (the daemon for this node's Redis clients is not responding)")

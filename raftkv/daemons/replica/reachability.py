@@ -11,7 +11,6 @@ import asyncio
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from raftkv.client.tasks import gather_ordered
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.group_calls import named_client
 from raftkv.daemons.options import DaemonOptions
@@ -19,7 +18,6 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable, WrongPeer
 from raftkv.protocol.levels import DIAL_BACK_LEVEL
-from raftkv.protocol.limits import MEMBERS_MAX
 from raftkv.protocol.node_messages import Unreachable
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.nodes import DialBack
@@ -59,7 +57,7 @@ class Reachability:
         try:
             while True:
                 await asyncio.sleep(INTERVAL_S)
-                findings = await gather_ordered(map(self._examine, self._heard()), MEMBERS_MAX)
+                findings = await asyncio.gather(*map(self._examine, self._heard()))
                 heard = self._heard()
                 self._judge([each for each in findings if each.member in heard])
                 for member in self._channels.keys() - heard:

@@ -11,7 +11,6 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from raftkv.client.tasks import gather_ordered
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
@@ -24,7 +23,6 @@ from raftkv.machines.commands.transactions import TxnCommit, TxnPrepare, TxnVote
 from raftkv.machines.nodes.facts import FREE_BYTES_MIN
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import Busy, RaftKVError
-from raftkv.protocol.limits import MEMBERS_MAX
 from raftkv.protocol.move_messages import DiskRoom, decode_room_reply
 from raftkv.protocol.parts import WireItem
 from raftkv.protocol.requests.migration import ShardRoom
@@ -62,7 +60,7 @@ async def keep_reserve(options: DaemonOptions, replica: Replica) -> None:
         while True:
             membership, unheard = replica.raft.membership, replica.raft.node.plans.unheard(replica.now_ms())
             heard = [voter for voter in membership.voters if voter not in unheard]
-            await gather_ordered(map(measure, heard), MEMBERS_MAX)
+            await asyncio.gather(*map(measure, heard))
             rooms = {voter: rooms[voter] for voter in heard if voter in rooms}
             known = [(room.free_bytes - max(room.reserve_bytes, FREE_BYTES_MIN), at) for at, room in rooms.items()]
             spare_bytes, member = fullest_needed(known, membership.quorum) if known else (0, -1)

@@ -190,7 +190,7 @@ def test_a_node_receives_one_copy_at_a_time_and_a_stalled_one_is_retried():
     model.decommission(model.machines[0])
     assert len(copies(model.run(25))) == 1 and says(model, "queued behind another copy")
     assert any(reason.startswith("cancel the new") for reason in model.run(15))
-    assert says(model, "a new replica has recently failed there")
+    assert says(model, "a replica has recently failed there")
     model.admits = True
     assert not model.settle().rows(model.machines[0]) and is_redundant(model)
 
