@@ -348,7 +348,7 @@ ABLATIONS = {
     ),
     "one full disk stops its group": Ablation(fullest_disk_stops_writes, FULL_DISKS, "FullMinorityStopsNothing"),
     "taken Redis port is ignored": Ablation(
-        setting(RedisPort, "_listen", lambda self, **_: asyncio.sleep(0, "")),
+        setting(RedisPort, "_tend", lambda self, own: asyncio.sleep(0, "")),
         with_redis(directed("take_port", machines=3, seconds=40)),
         "ReadyNodeServes",
     ),
