@@ -20,6 +20,7 @@ from raftkv.daemons.replica.readiness import CONFIGURATION
 from raftkv.protocol.addresses import format_address, is_any_host, parse_address
 from raftkv.protocol.errors import BadRequest, NotLeader, RaftKVError, TlsRefused
 from raftkv.protocol.node_messages import NOT_INITIALIZED
+from raftkv.protocol.node_records import GroupId
 
 if TYPE_CHECKING:
     import ssl
@@ -73,7 +74,7 @@ def health(listen: str, timeout_s: float, tls_cert: str | None, tls_key: str | N
             "; check that the daemon is running and listens on this address" if code is ExitCode.UNAVAILABLE else ""
         )
         raise LocalFailure(f"health: no valid response from {error}{advice}", code) from None
-    group = f"group {answer['gid']}" if answer["role"] == "shardkv" else f"the {answer['role']}s"
+    group = GroupId(answer["role"], answer["gid"]).title
     line = f"replica {answer['replica']} of {group}, {answer['state']}"
     if answer.get("admission"):
         raise LocalFailure(f"{line}: waiting to be admitted: {answer['admission']}", ExitCode.UNHEALTHY)

@@ -84,6 +84,7 @@ _DATA = (
     ),
     Limit("protocol.limits.SHARDS_MAX", "shards per cluster; fixed when the cluster is created", "--shards"),
     Limit("machines.controller.GROUPS_MAX", "groups that serve shards", "the cluster can't have more than"),
+    Limit("protocol.limits.COORDINATORS_MAX", "coordinator groups", "the cluster can't have more than"),
 )
 _TRANSACTIONS = (
     Limit(

@@ -111,7 +111,21 @@ class Group(NamedTuple):
     addresses: tuple[str, ...]
 
     def __str__(self) -> str:
-        return f"group {self.name}" if self.role == "shardkv" else f"the {self.role}s"
+        return group_title(self.name)
+
+
+def group_title(name: str) -> str:
+    """Return the name of a `Group` for a sentence: "group 2", "the controllers" or "coordinator group 3"."""
+    role, _, gid = name.partition("-")
+    return f"group {name}" if name.isdigit() else f"{role} group {gid}" if gid else f"the {role}s"
+
+
+def coordinator_groups(coordinators: Mapping[int, Sequence[str]]) -> list[Group]:
+    """Return the groups with these addresses, by gid."""
+    return [
+        Group("coordinator" if len(coordinators) == 1 else f"coordinator-{gid}", "coordinator", gid, tuple(addresses))
+        for gid, addresses in sorted(coordinators.items())
+    ]
 
 
 class View(NamedTuple):
@@ -230,11 +244,7 @@ async def groups_of(client: Asked, controllers: Sequence[str]) -> list[Group]:
     latest = await client.query()
     groups = [Group("controller", "controller", 0, tuple(controllers))]
     groups += [Group(str(gid), "shardkv", gid, tuple(latest.groups[gid])) for gid in sorted(latest.groups)]
-    coordinators = await client.coordinators()
-    for gid in sorted(coordinators):
-        name = "coordinator" if len(coordinators) == 1 else f"coordinator-{gid}"
-        groups.append(Group(name, "coordinator", gid, tuple(coordinators[gid])))
-    return groups
+    return groups + coordinator_groups(await client.coordinators())
 
 
 async def look(client: Asked, addresses: Collection[str], polls: int = 1) -> View:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from enum import StrEnum
 from typing import Any
 
@@ -38,8 +39,11 @@ class TxnStatus(StrEnum):
     UNKNOWN = "unknown"
 
 
-class _Committed(Exception):
-    """A shard has committed the transaction, so the others needn't answer."""
+class _Decided(Exception):
+    """One server knows the outcome, so the others needn't answer."""
+
+    def __init__(self, status: TxnStatus) -> None:
+        self.status = status
 
 
 _BY_STATE = {
@@ -58,17 +62,19 @@ async def txn_status(cluster: Cluster, read: ReadAt, txid: bytes) -> TxnStatus:
     if not is_txid(txid):
         raise BadRequest(NO_TXID)
     call = cluster.call("status of a transaction", command="txn")
-    expired = False
-    for gid in await cluster.router.find_coordinators(call):
-        state = await status_at(cluster, cluster.call("status of a transaction", command="txn"), gid, txid)
-        if state == State.EXPIRED:
-            expired = True
-        elif state in _BY_STATE:
-            return _BY_STATE[state]
-    found = await _ask_shards(cluster, read, txid, (await cluster.router.shard_map(call)).shards)
+    gids, shards = await cluster.router.find_coordinators(call), (await cluster.router.shard_map(call)).shards
+    try:
+        known = await _ask_coordinators(cluster, txid, gids)
+    except (Timeout, Unavailable):
+        if len(gids) > 1 and await _ask_shards(cluster, read, txid, shards) is TxnStatus.COMMITTED:
+            return TxnStatus.COMMITTED
+        raise
+    if known is not None and known is not TxnStatus.EXPIRED:
+        return known
+    found = await _ask_shards(cluster, read, txid, shards)
     if found is not None:
         return found
-    expired |= txid_ms(txid) < cluster.router.map_time_ms - LIFETIME_MS
+    expired = known is TxnStatus.EXPIRED or txid_ms(txid) < cluster.router.map_time_ms - LIFETIME_MS
     return TxnStatus.EXPIRED if expired else TxnStatus.UNKNOWN
 
 
@@ -91,6 +97,43 @@ async def resolve_txn(cluster: Cluster, txid: bytes) -> TxnStatus:
     return _BY_STATE[state]
 
 
+async def _ask_coordinators(cluster: Cluster, txid: bytes, gids: Sequence[int]) -> TxnStatus | None:
+    """Return what the coordinator groups know of a transaction. Any of them may have driven it."""
+
+    async def one(gid: int) -> TxnStatus | None:
+        call = cluster.call("status of a transaction", command="txn")
+        return _BY_STATE.get(await status_at(cluster, call, gid, txid))
+
+    outcomes = await _ask_all(one, gids, (TxnStatus.COMMITTED, TxnStatus.ABORTED))
+    ranked = (TxnStatus.COMMITTED, TxnStatus.ABORTED, TxnStatus.PENDING, TxnStatus.EXPIRED)
+    return next((known for known in ranked if known in outcomes), None)
+
+
+async def _ask_all(
+    ask: Callable[[int], Awaitable[TxnStatus | None]], numbers: Sequence[int], final: Collection[TxnStatus]
+) -> list[TxnStatus | None]:
+    """Return the first `final` answer alone. Without one, return all answers, or raise the error of a missing one."""
+    errors: dict[int, RaftKVError] = {}
+
+    async def one(number: int) -> TxnStatus | None:
+        try:
+            found = await ask(number)
+        except RaftKVError as error:
+            errors[number] = error
+            return None
+        if found is not None and found in final:
+            raise _Decided(found)
+        return found
+
+    try:
+        outcomes = await gather_ordered([one(number) for number in numbers], SHARDS_AT_ONCE)
+    except _Decided as decided:
+        return [decided.status]
+    if errors:
+        raise errors[min(errors)]
+    return outcomes
+
+
 async def _ask_shards(cluster: Cluster, read: ReadAt, txid: bytes, shards: int) -> TxnStatus | None:
     """Return what the shards know of a transaction; None if no shard has any trace of it.
 
@@ -98,26 +141,15 @@ async def _ask_shards(cluster: Cluster, read: ReadAt, txid: bytes, shards: int) 
     doesn't is raised.
     """
 
-    async def one(shard: int) -> TxnStatus | RaftKVError | None:
+    async def one(shard: int) -> TxnStatus | None:
         call = cluster.call(f"outcome of a transaction in shard {shard}")
-        try:
-            found = await read(call, ReadOutcome(NO_FLAGS, shard, txid), _outcome)
-        except RaftKVError as error:
-            return error
-        if found is TxnStatus.COMMITTED:
-            raise _Committed
+        found: TxnStatus | None = await read(call, ReadOutcome(NO_FLAGS, shard, txid), _outcome)
         return found
 
-    try:
-        outcomes = await gather_ordered([one(shard) for shard in range(shards)], SHARDS_AT_ONCE)
-    except _Committed:
-        return TxnStatus.COMMITTED
-    for outcome in outcomes:
-        if isinstance(outcome, RaftKVError):
-            raise outcome
+    outcomes = await _ask_all(one, range(shards), (TxnStatus.COMMITTED,))
     if TxnStatus.EXPIRED in outcomes and TxnStatus.PENDING not in outcomes:
         return TxnStatus.EXPIRED  # a tombstone may be that of a fence, in a shard that never took part
-    ranked = (TxnStatus.ABORTED, TxnStatus.PENDING)
+    ranked = (TxnStatus.COMMITTED, TxnStatus.ABORTED, TxnStatus.PENDING)
     return next((known for known in ranked if known in outcomes), None)
 
 

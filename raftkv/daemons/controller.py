@@ -19,16 +19,24 @@ from raftkv.daemons.map_deltas import MapEncoder
 from raftkv.daemons.map_follower import seats_of
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.reconciler import Reconciler
-from raftkv.daemons.replica.proposals import caught_up, raise_level
+from raftkv.daemons.replica.proposals import caught_up, raise_level, submit
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.controller import ControlCommand, InitClosedCluster, InitCluster, SetAuthMode
+from raftkv.machines.commands.controller import (
+    ControlCommand,
+    InitClosedCluster,
+    InitCluster,
+    RegisterCoordinators,
+    SetAuthMode,
+    SetGroupAddresses,
+)
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable
-from raftkv.protocol.levels import NODES_LEVEL, USERS_LEVEL
+from raftkv.protocol.levels import NODES_LEVEL, ONLY_ONE_COORDINATOR_GROUP, USERS_LEVEL, VOTES_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.losses import encode_losses
+from raftkv.protocol.node_records import COORDINATOR
 from raftkv.protocol.requests.cluster import FetchUsers, GetConfig, ListUsers, Upgrade, UsersRequest
 from raftkv.protocol.requests.commands import ControlRequest
 from raftkv.protocol.requests.nodes import NodesRequest
@@ -80,6 +88,7 @@ class ControllerRole:
         self._parked: dict[Poll, asyncio.TimerHandle] = {}
         self._announced = 0, 0
         self._encoder = MapEncoder()
+        self._registering = asyncio.Lock()
         self._tick_timer: asyncio.TimerHandle | None = None
         self.reconciler = Reconciler(options, store, self.machine, tasks)
         self.handlers: Handlers = {
@@ -218,7 +227,23 @@ class ControllerRole:
         self.machine.validate(command, ControlCommand)
         if isinstance(command, SetAuthMode) and command.mode == Mode.ON and self._options.cluster_key is None:
             raise BadRequest(f"{self._options.name} has no cluster key; restart all daemons with --cluster-key first")
-        replica.submit(raw, client.deliver, request_id, command)
+        gid = _coordinator_gid(command)
+        if gid is not None and gid not in self.machine.coordinators and self._store.level.number < VOTES_LEVEL:
+            self._tasks.start(self._register_only_group(client, request_id, command, gid), "registration")
+        else:
+            replica.submit(raw, client.deliver, request_id, command)
+
+    async def _register_only_group(self, client: ClientConnection, request_id: int, command: Command, gid: int) -> None:
+        """Two groups that start together each find no other one, so their own check is not enough."""
+        replica = self._ready()
+        try:
+            async with self._registering:
+                await caught_up(replica)
+                if self.machine.coordinators.keys() - {gid}:
+                    raise Busy(ONLY_ONE_COORDINATOR_GROUP)
+                client.deliver(request_id, await submit(replica, command))
+        except RaftKVError as error:
+            client.refuse(request_id, error)
 
     def _users(self, client: ClientConnection, request_id: int, request: UsersRequest) -> None:
         self._ready().read(partial(self._answer_users, client, request_id), request, follower_ok=True)
@@ -309,3 +334,10 @@ class ControllerRole:
 
 def _ignore(token: Any, result: Any) -> None:
     """Do nothing: the callback of a command whose result nobody waits for."""
+
+
+def _coordinator_gid(command: Command) -> int | None:
+    """Return the coordinator group that this command registers, if any."""
+    if isinstance(command, SetGroupAddresses) and command.role == COORDINATOR:
+        return command.gid
+    return command.gid if isinstance(command, RegisterCoordinators) else None

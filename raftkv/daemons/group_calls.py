@@ -35,6 +35,7 @@ from raftkv.protocol.levels import RELAYING_LEVEL
 from raftkv.protocol.limits import MEMBERS_MAX
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.node_messages import NOT_INITIALIZED
+from raftkv.protocol.node_records import GroupId
 from raftkv.protocol.request_codec import encode, in_relay
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.transport.channel import Channel
@@ -297,7 +298,8 @@ class GroupCalls:
         return channel
 
     def _name(self, gid: int) -> str:
-        return f"group {gid}" if self._role == "shardkv" else f"the group of the {self._role}s"
+        group = GroupId(self._role, gid)
+        return str(group) if group.is_numbered else f"the group of the {self._role}s"
 
 
 def _abort_if_unresponsive(channel: Channel, heard: int, error: RaftKVError) -> None:

@@ -10,6 +10,7 @@ from raftkv.machines.slots import SLOTS
 from raftkv.protocol.addresses import format_address, is_any_host, parse_address
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT, WATCH_HISTORY_BYTES_MIN
+from raftkv.protocol.node_records import GroupId
 from raftkv.raft.config import LEASE_MS_MAX
 from raftkv.storage.wal import SEGMENT_BYTES
 
@@ -264,13 +265,15 @@ class DaemonOptions:
     @property
     def name(self) -> str:
         """The name of this replica in messages for people, such as "replica 2 of group 1" or "controller 0"."""
-        if self.role == "shardkv":
-            return f"replica {self.replica} of group {self.gid}"
-        return f"{self.role} {self.replica}"
+        return f"replica {self.replica} of {self.group}" if self.group.is_numbered else f"{self.role} {self.replica}"
+
+    @property
+    def group(self) -> GroupId:
+        return GroupId(self.role, self.gid)
 
     def place(self, replica: int) -> str:
         """The short name that operators use for a replica of this group: 1/2 (group 1, replica 2) or controller/0."""
-        return f"{self.gid if self.role == 'shardkv' else self.role}/{replica}"
+        return f"{self.group.label}/{replica}"
 
 
 def _check_duration(option: str, value_ms: int, min_ms: int, max_ms: int) -> None:

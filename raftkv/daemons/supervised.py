@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgpack
 
+from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.last_words import fault_of
 from raftkv.daemons.replica.readiness import CONFIGURATION
 from raftkv.daemons.shardkv.disk_reserve import Screen
@@ -52,6 +53,8 @@ def _leader_view(daemon: Daemon, replica: Replica) -> LeaderView:
     view = LeaderView(raft.committed_membership.encode(), index, unheard, plan_waits_for(replica))
     if daemon.reachability is not None:
         view = view._replace(unreachable=daemon.reachability.unreachable())
+    if isinstance(daemon.role, CoordinatorRole) and daemon.role.registration.waits_for:
+        view = view._replace(waits_for=f"it can't register yet: {daemon.role.registration.waits_for}")
     if not isinstance(daemon.role, ShardKvRole):
         return view
     if isinstance(screen := replica.writes.screen, Screen):

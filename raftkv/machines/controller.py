@@ -78,6 +78,7 @@ from raftkv.machines.shard_map import GROUPS_MAX, NO_GROUP, ShardMap
 from raftkv.machines.users import UserTable
 from raftkv.protocol import errors
 from raftkv.protocol.levels import DELETED_GROUPS_LEVEL
+from raftkv.protocol.limits import COORDINATORS_MAX
 from raftkv.protocol.losses import Loss, Losses
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, GroupId, GroupState, PermitChange
 from raftkv.protocol.restores import CLOSED, Restore
@@ -89,8 +90,6 @@ if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine
 
 
-COORDINATORS_MAX: Final = 16
-"""The maximum number of coordinator groups, because every reply to a CONFIG request lists them all."""
 CONFIGS_CACHED_MAX: Final = 64
 """The size of the LRU cache of decoded configurations."""
 

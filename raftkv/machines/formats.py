@@ -148,7 +148,7 @@ LIMITS: Final = (
     Since("machines.rows._FLAGS_MAX", 11, 2),
     Since("machines.shard_map.GROUPS_MAX", 1024),
     Since("machines.shard_map.ADDRESSES_MAX", 16),
-    Since("machines.controller.COORDINATORS_MAX", 16),
+    Since("protocol.limits.COORDINATORS_MAX", 16),
     Since("machines.rules.ADDRESS_CHARACTERS_MAX", 255),
     Since("machines.counters.COUNTER_MIN", -9223372036854775808, 2),
     Since("machines.counters.COUNTER_MAX", 9223372036854775807, 2),

@@ -55,6 +55,10 @@ RELAYING_LEVEL: Final = 1
 VOTES_LEVEL: Final = 2
 """From this level on a transaction over several groups is committed as soon as all its shards have logged a yes."""
 
+ONLY_ONE_COORDINATOR_GROUP: Final = (
+    f"a second coordinator group needs cluster version {VOTES_LEVEL}; run `raftkv-ctl upgrade`"
+)
+
 INCR_LEVEL: Final = 2
 """From this level on an increment is one command. Below it, clients use a transaction."""
 
@@ -105,6 +109,9 @@ EVENTS_LEVEL: Final = 4
 
 PERMITS_LEVEL: Final = 4
 """From this cluster version on, the node table has the permits of `drain`."""
+
+MORE_COORDINATORS_LEVEL: Final = 4
+"""From this cluster version on, nodes run several coordinator groups. Release 0.4.0 could register one too early."""
 
 DIAL_BACK_LEVEL: Final = 4
 """A daemon that supports this version dials its leader on request."""

@@ -46,6 +46,8 @@ STORE_NUMBER_MAX: Final = 2**31 - 1
 GID_MAX = 2**31 - 1
 SHARDS_MAX = 16_384
 """Keys are spread over 16,384 slots, and each shard has at least one slot."""
+COORDINATORS_MAX: Final = 16
+"""The maximum number of coordinator groups, because every reply to a CONFIG request lists them all."""
 
 MEMBERS_MAX = 256
 """How many replicas a hello may list."""

@@ -72,10 +72,24 @@ class GroupId(NamedTuple):
     @property
     def label(self) -> str:
         """The GROUP of an operator's GROUP/ID."""
-        return str(self.gid) if self.role == SHARDKV else self.role
+        if self.role == SHARDKV:
+            return str(self.gid)
+        return f"{self.role}-{self.gid}" if self.is_numbered else self.role
+
+    @property
+    def is_numbered(self) -> bool:
+        """Whether its names include its gid. Those of the first coordinator group don't."""
+        return self.role == SHARDKV or (self.role == COORDINATOR and self.gid > 1)
+
+    @property
+    def title(self) -> str:
+        """Its name in a sentence: "group 2", "the controllers", "the coordinators" or "coordinator group 2"."""
+        return str(self) if self.is_numbered else f"the {self.role}s"
 
     def __str__(self) -> str:
-        return f"group {self.gid}" if self.role == SHARDKV else f"the {self.role} group"
+        if self.role == SHARDKV:
+            return f"group {self.gid}"
+        return f"{self.role} group {self.gid}" if self.is_numbered else f"the {self.role} group"
 
 
 CONTROLLERS: Final = GroupId(CONTROLLER, 0)

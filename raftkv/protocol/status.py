@@ -147,6 +147,7 @@ class CoordinatorStatus(RoleStatus, total=False):
     level_waits_for: str | None  # as in ShardKvStatus
     transactions: list[TransactionStatus]
     open: int
+    logged_commits: int  # the open transactions that began below cluster version 2; since 0.5.0
     in_progress: int
 
 

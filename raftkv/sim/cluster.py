@@ -21,8 +21,9 @@ from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import GroupExists, RaftKVError
-from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
+from raftkv.protocol.node_records import COORDINATOR, GroupId
 from raftkv.sim.auth.credentials import SeededKey
 from raftkv.sim.auth.workload import AuthWorkload
 from raftkv.sim.disk import DiskProfile
@@ -36,7 +37,7 @@ from raftkv.sim.queues.workload import QueueWorkload
 from raftkv.sim.recorder import Recorder
 from raftkv.sim.scenario import Scenario, draw
 from raftkv.sim.scheduler import Scheduler
-from raftkv.sim.txn_invariants import EndInvariant, decisions_differ, locks_left
+from raftkv.sim.txn_invariants import Coordinator, CutInvariant, EndInvariant, decisions_differ, locks_left
 from raftkv.sim.watch.workload import WatchWorkload
 from raftkv.sim.workloads.backup_workload import BackupUser
 from raftkv.sim.workloads.counter_workload import CounterRecorder
@@ -49,6 +50,8 @@ from raftkv.storage.engine import StorageEngine
 
 PORT = 7000
 COORDINATORS_GID = 1
+LATE_SHARE = 0.4
+"""A late coordinator group starts within this share of the run."""
 ALL_KEYS = (b"", b"\xff" * 16)
 JOIN_TIMEOUT_S = 5.0
 JOIN_AGAIN_S = 0.5
@@ -148,6 +151,12 @@ def shards_of(process: DaemonProcess) -> KvMachine:
     return machine
 
 
+def _coordinator_of(group: Group) -> Coordinator:
+    replica = group.replicas[0]
+    assert isinstance(replica.machine, CoordinatorMachine)
+    return replica.machine, replica.store.engine
+
+
 class Cluster:
     """The simulated processes of one run, with their network, clocks and disks."""
 
@@ -170,11 +179,12 @@ class Cluster:
         self._invariants: dict[Group, GroupInvariants] = {}
         self._shards = ShardInvariants()
         self._ends = EndInvariant()
+        self._cuts = CutInvariant()
         self.upgrading = False
         self.upgrade_ordered = False
         """Whether an operator has asked for the next release's level. A daemon of the present release may then end
         itself, because it is too old."""
-        self.coordinators: Group | None = None
+        self.coordinator_groups: list[Group] = []
         self._create_daemons(rng)
         self.recorder = Recorder(self.world, probes)
         self.transactions = TxnRecorder(self.recorder, scenario.transactions, self.violate)
@@ -217,10 +227,11 @@ class Cluster:
             self.groups.append(
                 Group(f"group {gid}", gid, {number: f"g{gid}r{number}:{PORT}" for number in range(size)})
             )
-        if plan.coordinators:
-            addresses = {number: f"t{number}:{PORT}" for number in range(plan.coordinators)}
-            self.coordinators = Group("the coordinators", 0, addresses)
-            self.groups.append(self.coordinators)
+        for gid in range(1, plan.coordinator_groups + 1) if plan.coordinators else ():
+            prefix = "t" if gid == 1 else f"t{gid}r"
+            addresses = {number: f"{prefix}{number}:{PORT}" for number in range(plan.coordinators)}
+            self.coordinator_groups.append(Group(GroupId(COORDINATOR, gid).title, 0, addresses))
+        self.groups += self.coordinator_groups
         self.key = SeededKey(self.world.rng("cluster key")) if scenario.auth.probers else None
         self.is_born_closed = self.key is not None and self.world.rng("auth").random() < scenario.auth.born_closed
         """Whether authentication is on from the start."""
@@ -250,10 +261,9 @@ class Cluster:
                     options = dataclasses.replace(options, role="shardkv", gid=group.gid, controllers=self.controllers)
                     if scenario.workload.redis:
                         options = dataclasses.replace(options, redis_listen=redis_address(address))
-                elif group is self.coordinators:
-                    options = dataclasses.replace(
-                        options, role="coordinator", gid=COORDINATORS_GID, controllers=self.controllers
-                    )
+                elif group in self.coordinator_groups:
+                    gid = COORDINATORS_GID + self.coordinator_groups.index(group)
+                    options = dataclasses.replace(options, role=COORDINATOR, gid=gid, controllers=self.controllers)
                 elif self.is_born_closed:
                     options = dataclasses.replace(options, auth="on")
                 host = address.partition(":")[0]
@@ -280,6 +290,11 @@ class Cluster:
     @property
     def all_hosts(self) -> list[str]:
         return [process.host for process in self.daemons] + [process.host for process in self.workload.processes]
+
+    @property
+    def coordinators(self) -> Group | None:
+        """The first coordinator group."""
+        return next(iter(self.coordinator_groups), None)
 
     @property
     def serving_groups(self) -> list[Group]:
@@ -315,8 +330,11 @@ class Cluster:
     def start(self) -> None:
         """Start all daemons and clients, each at a moment of its own, and have the groups join the shard map."""
         rng = self.world.rng("start")
+        latest_s = LATE_SHARE * self.scenario.virtual_seconds
+        late_s = {group: rng.choice((0.0, rng.random() * latest_s)) for group in self.coordinator_groups[1:]}
         for process in self.daemons:
-            self.world.scheduler.after(rng.random() * 0.2, self._start_first, process)
+            delay_s = late_s.get(self._group_of[process], 0.0) + rng.random() * 0.2
+            self.world.scheduler.after(delay_s, self._start_first, process)
         self.admin.launch(self._join)
         if self.scenario.integrity.scrub_interval_s[1]:
             self.integrity.start()
@@ -438,8 +456,10 @@ class Cluster:
             group.applied_index = applied
             if group.gid:
                 self._shards.check(process)
-            if self.coordinators is not None:
+            if self.coordinator_groups:
                 self._ends.check(process)
+        if len(self.coordinator_groups) > 1:
+            self._cuts.check(process)
         if self.auth is not None:
             self.auth.tables.check(process)
         if self.watch is not None and group.gid:
@@ -505,6 +525,8 @@ class Cluster:
         assert controllers is not None
         machine = controllers._role.machine
         assert isinstance(machine, ShardMapMachine)
+        if len(machine.coordinators) < len(self.coordinator_groups) and machine.level >= VOTES_LEVEL:
+            return f"only the coordinator groups {list(machine.coordinators)} have registered"
         for group in self.serving_groups:
             shards = shards_of(group.processes[0])
             if shards.config_num != machine.config_num:
@@ -526,7 +548,7 @@ class Cluster:
     def locks_left(self) -> str | None:
         """Name a transaction that still holds locks, or hasn't ended; None if there is none."""
         machines = [shards_of(group.processes[0]) for group in self.serving_groups]
-        return locks_left(machines, self._coordinator())
+        return locks_left(machines, map(_coordinator_of, self.coordinator_groups))
 
     def decisions_differ(self) -> str | None:
         """Name a transaction that is committed for one of client, coordinators and shards, and aborted for another.
@@ -538,17 +560,7 @@ class Cluster:
             process = group.processes[0]
             assert process.daemon is not None and process.daemon._store is not None
             rows.append((shards_of(process), process.daemon._store.engine))
-        coordinator = self._coordinator()
-        return decisions_differ(rows, coordinator, self.transactions.told)
-
-    def _coordinator(self) -> tuple[CoordinatorMachine, StorageEngine] | None:
-        if self.coordinators is None:
-            return None
-        daemon = self.coordinators.processes[0].daemon
-        assert daemon is not None and daemon._store is not None
-        machine = daemon._role.machine
-        assert isinstance(machine, CoordinatorMachine)
-        return machine, daemon._store.engine
+        return decisions_differ(rows, map(_coordinator_of, self.coordinator_groups), self.transactions.told)
 
     def left_behind(self) -> str | None:
         """Name a row that a group still stores of a shard that it no longer has; None if there is none.

@@ -37,7 +37,8 @@ class ClusterPlan:
     know, in the share `level_share` of the seeds; in the rest they know all levels of the present release. With
     `probes_lag` the replicas check that they have caught up, as real ones do; only the fault `rolling_restart` needs
     that. Each replica draws its own `election_timeout_ms`. In the share `five_share` of the seeds, group 1 has five
-    replicas. `move_kib_per_s` is the rate limit of migrations.
+    replicas. `move_kib_per_s` is the rate limit of migrations. Each of the `coordinator_groups` has `coordinators`
+    replicas, and some start late.
     """
 
     controllers: int = 3
@@ -49,6 +50,7 @@ class ClusterPlan:
     wal_segment_kib: Range = (32, 256)
     reads: str = "readindex"
     coordinators: int = 0
+    coordinator_groups: int = 1
     clock_step_ms: float = 1.0
     next_release: float = 0.0
     level: int = PRESENT.highest
@@ -92,7 +94,8 @@ class TxnPlan:
 
     `lists`, `accounts` and `ring` are numbers of keys. A list with `elements` elements is full, and an empty one takes
     its place. `locked`, `retried` and `abandoned` are the shares of transactions that lock first, that go through
-    `run_transaction`, and whose client doesn't wait for the commit.
+    `run_transaction`, and whose client doesn't wait for the commit. The share `raced` is resolved during its commit,
+    at any coordinator group.
     """
 
     users: int = 0
@@ -110,6 +113,7 @@ class TxnPlan:
     locked: float = 0.1
     retried: float = 0.3
     abandoned: float = 0.03
+    raced: float = 0.0
     mix: dict[str, float] = field(
         default_factory=lambda: {"lists": 40, "read": 15, "plain": 10, "transfer": 15, "audit": 8, "swap": 12}
     )
@@ -244,6 +248,7 @@ class NodesPlan:
     `zoned`, `keyed` and `interrupted_init` are the shares of the seeds with three zones, with a cluster key, and with
     an `init` that is interrupted. The operator scales to at most `groups_max`. Unless `writable_within_s` is 0, a new
     client must be able to write every shard within that time, while every group has a majority on healthy machines.
+    `replicas_max` is the nodes' option.
     """
 
     machines: Range = (0.0, 0.0)
@@ -252,6 +257,7 @@ class NodesPlan:
     interrupted_init: float = 0.0
     repair_after_s: Range = (2.0, 2.0)
     groups_max: int = 3
+    replicas_max: int = 0
     writable_within_s: float = 0.0
 
 

@@ -7,12 +7,16 @@ lock remains, and each transaction has the same outcome everywhere.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from itertools import takewhile
 
+from raftkv.daemons.controller import ControllerRole
+from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.group.locks import unpack_outcome
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import KIND_OUTCOME, RECORD_PREFIX, prefix_end
 from raftkv.protocol.limits import ID_BYTES
+from raftkv.protocol.node_records import GroupId
 from raftkv.raft.invariants import violated
 from raftkv.sim.process import DaemonProcess
 from raftkv.storage.engine import StorageEngine
@@ -23,12 +27,13 @@ Coordinator = tuple[CoordinatorMachine, StorageEngine]
 class EndInvariant:
     """Checks that a transaction ends only after all its shards have applied the decision to commit or abort.
 
-    For each group, the replica that has applied most is looked at.
+    For each group, the replica that has applied most is looked at. All votes must name the same coordinator group.
     """
 
     def __init__(self) -> None:
-        self._applied: dict[int, int] = {}
-        self._open: dict[bytes, tuple[int, ...]] = {}
+        self._applied: dict[GroupId, int] = {}
+        self._open: dict[GroupId, dict[bytes, tuple[int, ...]]] = {}
+        self._driven_by: dict[bytes, int] = {}
         self._ended: dict[bytes, tuple[int, ...]] = {}
 
     def check(self, process: DaemonProcess) -> None:
@@ -39,42 +44,64 @@ class EndInvariant:
         machine = replica.machine
         if not isinstance(machine, KvMachine | CoordinatorMachine):
             return
-        gid = process.options.gid if isinstance(machine, KvMachine) else 0
-        if replica.applied_index <= self._applied.get(gid, 0):
+        group = process.options.group
+        if replica.applied_index <= self._applied.get(group, 0):
             return
-        self._applied[gid] = replica.applied_index
+        self._applied[group] = replica.applied_index
         if isinstance(machine, CoordinatorMachine):
-            for txid in self._open.keys() - machine.open.keys():
-                self._ended[txid] = self._open[txid]
-            self._open = {txid: record.shards for txid, record in machine.open.items()}
+            before = self._open.get(group, {})
+            for txid in before.keys() - machine.open.keys():
+                self._ended[txid] = before[txid]
+            self._open[group] = {txid: record.shards for txid, record in machine.open.items()}
         else:
-            for txid, _, shard, _ in machine.participants.in_doubt():
+            for txid, gid, shard, _ in machine.participants.in_doubt():
+                if (first := self._driven_by.setdefault(txid, gid)) != gid:
+                    violated("OneGroupDrivesACommit", f"coordinator groups {first} and {gid} prepared {txid.hex()}")
                 if shard in self._ended.get(txid, ()):
                     violated("EndOnlyAfterAll", f"transaction {txid.hex()} has ended, and is prepared in shard {shard}")
 
 
-def locks_left(groups: Iterable[KvMachine], coordinator: Coordinator | None) -> str | None:
+class CutInvariant:
+    """Checks that no coordinator group makes snapshots if one with a lower gid had registered before it.
+
+    Each group spaces only its own cuts, so several would pause the writes for too long.
+    """
+
+    def __init__(self) -> None:
+        self._registered: dict[int, None] = {}
+
+    def check(self, process: DaemonProcess) -> None:
+        role = None if process.daemon is None else process.daemon.role
+        if isinstance(role, ControllerRole):
+            self._registered |= dict.fromkeys(role.machine.coordinators)
+        elif isinstance(role, CoordinatorRole) and role._cuts is not None and role._cuts._is_running:
+            gid = process.options.gid
+            if min(takewhile(gid.__ne__, self._registered), default=gid) < gid:
+                violated("OneGroupMakesCuts", f"coordinator group {gid} makes one")
+
+
+def locks_left(groups: Iterable[KvMachine], coordinators: Iterable[Coordinator]) -> str | None:
     """Name a lock that a transaction still holds, or a transaction that hasn't ended; None if there is neither."""
     for machine in groups:
         held = machine.participants.held_locks(1)
         if held:
             txid, shard, kind, keys, since_ms, _ = held[0]
             return f"shard {shard}: {kind} lock of transaction {txid.hex()} on {keys}, since {since_ms} ms of map time"
-    if coordinator is not None and coordinator[0].open:
-        txid, record = next(iter(sorted(coordinator[0].open.items())))
-        return f"transaction {txid.hex()} is {record.state.name.lower()} and has not ended"
+    for coordinator, _ in coordinators:
+        for txid, record in sorted(coordinator.open.items()):
+            return f"transaction {txid.hex()} is {record.state.name.lower()} and has not ended"
     return None
 
 
 def decisions_differ(
-    groups: Iterable[tuple[KvMachine, StorageEngine]], coordinator: Coordinator | None, told: Mapping[bytes, bool]
+    groups: Iterable[tuple[KvMachine, StorageEngine]], coordinators: Iterable[Coordinator], told: Mapping[bytes, bool]
 ) -> str | None:
     """Name a transaction that is committed for one of client, coordinators and shards, and aborted for another.
 
     Return None if there is none. `told` is what the clients were told. A record that was dropped by now isn't compared.
     """
     known: dict[bytes, tuple[bool, str]] = {txid: (committed, "its client") for txid, committed in told.items()}
-    for txid, committed, where in _recorded(groups, coordinator):
+    for txid, committed, where in _recorded(groups, coordinators):
         other = known.setdefault(txid, (committed, where))
         if other[0] != committed:
             words = [("committed" if is_committed else "aborted") for is_committed in (other[0], committed)]
@@ -83,10 +110,9 @@ def decisions_differ(
 
 
 def _recorded(
-    groups: Iterable[tuple[KvMachine, StorageEngine]], coordinator: Coordinator | None
+    groups: Iterable[tuple[KvMachine, StorageEngine]], coordinators: Iterable[Coordinator]
 ) -> Iterable[tuple[bytes, bool, str]]:
-    if coordinator is not None:
-        machine, engine = coordinator
+    for machine, engine in coordinators:
         for key, _ in engine.scan(RECORD_PREFIX, prefix_end(RECORD_PREFIX)):
             txid = key[len(RECORD_PREFIX) :]
             record = machine.record(engine, txid)

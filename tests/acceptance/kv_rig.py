@@ -116,6 +116,7 @@ class Rig(BaseRig[DaemonProcess]):
         controllers: int = 1,
         join: bool = True,
         coordinators: int = 0,
+        coordinator_groups: int = 1,
         level: int = PRESENT.highest,
     ) -> None:
         self.seed = seed
@@ -132,6 +133,7 @@ class Rig(BaseRig[DaemonProcess]):
                 (kib, kib),
                 (64, 64),
                 coordinators=coordinators,
+                coordinator_groups=coordinator_groups,
                 level=level,
             ),
             workload=WorkPlan(clients=0),

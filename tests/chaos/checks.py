@@ -180,13 +180,14 @@ def _transactions_differ(cluster: ChaosCluster, told: Mapping[bytes, bool]) -> l
                     machine = KvMachine(gid)
                     machine.load(engine)
                     groups.append((machine, engine))
-            coordinator = None
+            coordinators = []
             if cluster.coordinators:
                 engine = _engine_of(stack, cluster.coordinators[number % len(cluster.coordinators)])
-                coordinator = (CoordinatorMachine(), engine)
-                coordinator[0].load(engine)
-            left = locks_left([machine for machine, _ in groups], coordinator)
-            found = [text for text in (decisions_differ(groups, coordinator, told), left) if text is not None]
+                coordinator = CoordinatorMachine()
+                coordinator.load(engine)
+                coordinators.append((coordinator, engine))
+            left = locks_left([machine for machine, _ in groups], coordinators)
+            found = [text for text in (decisions_differ(groups, coordinators, told), left) if text is not None]
             problems += [f"replicas {number} of all: {text}" for text in found]
     return problems
 

@@ -11,6 +11,7 @@ from tests.sim.ablations import FORGED_MAPS, Ablation, nothing_refused_before_th
 from tests.sim.auth_ablations import AUTH_ABLATIONS
 from tests.sim.backup_ablations import BACKUP_ABLATIONS
 from tests.sim.cold_ablations import COLD_ABLATIONS
+from tests.sim.coordinator_ablations import COORDINATOR_ABLATIONS
 from tests.sim.counter_ablations import COUNTER_ABLATIONS
 from tests.sim.expiry_ablations import EXPIRY_ABLATIONS
 from tests.sim.integrity_ablations import INTEGRITY_ABLATIONS
@@ -45,6 +46,7 @@ ABLATIONS = (
     | QUEUE_ABLATIONS
     | INTEGRITY_ABLATIONS
     | COLD_ABLATIONS
+    | COORDINATOR_ABLATIONS
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")

@@ -80,7 +80,7 @@ def _zone_lines(health: ClusterHealth) -> list[str]:
     zones: dict[str, list[str]] = {}
     for each in health.replicas:
         if each.zone:
-            zones.setdefault(each.zone, []).append(f"{each.role if each.gid is None else each.gid}/{each.replica}")
+            zones.setdefault(each.zone, []).append(f"{each.group}/{each.replica}")
     zone_lines = [one_line(f"Zone {zone}: {', '.join(names)}") for zone, names in sorted(zones.items())]
     return ["", *zone_lines] if zones else []
 
@@ -109,7 +109,7 @@ def _coloured(line: str) -> str:
 
 
 def _replica_row(replica: ReplicaHealth, states: Mapping[str, str]) -> list[str]:
-    name = replica.role if replica.gid is None else str(replica.gid)
+    name = replica.group
     if replica.has_left:
         name += " (left)"
     numbers = [replica.replica, replica.term, replica.commit_index, replica.applied_index, replica.lag]
@@ -147,6 +147,7 @@ def _health_object(result: ClusterHealth) -> Mapping[str, Any]:
                 "change": replica.change,
                 "code": replica.code,
                 "zone": replica.zone,
+                "group": replica.group,
             }
             for replica in result.replicas
         ],

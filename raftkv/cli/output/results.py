@@ -186,6 +186,14 @@ class ReplicaHealth:
     change: str | None = None  # joins or leaves, while its group's members are being changed
     code: str | None = None  # compiled or interpreted; None: an earlier release doesn't report it
     zone: str | None = None
+    label: str = ""  # that of a coordinator group, such as coordinator-2
+
+    @property
+    def group(self) -> str:
+        """The GROUP of an operator's GROUP/ID. The first coordinator group keeps its name when others are added."""
+        if self.gid is not None:
+            return str(self.gid)
+        return self.role if self.label in ("", "coordinator-1") else self.label
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,11 +10,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, cast
 
 from raftkv.cli.commands.admin.replica_health import replicas_of
 from raftkv.cli.commands.admin.status import cluster_health
-from raftkv.cli.output.results import ClusterHealth
+from raftkv.cli.output.results import ClusterHealth, ReplicaHealth
 from raftkv.client.admin.events import ClusterEvent, EventFeed
 from raftkv.client.admin.nodes import overview
 from raftkv.client.admin.shard_load import ShardLoad, loads_between
@@ -32,7 +33,11 @@ POLL_TIMEOUT_S = 1.0
 EVENTS_MAX = 200
 
 Group = tuple[str, int | None]
-"""A Raft group: its role, and its gid if it serves shards, as in `("shardkv", 2)`."""
+"""A Raft group: its role, and its gid if it serves shards, as in `("shardkv", 2)`; else its name and None."""
+
+
+def group_of(replica: ReplicaHealth) -> Group:
+    return replica.group if replica.gid is None else replica.role, replica.gid
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +73,7 @@ class Sample:
         found: dict[Group, int] = {}
         for replica in self.health.replicas:
             if replica.commit_index is not None:
-                group = (replica.role, replica.gid)
+                group = group_of(replica)
                 found[group] = max(found.get(group, 0), replica.commit_index)
         return found
 
@@ -106,7 +111,7 @@ class Watch:
         self._controllers = controllers
         self._poll_timeout_s = min(timeout_s, POLL_TIMEOUT_S)
         self._map: ShardMap | None = None
-        self._coordinators: list[str] = []
+        self._coordinators: list[ReplicaHealth] = []
         self._feed = EventFeed(client, self._poll_timeout_s) if has_events else None
         self._events: list[ClusterEvent] = []
 
@@ -141,10 +146,12 @@ class Watch:
         replicas, problems, notices = list(health.replicas), [*recorder.problems, *health.problems], [*health.notices]
         controllers = [replica.address for replica in replicas if replica.role == "controller"]
         self._controllers = controllers or self._controllers  # they may move one by one while somebody looks on
-        coordinators = [replica.address for replica in replicas if replica.role == "coordinator"]
+        coordinators = [replica for replica in replicas if replica.role == "coordinator"]
         if not coordinators and self._coordinators:  # no controller names them now, but an earlier poll found them
-            answers = await poll_status(client, self._coordinators, self._poll_timeout_s)
-            replicas += replicas_of("coordinator", None, self._coordinators, answers, problems, notices)
+            answers = await poll_status(client, [each.address for each in self._coordinators], self._poll_timeout_s)
+            for label, group in groupby(self._coordinators, lambda each: each.label):
+                addresses = [each.address for each in group]
+                replicas += replicas_of("coordinator", None, addresses, answers, problems, notices, label=label)
         self._map, self._coordinators = recorder.map, coordinators or self._coordinators
         health = replace(health, replicas=replicas, problems=problems, notices=notices)
         now_s = asyncio.get_running_loop().time()

@@ -19,7 +19,7 @@ from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.migration_progress import summary_lines
 from raftkv.cli.output.results import MoveHealth, ReplicaHealth, count
-from raftkv.cli.top.poll import Group, Sample, rates, shard_loads
+from raftkv.cli.top.poll import Group, Sample, group_of, rates, shard_loads
 from raftkv.client.admin.events import ClusterEvent
 from raftkv.client.admin.shard_load import ShardLoad
 from raftkv.client.admin.status import UNFORMED
@@ -268,7 +268,7 @@ def _replicas(now: Sample, speed: Mapping[Group, float], view: View) -> Table:
             _number(replica.term),
             _number(replica.commit_index),
             Text(_number(replica.lag), "yellow" if (replica.lag or 0) >= LAG_MANY else ""),
-            _rate(speed.get((replica.role, replica.gid))) if leads else "",
+            _rate(speed.get(group_of(replica))) if leads else "",
             "-" if latency_s is None else f"{1000 * latency_s:.1f}",
         ]
         table.add_row(*(cell for name, cell in zip(names, cells, strict=True) if name not in left_out))
@@ -288,7 +288,7 @@ def _sorted(now: Sample, speed: Mapping[Group, float], view: View) -> list[Repli
     elif view.sort == "lag":
         replicas.sort(key=lambda each: infinite if each.lag is None else each.lag, reverse=True)
     elif view.sort == "rate":
-        replicas.sort(key=lambda each: speed.get((each.role, each.gid), -1.0), reverse=True)
+        replicas.sort(key=lambda each: speed.get(group_of(each), -1.0), reverse=True)
     elif view.sort == "ms":
         replicas.sort(key=lambda each: now.latencies_s.get(each.address, infinite), reverse=True)
     return replicas[::-1] if view.reverse else replicas
@@ -350,8 +350,7 @@ def _moves(moves: Sequence[MoveHealth]) -> Table:
 
 
 def _name(replica: ReplicaHealth) -> str:
-    name = replica.role if replica.gid is None else str(replica.gid)
-    return f"{name} (left)" if replica.has_left else name
+    return f"{replica.group} (left)" if replica.has_left else replica.group
 
 
 def _number(number: int | None) -> str:

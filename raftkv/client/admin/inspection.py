@@ -7,6 +7,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from raftkv.client.members import coordinator_groups
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.rpc.routing import LATEST
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, RaftKVError, Unavailable
@@ -75,9 +76,7 @@ async def find_groups(client: Controllers, timeout_s: float | None = None) -> li
     found = await client._cluster.router.fetch(client._cluster.call("query", timeout_s=timeout_s), LATEST)
     groups = [Group(str(gid), addresses) for gid, addresses in sorted(found.shard_map.groups.items())]
     groups.append(Group("controller", found.controllers or tuple(client._cluster.addresses)))
-    for gid, addresses in sorted(found.coordinators.items()):
-        groups.append(Group("coordinator" if len(found.coordinators) == 1 else f"coordinator-{gid}", addresses))
-    return groups
+    return groups + [Group(each.name, each.addresses) for each in coordinator_groups(found.coordinators)]
 
 
 async def inspect_groups(

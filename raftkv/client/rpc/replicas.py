@@ -61,6 +61,8 @@ class Replicas:
     @property
     def silence(self) -> str:
         """The error text for a group that hasn't answered, such as "no leader of group 2 answered"."""
+        if self.role == "coordinator" and self.gid > 1:
+            return f"no leader of coordinator group {self.gid} answered, or a group did not answer it"
         if self.role == "coordinator":
             return "no coordinator leader answered, or a group did not answer the coordinators"
         return f"no leader of {f'group {self.gid}' if self.role == 'shardkv' else f'the {self.role}s'} answered"

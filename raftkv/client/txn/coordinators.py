@@ -1,6 +1,7 @@
 """Requests to the coordinators: commit a transaction, get its status, or resolve an unknown outcome.
 
-A transaction belongs permanently to one coordinator group. All requests about it must go to that group.
+A commit and its retries go to one coordinator group, because only the leader that requested a vote can withdraw it.
+Any group can resolve an outcome.
 """
 
 from __future__ import annotations

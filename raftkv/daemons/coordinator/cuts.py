@@ -23,6 +23,7 @@ from raftkv.daemons.coordinator.commit_gate import CommitGate
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.protocol.errors import Busy, RaftKVError
 from raftkv.protocol.limits import ID_BYTES, PINS_MAX
+from raftkv.protocol.node_records import COORDINATOR, SHARDKV, GroupId
 from raftkv.protocol.requests.coordinators import CoordinateDefer
 from raftkv.protocol.requests.pins import (
     PAUSE_MS_MAX,
@@ -128,7 +129,7 @@ class Cuts:
         asked_s = self._loop.time()
         cut, others = self._rng.randbytes(ID_BYTES), self._others()
         gids = await self._find_groups()
-        await self._all(self._defer_others(others, 0), ANSWER_S)  # likewise, only to see that they are available
+        await self._all(self._defer_others(others, 0), ANSWER_S, COORDINATOR)  # likewise, to see that they respond
         began_s = self._loop.time()
         step_s = min(PAUSE_S + PAUSE_ROUND_TRIPS * (began_s - asked_s), PAUSE_MS_MAX / 1000)
         asked: list[int] = []
@@ -197,20 +198,20 @@ class Cuts:
     def _defer_others(self, others: Mapping[int, tuple[str, ...]], defer_ms: int) -> dict[int, Ask]:
         return {gid: partial(self._calls.ask, gid, at, CoordinateDefer(defer_ms)) for gid, at in others.items()}
 
-    async def _all(self, requests: Mapping[int, Ask], timeout_s: float) -> dict[int, Any]:
+    async def _all(self, requests: Mapping[int, Ask], timeout_s: float, role: str = SHARDKV) -> dict[int, Any]:
         """Return each group's reply. Raise the error of one that has none."""
-        answers = await self._answers(requests, timeout_s)
+        answers = await self._answers(requests, timeout_s, role)
         for answer in answers.values():
             if isinstance(answer, RaftKVError):
                 raise answer
         return answers
 
-    async def _answers(self, requests: Mapping[int, Ask], timeout_s: float) -> dict[int, Any]:
+    async def _answers(self, requests: Mapping[int, Ask], timeout_s: float, role: str = SHARDKV) -> dict[int, Any]:
         """Send requests to groups concurrently, and return the reply or the error of each, by gid.
 
         A late request goes on in the background, so that the next cut knows which replica is unresponsive.
         """
-        answers: dict[int, Any] = {gid: Busy(f"group {gid} did not answer in time") for gid in requests}
+        answers: dict[int, Any] = {gid: Busy(f"{GroupId(role, gid)} did not answer in time") for gid in requests}
 
         async def record(gid: int) -> None:
             try:

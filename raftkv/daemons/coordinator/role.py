@@ -19,6 +19,7 @@ from raftkv.daemons.coordinator.cuts import Cuts
 from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.locations import ShardLocations
 from raftkv.daemons.coordinator.open_transactions import wire_state
+from raftkv.daemons.coordinator.registration import Registration
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.group_calls import GroupCalls, named_client
@@ -78,12 +79,19 @@ class CoordinatorFollower(ControllerPolls):
         self.transactions: TwoPhaseCommit | None = None
         self.others: dict[int, tuple[str, ...]] = {}
         """The addresses of the other coordinator groups, by gid."""
+        self._peers = GroupCalls(self._hello, "coordinator", ssl=options.client_ssl)
+        self.registration = Registration(options, self._peers)
+
+    def stop(self) -> None:
+        super().stop()
+        self._peers.close()
+        self.registration.waits_for = ""
 
     async def _poll(self, channel: Channel) -> None:
         locations, machine, transactions = self._locations, self._machine, self.transactions
         assert transactions is not None
         known = -1 if locations.latest is None else locations.latest.num
-        wait_ms = 0 if self._told is None else LONG_POLL_MS
+        wait_ms = 0 if self._told is None and not self.registration.waits_for else LONG_POLL_MS
         config, reply = await self._query(channel, -1, known, wait_ms)
         locations.coordinators_lost = reply.losses.coordinators
         locations.take(config)
@@ -105,7 +113,9 @@ class CoordinatorFollower(ControllerPolls):
             if machine.level >= VOTES_LEVEL and machine.sweep_pending:
                 await self._log(AdvanceClusterTime(reply.map_time_ms))
         await self._remember(reply, {})
-        await self._tell_addresses(reply)
+        if not await self.registration.may_register(reply, machine.level, self.level_waits_for):
+            return
+        await self._tell_addresses(reply)  # this registers the group, too
         if self._told is None:
             await self._register(reply)
 
@@ -151,6 +161,7 @@ class CoordinatorRole:
         self._cuts: Cuts | None = None
         self._follower = CoordinatorFollower(options, store, self.machine, self._locations, rng)
         self.controller_is_at = self._follower.controller_is_at
+        self.registration = self._follower.registration
         self._following: asyncio.Task[None] | None = None
         self._replica: Replica | None = None
         self.handlers: Handlers = {CoordinateStatus: self._status_of, CoordinateRequest: self._coordinate}
@@ -182,6 +193,7 @@ class CoordinatorRole:
             "level_waits_for": self._follower.level_waits_for,
             "transactions": list(islice(rows, SHOWN_MAX)),
             "open": self.open_count,
+            "logged_commits": sum(bool(record.digest) for record in logged.values()),
             "in_progress": 0 if self._transactions is None else self._transactions.in_progress,
         }
 

@@ -38,7 +38,7 @@ class EventLog:
     """The events of one daemon. `group` and `place(replica_id)` are the names to use in sentences."""
 
     def __init__(self, options: DaemonOptions, clock: Callable[[], float]) -> None:
-        self.group = f"group {options.gid}" if options.role == "shardkv" else f"the {options.role}s"
+        self.group = options.group.title
         self.place = options.place
         self.own_place = options.place(options.replica)
         self._name = options.name

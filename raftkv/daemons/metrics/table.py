@@ -183,8 +183,8 @@ METRICS = (
     Metric("raftkv_nodes", GAUGE, "Nodes that are up, unknown, silent, dead or leaving.", ("state",), RECONCILER),
     Metric(
         "raftkv_group_missing_replicas", GAUGE,
-        "Healthy voters that a group lacks, or all of them if it has no leader; group is a gid, controller or "
-        "coordinator.",
+        "Healthy voters that a group lacks, or all of them if it has no leader; group is a gid, controller, "
+        "coordinator, or coordinator-2 and so on.",
         ("group",), RECONCILER,
     ),
     Metric("raftkv_repair_enabled", GAUGE, "0 after `raftkv-ctl repair off`, otherwise 1.", roles=RECONCILER),

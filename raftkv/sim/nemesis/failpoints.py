@@ -72,12 +72,12 @@ def stall_at_step(nemesis: Nemesis) -> Undo | None:
 
 def _step(nemesis: Nemesis) -> tuple[Group, str] | None:
     """Choose a step of transactions, and a group whose processes do it; None in a cluster without coordinators."""
-    coordinators = nemesis.cluster.coordinators
-    if coordinators is None:
+    coordinators = nemesis.cluster.coordinator_groups
+    if not coordinators:
         return None
     name = nemesis.rng.choice(failpoints.NAMES)
     if name.startswith("coordinator"):
-        return coordinators, name
+        return nemesis.rng.choice(coordinators) if len(coordinators) > 1 else coordinators[0], name
     return nemesis.rng.choice(nemesis.cluster.serving_groups), name
 
 

@@ -84,7 +84,9 @@ class NodeCluster(Cluster):
         shared = replace(self._shared, listen=address, peers={0: address}, zone=zone or None, cluster_key=self.key)
         if self.scenario.workload.redis:
             shared = replace(shared, redis_listen=redis_address(address))
-        self.machines.append(Machine(self, f"machine {name}", NodeOptions(shared, join)))
+        self.machines.append(
+            Machine(self, f"machine {name}", NodeOptions(shared, join, self.scenario.nodes.replicas_max))
+        )
         return self.machines[-1]
 
     @property
@@ -166,14 +168,14 @@ class NodeCluster(Cluster):
             return f"CommandsEnd: the operator's {'command' if self.joined else 'init'} has not ended"
         if (problem := next(convergence.problems(self), None)) is not None:
             return problem
-        self.daemons, self.groups = list(self.children), []
+        self.daemons, self.groups, self.coordinator_groups = list(self.children), [], []
         for group_id, state in self.census.table.groups.values():
             if state is GroupState.ACTIVE:
                 group = Group(str(group_id), group_id.gid if group_id.role == SHARDKV else 0, {})
                 group.processes = [child for child in self.children if child.group == group_id]
                 self.groups.append(group)
                 if group_id.role == COORDINATOR:
-                    self.coordinators = group
+                    self.coordinator_groups.append(group)
         return super().trouble()
 
     def dispose(self) -> None:

@@ -99,7 +99,8 @@ class Oracle:
         for image in self._survivors:
             if image.store is not None and isinstance(image.machine, CoordinatorMachine):
                 record = image.machine.record(image.store.engine, txid)
-                return record is not None and bool(record.digest)
+                if record is not None and record.digest:
+                    return True
         return False
 
     def probe(self, findings: Findings, probes: Probes) -> None:

@@ -21,8 +21,10 @@ from typing import Protocol
 
 from raftkv.client.kv import RaftKV, Value
 from raftkv.client.transactions import Transaction, TxnPhase
+from raftkv.client.txn.coordinators import resolve_at
 from raftkv.client.txn_status import TxnStatus
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
+from raftkv.protocol.txn_messages import State
 from raftkv.sim.check.history import History, Operation, Status, Step
 from raftkv.sim.probes import Probes
 from raftkv.sim.scenario import TxnPlan, draw
@@ -32,6 +34,7 @@ ABANDON_AFTER_S = (0.001, 0.3)
 """How long a client waits for a commit that it then abandons."""
 LOCKED_IDLE_S = (0.01, 3.0)
 """How long, at most, a transaction is idle after it has taken its explicit locks."""
+RACE_AFTER_S = (0.005, 0.05, 0.5)
 STATUS_QUERY_SHARE = 0.03
 """The share of commits after which a client queries the transaction's status."""
 
@@ -364,6 +367,9 @@ class TxnUser:
                 opened.may_be_committed = True
                 async with asyncio.timeout(draw(self._rng, ABANDON_AFTER_S)):
                     await txn.commit()
+            elif self._plan.raced and opened.writes and self._rng.random() < self._plan.raced:
+                opened.may_be_committed = True
+                await self._commit_and_resolve(txn)
             else:
                 opened.may_be_committed = True
                 await txn.commit()
@@ -375,6 +381,25 @@ class TxnUser:
             return False
         await self._committed(opened)
         return True
+
+    async def _commit_and_resolve(self, txn: Transaction) -> None:
+        """Resolve a transaction during its commit, as a client with another list of coordinator groups would."""
+        cluster, txid, shards = self._kv._cluster, txn.txid, [part.shard for part in txn._parts()]
+
+        async def resolve() -> None:
+            await asyncio.sleep(self._rng.random() * self._rng.choice(RACE_AFTER_S))
+            with suppress(RaftKVError):
+                call = cluster.call("racing resolve", None, is_write=True)
+                if gids := await cluster.router.find_coordinators(call):
+                    state = await resolve_at(cluster, call, self._rng.choice(gids), txid, shards)
+                    self._recorder.probes.hit(f"racing resolve: {state.name.lower()}")
+                    self._txns.tell(txid, state is State.COMMITTED)
+
+        race = asyncio.create_task(resolve())
+        try:
+            await txn.commit()
+        finally:
+            await race
 
     async def _run_until_committed(self, opened: Open, body: Body) -> bool:
         async def attempt(txn: Transaction) -> None:

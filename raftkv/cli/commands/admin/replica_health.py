@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.members import mistake_text
 from raftkv.cli.output.results import ReplicaHealth
 from raftkv.client.admin.status import UNFORMED, Answers
-from raftkv.client.members import Members, View, members_of
+from raftkv.client.members import Members, View, group_title, members_of
 
 if TYPE_CHECKING:
     from raftkv.protocol.errors import RaftKVError
@@ -54,7 +55,7 @@ def replicas_of(
             report.add_responsive(address, answer)
     report.check_membership()
     report.check_leader()
-    return report.replicas
+    return [replace(each, label=label) for each in report.replicas]
 
 
 def view_of(gid: int | None, addresses: Sequence[str], answers: Answers) -> View:
@@ -79,7 +80,7 @@ class _GroupReport:
         self._gid = gid
         self._has_left = has_left
         self._label = label or (role if gid is None else str(gid))
-        self._name = (f"the {role}s" if gid is None else f"group {gid}") + (", which has left" if has_left else "")
+        self._name = group_title(self._label) + (", which has left" if has_left else "")
         self._view = view
         self._leader = view.leader
         self._members = view.members

@@ -21,7 +21,7 @@ from raftkv.cli.output.results import ClusterHealth, MoveHealth, ShardHealth
 from raftkv.client.admin import nodes
 from raftkv.client.admin.past_owners import Past, look_back
 from raftkv.client.admin.status import SEE_NODES, STATUS_TIMEOUT_S, Answers, Poller, is_managed, leaders_of
-from raftkv.client.members import Group, members_of
+from raftkv.client.members import Group, coordinator_groups, members_of
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, TlsRefused
 
 if TYPE_CHECKING:
@@ -82,15 +82,13 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         moves = [replace(move, estimated_bytes=estimates.get(move.shard)) for move in moves]
         moves.sort(key=lambda move: (move.shard, move.config_number))
         shards = shards_of(shard_map, leaders, moves, problems)
-    for gid, registered in sorted(coordinators.items()):
-        coordinator_answers = await poll(registered)
-        known = all_members(registered, coordinator_answers)
-        unpolled = [address for address in known if address not in coordinator_answers]
-        coordinator_answers |= await poll(unpolled)
-        answers |= coordinator_answers
-        label = "coordinator" if len(coordinators) == 1 else f"coordinator-{gid}"
-        replicas += replicas_in("coordinator", None, known, coordinator_answers, label=label)
-        views[Group(label, "coordinator", gid, tuple(known))] = view_of(None, known, coordinator_answers)
+    coordinator_answers = await poll(_addresses_of(coordinators))
+    coordinators = {gid: tuple(all_members(at, coordinator_answers)) for gid, at in coordinators.items()}
+    coordinator_answers |= await poll([at for at in _addresses_of(coordinators) if at not in coordinator_answers])
+    answers |= coordinator_answers
+    for group in coordinator_groups(coordinators):
+        replicas += replicas_in("coordinator", None, group.addresses, coordinator_answers, label=group.name)
+        views[group] = view_of(None, group.addresses, coordinator_answers)
     expiring = certificates_of(answers)
     placement = {each: voters_of(each, view) for each, view in views.items()}
     warnings = expiring + redundancy_warnings(placement, shard_map)
