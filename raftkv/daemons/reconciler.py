@@ -59,6 +59,7 @@ from raftkv.protocol.requests.nodes import (
     GetOverview,
     NodeReport,
     NodesRequest,
+    RaiseReplicas,
     Scale,
     SetRepair,
     StartController,
@@ -361,6 +362,8 @@ class Reconciler:
                 raise Busy("the controllers are waiting for the nodes' reports")
             elif isinstance(request, Scale):
                 change = operations.scale(facts, request.groups)
+            elif isinstance(request, RaiseReplicas):
+                change = operations.raise_replicas(facts, request.replicas)
             elif isinstance(request, Drain):
                 return await self._drain(facts, request.node)
             else:

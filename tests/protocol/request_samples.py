@@ -120,6 +120,7 @@ SAMPLES = [
     (nodes.Decommission(Departure("n:1")), 22, [7, ["n:1", False, []]]),
     (nodes.SetRepair(Repair(True)), 22, [8, [True, None]]),
     (nodes.Drain("n:1"), 22, [9, "n:1"]),
+    (nodes.RaiseReplicas(5), 22, [12, 5]),
     (nodes.DialBack(), 22, [10, None]),
     (nodes.ForwardRedis(Origin("c:1", "n:2", None)), 22, [11, ["c:1", "n:2", None]]),
     (

@@ -23,6 +23,7 @@ from raftkv.protocol.requests.nodes import (
     Drain,
     GetOverview,
     NodesRequest,
+    RaiseReplicas,
     Scale,
     SetRepair,
     StartController,
@@ -51,6 +52,11 @@ async def overview(client: Controllers) -> Overview:
 async def scale(client: Controllers, groups: int) -> None:
     """Set the number of shard groups. Raise BadRequest if their replicas can't be placed."""
     await _ask_leader(client, Scale(groups))
+
+
+async def raise_replicas(client: Controllers, replicas: int) -> None:
+    """Raise the number of replicas of all groups, irreversibly. Raise BadRequest if they can't be placed."""
+    await _ask_leader(client, RaiseReplicas(replicas))
 
 
 async def decommission(client: Controllers, node: str, *others: str, cancel: bool = False) -> list[bytes]:
@@ -179,6 +185,8 @@ async def _ask_leader(client: Controllers, request: NodesRequest) -> Any:
 
 
 def _explained(error: BadRequest, who: str) -> RaftKVError:
+    if "expected NodesOp" in str(error):
+        return BadRequest(f"{who} runs release 0.4.0, which lacks this command; upgrade all nodes first")
     if "does not support request type" not in str(error):
         return error
     return BadRequest(f"{who} is a daemon that was started by hand, not a node; see `raftkv node --help`")

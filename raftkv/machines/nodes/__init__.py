@@ -6,7 +6,7 @@
     observer     keeps the reports and the timers, and produces the facts
     planner      decides the next steps from the facts; steps has their types
     bookkeeping  the steps that make the table follow the groups' memberships, and delete directories
-    moves        the steps that repair, evacuate and balance replicas
+    moves        the steps that repair, add, evacuate and balance replicas
     scaling      the steps that create and end groups
     leaders      chooses leadership transfers
     targets      which nodes may take a replica, and which is best

@@ -15,6 +15,7 @@ import msgpack
 from raftkv.machines.nodes.table import Table
 from raftkv.machines.rows import NODE_TABLE_PREFIX, prefix_end
 from raftkv.protocol.addresses import split_address
+from raftkv.protocol.long_work import ITEM_BYTES, note_work
 from raftkv.protocol.node_records import (
     NODE_PORTS,
     SHARDKV,
@@ -89,6 +90,7 @@ class NodeBook:
         return any(host == its_host and 0 <= port - first < NODE_PORTS for its_host, first in present)
 
     def write(self, view: Overlay, change: Change, time_ms: int) -> None:
+        note_work(len(self.table.assignments) * ITEM_BYTES)  # one Leave writes a change for each of its groups
         self.table = table = self.table.after(change, time_ms)
         view.put(_HEAD, msgpack.packb(_Head(table.revision, table.policy, table.decisions)))
         assignments = [each._replace(revision=table.revision) for each in change.assignments]

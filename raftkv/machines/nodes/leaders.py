@@ -7,6 +7,7 @@ received the previous one. Every chain lowers the sums of the squared counts, so
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftkv.machines.nodes.facts import Facts, NodeFacts
@@ -25,6 +26,17 @@ class _Edge(NamedTuple):
         return self.transfer.group.role == SHARDKV
 
 
+class _Path(NamedTuple):
+    """A chain that ends at `node`.
+
+    While a run of shardkv transfers goes on, `run_from` is the shardkv count of the node where that began.
+    """
+
+    node: NodeFacts
+    chain: tuple[_Edge, ...] = ()
+    run_from: int | None = None
+
+
 def transfers(facts: Facts) -> Transfers:
     counts = Counts()
     edges: dict[bytes, list[_Edge]] = defaultdict(list)
@@ -38,11 +50,9 @@ def transfers(facts: Facts) -> Transfers:
             if replica and replica.node is not leader.node and replica.status and replica.status.problem is None:
                 transfer = Transfer(group.id, leader.assignment.address, voter.replica_id)
                 edges[leader.assignment.node].append(_Edge(transfer, leader.node, replica.node))
-    nodes = sorted(facts.active_nodes, key=lambda node: (-counts.like(node, SHARDKV), -counts.total(node)))
-    chains = [chain for node in nodes if (chain := _shortest_chain(node, edges, counts))]
-    if not chains:
+    chain = _find_chain(facts.active_nodes, edges, counts)
+    if not chain:
         return Transfers(())
-    chain = min(chains, key=len)
     first, last = chain[0].source, chain[-1].target
     moved = ", and ".join(f"of {edge.transfer.group} from {edge.source} to {edge.target}" for edge in chain)
     reason = (
@@ -52,23 +62,45 @@ def transfers(facts: Facts) -> Transfers:
     return Transfers(tuple(edge.transfer for edge in chain), reason)
 
 
-def _shortest_chain(start: NodeFacts, edges: dict[bytes, list[_Edge]], counts: Counts) -> list[_Edge]:
-    queue: deque[list[_Edge]] = deque([edge] for edge in edges[start.node.id])
-    seen: set[tuple[bytes, bool, bool, int]] = set()
-    while queue:
-        chain = queue.popleft()
-        last, change = chain[-1], _cost_change(chain, counts)
-        if change < (0, 0):
-            return chain
-        state = last.target.node.id, chain[0].serves_shards, last.serves_shards, min(change[0], 4)
-        if state not in seen:
-            seen.add(state)
-            used = {edge.transfer.group for edge in chain}
-            queue.extend([*chain, edge] for edge in edges[last.target.node.id] if edge.transfer.group not in used)
-    return []
+def _find_chain(nodes: list[NodeFacts], edges: dict[bytes, list[_Edge]], counts: Counts) -> tuple[_Edge, ...]:
+    """Search from the busiest nodes first. What a busier node has reached in vain can't help a less busy one."""
+
+    def shardkv(node: NodeFacts) -> int:
+        return counts.like(node, SHARDKV)
+
+    for load, by_total in ((shardkv, False), (counts.total, True)):
+        seen: set[tuple[bytes, int | None]] = set()
+        for start in sorted(nodes, key=lambda node: (-load(node), -counts.total(node))):
+            queue = deque([_Path(start)])
+            while queue:
+                path = queue.popleft()
+                if (state := (path.node.node.id, path.run_from)) in seen:
+                    continue
+                seen.add(state)
+                if load(path.node) <= load(start) - 2 and _cost_change(path.chain, counts) < (0, 0):
+                    return path.chain
+                queue.extend(_extensions(path, edges[path.node.node.id], counts, by_total=by_total))
+    return ()
 
 
-def _cost_change(chain: list[_Edge], counts: Counts) -> tuple[int, int]:
+def _extensions(path: _Path, edges: list[_Edge], counts: Counts, *, by_total: bool) -> Iterator[_Path]:
+    """For the totals, a run of shardkv transfers must end at a node with one shardkv leader fewer than its start."""
+    used = {edge.transfer.group for edge in path.chain}
+    began = counts.like(path.node, SHARDKV) if path.run_from is None else path.run_from
+    for edge in edges:
+        if edge.transfer.group in used:
+            continue
+        chain = (*path.chain, edge)
+        if edge.serves_shards:
+            if not by_total or counts.like(edge.target, SHARDKV) == began - 1:
+                yield _Path(edge.target, chain)
+            if by_total:
+                yield _Path(edge.target, chain, began)
+        elif by_total and path.run_from is None:
+            yield _Path(edge.target, chain)
+
+
+def _cost_change(chain: tuple[_Edge, ...], counts: Counts) -> tuple[int, int]:
     """Return by how much the chain changes the sums of the squared counts: of shardkv leaders, and of all."""
     nodes: dict[bytes, NodeFacts] = {}
     shardkv: Counter[bytes] = Counter()

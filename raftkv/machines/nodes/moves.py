@@ -1,4 +1,4 @@
-"""The steps that move replicas: to repair groups, to empty a node, and to balance the nodes.
+"""The steps that move replicas: to repair and grow groups, to empty a node, and to balance the nodes.
 
 A move assigns a new replica, waits for its empty daemon, and asks the group's leader to admit it. `raft/plans.py` does
 the rest, and `bookkeeping` retires the old replica. A group has one move at a time. This module must never remove a
@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator
 from enum import IntEnum
+from itertools import islice
 from typing import NamedTuple
 
 from raftkv.machines.nodes.facts import (
@@ -39,8 +40,11 @@ from raftkv.protocol.requests.cluster import AddReplica, ChangeMembers, RemoveRe
 
 class Urgency(IntEnum):
     REPAIR = 0
-    DECOMMISSION = 1
-    BALANCE = 2
+    EVEN_SIZE = 1
+    """An even number of voters tolerates no more failures than one voter fewer, and has more that can fail."""
+    DECOMMISSION = 2
+    GROWTH = 3
+    BALANCE = 4
 
 
 class Need(NamedTuple):
@@ -141,7 +145,7 @@ def _ask(
         yield MembersRequest(group.id, leader.replica.assignment.address, body)
 
 
-# ---- repair and decommissioning
+# ---- repair, growth and decommissioning
 
 
 def necessary(facts: Facts, targets: Targets) -> Iterator[Step]:
@@ -188,9 +192,16 @@ def _needs(facts: Facts, group: GroupFacts, leader: Leadership) -> Iterator[Need
             left_s = math.ceil(repair_delay_s(facts.policy) - voter.unheard_s)
             outlook = f"it will be replaced in {left_s} s" if facts.policy.repairs else "repair is off"
             yield Wait(f"{name} is not responding{voter.replica.cause if voter.replica else ''}; {outlook}")
-    if all_heard and len(leader.voters) < facts.policy.replicas:
+    voters = len(leader.voters)
+    if voters < facts.policy.replicas and may_grow(leader):
         missing = min(set(range(facts.policy.replicas)) - {voter.replica_id for voter in leader.voters})
-        yield Need(group, missing, None, Urgency.REPAIR, f"{group.id} has only {len(leader.voters)} voters")
+        reason = f"{group.id} has only {voters} voter{'s' if voters > 1 else ''}"
+        yield Need(group, missing, None, Urgency.GROWTH if voters % 2 else Urgency.EVEN_SIZE, reason)
+
+
+def may_grow(leader: Leadership) -> bool:
+    """Otherwise the quorum could depend on the new voter."""
+    return all(voter.is_heard for voter in leader.voters)
 
 
 def has_healthy_majority(group: GroupFacts, leader: Leadership) -> bool:
@@ -206,7 +217,8 @@ def is_dead(facts: Facts, voter: MemberFacts) -> bool:
 def _meet(facts: Facts, targets: Targets, need: Need) -> Step:
     group, source = need.group, need.source
     assert group.leader is not None
-    problem = f"{need.name}{f' on {source}' if source else ''} must be replaced, because {need.reason}"
+    verb = "added" if need.member is None else "replaced"
+    problem = f"{need.name}{f' on {source}' if source else ''} must be {verb}, because {need.reason}"
     if source is None or source.node.state is not NodeState.LEAVING:
         if not facts.policy.repairs:
             return Wait(f"{problem}, but repair is off")
@@ -214,30 +226,31 @@ def _meet(facts: Facts, targets: Targets, need: Need) -> Step:
             return Wait(f"{problem}, but repair is paused")
     if group.leader.replica.damage is not None:
         return Wait(f"{problem}, but the leader is damaged; if no replica is intact, see docs/integrity.md")
-    role, size_bytes = group.id.role, size_of(group)
-    able = [
-        node for node in targets.ranked(role, need.others, size_bytes, source) if need.may_stay or node is not source
-    ]
-    if not able:
-        excluded = need.others if need.may_stay or source is None else [*need.others, source]
-        return Wait(f"{problem}, but {targets.explain(role, excluded, size_bytes)}")
-    target = next((node for node in able if not targets.is_busy(node)), None)
-    if target is None:
+    excluded = None if need.may_stay else source
+    if target := next((node for node in _ranked(targets, need, is_idle=True) if node is not excluded), None):
+        return _begin(facts, targets, need, target)
+    if any(node is not excluded for node in _ranked(targets, need)):
         return Wait(f"{problem}; it is queued behind another copy")
-    return _begin(facts, need, target)
+    return Wait(f"{problem}, but {targets.explain(group.id.role, need.others, size_of(group), excluded)}")
 
 
-def _begin(facts: Facts, need: Need, target: NodeFacts) -> Change:
+def _ranked(targets: Targets, need: Need, *, is_idle: bool = False) -> Iterator[NodeFacts]:
+    return targets.ranked(need.group.id.role, need.others, size_of(need.group), need.source, is_idle=is_idle)
+
+
+def _begin(facts: Facts, targets: Targets, need: Need, target: NodeFacts) -> Change:
     group, policy = need.group, facts.policy
     assert group.leader is not None
-    slot = Targets(facts).reserve(target, group.id.role, policy.next_assignment)
+    slot = targets.free_slot(target, group.id.role, policy.next_assignment)
     addresses = {voter.replica_id: voter.address for voter in group.leader.voters}
     addresses[need.replica_id] = slot_address(target.node.address, slot)
     peers = tuple(Peer(*pair) for pair in sorted(addresses.items()))
     row = Assignment(
         policy.next_assignment, target.node.id, group.id, need.replica_id, slot, peers, False, AssignmentState.JOINING
     )
-    if need.source is None or need.source.node.address == target.node.address:
+    if need.member is None:
+        action = f"add {need.name} on {target}"
+    elif need.source is None or need.source.node.address == target.node.address:
         action = f"rebuild {need.name} on {target}"
     else:
         action = f"move {need.name} from {need.source} to {target}"
@@ -260,7 +273,7 @@ def optional(facts: Facts, targets: Targets) -> Change | None:
     for find in (_for_failure_domains, _for_seeds, _for_counts):
         for need, target in find(facts, targets, movable):
             if target is not need.source and not targets.is_busy(target):
-                return _begin(facts, need, target)
+                return _begin(facts, targets, need, target)
     return None
 
 
@@ -268,16 +281,12 @@ def _leads(voter: MemberFacts) -> bool:
     return voter.replica is not None and voter.replica.status is not None and voter.replica.status.leader is not None
 
 
-def _ranked(targets: Targets, need: Need) -> list[NodeFacts]:
-    return targets.ranked(need.group.id.role, need.others, size_of(need.group), need.source)
-
-
 def _for_failure_domains(facts: Facts, targets: Targets, movable: list[Need]) -> Iterator[tuple[Need, NodeFacts]]:
     for need in movable:
         assert need.source is not None
         if targets.conflict(need.source, need.others) is not None:
             reason = f"too many replicas of {need.group.id} share a host or zone"
-            yield from ((need._replace(reason=reason), node) for node in _ranked(targets, need)[:1])
+            yield from ((need._replace(reason=reason), node) for node in islice(_ranked(targets, need), 1))
 
 
 def _for_seeds(facts: Facts, targets: Targets, movable: list[Need]) -> Iterator[tuple[Need, NodeFacts]]:
@@ -285,7 +294,7 @@ def _for_seeds(facts: Facts, targets: Targets, movable: list[Need]) -> Iterator[
     for need in movable:
         if need.group.id.role == CONTROLLER and need.source is not None and not is_seed(need.source):
             moved = need._replace(reason="controllers belong on the nodes in --join")
-            yield from ((moved, node) for node in _ranked(targets, need)[:1] if is_seed(node))
+            yield from ((moved, node) for node in islice(_ranked(targets, need), 1) if is_seed(node))
 
 
 def _for_counts(facts: Facts, targets: Targets, movable: list[Need]) -> Iterator[tuple[Need, NodeFacts]]:
@@ -314,7 +323,7 @@ def _for_counts(facts: Facts, targets: Targets, movable: list[Need]) -> Iterator
         role, source = need.group.id.role, need.source
         if source is None or role not in emptiest or not improves(source, emptiest[role], role):
             continue
-        for target in _ranked(targets, need)[:1]:
+        for target in islice(_ranked(targets, need), 1):
             if improves(source, target, role):
                 kind = "shardkv replicas" if role == SHARDKV else "controllers and coordinators"
                 (like, total), (fewer, fewer_total) = load(source, role), load(target, role)

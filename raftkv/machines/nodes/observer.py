@@ -25,6 +25,7 @@ from raftkv.machines.nodes.facts import (
     repair_delay_s,
 )
 from raftkv.machines.nodes.table import Table
+from raftkv.protocol.long_work import ITEM_BYTES, note_work
 from raftkv.protocol.node_messages import ChildReport, ReplicaStatus, Report
 from raftkv.protocol.node_records import Assignment, AssignmentState, Group, GroupId, GroupState, Node, NodeState
 from raftkv.raft.membership import Membership
@@ -37,6 +38,7 @@ SHUNNED_S_MAX: Final = 600.0
 LOOP_RESTARTS: Final = 3
 STABLE_S: Final = 30.0
 """A replica is in a crash loop after LOOP_RESTARTS restarts, until it has responded for STABLE_S."""
+REPLICA_WORK_BYTES: Final = 16 * ITEM_BYTES
 
 
 class _Contact(NamedTuple):
@@ -115,10 +117,9 @@ class Observer:
         children = {
             (each.node.id, child.id): child for each in nodes.values() if each.report for child in each.report.children
         }
-        rows: dict[GroupId, list[Assignment]] = defaultdict(list)
-        for assignment in table.assignments.values():
-            rows[assignment.group].append(assignment)
-        groups = tuple(self._group(group, rows[group.id], nodes, children, now_s) for group in table.groups.values())
+        groups = tuple(
+            self._group(group, table.of_group(group.id), nodes, children, now_s) for group in table.groups.values()
+        )
         for group in groups:
             for replica in group.live:
                 has_failed = _is_new(group.state, replica.assignment) and replica.failure(table.policy) is not None
@@ -177,8 +178,11 @@ class Observer:
         children: dict[tuple[bytes, int], ChildReport],
         now_s: float,
     ) -> GroupFacts:
+        note_work(len(rows) * REPLICA_WORK_BYTES)
         replicas = [ReplicaFacts(row, nodes[row.node], children.get((row.node, row.id))) for row in rows]
-        replicas = [replace(each, ailment=self._crash_loop(each, now_s)) for each in replicas]
+        for position, replica in enumerate(replicas):
+            if (ailment := self._crash_loop(replica, now_s)) is not None:
+                replicas[position] = replace(replica, ailment=ailment)
         leader = self._leadership(group.id, replicas, now_s)
         members = () if leader is None else leader.members
         heard = {member.replica.assignment.id for member in members if member.is_heard and member.replica is not None}

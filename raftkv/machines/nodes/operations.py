@@ -10,11 +10,12 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from raftkv.machines.nodes.facts import Facts
-from raftkv.machines.nodes.moves import other_nodes, size_of
+from raftkv.machines.nodes.facts import Facts, GroupFacts, NodeFacts
+from raftkv.machines.nodes.moves import size_of
 from raftkv.machines.nodes.targets import Targets
 from raftkv.machines.placement import canonical, host_of
 from raftkv.machines.rules import is_address
+from raftkv.machines.shard_map import GROUPS_MAX
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import BadRequest, show_value
 from raftkv.protocol.limits import SHARDS_MAX
@@ -57,8 +58,7 @@ def check_node(node: Node, others: Iterable[Node] = ()) -> None:
 
 def check_creation(creation: Creation) -> None:
     nodes, replicas, groups, shards = creation
-    if replicas not in REPLICAS_CHOICES:
-        raise BadRequest(f"--replicas must be one of {', '.join(map(str, REPLICAS_CHOICES))}, not {replicas}")
+    check_replicas(replicas)
     if not 1 <= shards <= SHARDS_MAX:
         raise BadRequest(f"--shards must be from 1 to {SHARDS_MAX}, not {shards}")
     _check_groups(groups, shards)
@@ -76,9 +76,19 @@ def check_creation(creation: Creation) -> None:
         raise BadRequest(f"too few nodes for {groups} groups: a node runs at most {SLOTS_MAX} replicas")
 
 
+def check_replicas(replicas: int, present: int = 0) -> None:
+    """The number only rises, because deleting directories is safe only if no group ever shrinks."""
+    if replicas not in REPLICAS_CHOICES:
+        raise BadRequest(f"--replicas must be one of {', '.join(map(str, REPLICAS_CHOICES))}, not {replicas}")
+    if replicas < present:
+        raise BadRequest(f"the number of replicas, {present}, can't be lowered; restore a backup into a new cluster")
+
+
 def _check_groups(groups: int, shards: int) -> None:
     if not 1 <= groups <= shards:
         raise BadRequest(f"the number of groups must be from 1 to the number of shards, {shards}, not {groups}")
+    if groups > GROUPS_MAX:
+        raise BadRequest(f"the cluster can't have more than {GROUPS_MAX} groups")
 
 
 def create(creation: Creation) -> Change:
@@ -94,14 +104,68 @@ def create(creation: Creation) -> Change:
 
 def scale(facts: Facts, groups: int) -> Change | None:
     _check_groups(groups, facts.cluster.shards)
-    targets, present = Targets(facts), len(facts.groups_in(SHARDKV, GroupState.FORMING, GroupState.ACTIVE))
-    for number in range(present, groups):
-        placed = targets.reserve_group(SHARDKV, number)
-        if isinstance(placed, str):
-            raise BadRequest(f"only {number} groups can be placed, not {groups}: {placed}")
+    targets = Targets(facts)
+    _place_missing(facts, targets)  # those come first, as far as they fit
+    if problem := _place_groups(facts, targets, groups):
+        raise BadRequest(problem)
     if groups == facts.policy.groups:
         return None
     return Change(f"an operator set the scale to {groups}", facts.policy._replace(groups=groups))
+
+
+def raise_replicas(facts: Facts, replicas: int) -> Change | None:
+    check_replicas(replicas, facts.policy.replicas)
+    if replicas == facts.policy.replicas:
+        return None
+    if not facts.policy.repairs:
+        raise BadRequest("no replica can be added while repair is off; run `raftkv-ctl repair on` first")
+    if facts.is_paused:
+        raise BadRequest("no replica can be added while repair is paused, because over a third of the nodes are silent")
+    _check_none_is_forming(facts)
+    after = replace(facts, table=replace(facts.table, policy=facts.policy._replace(replicas=replicas)))
+    _check_room(after)
+    return Change(f"an operator raised the number of replicas to {replicas}", after.policy)
+
+
+def _check_none_is_forming(facts: Facts) -> None:
+    """Such a group would never join: it needs all its replicas for that, and only groups that have joined grow."""
+    for group in facts.groups_in(SHARDKV, GroupState.FORMING):
+        raise BadRequest(f"{group.id} is forming; repeat the command once `raftkv-ctl nodes` no longer waits for it")
+
+
+def _check_room(facts: Facts) -> None:
+    """A policy that can't be met would stop balancing permanently."""
+    targets = Targets(facts)
+    problem = _place_missing(facts, targets) or _place_groups(facts, targets, facts.policy.groups)
+    if problem:
+        raise BadRequest(f"the nodes have no room for {facts.policy.replicas} replicas per group: {problem}")
+
+
+def _place_groups(facts: Facts, targets: Targets, groups: int) -> str | None:
+    """Reserve the groups that don't exist yet. Return why they don't fit."""
+    for number in range(len(facts.groups_in(SHARDKV, GroupState.FORMING, GroupState.ACTIVE)), groups):
+        if isinstance(placed := targets.reserve(SHARDKV, (), facts.policy.replicas, number), str):
+            return f"only {number} groups can be placed, not {groups}: {placed}"
+    return None
+
+
+def _place_missing(facts: Facts, targets: Targets) -> str | None:
+    """Reserve the replicas that groups lack, or have on leaving nodes. Return why one doesn't fit."""
+    leaving = _leaving(facts)
+    for group in sorted(facts.groups, key=size_of, reverse=True):
+        if group.state is not GroupState.ENDED:
+            placed = targets.reserve(group.id.role, _staying(group, leaving), facts.policy.replicas, 0, size_of(group))
+            if isinstance(placed, str):
+                return f"{group.id} needs another replica, but {placed}"
+    return None
+
+
+def _leaving(facts: Facts) -> set[bytes]:
+    return {each.node.id for each in facts.nodes if each.node.state is NodeState.LEAVING}
+
+
+def _staying(group: GroupFacts, leaving: set[bytes]) -> list[NodeFacts]:
+    return [each.node for each in group.placed if each.assignment.node not in leaving]
 
 
 def is_named(node: Node, name: str) -> bool:
@@ -110,7 +174,8 @@ def is_named(node: Node, name: str) -> bool:
 
 def named_nodes(facts: Facts, name: str) -> list[Node]:
     """Return the nodes with this address or ID. Decommissioned ones count only if there is no other."""
-    named = [node for node in facts.table.nodes.values() if is_named(node, name)]
+    table, lower = facts.table, name.lower()
+    named = table.at_address(name) or [node for node in table.nodes.values() if node.id.hex() == lower]
     if not named:
         raise BadRequest(f"there is no node {show_value(name)}; `raftkv-ctl nodes` lists the addresses")
     return [node for node in named if node.state is not NodeState.REMOVED] or named
@@ -140,7 +205,7 @@ def decommission(facts: Facts, departure: Departure) -> Change | None:
     after = replace(
         facts, nodes=tuple(replace(each, node=leaving.get(each.node.id, each.node)) for each in facts.nodes)
     )
-    _check_evacuation(after, addresses)
+    _check_evacuation(after, addresses, is_loss=not any(each.report for each in facts.nodes if each.node.id in leaving))
     return Change(f"an operator is decommissioning {names}", nodes=tuple(leaving.values()))
 
 
@@ -152,23 +217,23 @@ def _check_unambiguous(facts: Facts, nodes: list[Node]) -> None:
         raise BadRequest(f"{nodes[0]} has had several data directories: {listed}; specify one by its ID")
 
 
-def _check_evacuation(facts: Facts, addresses: Sequence[str]) -> None:
-    """Raise BadRequest unless all replicas of the leaving nodes can move."""
-    targets = Targets(facts)
-    leaving = {each.node.id for each in facts.nodes if each.node.state is NodeState.LEAVING}
+def _check_evacuation(facts: Facts, addresses: Sequence[str], *, is_loss: bool) -> None:
+    """Raise BadRequest unless all replicas of the leaving nodes can move.
+
+    The replicas that groups still lack must fit as well, unless the nodes are lost anyway.
+    """
+    targets, leaving, names = Targets(facts), _leaving(facts), ", ".join(addresses)
     for group in sorted(facts.groups, key=size_of, reverse=True):
-        role, size_bytes = group.id.role, size_of(group)
-        evicted = [each for each in group.placed if each.assignment.node in leaving]
-        others = [node for node in other_nodes(group, -1) if node.node.id not in leaving]
-        for replica in evicted if group.state is not GroupState.LEAVING else ():
-            ranked = targets.ranked(role, others, size_bytes)
-            if not ranked:
-                reason = targets.explain(role, others, size_bytes)
-                also = "" if replica.node.node.address in addresses else f" while {replica.node} is leaving"
-                names = ", ".join(addresses)
-                raise BadRequest(f"{names} can't be decommissioned{also}: {replica} has to move, but {reason}")
-            targets.reserve(ranked[0], role, 0, size_bytes)
-            others.append(ranked[0])
+        if group.state in (GroupState.LEAVING, GroupState.ENDED):
+            continue
+        voters = len(group.placed) if is_loss else facts.policy.replicas
+        placed = targets.reserve(group.id.role, _staying(group, leaving), voters, 0, size_of(group))
+        if isinstance(placed, str):
+            evicted = next((each for each in group.placed if each.assignment.node in leaving), None)
+            if evicted is None:
+                raise BadRequest(f"{names} can't be decommissioned: {group.id} needs another replica, but {placed}")
+            also = "" if evicted.node.node.address in addresses else f" while {evicted.node} is leaving"
+            raise BadRequest(f"{names} can't be decommissioned{also}: {evicted} has to move, but {placed}")
 
 
 def set_repair(facts: Facts, repair: Repair) -> Change | None:

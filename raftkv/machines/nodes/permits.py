@@ -13,7 +13,6 @@ from typing import Final
 from raftkv.machines.nodes.facts import Facts, has_room
 from raftkv.machines.nodes.steps import Step, Wait
 from raftkv.machines.nodes.table import Table
-from raftkv.machines.placement import canonical
 from raftkv.protocol.node_messages import NodeSummary, Overview, ReplicaSummary
 from raftkv.protocol.node_records import (
     SHARDKV,
@@ -74,8 +73,8 @@ def why_needed(overview: Overview, nodes: Collection[bytes]) -> str | None:
         for replica in node.replicas:
             if replica.state != "retired":
                 placed[replica.group].append((node, replica))
-    quorum = overview.policy.replicas // 2 + 1
     for group in overview.groups:
+        quorum = len(placed[group.id]) // 2 + 1  # not by the policy, which a growing group hasn't reached
         own = [(node, replica) for node, replica in placed[group.id] if node.node.id in nodes]
         # Any other daemon that is reported as down may be slow or starting, and needed a moment later.
         if all(node.release and replica.state == "down" and replica.is_failing for node, replica in own):
@@ -107,13 +106,13 @@ def why_unready(table: Table, node: Node | None) -> str:
     """Return why a supervisor must not count on a node although its daemons are ready; else empty."""
     if node is None:
         return "it is joining the cluster"
-    key = canonical(node.address)
-    previous = {each.id for each in table.nodes.values() if each.id != node.id and canonical(each.address) == key}
-    for row in table.assignments.values() if node.state is NodeState.ACTIVE else ():
-        if row.node in previous and row.is_live:
-            return f"{row} of the previous node at its address has not been rebuilt yet"
-        if row.node == node.id and row.state is AssignmentState.JOINING:
-            voters = sum(each.state is AssignmentState.ACTIVE for each in table.of_group(row.group))
-            if voters < table.policy.replicas:
-                return f"{row} is being rebuilt"
+    previous = [each.id for each in table.at_address(node.address) if each.id != node.id]
+    if node.state is not NodeState.ACTIVE:
+        return ""
+    for row in (row for each in previous for row in table.of_node(each) if row.is_live):
+        return f"{row} of the previous node at its address has not been rebuilt yet"
+    for row in table.of_node(node.id):
+        # While all groups grow, nearly all nodes receive a copy, and they must keep serving.
+        if row.state is AssignmentState.JOINING and table.short_of_voters == {row.group}:
+            return f"{row} is being rebuilt"
     return ""

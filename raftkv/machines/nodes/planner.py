@@ -1,7 +1,7 @@
 """Plans the next steps from the facts. It is a pure function, and keeps no state between calls.
 
-The priorities are bookkeeping, repair, decommissioning, scaling, failure domains, replica counts and leader counts.
-When in doubt the planner waits, and says for what.
+The priorities are bookkeeping, repair, decommissioning, growth, scaling, further coordinator groups, failure domains,
+replica counts and leader counts. When in doubt the planner waits, and says for what.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ def _steps(facts: Facts) -> Iterator[Step]:
     yield from moves.necessary(facts, targets)
     yield from scaling.steps(facts, targets)
     if facts.policy.repairs and is_healthy(facts):
+        yield from scaling.more_coordinators(facts)
         yield from _balancing(facts, targets)
 
 

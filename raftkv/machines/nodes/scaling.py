@@ -5,12 +5,15 @@ A group that has left may hold the only copy of a shard. It must keep running un
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from itertools import count
 
 from raftkv.machines.nodes.facts import Facts, GroupFacts
 from raftkv.machines.nodes.steps import Step, Wait
 from raftkv.machines.nodes.targets import Targets
+from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL
+from raftkv.protocol.limits import COORDINATORS_MAX
 from raftkv.protocol.node_records import (
     COORDINATOR,
     SHARDKV,
@@ -30,8 +33,8 @@ def steps(facts: Facts, targets: Targets) -> Iterator[Step]:
     yield from _coordinators(facts, targets)
     yield from _shard_groups(facts, targets)
     yield from _migrations(facts)
-    for group in facts.groups_in(SHARDKV, LEAVING):
-        if may_end(facts):
+    if (leaving := facts.groups_in(SHARDKV, LEAVING)) and may_end(facts):
+        for group in leaving:
             yield _end(group, f"end {group.id}, because it has left and all its shards have migrated")
 
 
@@ -73,6 +76,23 @@ def _coordinators(facts: Facts, targets: Targets) -> Iterator[Step]:
             yield _await_forming(facts, group)
 
 
+def coordinators_for(groups: int) -> int:
+    """One per three groups at first, then one per two: a leader's batches shrink as it serves more groups."""
+    return min(COORDINATORS_MAX, max(math.ceil(groups / 3), groups // 2 - 1))
+
+
+def more_coordinators(facts: Facts) -> Iterator[Change]:
+    """Add one coordinator group to a healthy cluster that has too few. It is optional, so nothing waits for room."""
+    groups, wanted = facts.policy.groups, coordinators_for(facts.policy.groups)
+    if facts.cluster.level < MORE_COORDINATORS_LEVEL or facts.groups_in(COORDINATOR, FORMING):
+        return
+    if len(facts.cluster.coordinators) < wanted:
+        targets = Targets(facts)
+        step = _create(facts, targets, COORDINATOR, f"{groups} groups need {wanted} coordinator groups")
+        if isinstance(step, Change) and targets.has_spare_node():
+            yield step
+
+
 def _shard_groups(facts: Facts, targets: Targets) -> Iterator[Step]:
     forming, active = facts.groups_in(SHARDKV, FORMING), facts.groups_in(SHARDKV, ACTIVE)
     wanted = facts.policy.groups
@@ -108,13 +128,15 @@ def _await_forming(facts: Facts, group: GroupFacts) -> Step:
     for replica in group.replicas:
         if replica.status is None:
             return Wait(f"{group.id} is forming; {replica} is starting{replica.cause}")
+    if group.leader is not None and group.leader.view.waits_for:
+        return Wait(f"{group.id} is forming; {group.leader.view.waits_for}")
     problems = (f"; {each}: {each.status.problem}" for each in group.replicas if each.status and each.status.problem)
     return Wait(f"{group.id} is forming{next(problems, '')}")
 
 
 def _create(facts: Facts, targets: Targets, role: str, reason: str) -> Step:
     policy = facts.policy
-    slots = targets.reserve_group(role, policy.next_assignment)
+    slots = targets.reserve(role, (), policy.replicas, policy.next_assignment)
     if isinstance(slots, str):
         return Wait(f"another {role} group is needed, because {reason}, but {slots}")
     candidates = (GroupId(role, gid) for gid in count(policy.next_gid if role == SHARDKV else 1))

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Final, TypeVar
 
+from raftkv.machines.placement import canonical
 from raftkv.protocol.node_messages import Duties
 from raftkv.protocol.node_records import (
     CONTROLLERS,
     Assignment,
+    AssignmentState,
     Change,
     Decision,
     Group,
@@ -28,7 +32,7 @@ Key = TypeVar("Key")
 Row = TypeVar("Row")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Table:
     """Rows are ordered by their IDs. Revision 0 is the table of a cluster that `init` has not created."""
 
@@ -54,10 +58,35 @@ class Table:
         )
 
     def of_group(self, group: GroupId) -> list[Assignment]:
-        return [each for each in self.assignments.values() if each.group == group]
+        return list(self._index.get(group, ()))
 
     def of_node(self, node: bytes) -> list[Assignment]:
-        return [each for each in self.assignments.values() if each.node == node]
+        return list(self._index.get(node, ()))
+
+    @cached_property
+    def _index(self) -> Mapping[GroupId | bytes, list[Assignment]]:
+        index: dict[GroupId | bytes, list[Assignment]] = defaultdict(list)
+        for each in self.assignments.values():
+            index[each.group].append(each)
+            index[each.node].append(each)
+        return index
+
+    def at_address(self, address: str) -> list[Node]:
+        """Return the nodes that have, or have had, this address in any spelling."""
+        return list(self._by_address.get(canonical(address), ()))
+
+    @cached_property
+    def _by_address(self) -> Mapping[str, list[Node]]:
+        index: dict[str, list[Node]] = defaultdict(list)
+        for each in self.nodes.values():
+            index[canonical(each.address)].append(each)
+        return index
+
+    @cached_property
+    def short_of_voters(self) -> set[GroupId]:
+        """The groups that have voters, but fewer than the policy asks for."""
+        voters = Counter(each.group for each in self.assignments.values() if each.state is AssignmentState.ACTIVE)
+        return {group for group, count in voters.items() if count < self.policy.replicas}
 
     def has_permit(self, node: bytes) -> bool:
         return any(permit.node == node for permit in self.permits)
@@ -81,4 +110,4 @@ def _updated(rows: Mapping[Key, Row], written: Mapping[Key, Row], dropped: Itera
     merged = {**rows, **written}
     for key in dropped:
         merged.pop(key, None)
-    return dict(sorted(merged.items()))
+    return merged if written.keys() <= rows.keys() else dict(sorted(merged.items()))

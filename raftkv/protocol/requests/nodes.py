@@ -122,3 +122,14 @@ class ForwardRedis(NodesRequest, tag=11):
     needs_key = True
 
     origin: Origin
+
+
+class RaiseReplicas(NodesRequest, AdminRequest, tag=12):
+    """Since 0.5.0."""
+
+    label = "scale"
+
+    replicas: int
+
+    def audit(self) -> dict[str, object]:
+        return {"replicas": self.replicas}

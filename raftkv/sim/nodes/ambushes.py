@@ -27,6 +27,7 @@ from raftkv.sim.loop import SimLoop
 from raftkv.sim.network import cut_between
 from raftkv.sim.nodes.faults import Script, Stage, Until, add_machine, script
 from raftkv.sim.nodes.machine import ChildProcess, Machine
+from raftkv.sim.nodes.operator import Action
 
 LONG_S = 20.0
 """Longer than anything that the reconciler or the invariants tolerate."""
@@ -366,3 +367,37 @@ def pause_leaders_node(stage: Stage) -> Script:
         stage.cluster.violate(f"HungNodeDoesNotBlockRepair: {victim.directory} is still a voter")
     release()
     process.resume()
+
+
+@script
+def raise_replicas_while_forming(stage: Stage) -> Script:
+    census = stage.cluster.census
+    groups, replicas = census.table.policy.groups + 1, census.table.policy.replicas + 2
+    if groups <= stage.cluster.scenario.nodes.groups_max:
+        yield stage.command(f"scale {groups}", partial(nodes.scale, groups=groups))
+        yield stage.command(f"scale --replicas {replicas}", partial(nodes.raise_replicas, replicas=replicas))
+        yield Until(lambda: len(census.joined) == groups)
+
+
+@script
+def raise_replicas_during_outage(stage: Stage) -> Script:
+    replicas = stage.cluster.census.table.policy.replicas + 2
+    if replicas < len(stage.machines):
+        action = partial(nodes.raise_replicas, replicas=replicas)
+        yield from _command_during_outage(stage, f"scale --replicas {replicas}", action)
+
+
+@script
+def scale_during_outage(stage: Stage) -> Script:
+    groups = stage.cluster.scenario.nodes.groups_max
+    yield from _command_during_outage(stage, f"scale {groups}", partial(nodes.scale, groups=groups))
+
+
+def _command_during_outage(stage: Stage, text: str, action: Action) -> Script:
+    if machine := stage.pick([each for each in stage.machines if each.children]):
+
+        def run() -> None:
+            stage.cluster.human.run(text, action)
+
+        stage.cluster.world.scheduler.after(12.0, run)
+        yield from stage.outage([machine], 20.0)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.node.directory import DAMAGED_SUFFIX
+from raftkv.machines.nodes.scaling import coordinators_for
 from raftkv.protocol.node_records import SHARDKV, AssignmentState, GroupState, NodeState
 from raftkv.sim.nodes.machine import ChildProcess
 
@@ -45,6 +46,8 @@ def _wrong_groups(cluster: NodeCluster) -> Iterator[str]:
     census = cluster.census
     if len(census.joined) != census.table.policy.groups or not census.coordinators:
         yield f"groups {census.joined} and coordinators {census.coordinators} at scale {census.table.policy.groups}"
+    if len(census.coordinators) < coordinators_for(len(census.joined)) and not cluster.scenario.nodes.replicas_max:
+        yield f"coordinators {census.coordinators} for groups {census.joined}"
     for group, state in census.table.groups.values():
         if state is not GroupState.ACTIVE and (state is not GroupState.ENDED or group.role == SHARDKV):
             yield f"{group} is {state.name.lower()}"

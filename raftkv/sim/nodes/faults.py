@@ -5,6 +5,7 @@ A fault destroys data only while every group can survive that. Any number of mac
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -13,11 +14,13 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from raftkv.client.admin import nodes
+from raftkv.client.controllers import Controllers
 from raftkv.daemons.node.directory import DOWN_SUFFIX
 from raftkv.machines.nodes.facts import repair_delay_s
 from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, GroupId, NodeState
 from raftkv.sim.network import cut_between
 from raftkv.sim.nodes.cluster import NodeCluster
+from raftkv.sim.nodes.convergence import missing_replicas
 from raftkv.sim.nodes.machine import DATA_DIR, FREE_BYTES, ChildProcess, Machine, Volume
 from raftkv.sim.nodes.operator import Action
 from raftkv.storage.errors import EngineFailed
@@ -347,6 +350,32 @@ def scale(stage: Stage) -> Script:
     present, highest = stage.cluster.census.table.policy.groups, stage.cluster.scenario.nodes.groups_max
     if groups := stage.pick([count for count in range(1, highest + 1) if count != present]):
         yield stage.command(f"scale {groups}", partial(nodes.scale, groups=groups))
+
+
+@script
+def scale_and_wait(stage: Stage) -> Script:
+    """As `raftkv-ctl scale` does."""
+
+    async def run(client: Controllers) -> None:
+        await nodes.scale(client, groups)
+        while not (await nodes.overview(client)).is_scaled:  # noqa: ASYNC110
+            await asyncio.sleep(1.0)
+
+    groups = stage.cluster.scenario.nodes.groups_max
+    if stage.cluster.census.table.policy.groups != groups:
+        yield stage.command(f"scale {groups}", run)
+
+
+@script
+def set_replicas(stage: Stage) -> Script:
+    """The operator asks for any number of replicas. If the controllers accept it, the groups must reach it."""
+    census = stage.cluster.census
+    before = census.table.policy.replicas
+    if replicas := stage.pick([count for count in (1, 3, 5) if count != before]):
+        yield stage.command(f"scale --replicas {replicas}", partial(nodes.raise_replicas, replicas=replicas))
+        if census.table.policy.replicas != before:
+            violation = f"GrowthEnds: not all groups have {replicas} voters"
+            yield from stage.expect(lambda: not any(missing_replicas(stage.cluster)), 30.0, violation)
 
 
 @script

@@ -20,6 +20,7 @@ from raftkv.protocol.levels import NODES_LEVEL
 from raftkv.protocol.node_messages import Orders, Report
 from raftkv.protocol.node_records import (
     CONTROLLERS,
+    COORDINATOR,
     SHARDKV,
     Assignment,
     AssignmentState,
@@ -119,6 +120,8 @@ class PlacementInvariants:
         is_ordered = any(each.startswith("an operator") and ("scale" in each or "gave up" in each) for each in reasons)
         if table.policy.groups != before.policy.groups and not is_ordered:
             violated("OnlyOperatorsScale", f"the scale went from {before.policy.groups} to {table.policy.groups}")
+        if table.policy.replicas < before.policy.replicas:
+            violated("ReplicasOnlyRise", f"their number went from {before.policy.replicas} to {table.policy.replicas}")
         for group_id in sorted(table.groups.keys() - before.groups.keys()):
             if group_id in self._created:
                 violated("GidIsNeverReused", f"{group_id} is created again")
@@ -141,10 +144,24 @@ class PlacementInvariants:
             elif row.state is AssignmentState.DELETING:
                 self._check_repaired(table, change.reason, row)
         for group, state in change.groups:
+            if group.role == COORDINATOR and state is GroupState.FORMING:
+                self._check_new_coordinators(table, change.reason)
             if group.role == SHARDKV and state is GroupState.ACTIVE:
                 found = self._census.group(group)
                 is_complete = self._living_voters(group) >= table.policy.replicas and found.level >= NODES_LEVEL
                 self._require(is_complete, "GroupJoinsComplete", change.reason)
+
+    def _check_new_coordinators(self, table: Table, reason: str) -> None:
+        states = [each.state for each in table.groups.values() if each.id.role == COORDINATOR]
+        self._require(GroupState.FORMING not in states, "OneNewCoordinatorGroupAtATime", reason)
+        if GroupState.ACTIVE in states:
+            self._require(table.policy.repairs, "RepairOffIsRespected", reason)
+            self._require(self._is_healthy(table), "CoordinatorsGrowOnlyWhileHealthy", reason)
+
+    def _is_healthy(self, table: Table) -> bool:
+        in_service = [group.id for group in table.groups.values() if group.state is GroupState.ACTIVE]
+        has_voters = all(self._living_voters(group) >= table.policy.replicas for group in in_service)
+        return has_voters and not self._silent(table)
 
     def _living_voters(self, group: GroupId) -> int:
         since_s, ran_s = self._census.oldest_news_s() - UNNOTICED_S, self._census.ran_s
@@ -162,7 +179,7 @@ class PlacementInvariants:
         self._require(all(other.address != node.address for other in others), "OneVoterPerHost", reason)
         if len(self._zones(table)) >= 3 and table.policy.replicas >= 3:
             in_zone = 1 + sum(other.zone == node.zone for other in others)
-            self._require(2 * in_zone < table.policy.replicas, "NoZoneHoldsAMajority", reason)
+            self._require(in_zone <= max(1, (len(others) + 1) // 2), "NoZoneHoldsAMajority", reason)
         contact = census.contacts.get(node.id)
         self._require(contact and contact.report.free_bytes >= FREE_BYTES_MIN, "RoomForTheCopy", reason)
         for other in table.nodes.values():
@@ -199,7 +216,9 @@ class PlacementInvariants:
         elif "is damaged" in reason or "has lost" in reason:
             stores = [group.membership.store_of(number) for number in numbers]
             self._require(not self._census.lost.isdisjoint(stores), "OnlyDamageIsRebuiltAtOnce", reason)
-        elif "has only" not in reason:
+        elif "has only" in reason:
+            self._require(self._living_voters(row.group) >= len(group.voters), "GrowthNeedsAllVoters", reason)
+        else:
             self._check_calm(table, reason)
 
     def _is_partitioned(self, table: Table) -> bool:
@@ -212,10 +231,8 @@ class PlacementInvariants:
 
     def _check_calm(self, table: Table, reason: str) -> None:
         booted_s = max(contact.booted_s for contact in self._census.contacts.values())
-        is_calm = not self._silent(table) and self._scheduler.now - booted_s >= _calm_s(table) - SLACK_S
-        in_service = [group.id for group in table.groups.values() if group.state is GroupState.ACTIVE]
-        is_healthy = all(self._living_voters(group) >= table.policy.replicas for group in in_service)
-        self._require(is_calm and is_healthy, "BalanceOnlyWhileHealthy", reason)
+        is_calm = self._scheduler.now - booted_s >= _calm_s(table) - SLACK_S
+        self._require(is_calm and self._is_healthy(table), "BalanceOnlyWhileHealthy", reason)
 
     def _check_transfer(self, reconciler: Reconciler, chain: Transfers) -> None:
         now_s, table = self._scheduler.now, reconciler._machine.nodes.table

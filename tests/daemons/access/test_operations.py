@@ -86,7 +86,7 @@ INSPECT    | user               | 6=lock 7=lock
 NODES      | node key           | 1=init 2=init 4=node_report 10=dial_back 11=forward_redis
 NODES      | node key audited   | 3=init
 NODES      | monitor            | 5=nodes
-NODES      | admin audited      | 6=scale 7=decommission 8=repair 9=drain
+NODES      | admin audited      | 6=scale 7=decommission 8=repair 9=drain 12=scale
 """
 """Each operation's cluster-wide permission and flags, its number, and its name in errors and audit records.
 
@@ -213,6 +213,7 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (ADMINS, (Verb.NODES, [NodesOp.DECOMMISSION, ["a:7000", False]])),
         (ADMINS, (Verb.NODES, [NodesOp.REPAIR, [True, 1000]])),
         (ADMINS, (Verb.NODES, [NodesOp.DRAIN, "a:7000"])),
+        (ADMINS, (Verb.NODES, [NodesOp.REPLICAS, 5])),
         (NODES, (Verb.NODES, [NodesOp.DIAL_BACK, None])),
         (NODES, (Verb.NODES, [NodesOp.FORWARD_REDIS, ["c:1", "a:6379", "admin"]])),
         (ADMINS, control(op.SECRET, "other", bytes(32), False)),

@@ -64,6 +64,7 @@ class Model:
         self.numbers: dict[int, int] = {}
         """The member IDs that nodes find in retired directories."""
         self.size_bytes = 0
+        self.level = LEVEL
         self.admits = True
         """Whether groups execute membership requests."""
         self.now_s = 0.0
@@ -86,7 +87,7 @@ class Model:
 
     def facts(self):
         machine = self.controllers.machine
-        cluster = ClusterFacts(machine.config_num, 64, LEVEL, coordinators=frozenset(machine.coordinators))
+        cluster = ClusterFacts(machine.config_num, 64, self.level, coordinators=frozenset(machine.coordinators))
         return self.observer.observe(self.table, cluster, self.now_s)
 
     def commit(self, change):
@@ -98,6 +99,9 @@ class Model:
 
     def scale(self, groups):
         self.commit(operations.scale(self.facts(), groups))
+
+    def raise_replicas(self, replicas):
+        self.commit(operations.raise_replicas(self.facts(), replicas))
 
     def decommission(self, machine, cancel=False):
         self.commit(operations.decommission(self.facts(), Departure(machine.node.id.hex(), cancel)))

@@ -8,6 +8,7 @@ from raftkv.machines.nodes import operations
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.node_messages import Creation, Departure, Repair
 from raftkv.protocol.node_records import Node, NodeState
+from tests.machines.nodes.large import LargeCluster
 from tests.machines.nodes.model import Model
 
 
@@ -95,3 +96,8 @@ def test_an_address_with_a_lost_and_a_new_node_is_ambiguous():
     model.run(10)
     with pytest.raises(BadRequest, match="0000000000000002 is silent, 0000000000000004 is up; specify one by its ID"):
         operations.decommission(model.facts(), Departure("n2:7000"))
+
+
+def test_more_groups_than_a_shard_map_holds_are_refused():
+    with pytest.raises(BadRequest, match="can't have more than 1024 groups"):
+        operations.scale(LargeCluster(128, 1, replicas=1).facts(), 1025)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 import pytest
+from msgspec import structs
 
 from raftkv.client.admin import drain, nodes
 from raftkv.daemons import controller
@@ -25,7 +26,18 @@ from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers.bootstrap import Bootstrap
 from raftkv.daemons.shardkv import disk_reserve
 from raftkv.machines.controller import ShardMapMachine
-from raftkv.machines.nodes import bookkeeping, facts, moves, observer, operations, permits, planner, scaling, targets
+from raftkv.machines.nodes import (
+    bookkeeping,
+    facts,
+    moves,
+    observer,
+    operations,
+    overview,
+    permits,
+    planner,
+    scaling,
+    targets,
+)
 from raftkv.machines.nodes.book import NodeBook
 from raftkv.machines.nodes.facts import Facts, GroupFacts, ReplicaFacts
 from raftkv.machines.nodes.observer import Observer
@@ -138,7 +150,9 @@ def damaged_directory_deleted(patch: pytest.MonkeyPatch) -> None:
 def removal_is_unconditional(patch: pytest.MonkeyPatch) -> None:
     """`seen` and the store ID each make a repeated REMOVE harmless."""
     remove = Members._remove
-    patch.setattr(Members, "_remove", lambda self, at, body: remove(self, at, body._replace(seen=-1, store=b"")))
+    patch.setattr(
+        Members, "_remove", lambda self, at, body: remove(self, at, structs.replace(body, seen=-1, store=b""))
+    )
 
 
 def silent_node_is_dead(patch: pytest.MonkeyPatch) -> None:
@@ -160,7 +174,7 @@ def only_living_zones_count(patch: pytest.MonkeyPatch) -> None:
     def create(self: Targets, known: Facts) -> None:
         init(self, known)
         if len({each.node.zone for each in known.nodes if each.report is not None}) < 3:
-            self.voters_per_zone = known.policy.replicas
+            self.zones = 0
 
     init = Targets.__init__
     patch.setattr(Targets, "__init__", create)
@@ -275,6 +289,45 @@ def addresses_compared_as_text(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(operations, "check_node", lambda node, others=(): None)
 
 
+# ---- more coordinator groups, and more replicas
+
+
+def coordinators_grow_at_any_time(patch: pytest.MonkeyPatch, condition: Callable[[Facts], bool]) -> None:
+    def steps(known: Facts, able: Targets) -> Iterator[Any]:
+        yield from scaling_steps(known, able)
+        if condition(known) and scaling.is_scaled(known):
+            yield from scaling.more_coordinators(known)
+
+    scaling_steps = scaling.steps
+    patch.setattr(scaling, "steps", steps)
+
+
+def coordinators_grow_during_outages(patch: pytest.MonkeyPatch) -> None:
+    coordinators_grow_at_any_time(patch, lambda known: known.policy.repairs)
+
+
+def coordinators_grow_without_repair(patch: pytest.MonkeyPatch) -> None:
+    coordinators_grow_at_any_time(patch, planner.is_healthy)
+
+
+def forming_coordinators_overlooked(patch: pytest.MonkeyPatch) -> None:
+    def without_forming(function: Callable[[Facts], Any]) -> Callable[[Facts], Any]:
+        return lambda known: function(
+            replace(known, groups=tuple(each for each in known.groups if each.state is not GroupState.FORMING))
+        )
+
+    patch.setattr(scaling, "more_coordinators", without_forming(scaling.more_coordinators))
+    patch.setattr(planner, "is_healthy", without_forming(planner.is_healthy))
+
+
+def scale_waits_for_coordinators(patch: pytest.MonkeyPatch) -> None:
+    def is_scaled(known: Facts) -> bool:
+        wanted = scaling.coordinators_for(known.policy.groups)
+        return scaling.is_scaled(known) and len(known.cluster.coordinators) >= wanted
+
+    patch.setattr(overview, "is_scaled", is_scaled)
+
+
 def with_writes(scenario: Scenario) -> Scenario:
     return replace(scenario, nodes=replace(scenario.nodes, writable_within_s=30))
 
@@ -301,7 +354,44 @@ DRAINS = replace(
 ABANDONED = replace(directed("abandon_permit", machines=3, seconds=90), liveness_seconds=150)
 NEW_DISK = directed("replace_disk", machines=3, seconds=65, repair_after_s=300)
 
+FULL_NODES = directed("scale_and_wait", machines=3, groups_max=4, replicas_max=6, seconds=20)
+MORE_REPLICAS = replace(directed("set_replicas", machines=4, replicas=1, seconds=45), liveness_seconds=90)
+
 ABLATIONS = {
+    "coordinator groups are added during an outage": Ablation(
+        coordinators_grow_during_outages,
+        replace(
+            directed("scale_during_outage", machines=5, groups=3, groups_max=4, repair_after_s=30), liveness_seconds=150
+        ),
+        "CoordinatorsGrowOnlyWhileHealthy",
+    ),
+    "coordinator groups are added while repair is off": Ablation(
+        coordinators_grow_without_repair,
+        replace(directed("scale", "repair_off", machines=3, groups=3, groups_max=4), liveness_seconds=90),
+        "RepairOffIsRespected",
+    ),
+    "several coordinator groups form at once": Ablation(
+        forming_coordinators_overlooked, directed(machines=3, groups=4, seconds=15), "OneNewCoordinatorGroupAtATime"
+    ),
+    "scale waits for a coordinator group without room": Ablation(
+        scale_waits_for_coordinators, FULL_NODES, "CommandsEnd"
+    ),
+    "number of replicas can be lowered": Ablation(
+        returning(operations, "check_replicas", None), directed("set_replicas", machines=3), "ReplicasOnlyRise"
+    ),
+    "number of replicas is raised without room": Ablation(
+        returning(operations, "_check_room", None), MORE_REPLICAS, "GrowthEnds"
+    ),
+    "number of replicas is raised while a group forms": Ablation(
+        returning(operations, "_check_none_is_forming", None),
+        replace(directed("raise_replicas_while_forming", machines=3, replicas=1, seconds=20), liveness_seconds=60),
+        "FullRedundancy",
+    ),
+    "voter is added beside a silent one": Ablation(
+        returning(moves, "may_grow", True),
+        replace(directed("raise_replicas_during_outage", machines=6, repair_after_s=20), liveness_seconds=200),
+        "GrowthNeedsAllVoters",
+    ),
     "leader that accepts no connections keeps leading": Ablation(
         returning(reachability, "own_fault", None), WRONG_NAME, "KeysAreWritable"
     ),
@@ -446,7 +536,7 @@ ABLATIONS = {
     ),
     "several voters on one host": Ablation(returning(Targets, "conflict", None), CALM, "OneVoterPerHost"),
     "zones ignored": Ablation(
-        returning(targets, "_in_zone", 0), directed(machines=4, seconds=15, zoned=1.0), "NoZoneHoldsAMajority"
+        returning(Targets, "zone_limit", math.inf), directed(machines=4, seconds=15, zoned=1.0), "NoZoneHoldsAMajority"
     ),
     "silent nodes' zones don't count": Ablation(
         only_living_zones_count, directed("return_after_replacement", zoned=1.0), "NoZoneHoldsAMajority", 7
@@ -473,7 +563,10 @@ ABLATIONS = {
         difference_of_one_balanced, replace(CALM, virtual_seconds=5, liveness_seconds=25), "DecisionsEnd"
     ),
     "leadership transfers not spaced": Ablation(
-        returning(Observer, "transferred", None), directed(groups=3, machines=3, repair_after_s=8), "TransfersAreSpaced"
+        returning(Observer, "transferred", None),
+        directed(groups=3, machines=3, repair_after_s=8),
+        "TransfersAreSpaced",
+        2,
     ),
     "new group joins before it has formed": Ablation(returning(scaling, "is_ready", True), CALM, "GroupJoinsComplete"),
     "gids reused": Ablation(gids_reused, SCALING, "GidIsNeverReused"),
@@ -481,7 +574,6 @@ ABLATIONS = {
         returning(scaling, "may_end", True),
         directed("scale", "lose_quorum", groups=3, machines=3),
         "NeededDirectoryStays",
-        13,
     ),
     "absence from a membership taken for removal": Ablation(absence_is_removal, LATE_REPORTS, "VoterIsNeverRetired"),
     "outdated membership trusted": Ablation(outdated_membership_trusted, LATE_REPORTS, "OnlyDamageIsRebuiltAtOnce"),

@@ -35,7 +35,7 @@ def test_missing_rule_is_noticed(rule: str, monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.release
 @pytest.mark.parametrize("rule", ABLATIONS)
 def test_same_seed_passes_with_the_rule(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if ABLATIONS[rule].invariant == "CommandsEnd":
+    if rule == "controllers don't wait for their cluster version":
         SLOW_START(monkeypatch)
     report = run_seed(ABLATIONS[rule].seed, ABLATIONS[rule].scenario)
     assert report.passed, report.violations

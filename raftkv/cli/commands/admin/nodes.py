@@ -15,11 +15,12 @@ from raftkv.cli.commands.admin.node_report import NodeReport
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, one_line
 from raftkv.cli.output.printers import note
-from raftkv.cli.output.results import Done, Result
+from raftkv.cli.output.results import Done, Nothing, Result, count, size_text
 from raftkv.client.admin import nodes as sdk
 from raftkv.client.admin.drain import MustStay
 from raftkv.client.admin.drain import drain as drain_node
 from raftkv.machines.nodes.facts import DELAY_S_MIN
+from raftkv.machines.nodes.operations import check_replicas
 from raftkv.machines.nodes.permits import PERMIT_S
 from raftkv.protocol.errors import Busy, Unavailable
 from raftkv.protocol.levels import PERMITS_LEVEL
@@ -82,6 +83,8 @@ async def nodes(session: Session, call: Call) -> Result:
 
 
 async def scale(session: Session, call: Call) -> Result:
+    if (replicas := _replicas_of(call)) is not None:
+        return await _raise_replicas(session, call, replicas)
     groups = parse_number("GROUPS", call.words[0])
     if groups < 1:
         raise UsageError(f"{call}: a cluster needs at least one group")
@@ -96,6 +99,35 @@ async def scale(session: Session, call: Call) -> Result:
     if not call.options.get("no_wait"):
         await _wait(session, call, is_done)
     return Done({"groups": groups})
+
+
+def _replicas_of(call: Call) -> int | None:
+    replicas: int | None = call.options.get("replicas")
+    if bool(call.words) == (replicas is not None):
+        raise UsageError("Scale: specify either GROUPS or --replicas N")
+    return replicas
+
+
+async def preview_replicas(session: Session, call: Call) -> Result:
+    """Say what will be copied, before the user confirms it."""
+    replicas, overview = _replicas_of(call), await sdk.overview(session.controllers(call.options))
+    assert replicas is not None
+    check_replicas(replicas, overview.policy.replicas)
+    sizes = (each.size_bytes for node in overview.nodes for each in node.replicas if each.state == "leader")
+    if added := replicas - overview.policy.replicas:
+        note(
+            f"{session.settings.program}: {count(len(overview.groups), 'group')}, including the controllers and the "
+            f"coordinators, each get {added} more replicas; that copies about {size_text(added * sum(sizes))}"
+        )
+    return Nothing()
+
+
+async def _raise_replicas(session: Session, call: Call, replicas: int) -> Result:
+    with _on_interrupt(session, UNKNOWN):
+        await sdk.raise_replicas(session.controllers(call.options), replicas)
+    if not call.options.get("no_wait"):
+        await _wait(session, call, lambda overview: all(each.healthy >= replicas for each in overview.groups))
+    return Done({"replicas": replicas})
 
 
 async def drain(session: Session, call: Call) -> Result:

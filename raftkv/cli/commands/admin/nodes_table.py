@@ -46,8 +46,8 @@ NODE_COMMANDS = (
             Option(("--if-needed",), "succeed, and change nothing, if the cluster exists", variable=False),
         ),
         "All nodes in --join must be running with the same --join. If they have a cluster key, use --cluster-key.\n"
-        "The numbers of replicas and shards are permanent. A rerun resumes an interrupted Init, and is refused after\n"
-        "a complete one. Never run it at boot: with unmounted disks, it could create a second cluster.",
+        "The number of shards is permanent. A rerun resumes an interrupted Init, and is refused after a complete one.\n"
+        "Never run it at boot: with unmounted disks, it could create a second cluster.",
         ("Init", "Init --groups 4 --shards 64"),
         writes=True,
         topic=_TOPIC,
@@ -68,12 +68,25 @@ NODE_COMMANDS = (
     ),
     Command(
         "Scale",
-        "set the number of shard groups",
+        "set the number of shard groups, or raise that of replicas",
         _handler("scale"),
-        (Argument("GROUPS"),),
-        (_NO_WAIT,),
-        f"Adds or removes groups, and migrates shards online. Refused if the replicas can't be placed.\n{_WAITS}",
-        ("Scale 4",),
+        (Argument("GROUPS", required=False),),
+        (
+            Option(
+                ("--replicas",),
+                "replicas per group: 3, 5 or 7; prompts on a terminal, otherwise requires --yes",
+                parse_count,
+                "N",
+                variable=False,
+                danger="the number of replicas can never be lowered again",
+                preview=_handler("preview_replicas"),
+            ),
+            Option(("--yes",), "skip the confirmation prompt of --replicas", variable=False),
+            _NO_WAIT,
+        ),
+        "GROUPS adds or removes groups, and migrates shards online. --replicas gives every group more replicas, also\n"
+        f"the controllers and the coordinators. Refused if the replicas can't be placed.\n{_WAITS}",
+        ("Scale 4", "Scale --replicas 5"),
         writes=True,
         topic=_TOPIC,
     ),

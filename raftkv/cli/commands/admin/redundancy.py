@@ -139,7 +139,7 @@ def _too_few(groups: Placement, size: int, shard_map: ShardMap | None) -> list[s
     replicas, which = ("one replica", "it") if size == 1 else ("two voting replicas", "either")
     advice = "grow to three with `raftkv-ctl Add GROUP/ID=HOST:PORT`"
     if _are_managed(small):
-        advice = "for redundancy, restore a backup into a new cluster with --replicas 3" if size == 1 else SEE_NODES
+        advice = "with three nodes, run `raftkv-ctl Scale --replicas 3`" if size == 1 else SEE_NODES
     return [
         f"{_groups_text(small)} {has} only {replicas}{' each' if len(small) > 1 else ''} ({names}): losing {which} "
         f"would stop {_services(small, shard_map)}; {advice}"
