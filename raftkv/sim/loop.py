@@ -133,6 +133,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._timer_sequence = 0
         self._spent_s = 0.0
         self._free_at = 0.0
+        self.cpu_clock: Callable[[], float] | None = None
+        """For benchmarks: each iteration takes the time that it took by this clock. That is not deterministic."""
+        self.busy_s = 0.0
+        """The time of all iterations by `cpu_clock`."""
         self._wake_at = _NEVER
         self._wakeups: set[float] = set()
         """The times for which the scheduler has an event of this loop. Most iterations end with the same next timer."""
@@ -224,6 +228,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         timers = self._timers
         self.turns += 1
         self._spent_s = 0.0
+        began_s = 0.0 if self.cpu_clock is None else self.cpu_clock()
         if timers:
             until = self.clock.local(now) + CLOCK_RESOLUTION_S
             while timers and timers[0][0] <= until:
@@ -254,6 +259,9 @@ class SimLoop(asyncio.AbstractEventLoop):
             _set_running_loop(None)
             self._running = False
             self.scheduler.blocked_s = 0.0
+        if self.cpu_clock is not None:
+            self._spent_s = max(self._spent_s, self.cpu_clock() - began_s)
+            self.busy_s += self._spent_s
         self._free_at = now + self._spent_s * self.slowness
         if self.after_turn is not None:
             self.after_turn()

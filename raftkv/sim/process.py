@@ -60,6 +60,8 @@ class World:
     probes_lag: bool = False
     read_s: float = 0.0
     """How long an engine takes for a read that misses its cache; 0 if all rows are cached."""
+    cpu_clock: Callable[[], float] | None = None
+    """Gives each daemon a core of its own, on which it takes real CPU time. See `SimLoop.cpu_clock`."""
     after_command: list[Observer] = field(default_factory=list)
     """If there are any, the daemons have an `ObservedKvMachine` that calls them."""
 
@@ -103,6 +105,7 @@ class Process:
         interface.loop = self.loop = loop
         loop.slowness = self.slowness
         loop.clock_step_s = self.world.clock_step_s
+        loop.cpu_clock = self.world.cpu_clock if isinstance(self, DaemonProcess) else None
         self.world.scheduler.note(b"start %s" % self.host.encode())
         loop.post(self._enter, main)
         return loop
