@@ -234,6 +234,7 @@ def test_unhealthy_status_exits_with_5_and_lists_the_problems() -> None:
                 "change": None,
                 "code": None,
                 "zone": None,
+                "group": "1",
             }
         ],
         "shards": [],

@@ -68,7 +68,7 @@ NODE_COMMANDS = (
     ),
     Command(
         "Scale",
-        "set the number of shard groups, or raise that of replicas",
+        "set the number of shard groups or replicas",
         _handler("scale"),
         (Argument("GROUPS", required=False),),
         (
