@@ -34,6 +34,10 @@ class LostCoordinators:
             return False
         return self._leader.machine.record(self._leader.store.engine, txid) is None
 
+    def may_be_retry(self, txid: bytes) -> bool:
+        """Whether a commit may have gone to lost coordinators before. It keeps its gid, so other losses don't count."""
+        return txid_ms(txid) <= self._locations.coordinators_lost.get(self._leader.gid, -1)
+
     def start_resolving(self, txid: bytes) -> None:
         """Resolve a transaction in the background, without knowing which shards have prepared it."""
         leader = self._leader

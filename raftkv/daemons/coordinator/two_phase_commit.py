@@ -171,7 +171,7 @@ class TwoPhaseCommit:
         if machine.level < VOTES_LEVEL or machine.is_expired(txid):
             return False
         leader.replica.check_readable()
-        return machine.record(leader.store.engine, txid) is None and not self._lost.may_have_decided(txid)
+        return machine.record(leader.store.engine, txid) is None and not self._lost.may_be_retry(txid)
 
     def _ballot(self, txn: OpenTransaction) -> Ballot:
         return Ballot(self._voted.admit(txn), self._voted, self._groups, self._leader.gid, self._groups.term)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.client.txn_status import TxnStatus
+from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Busy, RaftKVError, Timeout
 from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
 from raftkv.protocol.txn_messages import State
@@ -145,6 +146,10 @@ def test_the_other_groups_work_while_one_is_down_and_all_work_once_it_is_declare
 
         clerk.do(clerk.controllers.give_up_lost(clerk.do(clerk.controllers.foresee_loss([2], role="coordinator"))))
         rig.cluster.groups.remove(rig.second)
-        rig.sleep(35.0)
+        rig.sleep(2.0)  # for the leader's next poll
         clerk.do(snapshot())
-        assert all(clerk.do(commit())[1] for _ in range(10))
+        txid = clerk.do(clerk.kv.transaction().begin()).txid
+        assert txid_ms(txid) <= rig.controllers_machine().losses(0).coordinators[2], "the client's time is stale"
+        outcomes = [clerk.do(commit()) for _ in range(10)]
+        failed = [txid[-1] % 2 for txid, is_committed in outcomes if not is_committed]
+        assert failed in ([], [1]), "only a commit that the client has still sent to the lost group"
