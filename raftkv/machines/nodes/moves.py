@@ -228,10 +228,17 @@ def _meet(facts: Facts, targets: Targets, need: Need) -> Step:
         return Wait(f"{problem}, but the leader is damaged; if no replica is intact, see docs/integrity.md")
     excluded = None if need.may_stay else source
     if target := next((node for node in _ranked(targets, need, is_idle=True) if node is not excluded), None):
+        if need.urgency is Urgency.GROWTH and isinstance(chosen := _next_odd_size(targets, need), str):
+            return Wait(f"{problem}, but it needs two more, and {chosen}")
         return _begin(facts, targets, need, target)
     if any(node is not excluded for node in _ranked(targets, need)):
         return Wait(f"{problem}; it is queued behind another copy")
     return Wait(f"{problem}, but {targets.explain(group.id.role, need.others, size_of(group), excluded)}")
+
+
+def _next_odd_size(targets: Targets, need: Need) -> list[NodeFacts] | str:
+    """A group must not be left with an even number of voters, which makes it less available."""
+    return targets.choose(need.group.id.role, need.others, len(need.others) + 2, size_of(need.group))
 
 
 def _ranked(targets: Targets, need: Need, *, is_idle: bool = False) -> Iterator[NodeFacts]:

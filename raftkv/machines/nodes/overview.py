@@ -25,7 +25,7 @@ def overview(facts: Facts, waits: Iterable[str], time_ms: int) -> Overview:
         facts.cluster.config_num,
         facts.policy,
         tuple(_node(each, tuple(replicas[each.node.id])) for each in facts.nodes),
-        tuple(_group(group) for group in facts.groups if group not in ended),
+        tuple(_group(group) for group in facts.groups if group.state is not GroupState.ENDED),
         facts.is_paused,
         is_scaled(facts) and is_cleaned_up,
         tuple(waits),

@@ -106,9 +106,9 @@ def why_unready(table: Table, node: Node | None) -> str:
     """Return why a supervisor must not count on a node although its daemons are ready; else empty."""
     if node is None:
         return "it is joining the cluster"
-    previous = [each.id for each in table.at_address(node.address) if each.id != node.id]
     if node.state is not NodeState.ACTIVE:
         return ""
+    previous = [each.id for each in table.at_address(node.address) if each.id != node.id]
     for row in (row for each in previous for row in table.of_node(each) if row.is_live):
         return f"{row} of the previous node at its address has not been rebuilt yet"
     for row in table.of_node(node.id):

@@ -133,15 +133,20 @@ class Targets:
         )
 
     def has_spare_node(self) -> bool:
-        """Whether as many slots are free as the largest node has, or at least half of all slots."""
-        free, capacities = 0, [0]
-        for node_id, _, node in self._fit:
+        """Whether as many slots are free as the largest node has, or at least half of all slots.
+
+        That must hold in each zone if there are three or more, because a replica may have to stay in its zone.
+        """
+        free: Counter[str] = Counter()
+        capacities: dict[str, list[int]] = defaultdict(list)
+        for node_id, zone, node in self._fit:
             assert node.report is not None
             used, slots = self.counts.totals[node_id], SLOTS_MAX - len(self._slots[node.key])
             room = min(slots, max(0, node.report.replicas_max - used)) if node.report.replicas_max else slots
-            free += room
-            capacities.append(used + room)
-        return free >= min(max(capacities), sum(capacities) / 2)
+            domain = zone if self.zones >= 3 else ""
+            free[domain] += room
+            capacities[domain].append(used + room)
+        return all(free[domain] >= min(max(each), sum(each) / 2) for domain, each in capacities.items())
 
     def ranked(
         self,
@@ -197,17 +202,23 @@ class Targets:
         rotation = ((assignment_id + step) % SLOTS_MAX + 1 for step in range(SLOTS_MAX))
         return CONTROLLER_SLOT if role == CONTROLLER else next(slot for slot in rotation if slot not in used)
 
-    def reserve(
-        self, role: str, others: Sequence[NodeFacts], voters: int, first_id: int = 0, size_bytes: int = 0
-    ) -> list[tuple[NodeFacts, int]] | str:
-        """Count new replicas until the group has so many `voters`. Return their (node, slot), or the obstacle."""
+    def choose(self, role: str, others: Sequence[NodeFacts], voters: int, size_bytes: int) -> list[NodeFacts] | str:
+        """Return the nodes with which a group would have so many `voters`, or the obstacle."""
         chosen = list(others)
         while len(chosen) < voters:
             node = next(self.ranked(role, chosen, size_bytes), None)
             if node is None:
                 return self.explain(role, chosen, size_bytes)
             chosen.append(node)
-        slots = [(node, self.free_slot(node, role, first_id)) for node in chosen[len(others) :]]
+        return chosen[len(others) :]
+
+    def reserve(
+        self, role: str, others: Sequence[NodeFacts], voters: int, first_id: int = 0, size_bytes: int = 0
+    ) -> list[tuple[NodeFacts, int]] | str:
+        """Like `choose`, but count the new replicas, and return (node, slot) for each."""
+        if isinstance(chosen := self.choose(role, others, voters, size_bytes), str):
+            return chosen
+        slots = [(node, self.free_slot(node, role, first_id)) for node in chosen]
         for node, slot in slots:
             self.counts.add(node, role)
             self._reserved_bytes[node.node.id] += size_bytes

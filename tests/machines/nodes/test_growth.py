@@ -60,6 +60,16 @@ def test_coordinator_groups_leave_room_for_a_repair(replicas_max, expected):
     assert model.waits == () and overview(model.facts(), (), 0).is_scaled
 
 
+@pytest.mark.parametrize(("zones", "replicas_max", "groups"), [("aabbcc", 8, 6), ("aabbcc", 0, 28), ("abc" * 3, 7, 12)])
+def test_coordinator_groups_leave_that_room_in_each_zone(zones, replicas_max, groups):
+    model = Model(len(zones), groups, zones=zones)
+    for machine in model.machines:
+        machine.replicas_max = replicas_max
+    model.settle().machines[-1].is_up = False
+    model.run(DELAY_S + 5)
+    assert {group.healthy for group in model.settle().facts().groups} == {3}
+
+
 def test_each_coordinator_group_has_its_own_name():
     groups = [GroupId(COORDINATOR, 1), GroupId(COORDINATOR, 2), GroupId(SHARDKV, 2)]
     assert [each.label for each in groups] == ["coordinator", "coordinator-2", "2"]
@@ -87,6 +97,23 @@ def test_few_groups_have_an_even_size_at_a_time():
         model.run(1)
         most_even = max(most_even, sizes(model)[4])
     assert sizes(model) == {5: 18} and most_even <= 5
+
+
+def test_no_group_leaves_an_odd_size_unless_it_can_reach_the_next():
+    model = Model(1, 6, replicas=1).settle()
+    *_, lost = model.add(), model.add()
+    model.commit(operations.set_repair(model.facts(), Repair(False)))
+    model.run(3)
+    model.commit(operations.set_repair(model.facts(), Repair(True)))
+    model.raise_replicas(3)
+    lost.is_up = False
+    model.run(DELAY_S)
+    assert sizes(model)[2] <= 2, "only those that began before the node was known to be silent"
+    assert any(
+        "it needs two more, and no other node can take a replica (n2:7000: it is" in each for each in model.waits
+    )
+    lost.is_up = True
+    assert sizes(model.settle()) == {3: 9}
 
 
 def test_a_repair_goes_before_growth_and_keeps_the_zone_limit_of_three_voters():
