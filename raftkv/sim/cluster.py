@@ -313,6 +313,10 @@ class Cluster:
         """Return a new client of the controllers. It has the cluster key, if there is one."""
         return Controllers(self.present_controllers(), timeout_s=timeout_s, rng=rng, cluster_key=self.key)
 
+    def can_find(self, group: Group) -> bool:
+        """Whether the controllers know the group's addresses. A coordinator group may have to wait for that."""
+        return self.joined and (group not in self.coordinator_groups or group.key[1] in self._cuts.registered)
+
     def gateways(self) -> list[str]:
         """Return the hosts whose daemons may serve Redis clients."""
         return [process.host for process in self.shardkvs()]
@@ -458,7 +462,7 @@ class Cluster:
                 self._shards.check(process)
             if self.coordinator_groups:
                 self._ends.check(process)
-        if len(self.coordinator_groups) > 1:
+        if self.coordinator_groups and not group.gid:
             self._cuts.check(process)
         if self.auth is not None:
             self.auth.tables.check(process)

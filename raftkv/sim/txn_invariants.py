@@ -68,15 +68,15 @@ class CutInvariant:
     """
 
     def __init__(self) -> None:
-        self._registered: dict[int, None] = {}
+        self.registered: dict[int, None] = {}
 
     def check(self, process: DaemonProcess) -> None:
         role = None if process.daemon is None else process.daemon.role
         if isinstance(role, ControllerRole):
-            self._registered |= dict.fromkeys(role.machine.coordinators)
+            self.registered |= dict.fromkeys(role.machine.coordinators)
         elif isinstance(role, CoordinatorRole) and role._cuts is not None and role._cuts._is_running:
             gid = process.options.gid
-            if min(takewhile(gid.__ne__, self._registered), default=gid) < gid:
+            if min(takewhile(gid.__ne__, self.registered), default=gid) < gid:
                 violated("OneGroupMakesCuts", f"coordinator group {gid} makes one")
 
 

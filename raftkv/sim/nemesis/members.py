@@ -105,7 +105,7 @@ def is_open_to_change(nemesis: Nemesis, group: Group) -> bool:
     """Whether operators can find the group, and its log has reached the level at which it admits members."""
     stores = [process.daemon._store for process in group.processes if process.daemon is not None]
     levels = [store.level.number for store in stores if store is not None]
-    return nemesis.cluster.joined and max(levels, default=0) >= MEMBERS_LEVEL
+    return nemesis.cluster.can_find(group) and max(levels, default=0) >= MEMBERS_LEVEL
 
 
 def operate(nemesis: Nemesis, group: Group, work: Callable[[Operator], Awaitable[None]]) -> None:
