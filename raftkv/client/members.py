@@ -23,6 +23,7 @@ from raftkv.client.admin.status import (
 )
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.node_records import COORDINATOR, GroupId
 
 if TYPE_CHECKING:
     from raftkv.protocol.status import StatusReply
@@ -103,7 +104,7 @@ class Members:
 
 
 class Group(NamedTuple):
-    """A Raft group. `name` is what operators call it: 1, controller or coordinator, and with several coordinator-3."""
+    """A Raft group. `name` is what operators call it: 1, controller, coordinator or coordinator-2."""
 
     name: str
     role: str
@@ -111,19 +112,13 @@ class Group(NamedTuple):
     addresses: tuple[str, ...]
 
     def __str__(self) -> str:
-        return group_title(self.name)
-
-
-def group_title(name: str) -> str:
-    """Return the name of a `Group` for a sentence: "group 2", "the controllers" or "coordinator group 3"."""
-    role, _, gid = name.partition("-")
-    return f"group {name}" if name.isdigit() else f"{role} group {gid}" if gid else f"the {role}s"
+        return GroupId(self.role, self.gid).title
 
 
 def coordinator_groups(coordinators: Mapping[int, Sequence[str]]) -> list[Group]:
     """Return the groups with these addresses, by gid."""
     return [
-        Group("coordinator" if len(coordinators) == 1 else f"coordinator-{gid}", "coordinator", gid, tuple(addresses))
+        Group(GroupId(COORDINATOR, gid).label, COORDINATOR, gid, tuple(addresses))
         for gid, addresses in sorted(coordinators.items())
     ]
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.exit_codes import ExitCode, one_line
+from raftkv.protocol.node_records import GroupId
 
 if TYPE_CHECKING:
     from raftkv.backup.comparing import Finding
@@ -186,14 +187,12 @@ class ReplicaHealth:
     change: str | None = None  # joins or leaves, while its group's members are being changed
     code: str | None = None  # compiled or interpreted; None: an earlier release doesn't report it
     zone: str | None = None
-    label: str = ""  # that of a coordinator group, such as coordinator-2
+    coordinator_gid: int = 1  # `gid` is that of shard groups only
 
     @property
     def group(self) -> str:
-        """The GROUP of an operator's GROUP/ID. The first coordinator group keeps its name when others are added."""
-        if self.gid is not None:
-            return str(self.gid)
-        return self.role if self.label in ("", "coordinator-1") else self.label
+        """The GROUP of an operator's GROUP/ID."""
+        return GroupId(self.role, self.gid or self.coordinator_gid).label
 
 
 @dataclass(frozen=True, slots=True)

@@ -149,9 +149,9 @@ class Watch:
         coordinators = [replica for replica in replicas if replica.role == "coordinator"]
         if not coordinators and self._coordinators:  # no controller names them now, but an earlier poll found them
             answers = await poll_status(client, [each.address for each in self._coordinators], self._poll_timeout_s)
-            for label, group in groupby(self._coordinators, lambda each: each.label):
+            for gid, group in groupby(self._coordinators, lambda each: each.coordinator_gid):
                 addresses = [each.address for each in group]
-                replicas += replicas_of("coordinator", None, addresses, answers, problems, notices, label=label)
+                replicas += replicas_of("coordinator", None, addresses, answers, problems, notices, coordinator_gid=gid)
         self._map, self._coordinators = recorder.map, coordinators or self._coordinators
         health = replace(health, replicas=replicas, problems=problems, notices=notices)
         now_s = asyncio.get_running_loop().time()

@@ -1,7 +1,7 @@
 """Requests to the coordinators: commit a transaction, get its status, or resolve an unknown outcome.
 
 A commit and its retries go to one coordinator group, because only the leader that requested a vote can withdraw it.
-Any group can resolve an outcome.
+From cluster version 2, a client with another list of groups may resolve it at another one.
 """
 
 from __future__ import annotations

@@ -27,7 +27,6 @@ from raftkv.protocol.errors import BadRequest, Busy, NotLeader, OutcomeUnknown, 
 from raftkv.protocol.levels import MEMBERS_LEVEL
 from raftkv.protocol.limits import REPLICA_MAX
 from raftkv.protocol.member_messages import MANAGED, MemberOp
-from raftkv.protocol.node_records import GroupId
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -279,8 +278,8 @@ async def find_group(client: Controllers, controllers: tuple[str, ...], what: st
     if target.group == "controller":
         return Group("controller", "controller", 0, controllers)
     groups = await groups_of(client, controllers)
-    for group in groups:
-        if target.group in (group.name, f"{group.role}-{group.gid}", GroupId(group.role, group.gid).label):
+    for group in groups:  # by gid, so "coordinator" is the first such group
+        if target.group in (group.name, group.role, f"{group.role}-{group.gid}"):
             return group
     known = ", ".join(group.name for group in groups)
     raise LocalFailure(

@@ -16,6 +16,7 @@ from raftkv.client.admin.status import SEE_NODES, is_managed
 from raftkv.client.members import Group, View
 from raftkv.machines.placement import critical_domains, failures_tolerated, host_of, is_local
 from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.node_records import GroupId
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
@@ -135,11 +136,12 @@ def _too_few(groups: Placement, size: int, shard_map: ShardMap | None) -> list[s
         for voters in small.values()
         for each in voters
     )
-    has = "has" if len(small) == 1 and next(iter(small)).role == "shardkv" else "have"
+    first = next(iter(small))
+    has = "has" if len(small) == 1 and GroupId(first.role, first.gid).is_numbered else "have"
     replicas, which = ("one replica", "it") if size == 1 else ("two voting replicas", "either")
     advice = "grow to three with `raftkv-ctl Add GROUP/ID=HOST:PORT`"
     if _are_managed(small):
-        advice = "with three nodes, run `raftkv-ctl Scale --replicas 3`" if size == 1 else SEE_NODES
+        advice = "`raftkv-ctl Scale --replicas 3` adds more, on three nodes" if size == 1 else SEE_NODES
     return [
         f"{_groups_text(small)} {has} only {replicas}{' each' if len(small) > 1 else ''} ({names}): losing {which} "
         f"would stop {_services(small, shard_map)}; {advice}"

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 from raftkv.cli.commands.admin.members import mistake_text
 from raftkv.cli.output.results import ReplicaHealth
 from raftkv.client.admin.status import UNFORMED, Answers
-from raftkv.client.members import Members, View, group_title, members_of
+from raftkv.client.members import Members, View, members_of
+from raftkv.protocol.node_records import GroupId
 
 if TYPE_CHECKING:
     from raftkv.protocol.errors import RaftKVError
@@ -33,19 +34,19 @@ def replicas_of(
     notices: list[str],
     *,
     has_left: bool = False,
-    label: str = "",
+    coordinator_gid: int = 1,
     refusals: Mapping[str, RaftKVError] | None = None,
 ) -> list[ReplicaHealth]:
     """Return the health of each replica of one Raft group, and add the group's problems to `problems`.
 
-    A membership change in progress is added to `notices`. `label` is the group's name in commands, by default its gid
-    or role. The address of a former member is omitted unless a daemon responds there.
+    A membership change in progress is added to `notices`. `gid` is None unless the group serves shards. The address
+    of a former member is omitted unless a daemon responds there.
 
     `refusals` has the errors of the daemons that refuse this client. One is raised unless the group's leader accepts
     the client, which shows that the replica is at fault.
     """
     view = view_of(gid, addresses, answers)
-    report = _GroupReport(role, gid, has_left, label, view, problems, notices)
+    report = _GroupReport(role, gid, has_left, GroupId(role, gid or coordinator_gid), view, problems, notices)
     for address in addresses:
         answer = answers.get(address)
         if answer is None:
@@ -55,7 +56,7 @@ def replicas_of(
             report.add_responsive(address, answer)
     report.check_membership()
     report.check_leader()
-    return [replace(each, label=label) for each in report.replicas]
+    return [replace(each, coordinator_gid=coordinator_gid) for each in report.replicas]
 
 
 def view_of(gid: int | None, addresses: Sequence[str], answers: Answers) -> View:
@@ -71,7 +72,7 @@ class _GroupReport:
         role: str,
         gid: int | None,
         has_left: bool,
-        label: str,
+        group: GroupId,
         view: View,
         problems: list[str],
         notices: list[str],
@@ -79,8 +80,8 @@ class _GroupReport:
         self._role = role
         self._gid = gid
         self._has_left = has_left
-        self._label = label or (role if gid is None else str(gid))
-        self._name = group_title(self._label) + (", which has left" if has_left else "")
+        self._label = group.label
+        self._name = group.title + (", which has left" if has_left else "")
         self._view = view
         self._leader = view.leader
         self._members = view.members

@@ -87,7 +87,7 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
     coordinator_answers |= await poll([at for at in _addresses_of(coordinators) if at not in coordinator_answers])
     answers |= coordinator_answers
     for group in coordinator_groups(coordinators):
-        replicas += replicas_in("coordinator", None, group.addresses, coordinator_answers, label=group.name)
+        replicas += replicas_in("coordinator", None, group.addresses, coordinator_answers, coordinator_gid=group.gid)
         views[group] = view_of(None, group.addresses, coordinator_answers)
     expiring = certificates_of(answers)
     placement = {each: voters_of(each, view) for each, view in views.items()}

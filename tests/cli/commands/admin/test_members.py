@@ -345,7 +345,7 @@ def test_group_names_include_controllers_and_coordinators() -> None:
     for word in ("coordinator/2", "coordinator-3/1"):
         assert run(shell_on(world), f"remove {word} --no-wait")[0] is ExitCode.DONE
     assert [call[1][:3] for call in changes(world)] == [("coordinator", 3, 2), ("coordinator", 3, 1)]
-    with pytest.raises(LocalFailure, match=r"there is no group 2 \(the groups are controller, 1, coordinator\)"):
+    with pytest.raises(LocalFailure, match=r"there is no group 2 \(the groups are controller, 1, coordinator-3\)"):
         run(shell_on(world), "remove 2/0")
 
 
