@@ -149,6 +149,9 @@ class Census:
         self.condemned.update(child.store for child in report.children if child.status and child.status.is_damaged)
         is_same = before is not None and before.report.boot == report.boot
         for child in report.children:
+            row = self.table.assignments.get(child.id)
+            if row is not None and child.status is not None and now_s - self._made_s.get(report, now_s) > SILENT_S:
+                self._note_unheard(row.group, child.status)  # the controllers can't tell that a partition delayed it
             if child.restarts or (before is not None and not is_same):
                 self.ailing_s.setdefault(child.id, now_s)
             if "it hung" in child.last_failure and child.id not in self.hung:
@@ -156,11 +159,15 @@ class Census:
         self.contacts[report.node.id] = Contact(report, now_s, before.booted_s if before and is_same else now_s)
 
     def note_status(self, child: ChildProcess, status: ReplicaStatus) -> None:
-        now_s, unheard = self._scheduler.now, self.group(child.group).unheard
+        now_s = self._scheduler.now
         for number, _ in () if status.leader is None else status.leader.unreachable:
             for row in self.table.of_group(child.group):
                 if row.number == number or not row.is_initial:
                     self.ailing_s.setdefault(row.id, now_s)
+        self._note_unheard(child.group, status)
+
+    def _note_unheard(self, group: GroupId, status: ReplicaStatus) -> None:
+        now_s, unheard = self._scheduler.now, self.group(group).unheard
         for number in () if status.leader is None else status.leader.unheard:
             before = unheard.get(number)
             is_new = before is None or now_s - before.last_s > EPISODE_GAP_S
