@@ -1,10 +1,10 @@
 """Measure puts and cross-group commits per second at 4, 16 and 64 groups, in the simulator.
 
-    python -m bench.simulated_cores [--groups 4,16,64] [--replicas 3] [--coordinator-groups N] [--clients 64]
+    python -m bench.simulated_cores [--groups 4,16,64] [--replicas 3] [--coordinator-groups N] [--clients 64] [--runs 3]
 
 Every daemon has a virtual core of its own, and each iteration of its event loop takes the CPU time that it really took.
 Clients take none. The round trip is 0.5 ms, and an fsync takes 0.3 ms. The rates are per virtual second, and the
-engine is in memory, so only their ratios carry over to real machines.
+engine is in memory, so only their ratios carry over to real machines. Each is the median of the runs.
 
 A transaction reads and writes two keys in different groups, without contention. There are as many coordinator groups as
 nodes would run. The number of clients is fixed, so that a leader has as many connections, and requests in flight on
@@ -147,23 +147,27 @@ def measure(load: str, groups: int, replicas: int, coordinator_groups: int, clie
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--groups", default="4,16,64")
+    parser.add_argument("--groups", type=lambda text: text.split(","), default="4,16,64")
+    parser.add_argument("--runs", type=int, default=3)
     parser.add_argument("--replicas", type=int, default=3)
     parser.add_argument("--coordinator-groups", type=int)
     parser.add_argument("--clients", type=int, default=64)
     parser.add_argument("--loads", default="put,txn")
     arguments = parser.parse_args()
     print("load  groups  coordinator groups  per second  ratio", *(f"{role:>12}" for role in ROLES))
+    sizes = {int(groups): arguments.coordinator_groups or coordinators_for(int(groups)) for groups in arguments.groups}
     for load in arguments.loads.split(","):
-        first_rate = 0.0
-        for groups in map(int, arguments.groups.split(",")):
-            coordinators = arguments.coordinator_groups or coordinators_for(groups)
+        points: dict[int, list[Point]] = {groups: [] for groups in sizes}
+        for groups in [*sizes] * arguments.runs:  # interleaved, because the machine's speed drifts
             with ProcessPoolExecutor(1, mp_context=SPAWN) as pool:
-                shape = groups, arguments.replicas, coordinators, arguments.clients
-                rate, busiest = pool.submit(measure, load, *shape).result()
+                shape = groups, arguments.replicas, sizes[groups], arguments.clients
+                points[groups].append(pool.submit(measure, load, *shape).result())
+        first_rate = 0.0
+        for groups, each in points.items():
+            rate, busiest = sorted(each, key=lambda point: point.rate)[len(each) // 2]
             first_rate = first_rate or rate
             shares = (f"{busiest[role]:12.0%}" for role in ROLES)
-            print(f"{load:4}{groups:8}{coordinators:20}{rate:12,.0f}{rate / first_rate:7.1f}", *shares, flush=True)
+            print(f"{load:4}{groups:8}{sizes[groups]:20}{rate:12,.0f}{rate / first_rate:7.1f}", *shares, flush=True)
 
 
 if __name__ == "__main__":
