@@ -17,6 +17,7 @@ import argparse
 import asyncio
 import gc
 import random
+import statistics
 import time
 from collections import defaultdict
 from concurrent.futures import ProcessPoolExecutor
@@ -164,7 +165,7 @@ def main() -> None:
                 points[groups].append(pool.submit(measure, load, *shape).result())
         first_rate = 0.0
         for groups, each in points.items():
-            rate, busiest = sorted(each, key=lambda point: point.rate)[len(each) // 2]
+            rate, busiest = statistics.median_high(each)
             first_rate = first_rate or rate
             shares = (f"{busiest[role]:12.0%}" for role in ROLES)
             print(f"{load:4}{groups:8}{sizes[groups]:20}{rate:12,.0f}{rate / first_rate:7.1f}", *shares, flush=True)
