@@ -8,6 +8,7 @@ installs never compile. `raftkv-ctl status -o json` and the log show whether a d
 import ctypes
 import os
 import re
+import runpy
 import shlex
 import shutil
 import subprocess
@@ -159,7 +160,7 @@ def translation_units(sources: list[str]) -> list[Unit]:
 
 
 class BuildInParallel(build_ext):
-    """Builds mypyc's output on all processors, and checks that the results load.
+    """Builds mypyc's output on all usable processors, and checks that the results load.
 
     The output is one library with all the code, and for each module a shim: an extension that imports it from there.
     """
@@ -169,11 +170,12 @@ class BuildInParallel(build_ext):
         packages: dict[str, list[Extension]] = {}
         for shim in shims:
             packages.setdefault(shim.name.rpartition(".")[0], []).append(shim)
-        with ThreadPoolExecutor(os.cpu_count()) as pool:
+        cpus = runpy.run_path("raftkv/protocol/cpus.py")["usable_cpus"]()  # the package isn't on the path yet
+        with ThreadPoolExecutor(cpus) as pool:
             objects = pool.map(partial(self.compile_unit, library), translation_units(library.sources))
             built_shims = pool.map(self.build_shims, packages.values())
             library.sources, library.extra_objects = [], list(objects)
-            self.build_extension(library)
+            pool.submit(self.build_extension, library).result()
             list(built_shims)
         for extension in self.extensions:  # a toolchain can succeed and produce nothing, or code for another machine
             ctypes.CDLL(str(Path(self.get_ext_fullpath(extension.name)).resolve()))

@@ -13,8 +13,6 @@ number of groups, so that throughput scales when each group has its own machines
 
 from __future__ import annotations
 
-import os
-
 from bench.common import (
     fill,
     parser_of,
@@ -22,6 +20,7 @@ from bench.common import (
     wait_idle,
 )
 from bench.native import Result, Workload
+from raftkv.protocol.cpus import usable_cpus
 
 SHARDS = 12
 """Which one, two and four groups divide evenly."""
@@ -37,7 +36,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=6.0, help="duration of each run; warm-up adds 25 %%")
     parser.add_argument("--keys", type=int, default=10_000)
     arguments = parser.parse_args()
-    print(f"{os.cpu_count()} processors for the servers and the load", flush=True)
+    print(f"{usable_cpus()} processors for the servers and the load", flush=True)
     first: dict[str, Result] = {}
     for groups in map(int, arguments.groups.split(",")):
         with temporary_cluster(arguments.data_dir, groups=groups, shards=SHARDS) as cluster:

@@ -21,7 +21,8 @@ from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-SOURCES = ["raftkv/__init__.py", "raftkv/raft/__init__.py", "raftkv/raft/core.py", "raftkv/raft/invariants.py"]
+CPUS = "raftkv/protocol/cpus.py"
+SOURCES = ["raftkv/__init__.py", CPUS, "raftkv/raft/__init__.py", "raftkv/raft/core.py", "raftkv/raft/invariants.py"]
 
 MYPYC = """
 import os, signal, sys
@@ -89,6 +90,7 @@ class Project:
             shutil.copy(ROOT / name, root)
         for name in SOURCES:
             write(root / name)
+        shutil.copy(ROOT / CPUS, root / CPUS)
         write(root / "tools/mypyc/__init__.py")
         write(root / "tools/mypyc/build.py", MYPYC)
         write(root / "tools/cc", COMPILER)
@@ -171,6 +173,15 @@ def test_each_unit_is_compiled_with_its_flags(project: Project, fault: str) -> N
         flags[" ".join(names)] = options.split()
     assert ("-fno-tree-pta" in flags.pop("raft___core raft___log")) == (fault != "not gcc")
     assert flags == {"init": ["-O2"], "sim___disk": ["-O0"]}
+
+
+@pytest.mark.long
+def test_one_usable_cpu_runs_one_compiler_at_a_time(project: Project) -> None:
+    write(project.root / CPUS, "def usable_cpus(): return 1")
+    alone = "mkdir running || exit 1\nsleep 0.1\nrmdir running\n"
+    write(project.root / "tools/cc", COMPILER.replace("esac\n", f"esac\n{alone}"))
+    done = project.build(RAFTKV_COMPILE="1")
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.release

@@ -32,6 +32,7 @@ from bench.compare.sdk_loads import PACKAGES
 from bench.compare.sdk_systems import SdkSystem
 from bench.compare.systems import Etcd, System
 from bench.compare.table import figures_tables, ratios_table
+from raftkv.protocol.cpus import usable_cpus
 
 WORKLOADS = ("put-get", "native", *native_systems.OPERATIONS, "txn", "scan", *sdk_systems.WATCH_OPERATIONS, "summary")
 SUMMARY = (
@@ -157,7 +158,7 @@ def run(arguments: argparse.Namespace, chosen: Sequence[type[System]], keep: Cal
         sync = sync_times(Path(name))
     report: dict[str, Any] = {
         "date": date.today().isoformat(),
-        "processors": os.cpu_count(),
+        "processors": usable_cpus(),
         "load_average": round(os.getloadavg()[0], 2),
         "sync": sync._asdict(),
         "versions": versions([each.name for each in chosen]),

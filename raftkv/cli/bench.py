@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import shutil
 import sys
 from collections.abc import Callable
@@ -30,6 +29,7 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, 
 from raftkv.cli.output.printers import note
 from raftkv.cli.session import TIMEOUT_S_DEFAULT
 from raftkv.cli.written_path import WrittenPath
+from raftkv.protocol.cpus import usable_cpus
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 
@@ -186,7 +186,7 @@ def _plan(options: dict[str, Any], target: Target) -> Plan:
     if options["groups"] is not None and not scenario.by_group:
         usable = ", ".join(name for name, each in SCENARIOS.items() if each.by_group)
         raise UsageError(f"--groups applies to {usable}, not to {options['scenario']}")
-    processes = options["processes"] or min(2, os.cpu_count() or 1, options["clients"])
+    processes = options["processes"] or min(2, usable_cpus(), options["clients"])
     if processes > options["clients"]:
         raise UsageError(f"--processes {processes} exceeds the number of clients ({options['clients']})")
     conflict = options["conflict"]

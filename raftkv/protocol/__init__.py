@@ -40,6 +40,7 @@ Connections:
     certificates      certificate expiry dates
     unpatched         threads, locks and `poll` that gevent and eventlet haven't replaced
     long_work         lets blocking work report progress, so that a replica can send heartbeats
+    cpus              counts the CPUs that a process may use
     native_thread     the SDK's threads, which exit before the program may fork
 
 This package never interprets commands.
