@@ -10,7 +10,8 @@
 #   make soak       run scenarios and chaos on real processes, then simulation, for MINUTES=30; SEED=… sets the seed
 #   make check      run ruff on all code, and mypy --strict on the source
 #   make check-platforms  run mypy on the source, for every supported Python version on Linux and macOS
-#   make test-install  install the last commit, compiled, on the newest Python (needs micromamba); then put and get
+#   make test-install  install the last commit, compiled, on Python 3.14 (needs micromamba); then put and get.
+#                   Also test a client on Python 3.15 against the daemons in .venv
 #   make wheel      build a compiled wheel for this platform; needs a C compiler
 #
 # PYTHON=… selects the interpreter, and WORKERS=… the number of cores for tests. Tests that share a cluster run in
@@ -23,7 +24,9 @@ WORKERS ?= 2
 DAEMON_WORKERS ?= $(shell expr 2 \* $(WORKERS))
 MINUTES ?= 30
 PYTHON_VERSIONS := 3.11 3.12 3.13 3.14
-PLATFORM_CHECKS := $(foreach platform,linux darwin,$(addprefix check-$(platform)-,$(PYTHON_VERSIONS)))
+# Runs only clients, because rocksdict and lupa have no builds for it.
+CLIENT_PYTHON := 3.15
+PLATFORM_CHECKS := $(foreach platform,linux darwin,$(addprefix check-$(platform)-,$(PYTHON_VERSIONS) $(CLIENT_PYTHON)))
 NEWEST := $(lastword $(PYTHON_VERSIONS))
 PYTEST := $(BIN)/python -m pytest --dist loadgroup --no-loadscope-reorder --durations 10
 COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled"
@@ -31,10 +34,10 @@ COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED
 STORM := tests/system/test_storm.py
 
 .PHONY: demo run stop test test-long test-in-process test-daemons test-all test-docker test-release soak
-.PHONY: check check-platforms $(PLATFORM_CHECKS) test-install wheel help
+.PHONY: check check-platforms $(PLATFORM_CHECKS) test-install test-install-servers test-install-client wheel help
 
 help:
-	@sed -n '3,14s/^# \{0,1\}//p' Makefile
+	@sed -n '3,15s/^# \{0,1\}//p' Makefile
 
 demo: $(VENV)/.installed
 	@$(BIN)/raftkv demo
@@ -83,8 +86,16 @@ $(PLATFORM_CHECKS): platform = $(word 2,$(subst -, ,$@))
 $(PLATFORM_CHECKS): $(VENV)/.installed-dev
 	$(BIN)/mypy --platform $(platform) --python-version $(lastword $(subst -, ,$@)) --cache-dir .mypy_cache/$(platform) raftkv
 
-test-install: build/python-$(NEWEST)/bin/python
+test-install: test-install-servers test-install-client
+
+test-install-servers: build/python-$(NEWEST)/bin/python
 	RAFTKV_OPTIMIZE=0 scripts/smoke-install $< 'git+file://$(CURDIR)'
+
+test-install-client: build/python-$(CLIENT_PYTHON)/bin/python $(VENV)/.installed-dev
+	RAFTKV_TEST_CLIENT_PYTHON='$(CURDIR)/$<' $(PYTEST) tests/system/test_client_python.py
+
+# One after the other, because they share micromamba's package cache.
+build/python-$(CLIENT_PYTHON)/bin/python: | build/python-$(NEWEST)/bin/python
 
 build/python-%/bin/python:
 	@command -v micromamba >/dev/null || { echo "raftkv: micromamba is needed to get Python $*; install it," \

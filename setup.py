@@ -2,7 +2,8 @@
 
 This requires a C compiler and Python's headers. If compilation fails for any reason, the build prints a one-line reason
 and installs the same sources as pure Python. RAFTKV_COMPILE=1 makes the failure an error. RAFTKV_COMPILE=0 and editable
-installs never compile. `raftkv-ctl status -o json` and the log show whether a daemon runs compiled code.
+installs never compile. From Python 3.15 on, where servers can't run, the default is not to compile.
+`raftkv-ctl status -o json` and the log show whether a daemon runs compiled code.
 """
 
 import ctypes
@@ -66,7 +67,7 @@ REQUIRED_TO_COMPILE = ["mypy>=2.5,<2.6", "msgspec>=0.23,<0.24"]
 generated. mypyc needs msgspec's types, because compiled code reads the fields of commands."""
 BUILD = "build/setup"
 """Emptied before each build: setuptools packs whatever it finds in its build directory into the wheel."""
-WANTED = os.environ.get("RAFTKV_COMPILE", "")
+WANTED = os.environ.get("RAFTKV_COMPILE") or ("" if sys.version_info < (3, 15) else "0")
 LEVEL = os.environ.get("RAFTKV_OPTIMIZE", "1")
 """The C optimization level. Generated code mostly calls the interpreter, so level 2 gains little for its long build."""
 GCC_LEVEL_1 = (

@@ -226,9 +226,15 @@ def test_mypy_is_looked_for_where_the_command_line_of_pip_says(project: Project)
 
 
 def test_the_supported_versions_are_the_same_everywhere() -> None:
-    first, end = map(int, re.findall(r"3\.(\d+)", PROJECT["requires-python"]))
+    first = int(PROJECT["requires-python"].removeprefix(">=3."))
+    [marker] = {str(each.marker) for each in DECLARED if each.name in ("rocksdict", "lupa")}
+    [end] = map(int, re.findall(r'^python_version < "3\.(\d+)"$', marker))
     versions = " ".join(f"3.{minor}" for minor in range(first, end))
-    assert f"\nPYTHON_VERSIONS := {versions}\n" in (ROOT / "Makefile").read_text(encoding="utf-8")
+    makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
+    assert f"\nPYTHON_VERSIONS := {versions}\n" in makefile and f"\nCLIENT_PYTHON := 3.{end}\n" in makefile
+    assert f"sys.version_info < (3, {end})" in (ROOT / "setup.py").read_text(encoding="utf-8")
+    explanation = (ROOT / "raftkv/cli/server_packages.py").read_text(encoding="utf-8")
+    assert f"< (3, {end})" in explanation and f"Python 3.{first} to 3.{end - 1}" in explanation
     for script in ("scripts/set-up-venv", ".ci/run"):
         assert f"(3, {first}) <= sys.version_info < (3, {end})" in (ROOT / script).read_text(encoding="utf-8")
 

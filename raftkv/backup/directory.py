@@ -29,8 +29,8 @@ from raftkv.backup.scratch import scratch_directory
 from raftkv.client.tasks import gather_ordered
 from raftkv.storage.checkpoint import Part
 from raftkv.storage.disk import FILL_BYTES, SYNC_BYTES, TEMPORARY_SUFFIX, OsDisk
+from raftkv.storage.engine import StorageEngine
 from raftkv.storage.errors import PASSING, EngineFailed, EngineUnreadable
-from raftkv.storage.rocks import RocksEngine
 
 GROUPS_AT_ONCE = 8
 LOCK_POLL_S = 0.05
@@ -231,7 +231,9 @@ class Directory:
                     "them, and rely on earlier backups until then"
                 ) from None
 
-    def _engine(self, group: GroupFiles, directory: Path) -> RocksEngine:
+    def _engine(self, group: GroupFiles, directory: Path) -> StorageEngine:
+        from raftkv.storage.rocks import RocksEngine  # writing a stream must not need rocksdict
+
         directory.mkdir()
         for part in group.parts:
             source = (self.path / group.path_of(part)).absolute()

@@ -31,7 +31,8 @@ Other commands of `raftkv`:
     completion     shell completion scripts
 
 Helpers: lines (line reader), open_quote (multi-line script commands), config_file (option defaults from the
-configuration file), tls_files (TLS options), written_path and credentials (user and key options, password prompt).
+configuration file), tls_files (TLS options), written_path, credentials (user and key options, password prompt) and
+server_packages (why a command can't run without rocksdict and lupa).
 `client/settings.py` reads the configuration file and locates the cluster. The modules reference and limits generate
 docs/commands.md and docs/limits.md; reference uses catalogue, which lists all commands and options as data.
 """

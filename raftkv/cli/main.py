@@ -66,6 +66,13 @@ def _run(program: str, arguments: Sequence[str]) -> None:
 
 
 _DAEMONS = (["node"], ["controller"], ["shardkv"], ["coordinator"])
+_NEED_SERVER_PACKAGES = (
+    *_DAEMONS,
+    ["demo"],
+    ["salvage"],
+    ["sim"],
+    *(["local", each] for each in ("up", "add", "start")),
+)
 _COMMANDS = {  # name: module, its click command, summary; without a module, `raftkv()` has dealt with it before click
     "node": ("raftkv.cli.node", "node", "Run all daemons of one machine, in a cluster that repairs itself."),
     "controller": ("raftkv.cli.daemons", "controller", "Run one controller replica."),
@@ -176,6 +183,17 @@ def _place_in_config(error: click.UsageError) -> str:
     return config_file.where(error.ctx.find_root().obj, daemon, error.param.name)
 
 
+def _require_server_packages(arguments: list[str]) -> None:
+    """Raise LocalFailure if the command needs a package that isn't installed. Help needs none."""
+    for command in _NEED_SERVER_PACKAGES:
+        if arguments[: len(command)] == command and not {"-h", "--help"}.intersection(arguments):
+            from raftkv.cli.exit_codes import ExitCode, LocalFailure
+            from raftkv.cli.server_packages import missing_packages
+
+            if problem := missing_packages(f"`{' '.join(command)}`"):
+                raise LocalFailure(problem, ExitCode.REFUSED_FOR_GOOD if command in _DAEMONS else ExitCode.REFUSED)
+
+
 def _run_click(arguments: Sequence[str]) -> int:
     """Run a command of `raftkv` with click, and return the exit status. Every error becomes one line."""
     import click
@@ -185,6 +203,7 @@ def _run_click(arguments: Sequence[str]) -> int:
     from raftkv.cli.output.printers import note, settle_stdout
 
     try:
+        _require_server_packages(list(arguments))
         status = _root().main(args=list(arguments), prog_name="raftkv", standalone_mode=False)
         return status if isinstance(status, int) else 0
     except click.exceptions.NoArgsIsHelpError as error:

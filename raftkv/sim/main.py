@@ -15,15 +15,17 @@ import traceback
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftkv.protocol.local_paths import check_local
 from raftkv.sim.arguments import OneLineParser
 from raftkv.sim.loop import SimLoop
 from raftkv.sim.nemesis import check_faults
 from raftkv.sim.probes import KNOWN
-from raftkv.sim.run import Report, run_seed
 from raftkv.sim.scenario import Scenario, ScenarioError, load, names
+
+if TYPE_CHECKING:
+    from raftkv.sim.run import Report
 
 TIMELINE_LINES = 40
 FIELDS = (
@@ -142,6 +144,8 @@ def run_or_fail(seed: int, scenario: Scenario, show: Callable[[logging.LogRecord
 
     So the other seeds go on.
     """
+    from raftkv.sim.run import Report, run_seed  # loads rocksdict, which help and completion must not need
+
     try:
         return run_seed(seed, scenario, show=show)
     except Exception:

@@ -116,12 +116,16 @@ def cluster(
     calling process dies. A forked process may use the cluster, and doesn't stop it by leaving the block.
 
     Raises ValueError for a count below 1, and ClusterError if the cluster fails to start or has crashed by the end of
-    the block.
+    the block. It can't start on Python 3.15 or later, which only clients support.
     """
+    from raftkv.cli.server_packages import missing_packages
+
     counts = {"groups": groups, "replicas": replicas, "shards": shards}
     for name, count in counts.items():
         if not isinstance(count, int) or count < 1:
             raise ValueError(f"{name} must be an integer of at least 1, not {count!r}")
+    if problem := missing_packages("a test cluster"):
+        raise ClusterError(problem)
     owner = os.getpid()
     # The child creates the directory, so that it never exists without a process that will remove it.
     directory = Path(tempfile.gettempdir(), f"raftkv-test-{os.urandom(8).hex()}")

@@ -22,6 +22,10 @@ CONNECTION_VARIABLES = tuple(
 @pytest.fixture(scope="session")
 def _raftkv_empty_cluster() -> Iterator[Callable[[], Cluster]]:
     """A function that returns an empty cluster: the previous one if it can be reset, which is much faster."""
+    from raftkv.cli.server_packages import missing_packages
+
+    if problem := missing_packages("the fixture raftkv_cluster"):
+        pytest.fail(problem, pytrace=False)
     current: Cluster | None = None
 
     def empty_cluster() -> Cluster:

@@ -1,7 +1,7 @@
 """`IsolatedLoop`: an asyncio event loop that is independent of the program that it runs in.
 
 It uses nothing that gevent or eventlet patch. It uses poll(2), because a forked child shares its parent's epoll
-instance, and doesn't inherit a kqueue. This needs a few private names of asyncio, which Python 3.11 to 3.14 all have.
+instance, and doesn't inherit a kqueue. This needs a few private names of asyncio, which Python 3.11 to 3.15 all have.
 """
 
 from __future__ import annotations

@@ -19,9 +19,10 @@ from raftkv.cli.command_table import Call
 from raftkv.cli.commands.admin.backup_errors import errors_with_advice
 from raftkv.cli.commands.admin.backup_files import count_contents, path_argument, path_text, stream_descriptor
 from raftkv.cli.commands.progress import byte_progress
-from raftkv.cli.exit_codes import UsageError, describe
+from raftkv.cli.exit_codes import LocalFailure, UsageError, describe
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Nothing, Result, count, size_text
+from raftkv.cli.server_packages import missing_packages
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.local_paths import check_local
 
@@ -45,6 +46,8 @@ async def _to_directory(session: Session, call: Call, client: BackupClient, thro
         check_local(os.fsdecode(call.words[0]))
     except ValueError as error:
         raise UsageError(f"{call.command.name}: {error}") from None
+    if problem := missing_packages("verifying a backup in a directory", ("rocksdict",)):
+        raise LocalFailure(f"{call}: {problem}, or write a stream with `backup - > FILE`")
     with errors_with_advice(session, call, str(directory.path)) as advise, directory.writing():
         async with take(client, time.time, directory.stores()) as instant:
             directory.check_cluster(instant.manifest.cluster_id)
