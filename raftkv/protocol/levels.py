@@ -104,6 +104,9 @@ DELETED_GROUPS_LEVEL: Final = 4
 NAMES_LEVEL: Final = 4
 """From this cluster version on, a RANGE may have delimiters, and then skips the keys below each name."""
 
+TTL_WRITES_LEVEL: Final = 4
+"""From this cluster version on, one command increments with a TTL, and one overwrites a value but keeps its TTL."""
+
 EVENTS_LEVEL: Final = 4
 """A daemon that supports this version keeps a log of events."""
 

@@ -30,11 +30,13 @@ from tests.wire import (
     DELETE,
     DELETE_SLICE,
     INCR,
+    INCR_EXPIRING,
     INIT,
     JOIN,
     LEAVE,
     MOVE,
     OPERATE,
+    OVERWRITE,
     PURGE,
     PUT,
     PUT_EXPIRING,
@@ -317,6 +319,13 @@ def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
                 commands.append(spoil(rng, operate) if rng.random() < 0.1 else operate)
             if level >= 3 and rng.random() < 0.6:
                 commands.append(range_command(rng, active, keys, now_ms))
+            if level >= 4 and rng.random() < 0.5:
+                key, version, expected = rng.choice(keys), rng.choice([None, None, 0]), rng.choice([None, None, b"1"])
+                number, *fields = rng.choice(
+                    [(INCR_EXPIRING, 1, rng.choice([1, 900])), (OVERWRITE, b"1", version, expected)]
+                )
+                write = rng.choice(active).next(number, shard_of(key, SHARDS), now_ms, key, *fields)
+                commands.append(spoil(rng, write) if rng.random() < 0.1 else write)
             kind = EntryKind.HALT if rng.random() < 0.02 else kind
             now_ms += 3_600_000 * (index == entries * 4 // 5)
         data = msgpack.packb(commands) if kind == EntryKind.COMMANDS else b""

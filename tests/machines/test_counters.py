@@ -10,14 +10,35 @@ from raftkv.daemons.redis.commands.strings import parse_int
 from raftkv.machines.commands.keys import Incr, ShardWrite
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN, REPORTED_BYTES_MAX
 from raftkv.machines.kv import KvMachine
-from raftkv.machines.results import BAD_COUNTER, BAD_REQUEST, CONFLICT, LOCKED, TOO_LARGE, WRONG_GROUP
+from raftkv.machines.results import (
+    BAD_COUNTER,
+    BAD_REQUEST,
+    CAS_MISMATCH,
+    CONFLICT,
+    LOCKED,
+    TOO_LARGE,
+    VERSION_MISMATCH,
+    WRONG_GROUP,
+)
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
-from raftkv.protocol.levels import INCR_LEVEL
+from raftkv.protocol.levels import INCR_LEVEL, TTL_WRITES_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.machines.group.test_moves import KEYS, SHARD, Group
 from tests.machines.support import Client, DictEngine, read_key
-from tests.wire import DELETE, INCR, PURGE, PUT, PUT_EXPIRING, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE
+from tests.wire import (
+    DELETE,
+    INCR,
+    INCR_EXPIRING,
+    OVERWRITE,
+    PURGE,
+    PUT,
+    PUT_EXPIRING,
+    TXN_COMMIT,
+    TXN_DECIDE,
+    TXN_LOCK,
+    TXN_PREPARE,
+)
 
 KEY, OTHER = KEYS[:2]
 TXID = make_txid(5, b"entropy8")
@@ -100,6 +121,39 @@ def test_the_refusal_of_a_large_value_keeps_the_session_small(group: Counters) -
 
 
 # ---- expiry
+
+
+def test_a_ttl_applies_only_when_the_increment_creates_the_key(group: Counters) -> None:
+    group.machine.set_level(TTL_WRITES_LEVEL)
+    assert group.write(INCR_EXPIRING, KEY, 2, 100) == [0, 2, 1]
+    group.tick(99)
+    assert group.write(INCR_EXPIRING, KEY, -2, 500) == [0, 0, 2]
+    assert group.write(INCR_EXPIRING, KEY, 2, 500) == [0, 2, 3]
+    assert group.get() == (b"2", 3, 1, 5_100)
+    group.tick(1)  # expired, but not purged
+    assert group.write(INCR_EXPIRING, KEY, 1, 500) == [0, 1, 4]
+    group.run_one([PURGE, SHARD, 10])
+    assert group.get() == (b"1", 4, 500, 5_600)
+    assert group.machine.keyspace.expiry.next_due() == 5_600
+    group.write(PUT, OTHER, b"7", None)
+    assert group.write(INCR_EXPIRING, OTHER, 1, 500) == [0, 8, 6]
+    assert group.get(OTHER) == (b"8", 6)
+    assert group.write(INCR_EXPIRING, KEY, 1, 0)[0] == BAD_REQUEST
+
+
+def test_overwrite_keeps_the_expiry_of_a_live_key_only(group: Counters) -> None:
+    group.machine.set_level(TTL_WRITES_LEVEL)
+    group.write(PUT_EXPIRING, KEY, b"a", None, 100, 0)
+    assert group.write(OVERWRITE, KEY, b"x", 0, None) == [VERSION_MISMATCH, 1]
+    assert group.write(OVERWRITE, KEY, b"x", None, b"") == [CAS_MISMATCH, b"a", 1]
+    for version, conditions in enumerate([(None, None), (2, None), (None, b"b")], 2):
+        assert group.write(OVERWRITE, KEY, b"b", *conditions) == [0, version]
+    assert group.get() == (b"b", 4, 100, 5_100)
+    group.tick(100)
+    assert group.write(OVERWRITE, KEY, b"x", None, b"b") == [CAS_MISMATCH, None, 0]
+    assert group.write(OVERWRITE, KEY, b"c", 0, None) == [0, 5]
+    group.run_one([PURGE, SHARD, 10])
+    assert group.get() == (b"c", 5)
 
 
 def test_the_key_keeps_its_expiry(group: Counters) -> None:

@@ -42,6 +42,8 @@ COMMANDS = """\
 2 GROUP 11 INCR … key by
 2 GROUP 12 OPERATE … key operations
 3 GROUP 13 DELETE_SLICE … prefix low high rows_max
+4 GROUP 14 INCR_EXPIRING … key by ttl_ms
+4 GROUP 15 OVERWRITE … key value if_version expected
 2 GROUP 62 REAP shard owner
 0 GROUP 32 CONFIG encoded_map
 0 GROUP 33 MAP_TIME map_time_ms
@@ -119,7 +121,7 @@ STATES = {
     1: "7e3684f29ef949b1ee91e3c080b04b5ae8f273977b90b8e2ec67d271b294e362",
     2: "12bd65f112198ead279c755ae7d42cf383cfbf6c61d7be5d0dcc74f5e56ac873",
     3: "d79d3b87ea7fa072b52843f54c319f47d9e887e738fe4be9f2f664d0fc058c6b",
-    4: "d79d3b87ea7fa072b52843f54c319f47d9e887e738fe4be9f2f664d0fc058c6b",
+    4: "a6a41c712322808493699b9010487b908b6202f324516eb37d7a1521e164e4ce",
 }
 """What a stream of commands of all kinds leaves in the engine, by level."""
 STREAM = 4

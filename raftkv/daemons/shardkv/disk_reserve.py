@@ -33,7 +33,8 @@ FILL_BYTES_PER_S: Final = 1 << 30
 """The leader looks again before a disk could have reached the reserve at this rate."""
 
 _ADDING_COMMANDS: Final = (
-    keys.Put, keys.PutExpiring, keys.Set, keys.Append, keys.AppendIf, keys.Cas, keys.Incr, RestoreFill, RestorePieces,
+    keys.Put, keys.PutExpiring, keys.Set, keys.Append, keys.AppendIf, keys.Cas, keys.Incr, keys.IncrExpiring,
+    keys.Overwrite, RestoreFill, RestorePieces,
 )  # fmt: skip
 _ADDING_OPERATIONS: Final = frozenset((
     ops.HASH_PUT, ops.HASH_INCR, ops.HASH_INCR_FLOAT, ops.SET_ADD, ops.LIST_PUSH, ops.LIST_SET, ops.LIST_INSERT,

@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from raftkv.machines.commands.base import Command, SessionCommand
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
-from raftkv.protocol.fields import Key, Need, Number, Value, size_limit
+from raftkv.protocol.fields import Key, Need, Number, Positive, Value, size_limit
 from raftkv.protocol.limits import KEY_BYTES_MAX, SLICE_KEYS_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.users import USER, WRITE
 
@@ -113,6 +113,25 @@ class Incr(KeyWrite, tag=11):
     since = 2
 
     by: Annotated[int, Meta(ge=COUNTER_MIN, le=COUNTER_MAX)]
+
+
+class IncrExpiring(KeyWrite, tag=14):
+    """Like `Incr`, but a key that it creates expires after `ttl_ms`."""
+
+    since = 4
+
+    by: Annotated[int, Meta(ge=COUNTER_MIN, le=COUNTER_MAX)]
+    ttl_ms: Positive
+
+
+class Overwrite(KeyWrite, tag=15):
+    """Store a value, and keep the key's expiry. This is a `Put`, or with an `expected` value a `Cas`."""
+
+    since = 4
+
+    value: Value
+    if_version: Number | None
+    expected: Value | None
 
 
 class Operate(KeyWrite, tag=12):

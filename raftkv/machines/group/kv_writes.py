@@ -20,8 +20,10 @@ from raftkv.machines.commands.keys import (
     DeleteSlice,
     ExpireIf,
     Incr,
+    IncrExpiring,
     KeyWrite,
     Operate,
+    Overwrite,
     Put,
     PutExpiring,
     Set,
@@ -30,6 +32,7 @@ from raftkv.machines.commands.keys import (
 from raftkv.machines.counters import incremented
 from raftkv.machines.group.clearing import fit_in_result, held_keys
 from raftkv.machines.group.slices import plan_slice
+from raftkv.machines.records import Found
 from raftkv.machines.results import CAS_MISMATCH, LOCKED, OK, TOO_LARGE, VERSION_MISMATCH, WRONG_TYPE, Result
 from raftkv.protocol import errors
 from raftkv.protocol.limits import VALUE_BYTES_MAX
@@ -68,7 +71,9 @@ class Writes:
                 _on(Append, self._append),
                 _on(AppendIf, self._append_if),
                 _on(Incr, self._incr),
+                _on(IncrExpiring, self._incr_expiring),
                 _on(Cas, self._cas),
+                _on(Overwrite, self._overwrite),
                 _on(ExpireIf, self._expire_if),
                 _on(Delete, self._delete),
                 _on(DeleteIf, self._delete_if),
@@ -120,26 +125,33 @@ class Writes:
         return [OK, self._keyspace.put(view, shard, key, value, 0, found.expires_ms)]
 
     def _incr(self, view: Overlay, shard: Shard, incr: Incr) -> Result:
-        """The result is [0, sum, version]."""
-        key = incr.key
+        return self._add(view, shard, incr.key, incr.by, 0)
+
+    def _incr_expiring(self, view: Overlay, shard: Shard, incr: IncrExpiring) -> Result:
+        return self._add(view, shard, incr.key, incr.by, incr.ttl_ms)
+
+    def _add(self, view: Overlay, shard: Shard, key: bytes, by: int, new_ttl_ms: int) -> Result:
+        """The result is [0, sum, version]. `new_ttl_ms` applies only if the key is absent."""
         found = self._keyspace.live(view, shard, key)
         if found.kind:
             return [WRONG_TYPE, TYPE_NAMES[found.kind]]
         try:
-            total = incremented(found.value, incr.by)
+            total = incremented(found.value, by)
         except errors.BadCounter as error:
             return error.to_result()
-        return [OK, total, self._keyspace.put(view, shard, key, str(total).encode(), 0, found.expires_ms)]
+        ttl_ms = new_ttl_ms if found.value is None else 0
+        return [OK, total, self._keyspace.put(view, shard, key, str(total).encode(), ttl_ms, found.expires_ms)]
 
     def _cas(self, view: Overlay, shard: Shard, cas: Cas) -> Result:
-        found = self._keyspace.live(view, shard, cas.key)
-        if found.value is None:
-            return [CAS_MISMATCH, None, 0]
-        if found.kind:
-            return [WRONG_TYPE, TYPE_NAMES[found.kind]]
-        if found.value != cas.expected:
-            return [CAS_MISMATCH, found.value if len(found.value) <= CAS_CURRENT_BYTES_MAX else None, found.version]
-        return [OK, self._keyspace.put(view, shard, cas.key, cas.new, 0, 0)]
+        refusal = _refuse_value(self._keyspace.live(view, shard, cas.key), cas.expected)
+        return refusal or [OK, self._keyspace.put(view, shard, cas.key, cas.new, 0, 0)]
+
+    def _overwrite(self, view: Overlay, shard: Shard, put: Overwrite) -> Result:
+        found = self._keyspace.live(view, shard, put.key)
+        if put.if_version not in (None, found.version):
+            return [VERSION_MISMATCH, found.version]
+        refusal = None if put.expected is None else _refuse_value(found, put.expected)
+        return refusal or [OK, self._keyspace.put(view, shard, put.key, put.value, 0, found.expires_ms)]
 
     def _expire_if(self, view: Overlay, shard: Shard, expire: ExpireIf) -> Result:
         found = self._keyspace.live(view, shard, expire.key)
@@ -183,3 +195,14 @@ class Writes:
             return None
         version = self._keyspace.live_version(view, shard, key)
         return None if version == if_version else [VERSION_MISMATCH, version]
+
+
+def _refuse_value(found: Found, expected: bytes) -> Result | None:
+    """Return the refusal of a compare-and-swap if the key doesn't have the expected value."""
+    if found.value is None:
+        return [CAS_MISMATCH, None, 0]
+    if found.kind:
+        return [WRONG_TYPE, TYPE_NAMES[found.kind]]
+    if found.value != expected:
+        return [CAS_MISMATCH, found.value if len(found.value) <= CAS_CURRENT_BYTES_MAX else None, found.version]
+    return None

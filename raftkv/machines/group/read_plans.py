@@ -28,6 +28,7 @@ from raftkv.machines.commands.keys import (
     ExpireIf,
     KeyWrite,
     Operate,
+    Overwrite,
     Put,
     Set,
     ShardWrite,
@@ -259,7 +260,7 @@ class ReadPlanner:
         elif isinstance(write, KeyWrite):
             if type(write) is not Put or write.if_version is not None:
                 plan.rows.append(locate(shard, write.key))
-            if isinstance(write, (Append, AppendIf, Cas, ExpireIf)):
+            if isinstance(write, (Append, AppendIf, Cas, ExpireIf, Overwrite)):
                 plan.need = VALUE
             elif isinstance(write, Operate):
                 plan.steps.append(partial(self._dry_run, plan, shard, write.key, write.operations, budget))

@@ -118,6 +118,10 @@ def test_each_write_records_its_result_once() -> None:
             [(10, COLLECTION, b"a", bytes((SET, EVENTS.index("sadd"))), 0)],
         ),
         (write(op.OPERATE, b"a", encode_operations([[SET_ADD, b"m"]])), []),
+        (write(op.INCR_EXPIRING, b"n", 1, 50), [(11, PUT, b"n", b"1", 50)]),
+        (write(op.INCR_EXPIRING, b"n", 1, 70), [(12, PUT, b"n", b"2", 0)]),
+        (write(op.OVERWRITE, b"n", b"x", None, b"1"), []),
+        (write(op.OVERWRITE, b"n", b"x", None, b"2"), [(13, PUT, b"n", b"x", 0)]),
     ):
         assert group.recorded(command, command) == expected, command
         assert group.recorded(command) == [], "a retry"
