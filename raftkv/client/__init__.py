@@ -28,6 +28,7 @@ Internal modules:
     direct, hedging    the fast path: a first attempt on a blocking socket, and dialling several replicas at once
     writes, batches    build the command for a write, and group writes by shard or group
     collections        requests on hashes, lists, sets, sorted sets and streams
+    tracing            OpenTelemetry spans; imported only if the program has a tracer provider
     forks, tasks       fork safety, and concurrent coroutines
 
 The SDK never imports storage or daemons. `direct`, `hedging`, `settings` and `access` avoid slow imports, for one-shot

@@ -21,6 +21,7 @@ import inspect
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from raftkv.client.rpc.calls import log
 from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.rpc.deadlines import task_deadline
 from raftkv.client.transactions import ReadAt, Transaction, TxnPhase
@@ -107,6 +108,12 @@ class Attempts:
             self._keys, self._written = txn.keys, sorted(txn._writes)
             self._prefixes = txn._ranges.prefixes if txn._ranges else []
         self._failures += 1
+        log.debug(
+            "attempt %d of at most %d of a transaction ended with %s",
+            self._failures,
+            ATTEMPTS_MAX,
+            type(error).__name__,
+        )
         if isinstance(error, TooOld):
             if self._renewed:
                 raise error

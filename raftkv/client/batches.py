@@ -114,10 +114,18 @@ class BulkWrite:
         error.add_note(f"{self.name} is not atomic: part of it may have been applied")
 
 
+def items_of(mapping: ByKey[R], name: str) -> Iterable[tuple[bytes | str, R]]:
+    if not hasattr(mapping, "items"):
+        raise TypeError(f"{name} must be a mapping, not {type(mapping).__name__}")
+    return mapping.items()
+
+
 def chunks(pairs: ByKey[bytes | str] | Pairs) -> Iterator[list[tuple[bytes, bytes]]]:
     """Yield the pairs as bytes, in lists of a bounded size. Raise TypeError or TooLarge."""
     chunk: list[tuple[bytes, bytes]] = []
     size_bytes = 0
+    if not any(hasattr(pairs, method) for method in ("items", "__iter__", "__getitem__")):
+        raise TypeError(f"put_many takes a mapping or (key, value) pairs, not {type(pairs).__name__}")
     for pair in pairs.items() if isinstance(pairs, ByKey) else pairs:
         if type(pair) is not tuple and isinstance(pair, (str, bytes, Mapping, Set)):  # these would unpack
             raise TypeError(f"put_many takes a mapping or (key, value) pairs, but an item is a {type(pair).__name__}")

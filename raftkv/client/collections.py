@@ -12,10 +12,9 @@ import msgpack
 
 from raftkv.client.ranges.scan import Pair, key_range
 from raftkv.client.rpc.cluster import bad_reply
-from raftkv.client.values import Collection, Value, as_key, as_ttl_ms, decode_value
+from raftkv.client.values import Collection, Value, as_key, decode_value
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import Chunks
-from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import Operation, encode_operations
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import Operate
@@ -183,11 +182,6 @@ class Collections:
         """Apply the operations atomically and exactly once, and return their replies."""
         replies = await self._kv._write("write", Operate(*NO_SESSION, key, encoded_within_limit(operations)), bytes)
         return decode_replies(replies, len(operations))
-
-    def expire(self, txn: Transaction, key: bytes, found: Collection, ttl_s: float | None) -> None:
-        """Set or remove, at the commit of `txn`, the TTL of a collection that it has `found`."""
-        txn._write(key, [encode_operations([[op.EXPIRE, as_ttl_ms(ttl_s)]]), digest_of([1])])
-        found.ttl_s, found.expires_ms = ttl_s, None  # for later reads of `txn`, which keeps this object
 
     def begin(self, shard: int, key: bytes, encoded: bytes, map_time_ms: int) -> Operate | None:
         """Return an `Operate` for a caller that submits it to a log itself; None if the session is full.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections import ChainMap
 from collections.abc import Collection, Sequence
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import parse_qsl, unquote
 
@@ -39,12 +40,13 @@ BAD_URL = (
 def connect(
     target: str | Sequence[str] | None = None,
     *,
-    timeout_s: float | None = None,
+    timeout_s: float | timedelta | None = None,
     ssl: ssl.SSLContext | None = None,
     reads: Literal["leader", "follower"] | None = None,
     user: str | None = None,
     password: str | None = None,
     cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
+    trace_keys: bool = False,
 ) -> SyncRaftKV:
     """Return a blocking client. It connects on its first request.
 
@@ -59,28 +61,29 @@ def connect(
 
     The other arguments are passed to `SyncRaftKV`, and take precedence. Raise BadRequest or BadTls.
     """
-    return SyncRaftKV(
-        **_arguments(target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key)
-    )
+    arguments = _arguments(target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key)
+    return SyncRaftKV(**arguments, trace_keys=trace_keys)
 
 
 def connect_async(
     target: str | Sequence[str] | None = None,
     *,
-    timeout_s: float | None = None,
+    timeout_s: float | timedelta | None = None,
     ssl: ssl.SSLContext | None = None,
     reads: Literal["leader", "follower"] | None = None,
     user: str | None = None,
     password: str | None = None,
     cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
+    trace_keys: bool = False,
 ) -> RaftKV:
     """Like `connect`, but return an asyncio client. Await it, or use `async with raftkv.connect_async() as kv:`."""
-    return RaftKV(**_arguments(target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key))
+    arguments = _arguments(target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key)
+    return RaftKV(**arguments, trace_keys=trace_keys)
 
 
 def _arguments(
     target: str | Sequence[str] | None,
-    timeout_s: float | None,
+    timeout_s: float | timedelta | None,
     ssl: ssl.SSLContext | None,
     reads: str | None,
     **credentials: Any,

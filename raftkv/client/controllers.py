@@ -10,6 +10,7 @@ import contextlib
 import os
 import random
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from datetime import timedelta
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self
@@ -125,7 +126,7 @@ class Controllers:
         self,
         controllers: Sequence[str],
         *,
-        timeout_s: float = TIMEOUT_S_DEFAULT,
+        timeout_s: float | timedelta = TIMEOUT_S_DEFAULT,
         ssl: ssl.SSLContext | None = None,
         rng: random.Random | None = None,
         user: str | None = None,
@@ -419,7 +420,7 @@ class Controllers:
 
     async def allow(self, name: str, permissions: str | Iterable[str], prefix: bytes | str = b"") -> UserChange:
         """Grant permissions, such as "read,write", on the keys or channels under `prefix`, or cluster-wide."""
-        return await self._change_users("allow", Allow(*NO_SESSION, name, _bits(permissions), as_key(prefix)))
+        return await self._change_users("allow", Allow(*NO_SESSION, name, _bits(permissions), as_key(prefix, "prefix")))
 
     async def deny(self, name: str, permissions: str | Iterable[str], prefix: bytes | str = b"") -> UserChange:
         """Revoke permissions under `prefix`. Once this returns, no new request can use them.
@@ -427,7 +428,7 @@ class Controllers:
         Raise BadRequest if another grant would still give them, and Unconfirmed if a replica doesn't confirm in time.
         """
         return await self._change_users(
-            "deny", Deny(*NO_SESSION, name, _bits(permissions), as_key(prefix)), revokes=True
+            "deny", Deny(*NO_SESSION, name, _bits(permissions), as_key(prefix, "prefix")), revokes=True
         )
 
     async def remove_user(self, name: str) -> UserChange:

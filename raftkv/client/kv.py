@@ -19,18 +19,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import os
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
+from datetime import timedelta
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from raftkv.client import writes
-from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks
+from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks, items_of
 from raftkv.client.ranges.deleting import PrefixDeletion
 from raftkv.client.ranges.names import Name, delimiters_of, name_batches
 from raftkv.client.ranges.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Scanner, Tally, key_range, strings_in
-from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
+from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, ClusterView, bad_reply
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
@@ -48,14 +50,14 @@ from raftkv.client.values import (
     expiring,
 )
 from raftkv.machines.commands.base import NO_SESSION
-from raftkv.machines.commands.keys import Append, AppendIf, Cas, Clear, Delete, KeyWrite, Put, PutExpiring
+from raftkv.machines.commands.keys import Append, AppendIf, Cas, Clear, Delete, KeyWrite, Overwrite, Put, PutExpiring
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.revisions import ABSENT_MARK
-from raftkv.machines.slots import shard_of
+from raftkv.machines.slots import key_bytes, shard_of
 from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.errors import BadRequest, VersionMismatch, WrongType
 from raftkv.protocol.frames import first_fields
-from raftkv.protocol.levels import INCR_LEVEL
+from raftkv.protocol.levels import INCR_LEVEL, TTL_WRITES_LEVEL
 from raftkv.protocol.requests.reads import FOLLOWER_OK, NO_FLAGS, TYPED, Exists, Get, Gets, KeysRead, ReadRequest
 
 if TYPE_CHECKING:
@@ -96,27 +98,50 @@ class RaftKV:
     `user` and `password` log in; a password alone is that of the user "default", and a user alone needs a client
     certificate in `ssl`. Alternatively, `cluster_key` is the daemons' key or its path, and grants all permissions.
 
-    Keys and values are bytes, or str, which is encoded as UTF-8. Results are bytes.
+    `trace_keys` adds keys to OpenTelemetry spans.
+
+    Keys and values are bytes, or str, which is encoded as UTF-8. Results are bytes. Durations are seconds, or a
+    `timedelta`.
     """
 
     def __init__(
         self,
         controllers: Sequence[str],
         *,
-        timeout_s: float = TIMEOUT_S_DEFAULT,
+        timeout_s: float | timedelta = TIMEOUT_S_DEFAULT,
         ssl: ssl.SSLContext | None = None,
         rng: random.Random | None = None,
         reads: Literal["leader", "follower"] = "leader",
         user: str | None = None,
         password: str | None = None,
         cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
+        trace_keys: bool = False,
     ) -> None:
         if reads not in ("leader", "follower"):
             raise BadRequest(f"reads must be 'leader' or 'follower', not {reads!r}")
         credentials = credentials_of(user, password, cluster_key)
         self._cluster = Cluster(controllers, timeout_s=timeout_s, ssl=ssl, rng=rng, credentials=credentials)
+        self._cluster.traces_keys = trace_keys
         self._any_replica = reads == "follower"
         self._flags = FOLLOWER_OK if self._any_replica else NO_FLAGS
+
+    def with_timeout(self, seconds: float | timedelta) -> Self:
+        """Return a view of this client with another timeout for each request, as in `kv.with_timeout(0.5).get(key)`.
+
+        A view is cheap, and has all methods. It shares the client's connections, so closing it closes the client.
+        """
+        view = copy.copy(self)
+        view._cluster = ClusterView(self._cluster, seconds)
+        return view
+
+    async def ping(self) -> bool:
+        """Return True if the controllers respond and accept the login; else raise, for example Timeout.
+
+        This doesn't contact the groups. To check the group of a key, `get` the key.
+        """
+        with self._cluster.span("ping"):
+            await self._cluster.router.renew_map_time(self._cluster.call("ping"))
+        return True
 
     # ---- one key
 
@@ -128,7 +153,8 @@ class RaftKV:
         key = as_key(key)
         call = self._cluster.call("get", key)
         try:
-            found, _ = await self._read(call, Get(NO_FLAGS, await self._shard_of(call, key), key), decode_value)
+            with self._cluster.span("get", key):
+                found, _ = await self._read(call, Get(NO_FLAGS, await self._shard_of(call, key), key), decode_value)
         except WrongType as error:
             error.key = key
             raise
@@ -142,7 +168,8 @@ class RaftKV:
         """
         key = as_key(key)
         call = self._cluster.call("get", key)
-        return await self._read(call, Get(TYPED, await self._shard_of(call, key), key), _trace)
+        with self._cluster.span("trace", key):
+            return await self._read(call, Get(TYPED, await self._shard_of(call, key), key), _trace)
 
     async def put(
         self,
@@ -150,17 +177,19 @@ class RaftKV:
         value: bytes | str,
         *,
         if_version: int | None = None,
-        ttl_s: float | None = None,
+        ttl_s: float | timedelta | None = None,
         expires_ms: int | None = None,
+        keep_ttl: bool = False,
     ) -> int:
         """Store a value atomically, and return its version.
 
         If `if_version` is given, the key must be at that version (0 means absent); otherwise raise VersionMismatch.
 
-        The value expires `ttl_s` seconds after the write. To keep the previous value's expiry time, pass its
-        `expires_ms` instead. With neither argument the value never expires, even if the previous one had an expiry.
+        The value expires `ttl_s` seconds after the write, or at the `expires_ms` of a value that was read. `keep_ttl`
+        keeps the key's current expiry, and requires cluster version (level) 4. With none of these the value never
+        expires, even if the previous one had an expiry.
         """
-        return await self._write(*writes.put(key, value, if_version, ttl_s, expires_ms))
+        return await self._write(*writes.put(key, value, if_version, ttl_s, expires_ms, keep_ttl))
 
     async def append(self, key: bytes | str, suffix: bytes | str, *, if_version: int | None = None) -> int:
         """Atomically append `suffix` to the value, keeping its expiry. Return the new version.
@@ -170,24 +199,28 @@ class RaftKV:
         """
         return await self._write(*writes.append(key, suffix, if_version))
 
-    async def incr(self, key: bytes | str, by: int = 1) -> int:
+    async def incr(self, key: bytes | str, by: int = 1, *, ttl_s: float | timedelta | None = None) -> int:
         """Atomically add `by`, which may be negative, to the key's counter. Return the new value.
 
         A counter is a signed 64-bit decimal integer, such as b"42". A missing key counts as 0, and an existing key
-        keeps its expiry. Raise BadCounter if the value is not a counter, or if the sum would overflow.
+        keeps its expiry: `ttl_s` applies only if this call creates the key. Raise BadCounter if the value is not a
+        counter, or if the sum would overflow.
 
-        Below cluster version (level) 2 this runs a transaction, which is slower and may raise CommitUnknown.
+        Below cluster version (level) 2, or 4 with `ttl_s`, this runs a transaction, which is slower and may raise
+        CommitUnknown.
         """
-        name, command, result_type = writes.incr(key, by)
+        name, command, result_type = writes.incr(key, by, ttl_s)
         call = self._cluster.call(name, command.key, is_write=True)
-        shard = await self._shard_of(call, command.key)
-        if call.first is not None or self._cluster.router.level >= INCR_LEVEL:
-            # BadRequest: the group hasn't reached the controllers' level yet, and no attempt can have applied.
-            with contextlib.suppress(BadRequest):
-                return await self._cluster.write(call, shard, command, result_type)
-        return await self.run_transaction(lambda txn: txn.incr(key, by))
+        with self._cluster.span(name, command.key):
+            shard = await self._shard_of(call, command.key)
+            level = INCR_LEVEL if ttl_s is None else TTL_WRITES_LEVEL
+            if call.first is not None or self._cluster.router.level >= level:
+                # BadRequest: the group hasn't reached the controllers' level yet, and no attempt can have applied.
+                with contextlib.suppress(BadRequest):
+                    return await self._cluster.write(call, shard, command, result_type)
+            return await self.run_transaction(lambda txn: txn.incr(key, by, ttl_s=ttl_s))
 
-    async def expire(self, key: bytes | str, ttl_s: float | None, *, if_version: int | None = None) -> int:
+    async def expire(self, key: bytes | str, ttl_s: float | timedelta | None, *, if_version: int | None = None) -> int:
         """Atomically set the key to expire in `ttl_s` seconds, or never if `ttl_s` is None. Return its new version.
 
         The value is not transferred, however large it is. Raise VersionMismatch if the key doesn't exist or isn't at
@@ -199,9 +232,12 @@ class RaftKV:
         """Delete the key atomically. Return whether it existed. `if_version` is as in `append`."""
         return await self._write(*writes.delete(key, if_version))
 
-    async def cas(self, key: bytes | str, expected: bytes | str, new: bytes | str) -> int:
-        """Atomically set the value to `new` if it is `expected`, else raise CasMismatch. Return the new version."""
-        return await self._write(*writes.cas(key, expected, new))
+    async def cas(self, key: bytes | str, expected: bytes | str, new: bytes | str, *, keep_ttl: bool = False) -> int:
+        """Atomically set the value to `new` if it is `expected`, else raise CasMismatch. Return the new version.
+
+        This removes the key's expiry, unless `keep_ttl` is true, as in `put`.
+        """
+        return await self._write(*writes.cas(key, expected, new, keep_ttl))
 
     # ---- many keys
 
@@ -213,7 +249,8 @@ class RaftKV:
         keys holds a collection.
         """
         wanted = as_keys(keys)
-        found = await self._read_many("get", Gets, wanted, _values, self.get)
+        with self._cluster.span("get_many", keys=len(wanted)):
+            found = await self._read_many("get", Gets, wanted, _values, self.get)
         return Values((key, value) for key in wanted if (value := found[key]) is not None)
 
     async def existing(self, keys: Iterable[bytes | str]) -> set[bytes]:
@@ -223,14 +260,16 @@ class RaftKV:
             is_there, _ = await self.trace(key)
             return is_there
 
-        found = await self._read_many("exists", Exists, as_keys(keys), _flags, exists)
+        wanted = as_keys(keys)
+        with self._cluster.span("existing", keys=len(wanted)):
+            found = await self._read_many("exists", Exists, wanted, _flags, exists)
         return Keys(key for key, is_there in found.items() if is_there)
 
     @overload  # given the union, mypy rejects a dict literal that mixes bytes and str
-    async def put_many(self, mapping: ByKey[bytes | str], *, ttl_s: float | None = None) -> None: ...
+    async def put_many(self, mapping: ByKey[bytes | str], *, ttl_s: float | timedelta | None = None) -> None: ...
     @overload
-    async def put_many(self, mapping: Pairs, *, ttl_s: float | None = None) -> None: ...
-    async def put_many(self, mapping: ByKey[bytes | str] | Pairs, *, ttl_s: float | None = None) -> None:
+    async def put_many(self, mapping: Pairs, *, ttl_s: float | timedelta | None = None) -> None: ...
+    async def put_many(self, mapping: ByKey[bytes | str] | Pairs, *, ttl_s: float | timedelta | None = None) -> None:
         """Store any number of keys, from a mapping or an iterable of (key, value). `ttl_s` applies to every value.
 
         An iterable is consumed a few megabytes ahead of the writes. If a key occurs twice, the later value wins.
@@ -239,7 +278,7 @@ class RaftKV:
         the keys may have been stored, and it is safe to repeat the call. For an atomic write, use `commit_if`.
         """
         expiring(b"", ttl_s, None)
-        with BulkWrite("put_many") as bulk:
+        with self._cluster.span("put_many"), BulkWrite("put_many") as bulk:
             for chunk in chunks(mapping):
                 await self._put_chunk(bulk, chunk, ttl_s)
 
@@ -249,8 +288,8 @@ class RaftKV:
         A value of None deletes the key. If a version differs, write nothing and raise VersionMismatch with that `key`.
         This is a transaction, with the same limits and errors as `run_transaction`.
         """
-        expected = [(as_key(key), version) for key, version in versions.items()]
-        changes = [(as_key(key), None if value is None else as_value(value)) for key, value in writes.items()]
+        expected = [(as_key(key), version) for key, version in items_of(versions, "versions")]
+        changes = [(as_key(key), None if new is None else as_value(new)) for key, new in items_of(writes, "writes")]
         for key, version in expected:
             check_version(version, f"the entry for {key!r}")
 
@@ -263,7 +302,8 @@ class RaftKV:
             for key, value in changes:
                 await (txn.delete(key) if value is None else txn.put(key, value))
 
-        await self.run_transaction(body)
+        with self._cluster.span("commit_if", keys=len(changes)):
+            await self.run_transaction(body)
 
     # ---- ranges of keys
 
@@ -289,11 +329,13 @@ class RaftKV:
         Keys that hold collections are left out, and don't count towards `limit`. `skipped` is called with each of them.
         With `keys_only` they are included, and values may be empty.
         """
-        scanner = self._scanner(key_range(prefix, start, end, after, reverse), keys_only, skipped is not None)
-        async with contextlib.aclosing(await scanner.begin(limit, reverse)) as batches:
-            async for batch in batches:
-                for pair in batch if skipped is None or keys_only else strings_in(batch, skipped):
-                    yield pair
+        keys = key_range(prefix, start, end, after, reverse)
+        scanner = self._scanner(keys, keys_only, skipped is not None)
+        with self._cluster.scan_span("scan", keys.prefix):
+            async with contextlib.aclosing(await scanner.begin(limit, reverse)) as batches:
+                async for batch in batches:
+                    for pair in batch if skipped is None or keys_only else strings_in(batch, skipped):
+                        yield pair
 
     async def ls(
         self, prefix: bytes | str = b"", *, delimiter: bytes | str | None = None
@@ -304,10 +346,11 @@ class RaftKV:
         delimiters unless `delimiter` is given. A name costs at most one seek in each shard, however many keys are
         below it. This is not atomic.
         """
-        async with contextlib.aclosing(self._names(prefix, delimiter)) as batches:
-            async for batch in batches:
-                for each in batch:
-                    yield each.name
+        with self._cluster.scan_span("ls", as_key(prefix, "prefix")):
+            async with contextlib.aclosing(self._names(prefix, delimiter)) as batches:
+                async for batch in batches:
+                    for each in batch:
+                        yield each.name
 
     def _names(
         self, prefix: bytes | str, delimiter: bytes | str | None, expected: int | None = None
@@ -327,8 +370,9 @@ class RaftKV:
         A collection counts as one key. `start` and `end` are as in `scan`. `progress` is called periodically with the
         count so far. It must not use the client.
         """
-        tally = Tally(progress)
-        await self._scanner(key_range(prefix, start, end), keys_only=True).count(tally)
+        keys, tally = key_range(prefix, start, end), Tally(progress)
+        with self._cluster.span("count", keys.prefix):
+            await self._scanner(keys, keys_only=True).count(tally)
         return tally.total
 
     async def delete_prefix(
@@ -344,8 +388,10 @@ class RaftKV:
         This is not atomic: keys are deleted in batches, and a key created concurrently may remain. After OutcomeUnknown
         some keys may have been deleted, and it is safe to repeat the call. The other arguments are as in `count`.
         """
-        scanner = self._scanner(key_range(prefix, start, end), keys_only=True)
-        return await PrefixDeletion(self._cluster, scanner, self.transaction, self.delete, progress).run()
+        keys = key_range(prefix, start, end)
+        scanner = self._scanner(keys, keys_only=True)
+        with self._cluster.span("delete_prefix", keys.prefix):
+            return await PrefixDeletion(self._cluster, scanner, self.transaction, self.delete, progress).run()
 
     def snapshot(self) -> Snapshot:
         """Return an atomic, read-only view of all keys, of any size. Use it as a context manager.
@@ -381,7 +427,9 @@ class RaftKV:
             self._cluster, prefix, key, initial=initial, after=after, keys_only=keys_only, any_replica=self._any_replica
         )
 
-    def lock(self, name: bytes | str, *, ttl_s: float = 10.0, wait_s: float | None = None) -> Lock:
+    def lock(
+        self, name: bytes | str, *, ttl_s: float | timedelta = 10.0, wait_s: float | timedelta | None = None
+    ) -> Lock:
         """Return the lock with this name, which is a key. Use it as a context manager.
 
         Entering waits until the lock is free, or raises LockTimeout after `wait_s`. The lock is renewed in the
@@ -393,7 +441,12 @@ class RaftKV:
         return Lock(self, name, None, ttl_s, wait_s)
 
     def campaign(
-        self, name: bytes | str, value: bytes | str, *, ttl_s: float = 10.0, wait_s: float | None = None
+        self,
+        name: bytes | str,
+        value: bytes | str,
+        *,
+        ttl_s: float | timedelta = 10.0,
+        wait_s: float | timedelta | None = None,
     ) -> Lock:
         """Like `lock`, but publish `value` to `observe` while holding the lock: the holder is the election's leader."""
         from raftkv.client.recipes.lock import Lock
@@ -404,13 +457,13 @@ class RaftKV:
         """Yield the election's current leader, or None if it has none, and then each change. Raise as `watch` does."""
         from raftkv.client.recipes.observers import Leaders
 
-        leaders = Leaders(as_key(name))
+        leaders = Leaders(as_key(name, "name"))
         async with self.watch(key=name, initial=True) as watch:
             async for event in watch:
                 for leader in leaders.take(event):
                     yield leader
 
-    def keep(self, key: bytes | str, value: bytes | str, *, ttl_s: float = 10.0) -> KeptKey:
+    def keep(self, key: bytes | str, value: bytes | str, *, ttl_s: float | timedelta = 10.0) -> KeptKey:
         """Return a context manager that stores the pair, keeps it from expiring, and deletes it at the end.
 
         An existing value is overwritten. If the process dies, the key expires within `ttl_s`.
@@ -421,36 +474,48 @@ class RaftKV:
 
     # ---- single shards
 
-    async def clear_shard(self, shard: int, prefix: bytes, *, spared: bytes = b"") -> None:
+    async def clear_shard(self, shard: int, prefix: bytes | str, *, spared: bytes | str = b"") -> None:
         """Delete all keys of a shard that begin with `prefix`, except those that begin with `spared`.
 
         This is atomic for any number of keys, except that keys locked by transactions are deleted afterwards. Requires
         cluster version (level) 1.
         """
-        call = self._cluster.call("clear", bytes(prefix) or None, is_write=True)
-        held = await self._cluster.write(call, shard, Clear(*NO_SESSION, prefix, spared), list)
-        await gather_ordered((self.delete(key) for key in held), KEYS_AT_ONCE)
+        prefix, spared = key_bytes(prefix, "prefix"), key_bytes(spared, "spared")
+        call = self._cluster.call("clear", prefix or None, is_write=True)
+        with self._cluster.span("clear_shard", prefix):
+            held = await self._cluster.write(call, shard, Clear(*NO_SESSION, prefix, spared), list)
+            await gather_ordered((self.delete(key) for key in held), KEYS_AT_ONCE)
 
     async def scan_shard(
-        self, shard: int, prefix: bytes = b"", *, after: bytes | None = None, limit: int, keys_only: bool = False
+        self,
+        shard: int,
+        prefix: bytes | str = b"",
+        *,
+        after: bytes | str | None = None,
+        limit: int,
+        keys_only: bool = False,
     ) -> tuple[list[tuple[bytes, Value]], bytes | None]:
         """Return one page of a shard's key-value pairs, and the key after which to resume (None at the end).
 
         Any page may be empty. This method is for callers that keep their own cursor. With `keys_only`, values may be
         returned empty, and the keys of collections are included.
         """
-        page = await self._scanner(key_range(prefix), keys_only).page(shard, after, limit, PAGE_BYTES_MAX)
+        keys, after = key_range(prefix), None if after is None else key_bytes(after, "after")
+        with self._cluster.span("scan_shard", keys.prefix):
+            page = await self._scanner(keys, keys_only).page(shard, after, limit, PAGE_BYTES_MAX)
         return page.pairs, page.last_key
 
     async def scan_shards(
-        self, shards: Sequence[int], prefix: bytes = b"", *, limit: int, keys_only: bool = False
+        self, shards: Sequence[int], prefix: bytes | str = b"", *, limit: int, keys_only: bool = False
     ) -> dict[int, tuple[list[tuple[bytes, Value]], bytes | None]]:
         """Return the first page of each of these shards, by shard, in the format of `scan_shard`.
 
         One request fetches pages of many shards in a group. Any or all pages may be missing from the result; fetch
         those with `scan_shard`.
         """
-        pages = await self._scanner(key_range(prefix), keys_only).first_pages(shards, None, limit)
+        keys = key_range(prefix)
+        with self._cluster.span("scan_shards", keys.prefix):
+            pages = await self._scanner(keys, keys_only).first_pages(shards, None, limit)
         return {shard: (page.pairs, page.last_key) for shard, page in pages.items()}
 
     async def shard_count(self) -> int:
@@ -482,7 +547,8 @@ class RaftKV:
         """
         from raftkv.client.attempts import run_transaction
 
-        return await run_transaction(self.attempts(), body)
+        with self._cluster.span("run_transaction", nests=True):
+            return await run_transaction(self.attempts(), body)
 
     def attempts(self) -> Attempts:
         """Return an object that exposes the individual steps of `run_transaction`.
@@ -497,7 +563,8 @@ class RaftKV:
         """Return a transaction's state as known to the servers. An open transaction may still commit later."""
         from raftkv.client.txn_status import txn_status
 
-        return await txn_status(self._cluster, self._read, txid)
+        with self._cluster.span("txn_status"):
+            return await txn_status(self._cluster, self._read, txid)
 
     async def resolve_txn(self, txid: bytes) -> TxnStatus:
         """Finalize a transaction's outcome, and return it: committed or aborted. Use this after CommitUnknown.
@@ -508,7 +575,8 @@ class RaftKV:
         """
         from raftkv.client.txn_status import resolve_txn
 
-        return await resolve_txn(self._cluster, txid)
+        with self._cluster.span("resolve_txn"):
+            return await resolve_txn(self._cluster, txid)
 
     @property
     def retries(self) -> int:
@@ -549,8 +617,11 @@ class RaftKV:
     async def _write(self, name: str, command: KeyWrite, result_type: type[T]) -> T:
         key = command.key
         call = self._cluster.call(name, key, is_write=True)
-        shard = await self._shard_of(call, key)
-        return await self._cluster.write(call, shard, command, result_type)
+        with self._cluster.span(name, key):
+            shard = await self._shard_of(call, key)
+            if type(command) is Overwrite and call.first is None:
+                await self._cluster.require_level(call, TTL_WRITES_LEVEL, "writes with keep_ttl outside transactions")
+            return await self._cluster.write(call, shard, command, result_type)
 
     def _read(self, call: Call, request: ReadRequest, decode: Callable[[Any], T]) -> Coroutine[Any, Any, T]:
         cluster, shard = self._cluster, request.shard
@@ -593,7 +664,9 @@ class RaftKV:
         await gather_ordered((ask(some) for _, some in requests), FIRST_PAGES_AT_ONCE)
         return found
 
-    async def _put_chunk(self, bulk: BulkWrite, chunk: list[tuple[bytes, bytes]], ttl_s: float | None) -> None:
+    async def _put_chunk(
+        self, bulk: BulkWrite, chunk: list[tuple[bytes, bytes]], ttl_s: float | timedelta | None
+    ) -> None:
         async def store(batch: list[tuple[bytes, bytes]]) -> None:
             async def put_all(txn: Transaction) -> int:
                 for key, value in batch:

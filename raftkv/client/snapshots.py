@@ -100,7 +100,8 @@ class Snapshot:
             raise BadRequest("the snapshot has already been taken; call `snapshot()` for a new one")
         self._is_being_taken = True
         try:
-            self._pinned = _PinnedKV(self._kv, await pin(self._kv._cluster))
+            with self._kv._cluster.span("snapshot"):
+                self._pinned = _PinnedKV(self._kv, await pin(self._kv._cluster))
         finally:
             self._is_being_taken = False
         return self

@@ -8,22 +8,24 @@ and after a fork, where the child's copy becomes an independent client.
 
 from __future__ import annotations
 
+import copy
 import os
 import random
-from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping, Sequence
+from datetime import timedelta
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
 from raftkv.client import writes
-from raftkv.client.batches import BulkWrite, ByKey, Pairs, chunks
+from raftkv.client.batches import BulkWrite, ByKey, Pairs, chunks, items_of
 from raftkv.client.blocking.runner import Runner
 from raftkv.client.blocking.scans import blocking_ls, blocking_scan
-from raftkv.client.blocking.shortcut import Shortcut
+from raftkv.client.blocking.shortcut import Shortcut, value_in
 from raftkv.client.controllers import Controllers, Status
 from raftkv.client.kv import RaftKV, Value
 from raftkv.client.members import MemberChange
 from raftkv.client.ranges.scan import key_range
-from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT
+from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, is_tracing
 from raftkv.client.values import Values, as_key, as_keys, expiring
 from raftkv.protocol.errors import Interrupted, RaftKVError
 from raftkv.protocol.member_messages import MemberOp
@@ -54,20 +56,24 @@ class SyncRaftKV:
     `user` and `password` log in; a password alone is that of the user "default", and a user alone needs a client
     certificate in `ssl`. Alternatively, `cluster_key` is the daemons' key or its path, and grants all permissions.
 
-    Keys and values are bytes, or str, which is encoded as UTF-8. Results are bytes.
+    `trace_keys` adds keys to OpenTelemetry spans.
+
+    Keys and values are bytes, or str, which is encoded as UTF-8. Results are bytes. Durations are seconds, or a
+    `timedelta`.
     """
 
     def __init__(
         self,
         controllers: Sequence[str],
         *,
-        timeout_s: float = TIMEOUT_S_DEFAULT,
+        timeout_s: float | timedelta = TIMEOUT_S_DEFAULT,
         ssl: ssl.SSLContext | None = None,
         rng: random.Random | None = None,
         reads: Literal["leader", "follower"] = "leader",
         user: str | None = None,
         password: str | None = None,
         cluster_key: ClusterKey | str | os.PathLike[str] | None = None,
+        trace_keys: bool = False,
     ) -> None:
         self._kv = RaftKV(
             controllers,
@@ -78,17 +84,39 @@ class SyncRaftKV:
             user=user,
             password=password,
             cluster_key=cluster_key,
+            trace_keys=trace_keys,
         )
         self._kv._cluster.router.is_blocking = True
         self._runner = Runner(self._kv)
         self._shortcut = Shortcut(self._kv, self._runner)
+
+    def with_timeout(self, seconds: float | timedelta) -> Self:
+        """Return a view of this client with another timeout for each request, as in `kv.with_timeout(0.5).get(key)`.
+
+        A view is cheap, and has all methods. It shares the client's connections, so closing it closes the client.
+        """
+        view = copy.copy(self)
+        view._kv = self._kv.with_timeout(seconds)
+        view._shortcut = self._shortcut.view_for(view._kv)
+        return view
+
+    def ping(self) -> bool:
+        """Return True if the controllers respond and accept the login; else raise, for example Timeout.
+
+        This doesn't contact the groups. To check the group of a key, `get` the key.
+        """
+        return self._runner.run(self._kv.ping())
 
     def get(self, key: bytes | str) -> Value | None:
         """Return the key's value and version, or None if it doesn't exist. The read is atomic and linearizable.
 
         Raise WrongType if a Redis client has stored a collection under the key. So do `append`, `incr` and `cas`.
         """
-        return self._shortcut.get(as_key(key))
+        key = as_key(key)
+        if not is_tracing():  # cheaper than an empty span
+            return self._shortcut.read(key, 0, value_in, self._kv.get)
+        with self._kv._cluster.span("get", key):
+            return self._shortcut.read(key, 0, value_in, self._kv.get)
 
     def put(
         self,
@@ -96,17 +124,19 @@ class SyncRaftKV:
         value: bytes | str,
         *,
         if_version: int | None = None,
-        ttl_s: float | None = None,
+        ttl_s: float | timedelta | None = None,
         expires_ms: int | None = None,
+        keep_ttl: bool = False,
     ) -> int:
         """Store a value atomically, and return its version.
 
         If `if_version` is given, the key must be at that version (0 means absent); otherwise raise VersionMismatch.
 
-        The value expires `ttl_s` seconds after the write. To keep the previous value's expiry time, pass its
-        `expires_ms` instead. With neither argument the value never expires, even if the previous one had an expiry.
+        The value expires `ttl_s` seconds after the write, or at the `expires_ms` of a value that was read. `keep_ttl`
+        keeps the key's current expiry, and requires cluster version (level) 4. With none of these the value never
+        expires, even if the previous one had an expiry.
         """
-        return self._shortcut.write(writes.put(key, value, if_version, ttl_s, expires_ms))
+        return self._write(writes.put(key, value, if_version, ttl_s, expires_ms, keep_ttl))
 
     def append(self, key: bytes | str, suffix: bytes | str, *, if_version: int | None = None) -> int:
         """Atomically append `suffix` to the value, keeping its expiry. Return the new version.
@@ -114,33 +144,38 @@ class SyncRaftKV:
         A missing key is created with the value `suffix`. `if_version` is as in `put`, and requires cluster version
         (level) 1.
         """
-        return self._shortcut.write(writes.append(key, suffix, if_version))
+        return self._write(writes.append(key, suffix, if_version))
 
-    def incr(self, key: bytes | str, by: int = 1) -> int:
+    def incr(self, key: bytes | str, by: int = 1, *, ttl_s: float | timedelta | None = None) -> int:
         """Atomically add `by`, which may be negative, to the key's counter. Return the new value.
 
         A counter is a signed 64-bit decimal integer, such as b"42". A missing key counts as 0, and an existing key
-        keeps its expiry. Raise BadCounter if the value is not a counter, or if the sum would overflow.
+        keeps its expiry: `ttl_s` applies only if this call creates the key. Raise BadCounter if the value is not a
+        counter, or if the sum would overflow.
 
-        Below cluster version (level) 2 this runs a transaction, which is slower and may raise CommitUnknown.
+        Below cluster version (level) 2, or 4 with `ttl_s`, this runs a transaction, which is slower and may raise
+        CommitUnknown.
         """
-        return self._shortcut.write(writes.incr(key, by), lambda: self._kv.incr(key, by))
+        return self._write(writes.incr(key, by, ttl_s), lambda: self._kv.incr(key, by, ttl_s=ttl_s))
 
-    def expire(self, key: bytes | str, ttl_s: float | None, *, if_version: int | None = None) -> int:
+    def expire(self, key: bytes | str, ttl_s: float | timedelta | None, *, if_version: int | None = None) -> int:
         """Atomically set the key to expire in `ttl_s` seconds, or never if `ttl_s` is None. Return its new version.
 
         The value is not transferred, however large it is. Raise VersionMismatch if the key doesn't exist or isn't at
         `if_version`. Requires cluster version (level) 1.
         """
-        return self._shortcut.write(writes.expire(key, ttl_s, if_version))
+        return self._write(writes.expire(key, ttl_s, if_version))
 
     def delete(self, key: bytes | str, *, if_version: int | None = None) -> bool:
         """Delete the key atomically. Return whether it existed. `if_version` is as in `append`."""
-        return self._shortcut.write(writes.delete(key, if_version))
+        return self._write(writes.delete(key, if_version))
 
-    def cas(self, key: bytes | str, expected: bytes | str, new: bytes | str) -> int:
-        """Atomically set the value to `new` if it is `expected`, else raise CasMismatch. Return the new version."""
-        return self._shortcut.write(writes.cas(key, expected, new))
+    def cas(self, key: bytes | str, expected: bytes | str, new: bytes | str, *, keep_ttl: bool = False) -> int:
+        """Atomically set the value to `new` if it is `expected`, else raise CasMismatch. Return the new version.
+
+        This removes the key's expiry, unless `keep_ttl` is true, as in `put`.
+        """
+        return self._write(writes.cas(key, expected, new, keep_ttl))
 
     def get_many(self, keys: Iterable[bytes | str]) -> Values:
         """Return a dict of the keys that exist and their values, in the order of `keys`.
@@ -156,10 +191,10 @@ class SyncRaftKV:
         return self._runner.run(self._kv.existing(as_keys(keys)))
 
     @overload  # given the union, mypy rejects a dict literal that mixes bytes and str
-    def put_many(self, mapping: ByKey[bytes | str], *, ttl_s: float | None = None) -> None: ...
+    def put_many(self, mapping: ByKey[bytes | str], *, ttl_s: float | timedelta | None = None) -> None: ...
     @overload
-    def put_many(self, mapping: Pairs, *, ttl_s: float | None = None) -> None: ...
-    def put_many(self, mapping: ByKey[bytes | str] | Pairs, *, ttl_s: float | None = None) -> None:
+    def put_many(self, mapping: Pairs, *, ttl_s: float | timedelta | None = None) -> None: ...
+    def put_many(self, mapping: ByKey[bytes | str] | Pairs, *, ttl_s: float | timedelta | None = None) -> None:
         """Store any number of keys, from a mapping or an iterable of (key, value). `ttl_s` applies to every value.
 
         An iterable is consumed a few megabytes ahead of the writes. If a key occurs twice, the later value wins.
@@ -168,7 +203,7 @@ class SyncRaftKV:
         the keys may have been stored, and it is safe to repeat the call. For an atomic write, use `commit_if`.
         """
         expiring(b"", ttl_s, None)
-        with BulkWrite("put_many") as bulk:
+        with self._kv._cluster.span("put_many"), BulkWrite("put_many") as bulk:
             try:
                 for chunk in chunks(mapping):  # an iterator runs here: it may use the client
                     self._runner.run(self._kv._put_chunk(bulk, chunk, ttl_s))
@@ -183,7 +218,7 @@ class SyncRaftKV:
         A value of None deletes the key. If a version differs, write nothing and raise VersionMismatch with that `key`.
         This is a transaction, with the same limits and errors as `run_transaction`.
         """
-        self._runner.run(self._kv.commit_if(dict(versions.items()), dict(writes.items())))
+        self._runner.run(self._kv.commit_if(dict(items_of(versions, "versions")), dict(items_of(writes, "writes"))))
 
     def scan(
         self,
@@ -281,7 +316,9 @@ class SyncRaftKV:
         watch = self._kv.watch(prefix, key=key, initial=initial, after=after, keys_only=keys_only)
         return SyncWatch(watch, self._runner)
 
-    def lock(self, name: bytes | str, *, ttl_s: float = 10.0, wait_s: float | None = None) -> SyncLock:
+    def lock(
+        self, name: bytes | str, *, ttl_s: float | timedelta = 10.0, wait_s: float | timedelta | None = None
+    ) -> SyncLock:
         """Return the lock with this name, which is a key. Use it as a context manager.
 
         Entering waits until the lock is free, or raises LockTimeout after `wait_s`. The lock is renewed in the
@@ -293,7 +330,12 @@ class SyncRaftKV:
         return SyncLock(self._kv.lock(name, ttl_s=ttl_s, wait_s=wait_s), self._runner)
 
     def campaign(
-        self, name: bytes | str, value: bytes | str, *, ttl_s: float = 10.0, wait_s: float | None = None
+        self,
+        name: bytes | str,
+        value: bytes | str,
+        *,
+        ttl_s: float | timedelta = 10.0,
+        wait_s: float | timedelta | None = None,
     ) -> SyncLock:
         """Like `lock`, but publish `value` to `observe` while holding the lock: the holder is the election's leader."""
         from raftkv.client.sync_watch import SyncLock
@@ -304,7 +346,7 @@ class SyncRaftKV:
         """Yield the election's current leader, or None if it has none, and then each change. Raise as `watch` does."""
         from raftkv.client.recipes.observers import Leaders
 
-        leaders = Leaders(as_key(name))
+        leaders = Leaders(as_key(name, "name"))
         watch = self.watch(key=name, initial=True).__enter__()
         try:
             for event in watch:
@@ -315,7 +357,7 @@ class SyncRaftKV:
             watch.close()
             raise
 
-    def keep(self, key: bytes | str, value: bytes | str, *, ttl_s: float = 10.0) -> SyncKeptKey:
+    def keep(self, key: bytes | str, value: bytes | str, *, ttl_s: float | timedelta = 10.0) -> SyncKeptKey:
         """Return a context manager that stores the pair, keeps it from expiring, and deletes it at the end.
 
         An existing value is overwritten. If the process dies, the key expires within `ttl_s`.
@@ -346,7 +388,8 @@ class SyncRaftKV:
         """
         from raftkv.client.sync_transactions import run_transaction
 
-        return run_transaction(self._kv.attempts(), self._runner, self._shortcut, body)
+        with self._kv._cluster.span("run_transaction", nests=True):
+            return run_transaction(self._kv.attempts(), self._runner, self._shortcut, body)
 
     def txn_status(self, txid: bytes) -> TxnStatus:
         """Return a transaction's state as known to the servers. An open transaction may still commit later."""
@@ -376,6 +419,13 @@ class SyncRaftKV:
     ) -> None:
         self.close()
 
+    def _write(self, write: writes.Write[T], general: Callable[[], Coroutine[Any, Any, T]] | None = None) -> T:
+        if not is_tracing():
+            return self._shortcut.write(write, general)
+        name, command, _ = write
+        with self._kv._cluster.span(name, command.key):
+            return self._shortcut.write(write, general)
+
 
 class SyncControllers:
     """The blocking client of the controllers: the shard map, group membership, users and daemon status."""
@@ -384,7 +434,7 @@ class SyncControllers:
         self,
         controllers: Sequence[str],
         *,
-        timeout_s: float = TIMEOUT_S_DEFAULT,
+        timeout_s: float | timedelta = TIMEOUT_S_DEFAULT,
         ssl: ssl.SSLContext | None = None,
         rng: random.Random | None = None,
         user: str | None = None,

@@ -16,6 +16,7 @@ import sys
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable
+from datetime import timedelta
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -27,7 +28,7 @@ from raftkv.client.blocking.waiting import caller_id
 from raftkv.client.ranges.scan import key_range, strings_in
 from raftkv.client.transactions import Transaction, TxnPhase
 from raftkv.client.txn.scanned import ScanOptions
-from raftkv.client.values import Value, as_key, as_keys
+from raftkv.client.values import Value, Values, as_key, as_keys
 from raftkv.protocol.errors import Aborted, Conflict, Interrupted, RaftKVError, Unavailable
 from raftkv.protocol.requests.reads import TYPED
 from raftkv.protocol.signal_errors import is_from_signal_handler
@@ -80,6 +81,10 @@ class SyncTransaction:
             return self._in_loop(self._keeping_locks(partial(self._txn.get, key, for_update=True)))
         return self._locally(self._txn.get(self._read(key)))
 
+    def get_many(self, keys: Iterable[bytes | str]) -> Values:
+        """Like the client's `get_many`, but the values are those that `get` returns, and join the read set."""
+        return self._in_loop(self._txn.get_many(as_keys(keys)))
+
     def read_ahead(self, keys: Iterable[bytes | str]) -> None:
         """Prefetch keys for later `get` calls, using one request for many keys of a group.
 
@@ -88,24 +93,40 @@ class SyncTransaction:
         self._in_loop(self._txn.read_ahead(as_keys(keys)))
 
     def put(
-        self, key: bytes | str, value: bytes | str, *, ttl_s: float | None = None, expires_ms: int | None = None
+        self,
+        key: bytes | str,
+        value: bytes | str,
+        *,
+        ttl_s: float | timedelta | None = None,
+        expires_ms: int | None = None,
+        keep_ttl: bool = False,
     ) -> None:
         """Store a value at commit. Raise TooLarge if the value or the transaction exceeds its size limit.
 
-        `ttl_s` is measured from the commit. Otherwise `ttl_s` and `expires_ms` are as in the client's `put`.
+        `ttl_s` is measured from the commit. Otherwise `ttl_s`, `expires_ms` and `keep_ttl` are as in the client's
+        `put`. `keep_ttl` reads the key, and works at any cluster version.
         """
-        self._locally(self._txn.put(key, value, ttl_s=ttl_s, expires_ms=expires_ms))
+        key = self._read(key) if keep_ttl else key
+        self._locally(self._txn.put(key, value, ttl_s=ttl_s, expires_ms=expires_ms, keep_ttl=keep_ttl))
 
     def append(self, key: bytes | str, suffix: bytes | str) -> None:
         """Read the value, and store it with `suffix` appended at commit. The key keeps its expiry."""
         self._locally(self._txn.append(self._read(key), suffix))
 
-    def incr(self, key: bytes | str, by: int = 1) -> int:
+    def incr(self, key: bytes | str, by: int = 1, *, ttl_s: float | timedelta | None = None) -> int:
         """Read the counter, add `by`, and return the sum, which is stored at commit.
 
-        A missing key counts as 0, and an existing key keeps its expiry. Raise BadCounter as the client's `incr` does.
+        A missing key counts as 0, and gets `ttl_s`. An existing key keeps its expiry. Raise BadCounter as the client's
+        `incr` does.
         """
-        return self._locally(self._txn.incr(self._read(key), by))
+        return self._locally(self._txn.incr(self._read(key), by, ttl_s=ttl_s))
+
+    def expire(self, key: bytes | str, ttl_s: float | timedelta | None) -> None:
+        """Set the key to expire `ttl_s` after the commit, or never if `ttl_s` is None.
+
+        This reads the key and writes its value back. Raise VersionMismatch if the key doesn't exist.
+        """
+        self._locally(self._txn.expire(self._read(key), ttl_s))
 
     def delete(self, key: bytes | str) -> None:
         """Delete the key when the transaction commits, whether it exists or not."""
@@ -218,7 +239,9 @@ class SyncTransaction:
             self._in_loop(txn._read(wanted))
         else:
             decode, flags = partial(txn._decode, wanted), txn._flags | TYPED
-            found = txn._granted(wanted) or self._shortcut.read(wanted, flags, decode, txn._fetch)
+            if (found := txn._granted(wanted)) is None:
+                with txn._traced("get", wanted):
+                    found = self._shortcut.read(wanted, flags, decode, txn._fetch)
             self._locally(txn._read(wanted, found), new_key=wanted)
         return wanted
 

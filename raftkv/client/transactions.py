@@ -19,14 +19,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncGenerator, Callable, Iterable
+import sys
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from datetime import timedelta
 from enum import Enum
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftkv.client.ranges.scan import Pair, check_limit, key_range, strings_in
-from raftkv.client.rpc.cluster import Cluster, bad_reply
+from raftkv.client.rpc.calls import log
+from raftkv.client.rpc.cluster import NO_SPAN, Cluster, bad_reply, is_tracing
 from raftkv.client.rpc.cluster import ReadAt as ReadAt
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import split_by_group
@@ -40,9 +43,12 @@ from raftkv.client.values import (
     Collection,
     ExpiringValue,
     Value,
+    Values,
     as_key,
     as_keys,
+    as_ttl_ms,
     as_value,
+    check_keep_ttl,
     check_step,
     decode_value,
     expiring,
@@ -53,7 +59,7 @@ from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.records import has_operations, item_from_wire, value_of
 from raftkv.machines.revisions import is_as_read
 from raftkv.machines.shard_map import NO_GROUP
-from raftkv.machines.slots import shard_of
+from raftkv.machines.slots import key_bytes, shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import (
     Aborted,
@@ -71,6 +77,7 @@ from raftkv.protocol.errors import (
     TooLarge,
     TooOld,
     Unavailable,
+    VersionMismatch,
     WrongType,
 )
 from raftkv.protocol.limits import ID_BYTES, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
@@ -79,6 +86,8 @@ from raftkv.protocol.parts import Part, WireItem
 from raftkv.protocol.requests.reads import TELL_CONTENDED, TYPED, UNCONFIRMED, Get, Gets, ReadRequest
 
 if TYPE_CHECKING:
+    from opentelemetry.trace import Span
+
     from raftkv.client.ranges.pins import Pins
     from raftkv.client.recipes.kept_key import KeptKey
 
@@ -150,6 +159,8 @@ class Transaction:
         """Exists while the end of the `with` block waits for another task's commit."""
         self._process = 0
         """The id of the process in which the transaction has begun. It can't go on in the child of a fork."""
+        self._span: Span | None = None
+        """Lasts from the start to the end. It is never the current span, because these may be in different tasks."""
         self.timeout_s = cluster.timeout_s
 
     @property
@@ -216,6 +227,10 @@ class Transaction:
         self._locks = Locks(self._cluster, self._txid, self)
         self._process = self._cluster.process
         self._phase = TxnPhase.OPEN
+        if is_tracing():
+            from raftkv.client import tracing
+
+            self._span = tracing.start(self._cluster, "transaction")
 
     # ---- operations
 
@@ -232,6 +247,14 @@ class Transaction:
         if type(found) is Collection:
             raise WrongType(found.type_name, key)
         return found
+
+    async def get_many(self, keys: Iterable[bytes | str]) -> Values:
+        """Like the client's `get_many`, but the values are those that `get` returns, and join the read set."""
+        wanted = as_keys(keys)
+        with self._traced("get_many", keys=len(wanted)):
+            await self.read_ahead(wanted)
+            await gather_ordered((self._get(key) for key in wanted if not self.has_read(key)), CHECKS_AT_ONCE)
+            return Values([(key, found) for key in wanted if (found := await self.get(key)) is not None])
 
     async def _get(self, key: bytes) -> Value | None:
         """Read a key of any type. A collection joins the read set, so a WrongType is validated like any other read."""
@@ -280,7 +303,8 @@ class Transaction:
             return [(key, *self._decode(key, one)) for key, one in zip(some, found, strict=False)]
 
         requests = split_by_group(wanted, lambda key: owners[shard_of(key, self._shards)], KEYS_AT_ONCE)
-        answers = await gather_ordered((ask(some) for gid, some in requests if gid != NO_GROUP), CHECKS_AT_ONCE)
+        with self._traced("read_ahead", keys=len(wanted)):
+            answers = await gather_ordered((ask(some) for gid, some in requests if gid != NO_GROUP), CHECKS_AT_ONCE)
         self._check_open()
         is_first = not self._versions and not self._ranges
         for key, value, version in (one for answer in answers for one in answer):
@@ -307,38 +331,71 @@ class Transaction:
 
     def has_read(self, key: bytes | str) -> bool:
         """Whether `get` can return the key's value without contacting a server."""
-        key = key.encode() if isinstance(key, str) else key
+        key = key if type(key) is bytes else key_bytes(key)
         return key in self._writes or key in self._values
 
     async def put(
-        self, key: bytes | str, value: bytes | str, *, ttl_s: float | None = None, expires_ms: int | None = None
+        self,
+        key: bytes | str,
+        value: bytes | str,
+        *,
+        ttl_s: float | timedelta | None = None,
+        expires_ms: int | None = None,
+        keep_ttl: bool = False,
     ) -> None:
         """Store a value at commit. Raise TooLarge if the value or the transaction exceeds its size limit.
 
-        `ttl_s` is measured from the commit. Otherwise `ttl_s` and `expires_ms` are as in the client's `put`.
+        `ttl_s` is measured from the commit. Otherwise `ttl_s`, `expires_ms` and `keep_ttl` are as in the client's
+        `put`. `keep_ttl` reads the key, and works at any cluster version.
         """
-        self._write(as_key(key), expiring(as_value(value), ttl_s, expires_ms))
+        key, value = as_key(key), as_value(value)
+        if keep_ttl:
+            check_keep_ttl(ttl_s, expires_ms)
+            self._write(key, keeping_expiry(value, await self._latest(key, self._get)))
+        else:
+            self._write(key, expiring(value, ttl_s, expires_ms))
 
     async def append(self, key: bytes | str, suffix: bytes | str) -> None:
         """Read the value, and store it with `suffix` appended at commit. The key keeps its expiry."""
         key, suffix = as_key(key), as_value(suffix, "the suffix")
-        found = await self._latest(key)
+        found = await self._latest(key, self.get)
         value = suffix if found is None else found.value + suffix
         if len(value) > VALUE_BYTES_MAX:
             raise TooLarge("the value with the suffix", VALUE_BYTES_MAX)
         self._write(key, keeping_expiry(value, found))
 
-    async def incr(self, key: bytes | str, by: int = 1) -> int:
+    async def incr(self, key: bytes | str, by: int = 1, *, ttl_s: float | timedelta | None = None) -> int:
         """Read the counter, add `by`, and return the sum, which is stored at commit.
 
-        A missing key counts as 0, and an existing key keeps its expiry. Raise BadCounter as the client's `incr` does.
+        A missing key counts as 0, and gets `ttl_s`. An existing key keeps its expiry. Raise BadCounter as the client's
+        `incr` does.
         """
         key = as_key(key)
         check_step(by)
-        found = await self._latest(key)
+        as_ttl_ms(ttl_s)
+        found = await self._latest(key, self.get)
         total = incremented(None if found is None else found.value, by)
-        self._write(key, keeping_expiry(b"%d" % total, found))
+        value = b"%d" % total
+        self._write(key, expiring(value, ttl_s, None) if found is None else keeping_expiry(value, found))
         return total
+
+    async def expire(self, key: bytes | str, ttl_s: float | timedelta | None) -> None:
+        """Set the key to expire `ttl_s` after the commit, or never if `ttl_s` is None.
+
+        This reads the key and writes its value back. Raise VersionMismatch if the key doesn't exist.
+        """
+        key, ttl_ms = as_key(key), as_ttl_ms(ttl_s)
+        found = await self._latest(key, self._get)
+        if found is None:
+            raise VersionMismatch(0, key)
+        if type(found) is Collection:
+            from raftkv.machines.collections.editor import digest_of
+            from raftkv.machines.collections.operations import EXPIRE, encode_operations
+
+            self._write(key, [encode_operations([[EXPIRE, ttl_ms]]), digest_of([1])])
+            found.ttl_s, found.expires_ms = ttl_ms / 1000 or None, None  # later reads return this object
+        else:
+            self._write(key, expiring(found.value, ttl_s, None))
 
     async def delete(self, key: bytes | str) -> None:
         """Delete the key when the transaction commits, whether it exists or not."""
@@ -396,7 +453,8 @@ class Transaction:
         self._check_open()
         new = [key for key in wanted if key not in self._versions]
         self._check_room(len([key for key in new if key not in self._writes]), sum(map(len, new)))
-        await self._take_locks(wanted, joins_reads=True)
+        with self._traced("lock", wanted[0] if len(wanted) == 1 else None, len(wanted)):
+            await self._take_locks(wanted, joins_reads=True)
 
     async def _take_locks(self, keys: Iterable[bytes], *, joins_reads: bool = False) -> None:
         """Lock keys, shard by shard. They count towards the limits only if they join the read set."""
@@ -424,7 +482,7 @@ class Transaction:
         if not isinstance(held, KeptKey):
             raise TypeError(f"guard needs a lock or kept key of this asyncio client, not {type(held).__name__}")
         self._check_open()
-        if held._store._cluster is not self._cluster:
+        if held._store._cluster.pool is not self._cluster.pool:
             raise BadRequest("the lock belongs to another client; begin the transaction with the client that holds it")
         held.check()
         self._guards[held] = None
@@ -446,8 +504,13 @@ class Transaction:
         self._check_open()
         self._phase = TxnPhase.COMMITTING
         try:
-            await (self._commit_guarded() if self._guards else self._commit())
+            with self._traced("commit"):
+                await (self._commit_guarded() if self._guards else self._commit())
+        except BaseException as error:
+            self._end_span(error)
+            raise
         finally:
+            self._end_span(None)
             if self._commit_ended is not None:
                 self._commit_ended.set()
 
@@ -510,6 +573,7 @@ class Transaction:
         if self._phase in (TxnPhase.COMMITTING, TxnPhase.COMMITTED, TxnPhase.UNKNOWN):
             raise BadRequest(f"the transaction can't be aborted: it is {self._phase.value}")
         await self._abort(None)
+        self._end_span(self._error)
 
     async def __aenter__(self) -> Transaction:
         return await self.begin()
@@ -532,6 +596,7 @@ class Transaction:
                     if self._always_validates and self._needs_validation() and _may_reveal_reads(error):
                         await self._check_reads()
                 finally:
+                    self._end_span(sys.exception() or error)
                     await self.abort()
         finally:
             if self._advisory is not None:
@@ -550,9 +615,24 @@ class Transaction:
         if self._phase is TxnPhase.ABORTED and self._error is None:
             self._error = Aborted("the task that was committing it was cancelled")
 
-    async def _latest(self, key: bytes) -> Value | None:
-        await self.get(key)
-        return await self.get(key)  # doesn't wait, so it sees what another task has written during the first
+    def _traced(self, name: str, key: bytes | None = None, keys: int = 0) -> contextlib.AbstractContextManager[object]:
+        """Like `Cluster.span`, for a step that sends requests. Its span is a child of the transaction's."""
+        if self._span is None:
+            return NO_SPAN
+        from raftkv.client import tracing
+
+        return tracing.current(tracing.start(self._cluster, name, key, keys, self._span))
+
+    def _end_span(self, error: BaseException | None) -> None:
+        span, self._span = self._span, None
+        if span is not None:
+            from raftkv.client import tracing
+
+            tracing.end(span, error)
+
+    async def _latest(self, key: bytes, get: Callable[[bytes], Awaitable[Value | None]]) -> Value | None:
+        await get(key)
+        return await get(key)  # doesn't wait, so it sees what another task has written during the first
 
     def _call(self, name: str, key: bytes | None) -> Call:
         return self._cluster.call(name, key, timeout_s=self.timeout_s)
@@ -568,7 +648,7 @@ class Transaction:
                 "the transaction belongs to the process that began it; begin a new transaction in this process"
             )
             self._locks = Locks(self._cluster, self._txid, self)
-            self._advisory, self._always_validates = None, False
+            self._advisory, self._always_validates, self._span = None, False, None
 
     def _check_open(self) -> None:
         self._check_process()
@@ -616,7 +696,8 @@ class Transaction:
 
     async def _fetch(self, key: bytes) -> Found:
         call, shard, flags = self._call("get", key), shard_of(key, self._shards), self._flags | TYPED
-        return await self._read_at(call, Get(flags, shard, key), partial(self._decode, key))
+        with self._traced("get", key):
+            return await self._read_at(call, Get(flags, shard, key), partial(self._decode, key))
 
     async def _scan(self, keys: KeyRange, options: ScanOptions) -> list[Pair]:
         """Return a range's pairs of all types, with the writes that this transaction has made before the call."""
@@ -631,7 +712,8 @@ class Transaction:
             return None
         own = [key for key, item in self._writes.items() if keys.holds(key) and not has_operations(item)]
         written = {key: self._written(key) for key in own}
-        listing = await list_range(self._cluster, self._read_at, self.timeout_s, keys, options, written)
+        with self._traced("scan", keys.prefix):
+            listing = await list_range(self._cluster, self._read_at, self.timeout_s, keys, options, written)
         self._check_open()
         is_first = not self._versions and not self._ranges
         before = self._ranges or ScannedRanges()
@@ -726,6 +808,7 @@ class Transaction:
         if self._phase is TxnPhase.OPEN:
             self._error = error  # first, because the blocking client checks the phase in another thread
             self._phase = TxnPhase.ABORTED
+            log.info("a transaction lost its locks: %s", error)
 
     async def _fail(self, error: RaftKVError) -> NoReturn:
         """Abort the transaction, and raise `error`. Leave the transaction alone if another task is ending it."""
@@ -738,6 +821,8 @@ class Transaction:
         """End the transaction as aborted; it has certainly not written anything."""
         if isinstance(error, RaftKVError):
             self._error = error
+        if isinstance(error, (Conflict, Aborted)):
+            log.debug("a transaction failed: %s", str(error).partition("; nothing was written")[0])
         self._phase = TxnPhase.ABORTED
         if self._locks is not None:
             await self._locks.release()

@@ -5,9 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 from contextvars import ContextVar
+from datetime import timedelta
 from typing import Any, NamedTuple, TypeVar, overload
 
 from raftkv.client.rpc.cluster import bad_reply
+from raftkv.client.rpc.deadlines import as_seconds
 from raftkv.machines.counters import is_step
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, VALUE_BYTES_MAX
@@ -31,6 +33,12 @@ class Value(NamedTuple):
     def text(self) -> str:
         """The value decoded as UTF-8. Raises UnicodeDecodeError if it is not valid UTF-8."""
         return self.value.decode()
+
+    def json(self) -> Any:
+        """Return the value parsed as JSON. Raise ValueError if it is not valid JSON."""
+        import json
+
+        return json.loads(self.value)
 
     @property
     def ttl_s(self) -> float | None:
@@ -110,10 +118,10 @@ class Keys(set[bytes]):
 Value.__module__ = ExpiringValue.__module__ = "raftkv.client.kv"
 
 
-def as_key(key: bytes | str) -> bytes:
-    """Return the key as bytes; a str is encoded as UTF-8. Raise TypeError or TooLarge."""
+def as_key(key: bytes | str, what: str = "a key") -> bytes:
+    """Return the key as bytes; a str is encoded as UTF-8. Raise TooLarge, or a TypeError that names `what`."""
     if type(key) is not bytes:
-        key = _encoded("a key", key)
+        key = _encoded(what, key)
     if len(key) > KEY_BYTES_MAX:
         raise TooLarge("the key", KEY_BYTES_MAX)
     return key
@@ -123,6 +131,8 @@ def as_keys(keys: Iterable[bytes | str]) -> list[bytes]:
     """Return the distinct keys as bytes, in their order."""
     if isinstance(keys, (str, bytes)) and keys:  # in this order: a NumPy array has no truth value
         raise TypeError(f"expected a collection of keys, not one {type(keys).__name__}: put it in a list")
+    if not hasattr(keys, "__iter__") and not hasattr(keys, "__getitem__"):
+        raise TypeError(f"keys must be a collection of bytes or str, not {type(keys).__name__}")
     return list(dict.fromkeys(map(as_key, keys)))
 
 
@@ -150,19 +160,19 @@ def check_version(version: int, what: str = "if_version") -> None:
 
 def check_step(by: int) -> None:
     if type(by) is not int:
-        raise TypeError(f"an increment must be an int, not {type(by).__name__}")
+        raise TypeError(f"the increment `by` must be an int, not {type(by).__name__}")
     if not is_step(by):
-        raise BadRequest("an increment must be a signed 64-bit integer")
+        raise BadRequest("the increment `by` must be a signed 64-bit integer")
 
 
-def expiring(value: bytes, ttl_s: float | None, expires_ms: int | None) -> WireItem:
+def expiring(value: bytes, ttl_s: float | timedelta | None, expires_ms: int | None) -> WireItem:
     """Return a value as a command has it: alone, or [value, ttl_ms, expires_ms] if it expires. Raise BadRequest."""
     if ttl_s is None and expires_ms is None:
         return value
     return [value, *as_expiry(ttl_s, expires_ms)]
 
 
-def as_expiry(ttl_s: float | None, expires_ms: int | None) -> tuple[int, int]:
+def as_expiry(ttl_s: float | timedelta | None, expires_ms: int | None) -> tuple[int, int]:
     """Return the `ttl_ms` and `expires_ms` of a command. Raise BadRequest."""
     if ttl_s is not None and expires_ms is not None:
         raise BadRequest("specify either ttl_s or expires_ms, not both")
@@ -171,13 +181,19 @@ def as_expiry(ttl_s: float | None, expires_ms: int | None) -> tuple[int, int]:
     return as_ttl_ms(ttl_s), expires_ms or 0
 
 
-def as_ttl_ms(ttl_s: float | None) -> int:
+def as_ttl_ms(ttl_s: float | timedelta | None) -> int:
     """Return a TTL as a command has it: in ms, and 0 for none. Raise BadRequest."""
     if ttl_s is None:
         return 0
+    ttl_s = as_seconds(ttl_s, "ttl_s")
     if not ttl_s > 0:
         raise BadRequest(f"ttl_s must be more than 0, not {ttl_s!r}")
     return max(1, round(min(ttl_s * 1000, NUMBER_MAX)))
+
+
+def check_keep_ttl(ttl_s: float | timedelta | None, expires_ms: int | None) -> None:
+    if ttl_s is not None or expires_ms is not None:
+        raise BadRequest("specify only one of keep_ttl, ttl_s and expires_ms")
 
 
 def keeping_expiry(value: bytes, replaced: Value | None) -> WireItem:

@@ -5,9 +5,10 @@ Each function validates its arguments, and raises TypeError, TooLarge or BadRequ
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import TypeVar
 
-from raftkv.client.values import as_expiry, as_key, as_ttl_ms, as_value, check_step, check_version
+from raftkv.client.values import as_expiry, as_key, as_ttl_ms, as_value, check_keep_ttl, check_step, check_version
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import (
     Append,
@@ -17,7 +18,9 @@ from raftkv.machines.commands.keys import (
     DeleteIf,
     ExpireIf,
     Incr,
+    IncrExpiring,
     KeyWrite,
+    Overwrite,
     Put,
     PutExpiring,
 )
@@ -29,11 +32,19 @@ Write = tuple[str, KeyWrite, type[T]]
 
 
 def put(
-    key: bytes | str, value: bytes | str, if_version: int | None, ttl_s: float | None, expires_ms: int | None
+    key: bytes | str,
+    value: bytes | str,
+    if_version: int | None,
+    ttl_s: float | timedelta | None,
+    expires_ms: int | None,
+    keep_ttl: bool,
 ) -> Write[int]:
     key, value = as_key(key), as_value(value)
     if if_version is not None:
         check_version(if_version)
+    if keep_ttl:
+        check_keep_ttl(ttl_s, expires_ms)
+        return "put", Overwrite(*NO_SESSION, key, value, if_version, None), int
     if ttl_s is None and expires_ms is None:
         return "put", Put(*NO_SESSION, key, value, if_version), int
     return "put", PutExpiring(*NO_SESSION, key, value, if_version, *as_expiry(ttl_s, expires_ms)), int
@@ -47,7 +58,7 @@ def append(key: bytes | str, suffix: bytes | str, if_version: int | None) -> Wri
     return "append", AppendIf(*NO_SESSION, key, suffix, if_version), int
 
 
-def expire(key: bytes | str, ttl_s: float | None, if_version: int | None) -> Write[int]:
+def expire(key: bytes | str, ttl_s: float | timedelta | None, if_version: int | None) -> Write[int]:
     key = as_key(key)
     if if_version is not None:
         check_version(if_version)
@@ -62,11 +73,15 @@ def delete(key: bytes | str, if_version: int | None) -> Write[bool]:
     return "delete", DeleteIf(*NO_SESSION, key, if_version), bool
 
 
-def cas(key: bytes | str, expected: bytes | str, new: bytes | str) -> Write[int]:
+def cas(key: bytes | str, expected: bytes | str, new: bytes | str, keep_ttl: bool) -> Write[int]:
     key, expected, new = as_key(key), as_value(expected, "the expected value"), as_value(new, "the new value")
+    if keep_ttl:
+        return "cas", Overwrite(*NO_SESSION, key, new, None, expected), int
     return "cas", Cas(*NO_SESSION, key, expected, new), int
 
 
-def incr(key: bytes | str, by: int) -> Write[int]:
+def incr(key: bytes | str, by: int, ttl_s: float | timedelta | None) -> Write[int]:
     check_step(by)
+    if ttl_s is not None:
+        return "incr", IncrExpiring(*NO_SESSION, as_key(key), by, as_ttl_ms(ttl_s)), int
     return "incr", Incr(*NO_SESSION, as_key(key), by), int

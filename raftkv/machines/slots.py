@@ -34,9 +34,20 @@ def slot_of(key: bytes) -> int:
     return crc_hqx(hash_tag(key) if _OPENING in key else key, 0) & (SLOTS - 1)
 
 
-def shard_of(key: bytes, shards: int) -> int:
+def key_bytes(key: object, name: str = "key") -> bytes:
+    """Return a str in UTF-8, or a bytes-like object as bytes. `name` is the argument's name, for the TypeError."""
+    if isinstance(key, str):
+        return key.encode()
+    if isinstance(key, (bytes, bytearray, memoryview)):
+        return bytes(memoryview(key))
+    raise TypeError(f"{name} must be bytes or str, not {type(key).__name__}")
+
+
+def shard_of(key: bytes | str, shards: int) -> int:
     """Return the key's shard, a number from 0 to `shards` - 1. Each shard has a contiguous range of the slots.
 
     All ranges have the same length, or differ by one slot.
     """
+    if type(key) is not bytes:
+        key = key_bytes(key)
     return (crc_hqx(hash_tag(key) if _OPENING in key else key, 0) & (SLOTS - 1)) * shards // SLOTS

@@ -137,8 +137,8 @@ class FakeKv:
         if keys:
             yield sorted({Name.of(key, prefix, delimiters_of(delimiter)) for key in keys})
 
-    async def incr(self, key: bytes, by: int = 1) -> int:
-        return await self.run_transaction(lambda txn: txn.incr(key, by))
+    async def incr(self, key: bytes, by: int = 1, *, ttl_s: float | None = None) -> int:
+        return await self.run_transaction(lambda txn: txn.incr(key, by, ttl_s=ttl_s))
 
     async def count(self, prefix=b"", *, progress=None) -> int:
         return len([key async for key, _ in self.scan(prefix)])
@@ -227,8 +227,10 @@ class FakeTransaction:
         self.locked += [key] if for_update else []
         return self._data.get(key)
 
-    async def put(self, key: bytes, value: bytes, *, ttl_s: float | None = None, expires_ms: int | None = None) -> None:
+    async def put(self, key, value, *, ttl_s=None, expires_ms=None, keep_ttl=False) -> None:
         await self._enter("put", key)
+        if keep_ttl and key in self._data:
+            expires_ms = self._data[key].expires_ms
         self._written.add(key)
         self._data[key] = FakeValue(value, 0, *expiry(ttl_s, expires_ms))
 
@@ -238,11 +240,16 @@ class FakeTransaction:
         self._written.add(key)
         self._data[key] = FakeValue((found.value if found else b"") + suffix, 0)
 
-    async def incr(self, key: bytes, by: int = 1) -> int:
+    async def incr(self, key: bytes, by: int = 1, *, ttl_s: float | None = None) -> int:
         found = await self.get(key)
         total = incremented(found and found.value, by)
-        await self.put(key, b"%d" % total, expires_ms=found and found.expires_ms)
+        await self.put(key, b"%d" % total, ttl_s=None if found else ttl_s, keep_ttl=True)
         return total
+
+    async def expire(self, key: bytes, ttl_s: float | None) -> None:
+        if (found := await self.get(key)) is None:
+            raise VersionMismatch(0)
+        await self.put(key, found.value, ttl_s=ttl_s)
 
     async def delete(self, key: bytes) -> None:
         await self._enter("delete", key)

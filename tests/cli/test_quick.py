@@ -165,10 +165,10 @@ def test_the_constants_equal_their_originals() -> None:
     for name in ("REFUSED", "NOT_FOUND", "OUTCOME_UNKNOWN"):
         assert getattr(quick, name) == ExitCode[name]
     originals = (
-        writes.put(b"k", b"v", None, None, None),
+        writes.put(b"k", b"v", None, None, None, False),
         writes.append(b"k", b"v", None),
         writes.delete(b"k", None),
-        writes.incr(b"k", 1),
+        writes.incr(b"k", 1, None),
     )
     copies = {name: (op, kind) for name, (op, _, kind, _) in quick.COMMANDS.items() if name != "get"}
     assert copies == {name: (command.number(), kind) for name, command, kind in originals}
@@ -196,8 +196,8 @@ def request_of_general_path(arguments: Sequence[str]) -> tuple[Any, ...]:
     async def get(client: RaftKV, key: bytes) -> None:
         requests.append(("get", key, []))
 
-    async def incr(client: RaftKV, key: bytes, by: int) -> int:
-        return int(await write(client, *writes.incr(key, by)))
+    async def incr(client: RaftKV, key: bytes, by: int, ttl_s: None) -> int:
+        return int(await write(client, *writes.incr(key, by, ttl_s)))
 
     async def write(client: RaftKV, name: str, command: KeyWrite, result_type: type) -> Any:
         assert command.number() == quick.COMMANDS[name][0]

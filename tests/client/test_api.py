@@ -3,7 +3,9 @@
 import asyncio
 import inspect
 import pickle
+import re
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from itertools import product
 
 import msgpack
@@ -314,10 +316,144 @@ def test_incr(kv, in_transaction):
             incr(key)
         assert raised.value.overflows is (key == "max")
     for by, error in [(1.0, TypeError), (True, TypeError), (2**63, raftkv.BadRequest)]:
-        with pytest.raises(error, match="an increment must be"):
+        with pytest.raises(error, match="the increment `by` must be"):
             incr("n", by)
     assert incr("max", -1) == 2**63 - 2
     assert kv.get("max").expires_ms == expires_ms
+
+
+HOUR = timedelta(hours=1)
+
+
+def in_txn(kv, method, *arguments, **keywords):
+    return kv.run_transaction(lambda txn: getattr(txn, method)(*arguments, **keywords))
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_incr_sets_a_ttl_only_on_a_new_key(kv, in_transaction):
+    incr = (lambda *arguments, **options: in_txn(kv, "incr", *arguments, **options)) if in_transaction else kv.incr
+    assert incr("n", 2, ttl_s=HOUR) == 2
+    first = kv.get("n")
+    assert 0 < first.ttl_s <= 3600
+    assert incr("n", ttl_s=10**6) == 3
+    assert kv.get("n").expires_ms == first.expires_ms
+    assert [incr("plain"), incr("plain", ttl_s=60), kv.get("plain").ttl_s] == [1, 2, None]
+    with pytest.raises(raftkv.BadRequest, match="ttl_s must be more than 0"):
+        incr("n", ttl_s=timedelta())
+    assert kv.get("n").text == "3"
+
+
+def test_keep_ttl(kv):
+    kv.put("k", "1", ttl_s=HOUR)
+    expires_ms = kv.get("k").expires_ms
+    version = kv.put("k", "2", keep_ttl=True)
+    assert kv.get("k") == (b"2", version)
+    with pytest.raises(raftkv.VersionMismatch):
+        kv.put("k", "x", keep_ttl=True, if_version=0)
+    kv.put("k", "3", keep_ttl=True, if_version=version)
+    with pytest.raises(raftkv.CasMismatch):
+        kv.cas("k", "", "x", keep_ttl=True)
+    kv.cas("k", "3", "4", keep_ttl=True)
+    in_txn(kv, "put", "k", "5", keep_ttl=True)
+    assert (kv.get("k").text, kv.get("k").expires_ms) == ("5", expires_ms)
+    kv.cas("k", "5", "6")
+    kv.put("new", "v", keep_ttl=True)
+    assert [found.ttl_s for _, found in kv.scan()] == [None, None]
+    for put in (kv.put, lambda *arguments, **options: in_txn(kv, "put", *arguments, **options)):
+        with pytest.raises(raftkv.BadRequest, match="only one of keep_ttl"):
+            put("k", "x", keep_ttl=True, ttl_s=1)
+
+
+def test_a_transaction_sets_and_removes_a_ttl(kv):
+    kv.put("k", "v")
+    in_txn(kv, "expire", "k", HOUR)
+    assert kv.get("k").text == "v" and 0 < kv.get("k").ttl_s <= 3600
+    in_txn(kv, "expire", b"k", None)
+    assert kv.get("k").ttl_s is None
+    with pytest.raises(raftkv.VersionMismatch, match="key 'absent' does not exist"):
+        in_txn(kv, "expire", "absent", 1)
+
+
+def test_get_many_in_a_transaction(kv, blocking):
+    large = {f"large{n}": bytes([n]) * VALUE_BYTES_MAX for n in range(12)}  # more than fits into the replies
+    kv.put_many({"a": "1", "b": "2", "c": "3", **large})
+    found = in_txn(kv, "get_many", ["c", "absent", b"a", "c", *large])
+    assert found == kv.get_many(["c", "a", *large]) and list(found)[:2] == [b"c", b"a"] and found["a"].text == "1"
+    with pytest.raises(raftkv.Conflict), blocking.transaction() as txn:
+        txn.put("b", "own")
+        txn.delete("c")
+        assert {key: value.text for key, value in txn.get_many(list("abcd")).items()} == {b"a": "1", b"b": "own"}
+        kv.put("d", "phantom")
+    assert kv.get("b").text == "2"
+
+
+def test_json_and_ping(kv):
+    kv.put_many({"good": '{"name": "Zoë"}', "bad": "{", "binary": b"\xff"}, ttl_s=HOUR)
+    assert kv.get("good").json() == {"name": "Zoë"}
+    for key in ("bad", "binary"):
+        with pytest.raises(ValueError):
+            kv.get(key).json()
+    assert kv.ping() is True
+
+
+def test_locks_and_clients_accept_a_timedelta(raftkv_cluster):
+    timeout = timedelta(seconds=HANG_S)
+    with raftkv.connect(timeout_s=timeout) as kv, raftkv.SyncControllers(raftkv_cluster.controllers, timeout_s=timeout):
+        with kv.lock("l", ttl_s=HOUR, wait_s=HOUR) as lock, kv.keep("k", "v", ttl_s=HOUR) as kept:
+            assert lock.ttl_s == kept.ttl_s == 3600
+            with pytest.raises(raftkv.LockTimeout), kv.campaign("l", "me", ttl_s=HOUR, wait_s=timedelta()):
+                pass
+        kv.put("k", "v")
+        kv.expire("k", HOUR)
+        assert 0 < kv.get("k").ttl_s <= 3600
+
+
+def test_low_level_calls_accept_str(raftkv_cluster):
+    async def run():
+        async with raftkv.connect_async(timeout_s=HANG_S) as kv:
+            await kv.put_many({"{é}a": "1", "{é}b": "2", "{é}c": "3"})
+            shard = raftkv.shard_of("{é}", await kv.shard_count())
+            assert shard == raftkv.shard_of("{é}".encode(), 10)
+            pairs, _ = await kv.scan_shard(shard, "{é}", after="{é}a", limit=9)
+            assert [key[-1:] for key, _ in pairs] == [b"b", b"c"]
+            await kv.clear_shard(shard, "{é}", spared="{é}b")
+            assert [key[-1:] async for key, _ in kv.scan()] == [b"b"]
+
+    asyncio.run(run())
+
+
+WRONG_TYPES = {
+    "key": lambda kv: kv.get(5),
+    "value": lambda kv: kv.put("k", 5),
+    "expected": lambda kv: kv.cas("k", 5, "v"),
+    "new": lambda kv: kv.cas("k", "v", 5),
+    "suffix": lambda kv: kv.append("k", 5),
+    "by": lambda kv: kv.incr("k", "5"),
+    "keys": lambda kv: kv.get_many(5),
+    "mapping": lambda kv: kv.put_many(5),
+    "versions": lambda kv: kv.commit_if([], {}),
+    "writes": lambda kv: kv.commit_if({}, []),
+    "prefix": lambda kv: kv.delete_prefix(None),
+    "after": lambda kv: list(kv.scan(after=5)),
+    "start": lambda kv: kv.count(start=5),
+    "end": lambda kv: kv.count(end=5),
+    "delimiter": lambda kv: list(kv.ls(delimiter=5)),
+    "ttl_s": lambda kv: kv.put("k", "v", ttl_s="60"),
+    "name": lambda kv: kv.lock(5),
+    "wait_s": lambda kv: kv.lock("k", wait_s="5"),
+    "seconds": lambda kv: kv.with_timeout(None),
+    "timeout_s": lambda kv: raftkv.connect(timeout_s="5"),
+}
+
+
+def test_a_type_error_names_the_argument(kv):
+    for name, call in WRONG_TYPES.items():
+        with pytest.raises(TypeError) as raised:
+            call(kv)
+        assert re.match(
+            rf"[\w `]{{0,16}}\b{name}\b.*, not (int|str|list|NoneType)$|put_many takes a {name}", str(raised.value)
+        )
+    assert kv.count() == 0
 
 
 def test_run_transaction_refuses_the_other_clients_kind_of_function(kv):

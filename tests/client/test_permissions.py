@@ -96,14 +96,15 @@ ROWS = {
         "observe": row("read", "{a}election"),
         "lock": row("write", "{a}lock"),
         **dict.fromkeys(("campaign", "keep"), row("write", "{a}lock", "1")),
-        **dict.fromkeys(("shard_count", "snapshot"), row("login")),
+        **dict.fromkeys(("shard_count", "snapshot", "ping"), row("login")),
         "txn_status": row("login", NO_TXN),
         "resolve_txn": row("login", NO_TXN),
     },
     "Transaction": {
         "begin": row("login"),
         "get": row("read", KEY),
-        "read_ahead": row("read", [KEY]),
+        **dict.fromkeys(("read_ahead", "get_many"), row("read", [KEY])),
+        "expire": row("write", KEY, 1000),
         **dict.fromkeys(("scan", "count"), row("read", "{a}")),
         "delete_prefix": row("write", "{a}"),
         **dict.fromkeys(("put", "append"), row("write", KEY, "1")),
@@ -130,7 +131,7 @@ ROWS = {
     },
 }
 NO_PERMISSION = {
-    "RaftKV": "close retries unsettled_writes transaction attempts",
+    "RaftKV": "close retries unsettled_writes transaction attempts with_timeout",
     "Transaction": "abort age forget guard has_read heartbeat keys phase txid writes commit",
     "Controllers": "close unsettled_writes health_of",
 }

@@ -22,6 +22,7 @@ ASYNCIO_ONLY = {
 }
 """Low-level methods for the daemons and the command line. Any other one needs a blocking twin."""
 OTHER_CALLS = {"campaign", "close", "keep", "lock", "observe", "resolve_txn", "txn_status", "watch"}
+OTHER_CALLS |= {"ping", "with_timeout"}
 DATA_CALLS = sorted({name for name in vars(raftkv.SyncRaftKV) if not name.startswith("_")} - OTHER_CALLS)
 
 
@@ -47,6 +48,12 @@ def test_blocking_and_asyncio_classes_are_in_step(name):
         assert function.__doc__, method
         if method != "close":  # only the blocking one concerns other threads
             assert function.__doc__ == asynchronous[method].__doc__, method
+
+
+def test_the_manual_names_the_methods_that_only_the_asyncio_client_has():
+    page = (Path(__file__).parents[2] / "docs" / "python.md").read_text()
+    listed = page.partition("low-level")[2].partition(".\n")[0]
+    assert sorted(re.findall(r"`(\w+)`", listed)) == ASYNCIO_ONLY["RaftKV"].split()
 
 
 @pytest.mark.parametrize("method", ["get", "get_many", "scan", "count"])

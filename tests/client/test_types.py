@@ -36,19 +36,26 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return python
 
 
-def mypy(python: Path, program: str, folder: Path) -> str:
+def mypy(python: Path, program: str, folder: Path, *options: str) -> str:
     """What a strict mypy says of a program that has that environment."""
     (folder / "program.py").write_text(program)
     command = [sys.executable, "-m", "mypy", "--strict", "--config-file=", "--python-executable", str(python)]
     environment = {name: value for name, value in os.environ.items() if name not in ("MYPYPATH", "PYTHONPATH")}
     return subprocess.run(
-        [*command, "program.py"], cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=False
+        [*command, *options, "program.py"], cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, check=False
     ).stdout
 
 
 def test_programs_that_use_all_of_the_sdk_are_accepted(python: Path, tmp_path: Path) -> None:
     for program in (CLIENTS / "program.py", Path(__file__).with_name("typed_program.py"), *EXAMPLES):
         assert mypy(python, program.read_text(), tmp_path) == "Success: no issues found in 1 source file\n", program
+
+
+def test_the_example_service_is_accepted(tmp_path: Path) -> None:
+    program = (ROOT / "examples" / "user_service.py").read_text()
+    (tmp_path / "raftkv").symlink_to(ROOT / "raftkv")  # FastAPI is only in this environment, where raftkv is editable
+    said = mypy(Path(sys.executable), program, tmp_path, "--follow-imports=silent")
+    assert said == "Success: no issues found in 1 source file\n"
 
 
 def test_mistakes_are_found(python: Path, tmp_path: Path) -> None:

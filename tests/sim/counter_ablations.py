@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
 
 from raftkv.client.kv import RaftKV
-from raftkv.machines.commands.keys import Incr, ShardWrite
+from raftkv.machines.commands.keys import Incr, IncrExpiring, ShardWrite
 from raftkv.machines.group.kv_writes import Writes
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import Result
-from raftkv.protocol.errors import OutcomeUnknown
+from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.sim.scenario import load
 from tests.sim.ablations import Ablation
 
@@ -25,7 +26,7 @@ COUNTERS = replace(
     cluster=replace(_WHOLE.cluster, level_share=0.0, next_release=0.0),
     nemesis=replace(_WHOLE.nemesis, faults={**_WHOLE.nemesis.faults, "upgrade": 0.0}),
 )
-"""A short form of the scenario that begins at level 2, so that every `incr` is an INCR."""
+"""A short form of the scenario that begins at the latest cluster version, so that every `incr` is one command."""
 
 
 def bypass_session(patch: pytest.MonkeyPatch, kind: type[ShardWrite] = Incr) -> None:
@@ -55,16 +56,50 @@ def fallback_after_unknown_outcome(patch: pytest.MonkeyPatch) -> None:
     """The client runs the transaction although its INCR may have applied."""
     incr = RaftKV.incr
 
-    async def incr_or_transaction(self: RaftKV, key: bytes, by: int = 1) -> int:
+    async def incr_or_transaction(self: RaftKV, key: bytes, by: int = 1, *, ttl_s: float | None = None) -> int:
         try:
-            return await incr(self, key, by)
+            return await incr(self, key, by, ttl_s=ttl_s)
         except OutcomeUnknown:
-            return await self.run_transaction(lambda txn: txn.incr(key, by))
+            return await self.run_transaction(lambda txn: txn.incr(key, by, ttl_s=ttl_s))
 
     patch.setattr(RaftKV, "incr", incr_or_transaction)
 
 
+def ttl_restarted(patch: pytest.MonkeyPatch) -> None:
+    """Every INCR_EXPIRING sets its TTL, also on an existing key."""
+    add = Writes._add
+
+    def add_and_expire(self: Writes, view: Any, shard: Any, key: bytes, by: int, new_ttl_ms: int) -> Result:
+        result = add(self, view, shard, key, by, new_ttl_ms)
+        if new_ttl_ms:
+            self._keyspace.set_ttl(view, shard, key, self._keyspace.live(view, shard, key), new_ttl_ms)
+        return result
+
+    patch.setattr(Writes, "_add", add_and_expire)
+
+
+def ttl_set_separately(patch: pytest.MonkeyPatch) -> None:
+    """The client sets the TTL with a second command, as Redis clients do after INCR."""
+    incr = RaftKV.incr
+
+    async def incr_then_expire(self: RaftKV, key: bytes, by: int = 1, *, ttl_s: float | None = None) -> int:
+        total = await incr(self, key, by)
+        if total == by and ttl_s is not None:
+            try:
+                await self.expire(key, ttl_s)
+            except RaftKVError:
+                pass
+        return total
+
+    patch.setattr(RaftKV, "incr", incr_then_expire)
+
+
 COUNTER_ABLATIONS = {
+    "a retried INCR_EXPIRING applies again": Ablation(
+        partial(bypass_session, kind=IncrExpiring), COUNTERS, ("IncrementsApplyOnce",)
+    ),
+    "each increment restarts the TTL": Ablation(ttl_restarted, COUNTERS, ("IncrementsApplyOnce",)),
+    "incr sets the TTL in a second step": Ablation(ttl_set_separately, COUNTERS, ("IncrementsApplyOnce",)),
     "a retried INCR applies again": Ablation(bypass_session, COUNTERS, ("IncrementsApplyOnce",)),
     "INCR ignores locks": Ablation(locks_ignored, COUNTERS, ("IncrementsApplyOnce",)),
     "incr falls back after an unknown outcome": Ablation(

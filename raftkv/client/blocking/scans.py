@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Generator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
+from typing import Any, TypeVar
 
 from raftkv.client.blocking.runner import Runner
 from raftkv.client.kv import RaftKV
 from raftkv.client.ranges.names import Name
 from raftkv.client.ranges.scan import Pair, strings_in
+from raftkv.client.rpc.cluster import is_tracing
+from raftkv.client.values import as_key
 from raftkv.machines.key_ranges import KeyRange
+
+T = TypeVar("T")
 
 
 def blocking_scan(
@@ -28,8 +33,7 @@ def blocking_scan(
         batches = batches or await scanner.begin(limit, reverse)
         return await anext(batches, None)
 
-    # No cleanup: it would run in a finalizer, where Python discards the exceptions of signal handlers.
-    while (batch := runner.run(following())) is not None:
+    for batch in _batches(runner, kv, "scan", keys.prefix, following):
         yield from batch if keys_only else strings_in(batch, skipped)
 
 
@@ -41,5 +45,18 @@ def blocking_ls(
     async def following() -> list[Name] | None:
         return await anext(batches, None)
 
-    while (batch := runner.run(following())) is not None:
+    for batch in _batches(runner, kv, "ls", as_key(prefix), following):
         yield from (each.name for each in batch)
+
+
+def _batches(
+    runner: Runner, kv: RaftKV, name: str, prefix: bytes, following: Callable[[], Coroutine[Any, Any, T | None]]
+) -> Iterator[T]:
+    """Only a span needs cleanup. That may run in a finalizer, where Python discards a signal handler's exception."""
+    batches = iter(lambda: runner.run(following()), None)
+
+    def traced() -> Iterator[T]:
+        with kv._cluster.scan_span(name, prefix):
+            yield from batches
+
+    return traced() if is_tracing() else batches

@@ -20,8 +20,8 @@ from raftkv.client.blocking.runner import REENTERED
 from raftkv.client.blocking.waiting import caller_id
 from raftkv.client.direct import FirstAttempt, Link, answer_in, attempt_timeout_s
 from raftkv.client.rpc.calls import resume
+from raftkv.client.rpc.cluster import ClusterView
 from raftkv.client.values import Value, decode_value
-from raftkv.machines.commands.keys import Incr
 from raftkv.machines.results import RETURNED
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, ServerError, Unavailable, show
@@ -46,7 +46,10 @@ REDIAL_S = 10.0
 class Shortcut:
     """The blocking connections of one client. Any number of threads may use it at once."""
 
+    __slots__ = ("__dict__", "__weakref__", "_base", "_cluster", "_kv")  # a view shares the dict
+
     def __init__(self, kv: RaftKV, runner: Runner) -> None:
+        self._base: Shortcut | None = None
         self._kv = kv
         self._cluster = kv._cluster
         self._runner = runner
@@ -57,6 +60,14 @@ class Shortcut:
         self._redial_at: dict[str, float] = {}
         self._map: object = None
         forks.watch(self)
+
+    def view_for(self, kv: RaftKV) -> Shortcut:
+        """Return a shortcut with the same connections, for a view of the client."""
+        view = object.__new__(Shortcut)
+        view.__dict__ = self.__dict__
+        view._base = self._base or self  # `forks` knows only that one, by a weak reference
+        view._kv, view._cluster = kv, kv._cluster
+        return view
 
     def reset_after_fork(self) -> None:
         """In the child of a fork, close its copies of the parent's connections. The servers don't notice that."""
@@ -74,9 +85,6 @@ class Shortcut:
 
     # A signal handler's exception can strike at any call, also at one in a `finally` block. So `read` and `write`
     # clean up inside the `try`, and again in the `except`.
-
-    def get(self, key: bytes) -> Value | None:
-        return self.read(key, 0, _value_in, self._kv.get)
 
     def read(
         self, key: bytes, flags: int, decode: Callable[[Any], T], general: Callable[[bytes], Coroutine[Any, Any, T]]
@@ -110,7 +118,9 @@ class Shortcut:
         session = result = None
         try:
             inside.add(thread)
-            is_ready = router.is_map_time_fresh(started) and (type(command) is not Incr or router.level >= INCR_LEVEL)
+            is_ready = router.is_map_time_fresh(started) and (
+                command.since < INCR_LEVEL or router.level >= command.since
+            )
             config_num = self._prepare(first, started, any_replica=False) if is_ready else None
             if config_num is not None and _is_open(self._busy[first]):
                 session = sessions.of_shard(first.shard)
@@ -234,7 +244,9 @@ class Shortcut:
         else:
             link.sock.close()
             # Other links have probably shared its fate. After a timeout, this host may have been cut off from all.
-            is_silent = isinstance(first.failure, TimeoutError)
+            cluster = self._cluster
+            is_short = isinstance(cluster, ClusterView) and cluster.timeout_s < cluster.silence_s
+            is_silent = isinstance(first.failure, TimeoutError) and not is_short
             self._close_idle(None if is_silent else link.address)
             if is_silent:  # writes needn't wait out their own, longer timeout
                 self._abort_busy(link.address)
@@ -259,7 +271,7 @@ class Shortcut:
                     links.pop().sock.close()
 
 
-def _value_in(body: Any) -> Value | None:
+def value_in(body: Any) -> Value | None:
     value, _ = decode_value(body)
     return value
 

@@ -37,7 +37,7 @@ def delimiters_of(delimiter: bytes | str | None) -> tuple[bytes, ...]:
     """Return the delimiters that the argument of `ls` selects. Raise BadRequest."""
     if delimiter is None:
         return DELIMITERS
-    data = as_key(delimiter)
+    data = as_key(delimiter, "delimiter")
     if not 0 < len(data) <= DELIMITER_BYTES_MAX:
         raise BadRequest(f"a delimiter must have 1 to {DELIMITER_BYTES_MAX} bytes, not {len(data)}")
     return (data,)

@@ -171,8 +171,10 @@ def key_range(
 
     The prefix is extended by what `start` and `end` share, which may be a hash tag.
     """
-    prefix = as_key(prefix)
-    after, start, end = (None if key is None else as_key(key) for key in (after, start, end))
+    prefix = as_key(prefix, "prefix")
+    after = None if after is None else as_key(after, "after")
+    start = None if start is None else as_key(start, "start")
+    end = None if end is None else as_key(end, "end")
     if start is not None and start.startswith(prefix):
         shared = next((at for at, (a, b) in enumerate(zip(start, end or b"", strict=False)) if a != b), 0)
         prefix = start[: max(shared, len(prefix))]
@@ -192,14 +194,8 @@ def check_limit(limit: int | None) -> None:
 
 async def require_ranges(cluster: Cluster, what: str, timeout_s: float | None = None) -> None:
     """Raise BadRequest below cluster version 3. `what` names the feature, in the plural."""
-    router = cluster.router
-    if router.level < RANGES_LEVEL:  # it may have been upgraded since
-        await router.renew_map_time(cluster.call("cluster version", timeout_s=timeout_s))
-    if router.level < RANGES_LEVEL:
-        raise BadRequest(
-            f"{what} require cluster version {RANGES_LEVEL}, and the cluster has version {router.level}; run "
-            "`raftkv-ctl upgrade` once all daemons run a release that supports it"
-        )
+    if cluster.router.level < RANGES_LEVEL:
+        await cluster.require_level(cluster.call("cluster version", timeout_s=timeout_s), RANGES_LEVEL, what)
 
 
 class Scanner:

@@ -10,12 +10,14 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
+from datetime import timedelta
 from types import TracebackType
 from typing import Final, Protocol, Self
 
 from raftkv.client.recipes.observers import KeyState
+from raftkv.client.rpc.calls import log
 from raftkv.client.rpc.cluster import Cluster
-from raftkv.client.rpc.deadlines import set_task_deadline
+from raftkv.client.rpc.deadlines import as_seconds, set_task_deadline
 from raftkv.client.values import Value, as_key, as_value
 from raftkv.client.watch.stream import Watch
 from raftkv.protocol.errors import (
@@ -67,9 +69,11 @@ class KeptKey:
     """
 
     _noun = "key"
+    _call = "keep"
     _has_unique_value = False
 
-    def __init__(self, store: Store, key: bytes | str, value: bytes | str, ttl_s: float) -> None:
+    def __init__(self, store: Store, key: bytes | str, value: bytes | str, ttl_s: float | timedelta) -> None:
+        ttl_s = as_seconds(ttl_s, "ttl_s")
         if not TTL_S_MIN <= ttl_s < math.inf:
             raise BadRequest(f"the TTL must be finite and at least {TTL_S_MIN} s, not {ttl_s!r}")
         self.key = as_key(key)
@@ -114,6 +118,11 @@ class KeptKey:
         if self._is_entered:
             raise BadRequest(f"{self._name} can be entered only once; create a new object")
         self._is_entered = True
+        with self._store._cluster.span(self._call, self.key):
+            await self._start()
+        return self
+
+    async def _start(self) -> None:
         await self._check_level()
         try:
             await self._acquire()
@@ -127,7 +136,6 @@ class KeptKey:
         self._ended = loop.create_future()
         self._store._cluster.on_close[self._client_closed] = None
         self._timer = loop.call_later(min(WATCH_AFTER_S, self.ttl_s * RENEW_AT / 2), self._start_tasks)
-        return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
@@ -135,7 +143,8 @@ class KeptKey:
         if self.remaining_s <= self.ttl_s * (1 - LOST_AT):
             self._lose(self._overdue)
         try:
-            await self._leave(math.inf)
+            with self._store._cluster.span("release", self.key):
+                await self._leave(math.inf)
         except asyncio.CancelledError:
             await self._leave(UNDO_S)
             raise
@@ -350,6 +359,7 @@ class KeptKey:
             self._stop()
             self.lost.set()
             self._on_lost()
+            log.warning("%s was lost: %s", self._name, reason)
 
     def _stop(self) -> None:
         if self._ended is None or self._ended.done():

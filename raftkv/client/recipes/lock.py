@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+from datetime import timedelta
 from typing import Any, Final, Self
 
 from raftkv.client.recipes.holders import find_lock, holder_text, keep_describing, this_process
 from raftkv.client.recipes.kept_key import RETRY_S, TRANSIENT, KeptKey, Store
 from raftkv.client.recipes.observers import decode_holder
 from raftkv.client.rpc.cluster import bad_reply
-from raftkv.client.values import as_value
+from raftkv.client.rpc.deadlines import as_seconds
+from raftkv.client.values import as_key, as_value
 from raftkv.client.watch.polls import TICK_SLACK_S, WAIT_S_MAX
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, LockTimeout, VersionMismatch, show
@@ -35,19 +37,26 @@ class Lock(KeptKey):
     overwritten, or couldn't be renewed in time. The block is not interrupted then, but leaving it raises LockLost.
     """
 
-    _noun = "lock"
+    _noun = _call = "lock"
     _has_unique_value = True
 
     def __init__(
-        self, store: Store, name: bytes | str, value: bytes | str | None, ttl_s: float, wait_s: float | None
+        self,
+        store: Store,
+        name: bytes | str,
+        value: bytes | str | None,
+        ttl_s: float | timedelta,
+        wait_s: float | timedelta | None,
     ) -> None:
-        if wait_s is not None and not wait_s >= 0:
+        wait_s = math.inf if wait_s is None else as_seconds(wait_s, "wait_s")
+        if not wait_s >= 0:
             raise BadRequest(f"wait_s must be 0 or more, or None, not {wait_s!r}")
         store._cluster.reset_after_fork()
         holder_id = b"%0*x" % (HOLDER_ID_BYTES, store._cluster.rng.getrandbits(8 * ID_BYTES))
-        super().__init__(store, name, holder_id if value is None else holder_id + b" " + as_value(value), ttl_s)
+        held = holder_id if value is None else holder_id + b" " + as_value(value)
+        super().__init__(store, as_key(name, "name"), held, ttl_s)
         self.fence = 0
-        self._wait_s = math.inf if wait_s is None else wait_s
+        self._wait_s = wait_s
         self._is_waiting = False
         self._holder_id = holder_id.decode()
         self._process = this_process()

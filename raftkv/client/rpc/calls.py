@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import random
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 from raftkv.client.direct import FirstAttempt
 from raftkv.client.rpc.pool import Pool
 from raftkv.client.rpc.replicas import Replicas
-from raftkv.client.rpc.retry import Call, Step
+from raftkv.client.rpc.retry import Call, Step, brief
 from raftkv.protocol.errors import (
     Busy,
     ConnectFailed,
@@ -40,6 +41,9 @@ from raftkv.protocol.transport.dialing import os_reason
 
 T = TypeVar("T")
 
+log = logging.getLogger("raftkv.client")
+"""The SDK's logger. Its records may name keys, but never values, so they don't quote an arbitrary error."""
+log.addHandler(logging.NullHandler())  # or Python would print warnings if the program has no handlers
 
 _resumed: ContextVar[FirstAttempt | None] = ContextVar("first attempt", default=None)
 
@@ -167,7 +171,10 @@ class Caller:
                 try:
                     reply = await channel.request(verb, body, timeout_s=timeout_s, on_interim=call.on_interim)
                 except NoAnswer:
-                    _abort_if_silent(call, channel, replies_before, loop.time())
+                    if timeout_s < call.silence_s:
+                        loop.call_later(call.silence_s - timeout_s, _abort_if_silent, channel, replies_before)
+                    elif _abort_if_silent(channel, replies_before):
+                        call.dead_connection_s = loop.time()
                     raise
                 decoded = decode(reply)
             except HandshakeRefused as refusal:
@@ -252,6 +259,8 @@ class Caller:
         """
         loop = asyncio.get_running_loop()
         self.retries += 1
+        if call.last_error is not None and log.isEnabledFor(logging.DEBUG):
+            _log_retry(call.what, address, call.last_error)
         call.visited.add(address)
         now = loop.time()
         if step == "redirect" and not any_replica and replicas.pick(now) not in call.visited:
@@ -264,11 +273,19 @@ class Caller:
             await asyncio.sleep(pause_s)
 
 
-def _abort_if_silent(call: Call, channel: Channel, replies_before: int, now: float) -> None:
+def _log_retry(what: str, address: str, error: RaftKVError) -> None:
+    if isinstance(error, NotLeader) and error.leader_address is not None:
+        log.debug("%s: redirected from %s to %s", what, address, error.leader_address)
+    else:
+        log.debug("%s: retrying after %s at %s: %s", what, type(error).__name__, address, brief(error))
+
+
+def _abort_if_silent(channel: Channel, replies_before: int) -> bool:
     """After a timeout without a reply to any request, the connection is half-open, or the server hangs."""
-    if channel.replies_received == replies_before:
+    is_silent = channel.replies_received == replies_before
+    if is_silent:
         channel.abort("no answer")
-        call.dead_connection_s = now
+    return is_silent
 
 
 def _raise_if_all_refuse(call: Call, replicas: Replicas, error: HandshakeRefused) -> None:

@@ -9,10 +9,14 @@ import os
 import random
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from datetime import timedelta
+from sys import modules
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from raftkv.client import forks
+from raftkv.client.direct import attempt_timeout_s
 from raftkv.client.rpc.calls import Caller
+from raftkv.client.rpc.deadlines import as_seconds
 from raftkv.client.rpc.pool import Pool
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import Router
@@ -44,6 +48,26 @@ last_write: ContextVar[list[str] | None] = ContextVar("last write", default=None
 """If set, the list receives the name of this context's latest write that has, or may have, been applied."""
 
 
+class _NoSpan:
+    """A faster `nullcontext`: both methods are a C function that accepts any arguments, and returns a false value."""
+
+    __enter__ = __exit__ = "".format
+
+
+NO_SPAN = cast("contextlib.AbstractContextManager[object]", _NoSpan())
+
+
+def is_tracing() -> bool:
+    """Whether the program may have set an OpenTelemetry tracer provider. Every call checks this, so it imports nothing.
+
+    The public `get_tracer_provider` costs too much for that. Without the private name, calls only get slower.
+    """
+    try:
+        return "opentelemetry.trace" in modules and modules["opentelemetry.trace"]._TRACER_PROVIDER is not None
+    except AttributeError:
+        return modules["opentelemetry.trace"] is not None
+
+
 class Cluster:
     """The connections, routing and sessions of one client. It belongs to the event loop in which it is first used.
 
@@ -51,11 +75,15 @@ class Cluster:
     that it belongs to.
     """
 
+    __slots__ = ("__dict__", "__weakref__", "timeout_s")  # a view shares the dict, so it follows a reset after a fork
+
+    traces_keys = False
+
     def __init__(
         self,
         controllers: Sequence[str],
         *,
-        timeout_s: float = TIMEOUT_S_DEFAULT,
+        timeout_s: float | timedelta = TIMEOUT_S_DEFAULT,
         ssl: ssl.SSLContext | None = None,
         rng: random.Random | None = None,
         credentials: Credentials | None = None,
@@ -64,9 +92,7 @@ class Cluster:
         addresses = parse_addresses(controllers)
         if not addresses:
             raise BadRequest("no controller address was given")
-        if not 0 < timeout_s < math.inf:
-            raise BadRequest(f"the timeout must be a finite number of seconds above 0, not {timeout_s:g}")
-        self.timeout_s = timeout_s
+        self.timeout_s = _as_timeout(timeout_s, "timeout_s")
         self.addresses = addresses
         self._begin(rng if rng is not None else random.SystemRandom(), Pool(ssl, credentials))
         forks.watch(self)
@@ -112,6 +138,34 @@ class Cluster:
             self.reset_after_fork()
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         return self.caller.call(name, key, is_write=is_write, timeout_s=timeout_s, command=command)
+
+    def span(
+        self, name: str, key: bytes | None = None, keys: int = 0, nests: bool = False
+    ) -> contextlib.AbstractContextManager[object]:
+        """Return a context manager that traces a call, if the program uses OpenTelemetry. See `tracing.current`."""
+        if not is_tracing():
+            return NO_SPAN
+        from raftkv.client import tracing
+
+        return tracing.current(tracing.start(self, name, key, keys), nests=nests)
+
+    def scan_span(self, name: str, prefix: bytes) -> contextlib.AbstractContextManager[object]:
+        """Like `span`, for a generator: the program's code runs between the yields, and is not part of the call."""
+        if not is_tracing():
+            return NO_SPAN
+        from raftkv.client import tracing
+
+        return tracing.ending(tracing.start(self, name, prefix))
+
+    async def require_level(self, call: Call, level: int, what: str) -> None:
+        """Raise BadRequest below this cluster version. `what` names the feature, in the plural."""
+        if self.router.level < level:  # it may have been upgraded since
+            await self.router.renew_map_time(call)
+        if self.router.level < level:
+            raise BadRequest(
+                f"{what} require cluster version {level}, and the cluster has version {self.router.level}; run "
+                "`raftkv-ctl upgrade` once all daemons run a release that supports it"
+            )
 
     async def write(self, call: Call, shard: int, command: SessionCommand, result_type: type[T]) -> T:
         """Fill in the command's header, execute it exactly once, and return its result, which must be a `result_type`.
@@ -188,6 +242,33 @@ class Cluster:
         if shard == CONTROLLERS_SHARD:
             return self.caller.ask(call, self.router.controllers_route, ControlRequest(encoded), decode)
         return self.caller.ask(call, lambda call: self.router.route(call, shard), WriteRequest(encoded), decode)
+
+
+class ClusterView(Cluster):
+    """The same client as `base`, with another timeout.
+
+    A short timeout doesn't show that a connection is dead. Aborting it then could starve the client's other requests.
+    """
+
+    __slots__ = ("base", "silence_s")
+
+    def __init__(self, cluster: Cluster, timeout_s: float | timedelta) -> None:
+        self.__dict__ = cluster.__dict__
+        self.timeout_s = _as_timeout(timeout_s, "seconds")
+        self.base: Cluster = cluster.base if isinstance(cluster, ClusterView) else cluster
+        self.silence_s = min(self.base.timeout_s, attempt_timeout_s(self.base.timeout_s, False))
+
+    def call(self, name: str, key: bytes | None = None, **options: Any) -> Call:
+        call = super().call(name, key, **options)
+        call.silence_s = self.silence_s
+        return call
+
+
+def _as_timeout(duration: float | timedelta, name: str) -> float:
+    timeout_s = as_seconds(duration, name)
+    if not 0 < timeout_s < math.inf:
+        raise BadRequest(f"the timeout must be a finite number of seconds above 0, not {timeout_s:g}")
+    return timeout_s
 
 
 def result_of(result_type: type[T]) -> Callable[[Any], T]:

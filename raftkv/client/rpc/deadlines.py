@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextvars import ContextVar
+from datetime import timedelta
 from typing import Protocol
 
 
@@ -63,3 +64,12 @@ def bounded_s(timeout_s: float, now_s: float) -> float:
     """Return `timeout_s`, or the time until the running task's deadline if that is shorter."""
     deadline = _current.get()
     return timeout_s if deadline is None else max(0.0, min(timeout_s, deadline.deadline_s - now_s))
+
+
+def as_seconds(duration: float | timedelta, name: str) -> float:
+    """Return an application's duration in seconds. `name` is the argument's name, for the TypeError."""
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    if not hasattr(duration, "__float__"):
+        raise TypeError(f"{name} must be a number of seconds or a timedelta, not {type(duration).__name__}")
+    return duration

@@ -128,6 +128,7 @@ class Call:
         "on_interim",
         "refused",
         "revocation",
+        "silence_s",
         "silent_gid",
         "task_deadline",
         "timed_out_attempts",
@@ -175,6 +176,8 @@ class Call:
         self.on_interim: Callable[[Any], None] | None = None
         """Gets the body of each interim reply to an attempt."""
         self.dead_connection_s = -math.inf
+        self.silence_s = 0.0
+        """How long a connection must be silent before it is aborted, if that is longer than an attempt."""
         self.asked_gid = 0
         self.silent_gid = 0
         self.backoff_s = BACKOFF_S_MIN
@@ -242,7 +245,9 @@ class Call:
     def subrequest(self, name: str) -> Call:
         """Return a request whose answer this one needs, such as that for the shard map. It has the same deadline."""
         now = self.deadline - self.timeout_s
-        return Call(name, None, is_write=False, now=now, timeout_s=self.timeout_s, rng=self._rng)
+        call = Call(name, None, is_write=False, now=now, timeout_s=self.timeout_s, rng=self._rng)
+        call.silence_s = self.silence_s
+        return call
 
     def next_backoff_s(self) -> float:
         """Return the next pause between attempts, in seconds.

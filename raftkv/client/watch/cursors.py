@@ -85,13 +85,15 @@ def encode_token(scope: Scope, cursors: Cursors) -> str:
 def decode_token(token: str) -> tuple[Scope, dict[int, Cursor]]:
     """Decode a token, ignoring white space around it. Raise BadRequest if it is damaged."""
     if not isinstance(token, str):
-        raise TypeError(f"a watch token must be a str, not {type(token).__name__}")
+        raise TypeError(f"`after` must be a watch token, which is a str, not {type(token).__name__}")
     token = token.strip()
     form = next((form for form in (PLAIN, COMPRESSED) if token.startswith(form)), None)
     if form is None:
         raise BadRequest("this is not a watch token of this release; use the token of an event, or watch without one")
     try:
         text = token[len(form) :]
+        if "+" in text or "/" in text:  # Python 3.15 would warn
+            raise ValueError
         data = base64.urlsafe_b64decode(text + "==")[:-4]
         if _text(data) != text:
             raise ValueError

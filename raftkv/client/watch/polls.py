@@ -75,7 +75,7 @@ class Polls:
         self._cluster = cluster
         self._prefix = prefix
         self._flags = flags | RESUMES
-        self.selection = (prefix, flags)
+        self.selection = (prefix, flags, cluster.timeout_s)
         self._any_replica = any_replica
         self._own: dict[int, Replicas] = {}
         """For each group that is read from any replica, a view in which "the leader" is the last one that answered."""

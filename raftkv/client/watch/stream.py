@@ -19,6 +19,7 @@ from types import TracebackType
 from typing import Final
 
 from raftkv.client.ranges.scan import has_tag
+from raftkv.client.rpc.calls import log
 from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.values import as_key
@@ -27,7 +28,7 @@ from raftkv.client.watch.events import Changes, Event, Progress, Reset, Synced
 from raftkv.client.watch.polls import Polls, Reply, Unlisted, listed
 from raftkv.client.watch.sharing import Poller
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable, WrongCluster, WrongPeer
+from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable, WrongCluster, WrongPeer, show
 from raftkv.protocol.limits import WATCH_LISTED_SHARDS_MAX
 from raftkv.protocol.requests.reads import KEYS_ONLY
 from raftkv.protocol.watch_messages import CONFIRMED, CURRENT, EXACT, GONE, PARTIAL, RESET
@@ -99,7 +100,7 @@ class Watch:
         keys_only: bool,
         any_replica: bool,
     ) -> None:
-        self._prefix = as_key(prefix)
+        self._prefix = as_key(prefix, "prefix")
         if key is not None:
             if self._prefix:
                 raise BadRequest("specify either a prefix or a key to watch, not both")
@@ -142,6 +143,11 @@ class Watch:
     async def __aenter__(self) -> Watch:
         if self._shards:
             raise BadRequest("a watch can be entered only once; create a new one")
+        with self._cluster.span("watch", self._prefix):
+            await self._start()
+        return self
+
+    async def _start(self) -> None:
         call = self._polls.call()  # after a fork, this replaces the router
         count = (await self._cluster.router.shard_map(call)).shards
         is_single = self._is_exact or has_tag(self._prefix)
@@ -157,7 +163,6 @@ class Watch:
         self._delivered = Event(self._scope, self._resumable)
         if self._is_closed_early:
             await self.close()
-        return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, where: TracebackType | None
@@ -239,6 +244,7 @@ class Watch:
         if lists:
             self._unlisted = {shard: None for shard in range(self._shards.bit_length()) if self._shards >> shard & 1}
         if reason:
+            log.info("the watch of %s was reset: %s", show(self._prefix), reason)
             self._push(Reset(self._scope, reason))
         for gid in cursors:
             self._start_feed(gid, -math.inf)

@@ -9,6 +9,8 @@ linearizability checkable without a search:
 
 The run ends with a read of every counter. By these rules it is at least the number of acknowledged increments, and at
 most that plus the unknown ones. These operations are not part of the run's history, whose format has no increment.
+
+The increments of every second counter pass a TTL that outlasts the run. Reads must always find the same expiry time.
 """
 
 from __future__ import annotations
@@ -23,10 +25,12 @@ from typing import NamedTuple
 from raftkv.client.kv import RaftKV
 from raftkv.client.transactions import Transaction
 from raftkv.protocol.errors import BadCounter, RaftKVError
-from raftkv.protocol.levels import INCR_LEVEL
+from raftkv.protocol.levels import INCR_LEVEL, TTL_WRITES_LEVEL
 from raftkv.sim.check.history import Status
 from raftkv.sim.recorder import Recorder
 from raftkv.sim.scenario import CounterPlan
+
+TTL_S = 1e6
 
 
 class Observation(NamedTuple):
@@ -48,10 +52,18 @@ class CounterHistory:
     reads: list[Observation] = field(default_factory=list)
     unknown_ns: list[int] = field(default_factory=list)
     """The call times of the increments that are in flight or have an unknown outcome, ascending."""
+    ttl_s: float | None = None
+    expiries_ms: set[int | None] = field(default_factory=set)
+    """The expiry times that reads have found."""
 
     def problem(self) -> str | None:
         """Describe an operation that isn't linearizable; None if there is none."""
-        return self._duplicate() or self._out_of_order() or self._unexplained()
+        return self._duplicate() or self._out_of_order() or self._unexplained() or self._wrong_expiry()
+
+    def _wrong_expiry(self) -> str | None:
+        if len(self.expiries_ms) > 1 or any((found is None) != (self.ttl_s is None) for found in self.expiries_ms):
+            return f"WrongExpiry ({sorted(self.expiries_ms, key=str)}, with a TTL of {self.ttl_s})"
+        return None
 
     def _duplicate(self) -> str | None:
         for one, other in pairwise(sorted(self.increments)):
@@ -86,7 +98,8 @@ class CounterRecorder:
     def __init__(self, recorder: Recorder, plan: CounterPlan) -> None:
         self.recorder = recorder
         self.plan = plan
-        self.histories = {b"n%d" % number: CounterHistory() for number in range(plan.keys if plan.users else 0)}
+        numbers = range(plan.keys if plan.users else 0)
+        self.histories = {b"n%d" % number: CounterHistory(ttl_s=TTL_S if number % 2 else None) for number in numbers}
 
     async def read_all(self, kv: RaftKV, host: str) -> list[str]:
         """Read every counter. Return the unanswered reads."""
@@ -131,20 +144,22 @@ class CounterUser:
             self._count(called_ns, Status.FAIL)
             return False
         value = 0 if found is None else int(found.value)
+        if found is not None:
+            self._histories[key].expiries_ms.add(found.expires_ms)
         self._histories[key].reads.append(Observation(value, called_ns, self._recorder.now_ns()))
         self._count(called_ns, Status.OK)
         return True
 
     async def _increment(self, keys: Sequence[bytes], *, in_transaction: bool) -> None:
         async def body(txn: Transaction) -> list[int]:
-            return [await txn.incr(key) for key in keys]
+            return [await txn.incr(key, ttl_s=self._histories[key].ttl_s) for key in keys]
 
-        recorder, histories = self._recorder, [self._histories[key] for key in keys]
-        called_ns = recorder.now_ns()
+        kv, recorder, histories = self._kv, self._recorder, [self._histories[key] for key in keys]
+        called_ns, ttl_s = recorder.now_ns(), histories[0].ttl_s
         for history in histories:
             history.unknown_ns.append(called_ns)  # it stays there if this process is killed
         try:
-            sums = await self._kv.run_transaction(body) if in_transaction else [await self._kv.incr(keys[0])]
+            sums = await kv.run_transaction(body) if in_transaction else [await kv.incr(keys[0], ttl_s=ttl_s)]
         except BadCounter:
             raise  # no user writes anything but counters, so this fails the run
         except RaftKVError as error:
@@ -156,12 +171,13 @@ class CounterUser:
             for history, total in zip(histories, sums, strict=True):
                 history.increments.append(Observation(total, called_ns, recorder.now_ns()))
             self._count(called_ns, Status.OK)
-            recorder.probes.hit("increment in a transaction" if in_transaction else self._probe())
+            recorder.probes.hit("increment in a transaction" if in_transaction else self._probe(ttl_s))
         for history in histories:
             history.unknown_ns.remove(called_ns)
 
-    def _probe(self) -> str:
-        return f"increment {'with' if self._kv._cluster.router.level >= INCR_LEVEL else 'before'} INCR"
+    def _probe(self, ttl_s: float | None) -> str:
+        level, command = (INCR_LEVEL, "INCR") if ttl_s is None else (TTL_WRITES_LEVEL, "INCR_EXPIRING")
+        return f"increment {'with' if self._kv._cluster.router.level >= level else 'before'} {command}"
 
     def _count(self, called_ns: int, status: Status) -> None:
         self._recorder.ended(self._host, called_ns, self._recorder.now_ns(), status)

@@ -18,7 +18,8 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from raftkv.client.kv import RaftKV, Value
-from raftkv.protocol.errors import RaftKVError, VersionMismatch
+from raftkv.protocol.errors import CasMismatch, RaftKVError, VersionMismatch
+from raftkv.protocol.levels import TTL_WRITES_LEVEL
 from raftkv.sim.probes import Probes
 from raftkv.sim.scenario import ExpiryPlan, draw
 
@@ -237,8 +238,13 @@ class ExpiryUser:
         key.writes.append(write)
         assert write.value is not None
         try:
-            await self._kv.put(key.name, write.value, if_version=found.version, expires_ms=found.expires_ms)
-        except VersionMismatch:  # it has expired meanwhile
+            if self._kv._cluster.router.level < TTL_WRITES_LEVEL or found.version % 3 == 0:
+                await self._kv.put(key.name, write.value, if_version=found.version, expires_ms=found.expires_ms)
+            elif found.version % 3 == 1:
+                await self._kv.put(key.name, write.value, if_version=found.version, keep_ttl=True)
+            else:
+                await self._kv.cas(key.name, found.value, write.value, keep_ttl=True)
+        except (VersionMismatch, CasMismatch):  # it has expired meanwhile
             key.writes.remove(write)
         except RaftKVError:
             self._recorder.new_key(self)

@@ -62,7 +62,7 @@ def test_bad_content_under_a_good_checksum_is_refused(content: Any) -> None:
 
 
 def test_a_token_must_be_text() -> None:
-    with pytest.raises(TypeError, match="must be a str, not bytes"):
+    with pytest.raises(TypeError, match="`after` must be a watch token, which is a str, not bytes"):
         decode_token(b"w1.")  # type: ignore[arg-type]
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.client import kv
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.keys import Incr
+from raftkv.machines.commands.keys import Incr, IncrExpiring
 from raftkv.machines.leveled import Leveled
 from raftkv.machines.results import Result
 from raftkv.sim.run import run_seed
@@ -46,6 +46,21 @@ def test_the_checker_accepts_only_linearizable_counter_histories(
     assert (problem and problem.split()[0]) == expected
 
 
+@pytest.mark.parametrize(
+    ("ttl_s", "expiries_ms", "is_valid"),
+    [
+        (9, set(), True),
+        (9, {5}, True),
+        (None, {None}, True),
+        (9, {None}, False),
+        (9, {5, 6}, False),
+        (None, {5}, False),
+    ],
+)
+def test_a_counter_must_keep_its_first_expiry(ttl_s, expiries_ms, is_valid):
+    assert (CounterHistory(ttl_s=ttl_s, expiries_ms=expiries_ms).problem() is None) is is_valid
+
+
 @pytest.mark.long
 def test_increments_apply_once_while_groups_are_behind_the_controllers(monkeypatch: pytest.MonkeyPatch) -> None:
     """In a real upgrade this state lasts only a moment. Here the clients send INCR from the start."""
@@ -57,8 +72,9 @@ def test_increments_apply_once_while_groups_are_behind_the_controllers(monkeypat
 
     monkeypatch.setattr(Leveled, "too_early", note_refusal)
     monkeypatch.setattr(kv, "INCR_LEVEL", 0)
+    monkeypatch.setattr(kv, "TTL_WRITES_LEVEL", 0)
     scenario = load("counters").with_seconds(6)
     report = run_seed(2, replace(scenario, faults_min=0, cluster=replace(scenario.cluster, level_share=1.0)))
     assert report.passed, report.violations
-    assert Incr in refused
+    assert {Incr, IncrExpiring} <= set(refused)
     assert report.probes["increment before INCR"] > 0

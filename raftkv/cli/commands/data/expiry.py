@@ -56,7 +56,6 @@ async def persist(session: Session, call: Call) -> Result:
 
 
 async def _expire(session: Session, call: Call, key: bytes, ttl_s: float | None) -> Result:
-    from raftkv.client.values import Collection
     from raftkv.protocol.errors import BadRequest, VersionMismatch
 
     if session.open_transaction(call.options) is None:
@@ -67,14 +66,11 @@ async def _expire(session: Session, call: Call, key: bytes, ttl_s: float | None)
         except BadRequest:
             pass  # a group below cluster version 1 lacks this command, so the value is rewritten instead
 
-    async def rewrite(txn: Any) -> Result:
-        found = await session.look_up(call.options, key, txn)
-        if found is None:
+    async def rewrite(txn: Transaction) -> Result:
+        try:
+            await txn.expire(key, ttl_s)
+        except VersionMismatch:
             return Missing(key)
-        if isinstance(found, Collection):
-            session.collections(call.options).expire(txn, key, found, ttl_s)
-        else:
-            await txn.put(key, found.value, ttl_s=ttl_s)
         return Done()
 
     return await in_one_transaction(session, call, rewrite)

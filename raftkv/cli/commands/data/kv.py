@@ -43,7 +43,7 @@ async def put(session: Session, call: Call) -> Result:
     if keeps_ttl and if_version is None:
 
         async def replace(txn: Transaction) -> Result:
-            await txn.put(key, value, **expiry_of(await session.look_up(call.options, key, txn)))
+            await txn.put(key, value, keep_ttl=True)
             return Done()
 
         return await in_one_transaction(session, call, replace)
@@ -170,7 +170,7 @@ async def cas(session: Session, call: Call) -> Result:
         found = await txn.get(key)
         if found is None or found.value != expected:
             raise CasMismatch(None if found is None else found.value, 0 if found is None else found.version)
-        await txn.put(key, new, **expiry_of(found))
+        await txn.put(key, new, keep_ttl=True)
         return Done()
 
     return await client.run_transaction(replace)
@@ -184,8 +184,8 @@ async def incr(session: Session, call: Call) -> Result:
     except ValueError as error:
         raise UsageError(f"Incr: {error}") from None
 
-    txn = session.open_transaction(call.options)
-    return Done({"value": await (session.kv(call.options) if txn is None else txn).incr(key, step)})
+    target = session.open_transaction(call.options) or session.kv(call.options)
+    return Done({"value": await target.incr(key, step, ttl_s=call.options.get("ttl"))})
 
 
 _KEY = Argument("KEY", completes="keys")
@@ -281,8 +281,9 @@ COMMANDS = (
         "add N (default 1) to a counter and print the result",
         incr,
         (_KEY, Argument("N", required=False)),
+        (Option(("--ttl",), "if this creates the key, expire it after TIME", parse_lifetime, "TIME", variable=False),),
         details="An atomic increment; a negative N decrements. A missing key counts as 0. The key keeps its TTL.",
-        examples=("Incr visits", "Incr stock:4711 -3"),
+        examples=("Incr visits", "Incr stock:4711 -3", "Incr requests:ann --ttl 1m"),
         writes=True,
         pipelines=True,
         forms=one_line_of("{value}"),

@@ -78,6 +78,7 @@ def test_commands_set_keep_or_remove_the_ttl(level: int) -> None:
         ("put a 2 --keep-ttl", "3600"),
         ("cas a 2 3 --keep-ttl", "3600"),
         ("incr a", "3600"),
+        ("incr a 0 --ttl 1m", "3600"),
         ("expire a 1.5m", "90"),
         ("persist a", "-"),
         ("expire a 7d", "604800"),
@@ -89,6 +90,7 @@ def test_commands_set_keep_or_remove_the_ttl(level: int) -> None:
         assert run(shell, "ttl a") == (0, f"{ttl}\n"), line
     assert run(shell, "cas a 4 5 --keep-ttl")[0] == ExitCode.REFUSED
     assert run(shell, "get a") == (0, "5\n")
+    assert [run(shell, line) for line in ("incr new -3 --ttl 1m", "ttl new")] == [(0, "-3\n"), (0, "60\n")]
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,83 @@
+"""The records of the SDK's logger."""
+
+import logging
+import subprocess
+import sys
+
+import pytest
+
+import raftkv
+from raftkv.protocol.messages import Verb
+from tests.client.fakes import apply_and_reset, first, on_verb
+from tests.client.test_kv import key_of
+from tests.waiting import HANG_S
+
+KEY, VALUE = key_of(1), "s3cret value"
+
+
+@pytest.fixture
+def records(caplog):
+    caplog.set_level(logging.DEBUG, "raftkv")
+    yield lambda: [
+        (record.levelname, record.getMessage()) for record in caplog.records if record.name == "raftkv.client"
+    ]
+    assert "s3cret" not in repr([vars(record) for record in caplog.get_records("call")])
+
+
+@pytest.mark.usefixtures("path")
+def test_retries_and_redirects(served, records, caplog):
+    old, new, _ = served.cluster.groups[1]
+    with raftkv.connect(served.cluster.addresses, password="s3cret password") as kv:
+        for _ in range(2):
+            kv.put(KEY, VALUE)
+        caplog.clear()
+        kv.put(KEY, VALUE)
+        assert records() == []
+        old.rules.append(first(1, on_verb(Verb.WRITE, apply_and_reset)))
+        kv.put(KEY, VALUE)
+        level, message = records()[0]
+        assert level == "DEBUG"
+        assert message.startswith(f"put '{KEY.decode()}': retrying after ConnectionLost at {old.address}: ")
+        caplog.clear()
+        served.cluster.leaders[1] = new
+        kv.get(KEY)
+        assert records() == [("DEBUG", f"get '{KEY.decode()}': redirected from {old.address} to {new.address}")]
+
+
+@pytest.mark.cluster
+@pytest.mark.xdist_group("raftkv_cluster")
+def test_conflicts_lost_locks_and_watch_resets(raftkv_cluster, records):
+    def body(txn):
+        if txn.get("k") is None:
+            kv.put("k", VALUE)
+        txn.put("k", VALUE)
+
+    with raftkv.connect(timeout_s=HANG_S) as kv:
+        kv.run_transaction(body)
+        with pytest.raises(raftkv.LockLost), kv.campaign("job", VALUE, ttl_s=3600) as lock:
+            kv.delete("job")
+            assert lock.lost.wait(HANG_S)
+        with kv.watch("k", initial=True) as watch:
+            token = watch.token
+        with kv.watch("k", after=token) as watch:
+            assert isinstance(next(watch), raftkv.Reset)
+    assert [(level, message) for level, message in records() if "retrying" not in message] == [
+        ("DEBUG", "a transaction failed: conflict: key 'k' was changed or locked by another client"),
+        ("DEBUG", "attempt 1 of at most 32 of a transaction ended with Conflict"),
+        ("WARNING", "lock 'job' was lost: it expired, or another client deleted or overwrote it"),
+        ("INFO", "the watch of 'k' was reset: the token is from an incomplete listing"),
+    ]
+
+
+@pytest.mark.cluster
+@pytest.mark.xdist_group("raftkv_cluster")
+def test_nothing_is_printed_or_imported_by_default(raftkv_cluster):
+    program = f"""
+import contextlib, sys, raftkv
+with raftkv.connect(timeout_s={HANG_S}) as kv, contextlib.suppress(raftkv.LockLost), kv.lock("job", ttl_s=3600) as lock:
+    kv.delete("job")
+    lock.lost.wait()
+print(*[name for name in sys.modules if "opentelemetry" in name or "tracing" in name], end="")
+"""
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=HANG_S)
+    assert (ran.returncode, ran.stdout, ran.stderr) == (0, b"", b"")
