@@ -57,6 +57,57 @@ def test_web_counter_counts_concurrent_visits(kv):
     assert [found.text for found in kv.get_many(["visits:/a", "visits:/b"]).values()] == ["20", "1"]
 
 
+@pytest.fixture
+def service(kv):
+    """Runs user_service.py, and returns a function that sends it a request."""
+
+    def request(method, path, **body):
+        with closing(HTTPConnection("127.0.0.1", port, timeout=HANG_S)) as connection:
+            connection.request(method, path, json.dumps(body) if body else None, {"Content-Type": "application/json"})
+            response = connection.getresponse()
+            return response.status, json.loads(response.read() or "null")
+
+    program = [sys.executable, EXAMPLES / "user_service.py", "0"]
+    with subprocess.Popen(program, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as server:
+        try:
+            port = next(int(found[1]) for line in server.stderr if (found := re.search(r"http://\S+:(\d+)", line)))
+            yield request
+        finally:
+            server.kill()
+
+
+def test_user_service_keeps_addresses_unique_and_pages(service, kv):
+    kv.put("rate/127.0.0.1", "-1000")
+    with ThreadPoolExecutor(8) as threads:
+        replies = list(threads.map(lambda name: service("PUT", f"/users/{name}", email="Same@x.org"), "abcdefgh"))
+    assert sorted(status for status, _ in replies) == [200, *[409] * 7]
+    (winner,) = [body for status, body in replies if status == 200]
+    assert service("GET", f"/users/{winner['name']}") == (200, {"name": winner["name"], "email": "same@x.org"})
+    for name in "abcdefgh" * 2:
+        assert service("PUT", f"/users/{name}", email=f"{name}@x.org")[0] == 200
+    assert [service(method, "/users/h")[0] for method in ("DELETE", "DELETE", "GET")] == [204, 204, 404]
+    assert {key.decode(): found.text for key, found in kv.scan("email/")} == {f"email/{n}@x.org": n for n in "abcdefg"}
+    pages, after = [], ""
+    while after is not None:
+        _, page = service("GET", f"/users?limit=3&after={after}")
+        pages.append("".join(user["name"] for user in page["users"]))
+        after = page["next"]
+    assert pages == ["abc", "def", "g"]
+    assert service("PUT", "/users/a", email="none")[0] == service("GET", "/users?limit=0")[0] == 422
+
+
+def test_user_service_limits_the_rate(service, kv):
+    assert service("GET", "/users") == (200, {"users": [], "next": None})
+    counter = kv.get("rate/127.0.0.1")
+    assert counter is None or 0 < counter.ttl_s <= 60
+    kv.put("rate/127.0.0.1", "95", ttl_s=3600)
+    with ThreadPoolExecutor(4) as threads:
+        assert sorted(threads.map(lambda _: service("GET", "/users")[0], range(8))) == [200] * 5 + [429] * 3
+    kv.put("rate/127.0.0.1", "not a counter")
+    assert service("GET", "/users") == (503, {"detail": "the store is unavailable; try again"})
+    wait_until(lambda: service("GET", "/health") == (200, True))
+
+
 def test_bulk_load_stores_every_row(kv, tmp_path):
     file = tmp_path / "users.csv"
     file.write_text("id,name\n" + "".join(f'{n},"Zoë, {n}"\n' for n in range(1000)), encoding="utf-8")
