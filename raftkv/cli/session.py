@@ -170,10 +170,9 @@ class Session:
             raise UsageError("--snapshot is not allowed inside a transaction, whose Commit checks its reads")
         return _SnapshotReader(self.kv(options).snapshot())
 
-    async def look_up(self, options: Mapping[str, Any], key: bytes, txn: Any = None) -> Value | None:
-        """Read a key of any type, in the transaction `txn` or else in the open one, if any."""
-        txn = txn or self.open_transaction(options)
-        return await self.collections(options).get(key, txn)
+    async def look_up(self, options: Mapping[str, Any], key: bytes) -> Value | None:
+        """Read a key of any type, in the open transaction if there is one."""
+        return await self.collections(options).get(key, self.open_transaction(options))
 
     def controllers(self, options: Mapping[str, Any]) -> Controllers:
         """Return the client of the controllers for a call with these `options`.

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
@@ -26,7 +27,7 @@ from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.rpc.deadlines import task_deadline
 from raftkv.client.transactions import ReadAt, Transaction, TxnPhase
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
-from raftkv.protocol.errors import Aborted, Busy, Conflict, Denied, TooOld, Unavailable
+from raftkv.protocol.errors import Aborted, Busy, Conflict, Denied, TooOld, Unavailable, show
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import TXN_KEYS_MAX
 from raftkv.protocol.requests.reads import TELL_CONTENDED, UNCONFIRMED
@@ -108,12 +109,8 @@ class Attempts:
             self._keys, self._written = txn.keys, sorted(txn._writes)
             self._prefixes = txn._ranges.prefixes if txn._ranges else []
         self._failures += 1
-        log.debug(
-            "attempt %d of at most %d of a transaction ended with %s",
-            self._failures,
-            ATTEMPTS_MAX,
-            type(error).__name__,
-        )
+        why = error.reason if isinstance(error, Aborted) else f"conflict on {', '.join(map(show, error.keys[:3]))}"
+        log(logging.DEBUG, "attempt %d of a transaction failed: %s", self._failures, why)
         if isinstance(error, TooOld):
             if self._renewed:
                 raise error

@@ -127,7 +127,7 @@ def chunks(pairs: ByKey[bytes | str] | Pairs) -> Iterator[list[tuple[bytes, byte
     if not any(hasattr(pairs, method) for method in ("items", "__iter__", "__getitem__")):
         raise TypeError(f"put_many takes a mapping or (key, value) pairs, not {type(pairs).__name__}")
     for pair in pairs.items() if isinstance(pairs, ByKey) else pairs:
-        if type(pair) is not tuple and isinstance(pair, (str, bytes, Mapping, Set)):  # these would unpack
+        if type(pair) is not tuple and isinstance(pair, (str, bytes, Mapping, Set, int, float)):  # most would unpack
             raise TypeError(f"put_many takes a mapping or (key, value) pairs, but an item is a {type(pair).__name__}")
         key, value = pair
         key, value = as_key(key), as_value(value)

@@ -186,8 +186,8 @@ class RaftKV:
         If `if_version` is given, the key must be at that version (0 means absent); otherwise raise VersionMismatch.
 
         The value expires `ttl_s` seconds after the write, or at the `expires_ms` of a value that was read. `keep_ttl`
-        keeps the key's current expiry, and requires cluster version (level) 4. With none of these the value never
-        expires, even if the previous one had an expiry.
+        keeps the key's current expiry, if it still exists, and requires cluster version (level) 4. With none of these
+        the value never expires, even if the previous one had an expiry.
         """
         return await self._write(*writes.put(key, value, if_version, ttl_s, expires_ms, keep_ttl))
 
@@ -278,7 +278,7 @@ class RaftKV:
         the keys may have been stored, and it is safe to repeat the call. For an atomic write, use `commit_if`.
         """
         expiring(b"", ttl_s, None)
-        with self._cluster.span("put_many"), BulkWrite("put_many") as bulk:
+        with BulkWrite("put_many") as bulk:
             for chunk in chunks(mapping):
                 await self._put_chunk(bulk, chunk, ttl_s)
 
@@ -302,7 +302,7 @@ class RaftKV:
             for key, value in changes:
                 await (txn.delete(key) if value is None else txn.put(key, value))
 
-        with self._cluster.span("commit_if", keys=len(changes)):
+        with self._cluster.span("commit_if"):
             await self.run_transaction(body)
 
     # ---- ranges of keys
@@ -676,7 +676,7 @@ class RaftKV:
             await bulk.step(lambda: self.run_transaction(put_all))
 
         call = self._cluster.call(bulk.name, is_write=True)
-        with self._cluster.unsettled(call):
+        with self._cluster.span(bulk.name, keys=len(chunk)), self._cluster.unsettled(call):
             writer = BatchWriter(store, (await self._cluster.router.shard_map(call)).shards)
             call.unknown = bulk.has_begun = True
             try:

@@ -133,8 +133,8 @@ class SyncRaftKV:
         If `if_version` is given, the key must be at that version (0 means absent); otherwise raise VersionMismatch.
 
         The value expires `ttl_s` seconds after the write, or at the `expires_ms` of a value that was read. `keep_ttl`
-        keeps the key's current expiry, and requires cluster version (level) 4. With none of these the value never
-        expires, even if the previous one had an expiry.
+        keeps the key's current expiry, if it still exists, and requires cluster version (level) 4. With none of these
+        the value never expires, even if the previous one had an expiry.
         """
         return self._write(writes.put(key, value, if_version, ttl_s, expires_ms, keep_ttl))
 
@@ -203,7 +203,7 @@ class SyncRaftKV:
         the keys may have been stored, and it is safe to repeat the call. For an atomic write, use `commit_if`.
         """
         expiring(b"", ttl_s, None)
-        with self._kv._cluster.span("put_many"), BulkWrite("put_many") as bulk:
+        with BulkWrite("put_many") as bulk:
             try:
                 for chunk in chunks(mapping):  # an iterator runs here: it may use the client
                     self._runner.run(self._kv._put_chunk(bulk, chunk, ttl_s))

@@ -215,10 +215,12 @@ class SyncTransaction:
             if kind is GeneratorExit and self._runner.closed:  # a finalizer could only print the error
                 return
             if _is_interruption(error, self._handled):
+                self._txn._end_span(error)
                 self._cancel()
             else:
                 self._in_loop(self._txn.__aexit__(kind, error, where))
-        except RaftKVError:
+        except RaftKVError as failure:
+            self._txn._end_span(failure)  # the client may be closed
             raise
         except BaseException:  # the request may not have started
             self._cancel()

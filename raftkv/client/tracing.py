@@ -5,15 +5,17 @@ This module is imported only if `is_tracing()`. A span never has a value, nor an
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Protocol
 
 from opentelemetry import context, trace
 from opentelemetry.trace import Span
 
 from raftkv import __version__
+from raftkv.client.rpc.calls import report
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import RaftKVError, show
 
@@ -39,7 +41,7 @@ def _tracer(provider: trace.TracerProvider) -> trace.Tracer:
 def start(
     client: Client, name: str, key: bytes | None = None, keys: int = 0, parent: Span | None = None
 ) -> Span | None:
-    """Start the span of a call on `key`, a prefix, or a batch of so many `keys`. Return None inside another call."""
+    """Start a call's span; None inside another call. `key` may be a prefix, and `keys` is the size of a batch."""
     if context.get_value(_INSIDE_CALL):
         return None
     host, port = split_address(client.addresses[0])
@@ -64,7 +66,7 @@ def end(span: Span, error: BaseException | None) -> None:
         if isinstance(error, RaftKVError) and error.code is not None:
             span.set_attribute("db.response.status_code", str(error.code))
         span.set_status(trace.StatusCode.ERROR)
-    span.end()
+    report(partial(span.end, time.time_ns()))
 
 
 @contextmanager

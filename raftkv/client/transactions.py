@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
@@ -203,8 +204,12 @@ class Transaction:
         if not self._try_begin(asyncio.get_running_loop().time()):
             router = self._cluster.router
             call = self._cluster.call("start of a transaction", timeout_s=self.timeout_s, command="begin")
-            shard_map = await router.shard_map(call)
-            await router.freshen_map_time(call)
+            try:
+                shard_map = await router.shard_map(call)
+                await router.freshen_map_time(call)
+            except BaseException as error:
+                self._end_span(error)
+                raise
             self._open(shard_map.shards)
         return self
 
@@ -212,6 +217,10 @@ class Transaction:
         """Begin the transaction if that needs no request."""
         self._check_new()
         self._cluster.reset_after_fork()
+        if self._span is None and is_tracing():
+            from raftkv.client import tracing
+
+            self._span = tracing.start(self._cluster, "transaction")
         if (shard_map := self._cluster.router.fresh_map(now)) is not None:
             self._open(shard_map.shards)
         return shard_map is not None
@@ -227,10 +236,6 @@ class Transaction:
         self._locks = Locks(self._cluster, self._txid, self)
         self._process = self._cluster.process
         self._phase = TxnPhase.OPEN
-        if is_tracing():
-            from raftkv.client import tracing
-
-            self._span = tracing.start(self._cluster, "transaction")
 
     # ---- operations
 
@@ -303,7 +308,7 @@ class Transaction:
             return [(key, *self._decode(key, one)) for key, one in zip(some, found, strict=False)]
 
         requests = split_by_group(wanted, lambda key: owners[shard_of(key, self._shards)], KEYS_AT_ONCE)
-        with self._traced("read_ahead", keys=len(wanted)):
+        with self._traced("read_ahead", keys=len(wanted)) if wanted else NO_SPAN:
             answers = await gather_ordered((ask(some) for gid, some in requests if gid != NO_GROUP), CHECKS_AT_ONCE)
         self._check_open()
         is_first = not self._versions and not self._ranges
@@ -808,21 +813,20 @@ class Transaction:
         if self._phase is TxnPhase.OPEN:
             self._error = error  # first, because the blocking client checks the phase in another thread
             self._phase = TxnPhase.ABORTED
-            log.info("a transaction lost its locks: %s", error)
+            log(logging.INFO, "a transaction lost its locks: %s", str(error))
 
     async def _fail(self, error: RaftKVError) -> NoReturn:
         """Abort the transaction, and raise `error`. Leave the transaction alone if another task is ending it."""
         if error is not self._error:  # the heartbeat has aborted it, but not released the other locks
             self._check_open()
         await self._abort(error)
+        self._end_span(error)
         raise error
 
     async def _abort(self, error: BaseException | None) -> None:
         """End the transaction as aborted; it has certainly not written anything."""
         if isinstance(error, RaftKVError):
             self._error = error
-        if isinstance(error, (Conflict, Aborted)):
-            log.debug("a transaction failed: %s", str(error).partition("; nothing was written")[0])
         self._phase = TxnPhase.ABORTED
         if self._locks is not None:
             await self._locks.release()

@@ -10,7 +10,7 @@ from binascii import crc_hqx
 
 TYPE_CHECKING = False  # one-shot commands import this module, and typing takes milliseconds
 if TYPE_CHECKING:
-    from typing import Final
+    from typing import Any, Final
 
 SLOTS: Final = 16384
 """Redis Cluster's number of slots; also the greatest number of shards a cluster can have."""
@@ -34,13 +34,14 @@ def slot_of(key: bytes) -> int:
     return crc_hqx(hash_tag(key) if _OPENING in key else key, 0) & (SLOTS - 1)
 
 
-def key_bytes(key: object, name: str = "key") -> bytes:
+def key_bytes(key: Any, name: str = "key") -> bytes:
     """Return a str in UTF-8, or a bytes-like object as bytes. `name` is the argument's name, for the TypeError."""
     if isinstance(key, str):
         return key.encode()
-    if isinstance(key, (bytes, bytearray, memoryview)):
+    try:
         return bytes(memoryview(key))
-    raise TypeError(f"{name} must be bytes or str, not {type(key).__name__}")
+    except TypeError:
+        raise TypeError(f"{name} must be bytes or str, not {type(key).__name__}") from None
 
 
 def shard_of(key: bytes | str, shards: int) -> int:

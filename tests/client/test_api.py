@@ -441,7 +441,7 @@ WRONG_TYPES = {
     "ttl_s": lambda kv: kv.put("k", "v", ttl_s="60"),
     "name": lambda kv: kv.lock(5),
     "wait_s": lambda kv: kv.lock("k", wait_s="5"),
-    "seconds": lambda kv: kv.with_timeout(None),
+    "with_timeout": lambda kv: kv.with_timeout(None),
     "timeout_s": lambda kv: raftkv.connect(timeout_s="5"),
 }
 

@@ -3,6 +3,7 @@
 import logging
 import subprocess
 import sys
+import threading
 
 import pytest
 
@@ -44,6 +45,25 @@ def test_retries_and_redirects(served, records, caplog):
         assert records() == [("DEBUG", f"get '{KEY.decode()}': redirected from {old.address} to {new.address}")]
 
 
+@pytest.mark.usefixtures("path", "records")
+def test_handlers_run_in_the_calling_thread_and_may_use_the_client_or_fail(served, monkeypatch):
+    """In the client's own thread, a handler's lock hangs programs that use gevent, eventlet or signal handlers."""
+    seen = []
+
+    class Handler(logging.Handler):
+        def emit(self, record):
+            seen.append((threading.get_ident(), kv.get(KEY).text))
+            raise OSError("the handler is broken")
+
+    with raftkv.connect(served.cluster.addresses) as kv:
+        for _ in range(2):
+            kv.put(KEY, "")
+        monkeypatch.setattr(logging.getLogger("raftkv"), "handlers", [Handler()])
+        served.cluster.leaders[1].rules.append(first(1, on_verb(Verb.WRITE, apply_and_reset)))
+        kv.append(KEY, "once")
+    assert set(seen) == {(threading.get_ident(), "once")}
+
+
 @pytest.mark.cluster
 @pytest.mark.xdist_group("raftkv_cluster")
 def test_conflicts_lost_locks_and_watch_resets(raftkv_cluster, records):
@@ -62,8 +82,7 @@ def test_conflicts_lost_locks_and_watch_resets(raftkv_cluster, records):
         with kv.watch("k", after=token) as watch:
             assert isinstance(next(watch), raftkv.Reset)
     assert [(level, message) for level, message in records() if "retrying" not in message] == [
-        ("DEBUG", "a transaction failed: conflict: key 'k' was changed or locked by another client"),
-        ("DEBUG", "attempt 1 of at most 32 of a transaction ended with Conflict"),
+        ("DEBUG", "attempt 1 of a transaction failed: conflict on 'k'"),
         ("WARNING", "lock 'job' was lost: it expired, or another client deleted or overwrote it"),
         ("INFO", "the watch of 'k' was reset: the token is from an incomplete listing"),
     ]

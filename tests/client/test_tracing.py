@@ -1,6 +1,7 @@
 """The SDK's OpenTelemetry spans, as the in-memory exporter receives them."""
 
 import asyncio
+import threading
 from contextlib import suppress
 
 import pytest
@@ -13,6 +14,7 @@ from opentelemetry.util._once import Once
 
 import raftkv
 from raftkv.client.rpc.cluster import is_tracing
+from tests.client.fakes import drop
 from tests.client.test_api import blocking, kv  # noqa: F401
 from tests.waiting import HANG_S, wait_until
 
@@ -21,6 +23,14 @@ pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("raftkv_cluster")]
 
 
 class Spans(InMemorySpanExporter):
+    def __init__(self):
+        super().__init__()
+        self.threads = set()
+
+    def export(self, spans):
+        self.threads.add(threading.get_ident())
+        return super().export(spans)
+
     def tree(self):
         """Return the spans as text, such as "a(b c!Error)", and forget them."""
         spans = sorted(self.get_finished_spans(), key=lambda span: span.start_time)
@@ -50,6 +60,7 @@ def spans(monkeypatch, caplog):
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     trace.set_tracer_provider(provider)
     yield exporter
+    assert exporter.threads == {threading.get_ident()}
     assert not caplog.get_records("call"), "OpenTelemetry logs misuse, such as a span that ends twice"
 
 
@@ -79,7 +90,7 @@ def test_each_call_is_one_span_without_keys_or_values(kv, spans, raftkv_cluster)
             db_attributes.DB_OPERATION_NAME: span.name,
             server_attributes.SERVER_ADDRESS: host,
             server_attributes.SERVER_PORT: int(port),
-            **({db_attributes.DB_OPERATION_BATCH_SIZE: 2} if span.name == "get_many" else {}),
+            **({db_attributes.DB_OPERATION_BATCH_SIZE: 2} if span.name.endswith("_many") else {}),
         }
         assert "s3cret" not in span.to_json()
 
@@ -121,6 +132,21 @@ def test_blocking_transactions(blocking, spans):
         raise KeyError("s3cret")
     blocking.transaction().begin().abort()
     assert spans.tree() == "transaction!KeyError(lock get_many scan) transaction"
+
+
+def test_a_transactions_span_ends_however_it_fails(blocking, spans, served):
+    served.cluster.everywhere(0, drop)
+    with raftkv.connect(served.cluster.addresses, timeout_s=0.05) as unreachable, pytest.raises(raftkv.Timeout):
+        unreachable.transaction().begin()
+    txn = blocking.transaction().begin()
+    txn.get("a")
+    blocking.put_many((key, str(blocking.get(key))) for key in "a")
+    with pytest.raises(raftkv.Conflict):
+        txn.lock("a")
+    with pytest.raises(raftkv.Unavailable), blocking.transaction():
+        blocking.close()
+    conflict = "transaction!Conflict(get lock!Conflict) get put_many"
+    assert spans.tree() == f"transaction!Timeout {conflict} transaction!Unavailable"
 
 
 def test_concurrent_tasks_have_their_own_parents(raftkv_cluster, spans):

@@ -11,12 +11,16 @@ import asyncio
 import contextlib
 import selectors
 from asyncio.selector_events import BaseSelectorEventLoop
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
 from raftkv.protocol.signal_errors import Suppress
 from raftkv.protocol.transport.happy_eyeballs import connect_to
 from raftkv.protocol.unpatched import select
+
+REPORTS_MAX = 10_000
+"""How many log records and spans may wait for the end of a call. Beyond that, the oldest are dropped."""
 
 
 class _Selector(selectors._PollLikeSelector):
@@ -36,6 +40,8 @@ class IsolatedLoop(BaseSelectorEventLoop):
 
     def __init__(self, on_wake: Callable[[], None]) -> None:
         self._on_wake = on_wake
+        self.reports: deque[Callable[[], object]] = deque(maxlen=REPORTS_MAX)
+        """What `calls.report` has left for a caller's thread."""
         super().__init__(_Selector())
 
     def create_task(self, *arguments: Any, **options: Any) -> asyncio.Task[Any]:

@@ -160,6 +160,9 @@ class Runner:
             inside.add(caller)
             self._submit(self._start, request)
             inside.discard(caller)
+            if self._loop.reports:
+                self.inside.discard(caller)  # a log handler may use the client
+                self._deliver_reports()
         except BaseException as error:
             request.is_cancelled = True
             try:
@@ -206,6 +209,16 @@ class Runner:
                 self.run(self._close())
 
     # ---- in the caller's thread
+
+    def _deliver_reports(self) -> None:
+        """Run what `calls.report` has queued."""
+        reports: list[Callable[[], object]] = []
+        with Suppress(IndexError):
+            while True:
+                reports.append(self._loop.reports.popleft())
+        for action in reports:
+            with Suppress(Exception):
+                action()
 
     def _submit(self, action: Callable[[_Request], None], request: _Request) -> None:
         """Have the loop call `action`, and wait until the request is done."""

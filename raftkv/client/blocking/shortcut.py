@@ -206,7 +206,8 @@ class Shortcut:
             except (OSError, ValueError) as error:
                 if is_from_signal_handler(error):
                     raise
-                self._redial_at[address] = now + REDIAL_S
+                if not self._has_short_timeout():
+                    self._redial_at[address] = now + REDIAL_S
                 return None
             finally:
                 self._dialing.discard(first)
@@ -244,12 +245,14 @@ class Shortcut:
         else:
             link.sock.close()
             # Other links have probably shared its fate. After a timeout, this host may have been cut off from all.
-            cluster = self._cluster
-            is_short = isinstance(cluster, ClusterView) and cluster.timeout_s < cluster.silence_s
-            is_silent = isinstance(first.failure, TimeoutError) and not is_short
+            is_silent = isinstance(first.failure, TimeoutError) and not self._has_short_timeout()
             self._close_idle(None if is_silent else link.address)
             if is_silent:  # writes needn't wait out their own, longer timeout
                 self._abort_busy(link.address)
+
+    def _has_short_timeout(self) -> bool:
+        """Whether this is a view whose timeouts say nothing about the server, and so must not affect other callers."""
+        return isinstance(self._cluster, ClusterView) and self._cluster.timeout_s < self._cluster.silence_s
 
     def _abort_busy(self, address: str | None = None) -> None:
         """End the attempts of other threads at one address, or at all. Each thread hands its request over."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import timedelta
@@ -359,7 +360,7 @@ class KeptKey:
             self._stop()
             self.lost.set()
             self._on_lost()
-            log.warning("%s was lost: %s", self._name, reason)
+            log(logging.WARNING, "%s was lost: %s", self._name, reason)
 
     def _stop(self) -> None:
         if self._ended is None or self._ended.done():

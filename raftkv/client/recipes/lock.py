@@ -37,7 +37,7 @@ class Lock(KeptKey):
     overwritten, or couldn't be renewed in time. The block is not interrupted then, but leaving it raises LockLost.
     """
 
-    _noun = _call = "lock"
+    _noun = "lock"
     _has_unique_value = True
 
     def __init__(
@@ -55,6 +55,7 @@ class Lock(KeptKey):
         holder_id = b"%0*x" % (HOLDER_ID_BYTES, store._cluster.rng.getrandbits(8 * ID_BYTES))
         held = holder_id if value is None else holder_id + b" " + as_value(value)
         super().__init__(store, as_key(name, "name"), held, ttl_s)
+        self._call = "lock" if value is None else "campaign"
         self.fence = 0
         self._wait_s = wait_s
         self._is_waiting = False

@@ -10,8 +10,10 @@ import asyncio
 import contextlib
 import logging
 import random
+import time
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.direct import FirstAttempt
@@ -36,14 +38,42 @@ from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_TIMEOUT_S
 from raftkv.protocol.messages import decode_reply
 from raftkv.protocol.request_codec import encode, in_relay
 from raftkv.protocol.requests.base import Request
+from raftkv.protocol.signal_errors import Suppress
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.dialing import os_reason
 
 T = TypeVar("T")
 
-log = logging.getLogger("raftkv.client")
-"""The SDK's logger. Its records may name keys, but never values, so they don't quote an arbitrary error."""
-log.addHandler(logging.NullHandler())  # or Python would print warnings if the program has no handlers
+_logger = logging.getLogger("raftkv.client")
+_logger.addHandler(logging.NullHandler())  # or Python would print warnings if the program has no handlers
+
+
+def log(level: int, message: str, *arguments: str | int) -> None:
+    """Log a record of the SDK. It may name keys, but never values, so it must not quote an arbitrary error."""
+    if level >= _logger.getEffectiveLevel():  # `isEnabledFor` may take a lock
+        report(partial(_emit, time.time(), level, message, arguments))
+
+
+def _emit(created_s: float, level: int, message: str, arguments: tuple[str | int, ...]) -> None:
+    if _logger.isEnabledFor(level):
+        record = _logger.makeRecord(_logger.name, level, "raftkv", 0, message, arguments, None)
+        record.created, record.msecs = created_s, created_s % 1 * 1000
+        _logger.handle(record)
+
+
+def report(action: Callable[[], object]) -> None:
+    """Call the program's log handlers or span processors. Their errors must not interrupt the protocol.
+
+    The blocking client's loop leaves that to a caller. Its thread must not wait for a lock that a caller may hold, nor
+    touch one that gevent or eventlet has patched.
+    """
+    reports = getattr(asyncio._get_running_loop(), "reports", None)
+    if reports is not None:
+        reports.append(partial(copy_context().run, action))
+    else:
+        with Suppress(Exception):
+            action()
+
 
 _resumed: ContextVar[FirstAttempt | None] = ContextVar("first attempt", default=None)
 
@@ -259,7 +289,7 @@ class Caller:
         """
         loop = asyncio.get_running_loop()
         self.retries += 1
-        if call.last_error is not None and log.isEnabledFor(logging.DEBUG):
+        if call.last_error is not None and _logger.getEffectiveLevel() <= logging.DEBUG:
             _log_retry(call.what, address, call.last_error)
         call.visited.add(address)
         now = loop.time()
@@ -275,9 +305,9 @@ class Caller:
 
 def _log_retry(what: str, address: str, error: RaftKVError) -> None:
     if isinstance(error, NotLeader) and error.leader_address is not None:
-        log.debug("%s: redirected from %s to %s", what, address, error.leader_address)
+        log(logging.DEBUG, "%s: redirected from %s to %s", what, address, error.leader_address)
     else:
-        log.debug("%s: retrying after %s at %s: %s", what, type(error).__name__, address, brief(error))
+        log(logging.DEBUG, "%s: retrying after %s at %s: %s", what, type(error).__name__, address, brief(error))
 
 
 def _abort_if_silent(channel: Channel, replies_before: int) -> bool:

@@ -254,7 +254,7 @@ class ClusterView(Cluster):
 
     def __init__(self, cluster: Cluster, timeout_s: float | timedelta) -> None:
         self.__dict__ = cluster.__dict__
-        self.timeout_s = _as_timeout(timeout_s, "seconds")
+        self.timeout_s = _as_timeout(timeout_s, "the argument of with_timeout")
         self.base: Cluster = cluster.base if isinstance(cluster, ClusterView) else cluster
         self.silence_s = min(self.base.timeout_s, attempt_timeout_s(self.base.timeout_s, False))
 

@@ -72,4 +72,4 @@ def as_seconds(duration: float | timedelta, name: str) -> float:
         return duration.total_seconds()
     if not hasattr(duration, "__float__"):
         raise TypeError(f"{name} must be a number of seconds or a timedelta, not {type(duration).__name__}")
-    return duration
+    return duration if type(duration) is int else float(duration)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import math
 import zlib
 from collections import deque
@@ -244,7 +245,7 @@ class Watch:
         if lists:
             self._unlisted = {shard: None for shard in range(self._shards.bit_length()) if self._shards >> shard & 1}
         if reason:
-            log.info("the watch of %s was reset: %s", show(self._prefix), reason)
+            log(logging.INFO, "the watch of %s was reset: %s", show(self._prefix), reason)
             self._push(Reset(self._scope, reason))
         for gid in cursors:
             self._start_feed(gid, -math.inf)
