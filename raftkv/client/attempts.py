@@ -27,7 +27,7 @@ from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.rpc.deadlines import task_deadline
 from raftkv.client.transactions import ReadAt, Transaction, TxnPhase
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
-from raftkv.protocol.errors import Aborted, Busy, Conflict, Denied, TooOld, Unavailable, show
+from raftkv.protocol.errors import Aborted, Busy, Conflict, Denied, TooOld, Unavailable
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import TXN_KEYS_MAX
 from raftkv.protocol.requests.reads import TELL_CONTENDED, UNCONFIRMED
@@ -109,8 +109,7 @@ class Attempts:
             self._keys, self._written = txn.keys, sorted(txn._writes)
             self._prefixes = txn._ranges.prefixes if txn._ranges else []
         self._failures += 1
-        why = error.reason if isinstance(error, Aborted) else f"conflict on {', '.join(map(show, error.keys[:3]))}"
-        log(logging.DEBUG, "attempt %d of a transaction failed: %s", self._failures, why)
+        log(logging.DEBUG, "attempt %d of a transaction failed: %s", self._failures, str(error))
         if isinstance(error, TooOld):
             if self._renewed:
                 raise error

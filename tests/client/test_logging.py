@@ -9,7 +9,7 @@ import pytest
 
 import raftkv
 from raftkv.protocol.messages import Verb
-from tests.client.fakes import apply_and_reset, first, on_verb
+from tests.client.fakes import apply_and_reset, first, on_verb, reset
 from tests.client.test_kv import key_of
 from tests.waiting import HANG_S
 
@@ -52,6 +52,7 @@ def test_handlers_run_in_the_calling_thread_and_may_use_the_client_or_fail(serve
 
     class Handler(logging.Handler):
         def emit(self, record):
+            served.cluster.leaders[1].rules.append(first(1, on_verb(Verb.READ, reset)))  # its retry must not be logged
             seen.append((threading.get_ident(), kv.get(KEY).text))
             raise OSError("the handler is broken")
 
@@ -61,6 +62,7 @@ def test_handlers_run_in_the_calling_thread_and_may_use_the_client_or_fail(serve
         monkeypatch.setattr(logging.getLogger("raftkv"), "handlers", [Handler()])
         served.cluster.leaders[1].rules.append(first(1, on_verb(Verb.WRITE, apply_and_reset)))
         kv.append(KEY, "once")
+    assert len(seen) < 5
     assert set(seen) == {(threading.get_ident(), "once")}
 
 
@@ -82,7 +84,7 @@ def test_conflicts_lost_locks_and_watch_resets(raftkv_cluster, records):
         with kv.watch("k", after=token) as watch:
             assert isinstance(next(watch), raftkv.Reset)
     assert [(level, message) for level, message in records() if "retrying" not in message] == [
-        ("DEBUG", "attempt 1 of a transaction failed: conflict on 'k'"),
+        ("DEBUG", f"attempt 1 of a transaction failed: {raftkv.Conflict([b'k'])}"),
         ("WARNING", "lock 'job' was lost: it expired, or another client deleted or overwrote it"),
         ("INFO", "the watch of 'k' was reset: the token is from an incomplete listing"),
     ]

@@ -216,9 +216,8 @@ class Runner:
         with Suppress(IndexError):
             while True:
                 reports.append(self._loop.reports.popleft())
-        for action in reports:
-            with Suppress(Exception):
-                action()
+        for deliver in reports:
+            deliver()
 
     def _submit(self, action: Callable[[_Request], None], request: _Request) -> None:
         """Have the loop call `action`, and wait until the request is done."""

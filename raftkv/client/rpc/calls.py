@@ -46,6 +46,7 @@ T = TypeVar("T")
 
 _logger = logging.getLogger("raftkv.client")
 _logger.addHandler(logging.NullHandler())  # or Python would print warnings if the program has no handlers
+_is_reporting: ContextVar[bool] = ContextVar("in a log handler", default=False)
 
 
 def log(level: int, message: str, *arguments: str | int) -> None:
@@ -67,12 +68,20 @@ def report(action: Callable[[], object]) -> None:
     The blocking client's loop leaves that to a caller. Its thread must not wait for a lock that a caller may hold, nor
     touch one that gevent or eventlet has patched.
     """
+    if _is_reporting.get():  # a handler that uses the client would otherwise feed itself during an outage
+        return
+    deliver: Callable[[], None] = partial(copy_context().run, _deliver, action)
     reports = getattr(asyncio._get_running_loop(), "reports", None)
-    if reports is not None:
-        reports.append(partial(copy_context().run, action))
+    if reports is None:
+        deliver()
     else:
-        with Suppress(Exception):
-            action()
+        reports.append(deliver)
+
+
+def _deliver(action: Callable[[], object]) -> None:
+    _is_reporting.set(True)
+    with Suppress(Exception):
+        action()
 
 
 _resumed: ContextVar[FirstAttempt | None] = ContextVar("first attempt", default=None)
