@@ -34,6 +34,10 @@ settings.load_profile("any machine")
 os.environ["XDG_CONFIG_HOME"] = os.environ["XDG_DATA_HOME"] = "/nonexistent"
 for name in ("RAFTKV_CONFIG", "RAFTKV_CONTEXT", "RAFTKV_CONTROLLERS", "RAFTKV_DATA_DIR"):
     os.environ.pop(name, None)
+# Nor the developer's object store, nor a cloud's metadata service, which the S3 library would ask for credentials.
+for name in [name for name in os.environ if name.startswith("AWS_")]:
+    del os.environ[name]
+os.environ["AWS_ENDPOINT_URL"] = os.environ["AWS_METADATA_ENDPOINT"] = "http://127.0.0.1:9"
 
 DAEMON_STARTERS = {
     "tests.acceptance.real_rig.RealRig",

@@ -14,8 +14,11 @@ Talking to the cluster:
 Files:
 
     manifest    the description of one backup
-    catalog     lists the backups in a directory, and applies the retention rule
+    catalog     orders the backups in a directory or bucket, and says what retention may delete
     directory   incremental backups in a directory, which share unchanged files
+    bucket      the same in an S3 bucket
+    ledger      the leases and fences that replace file locks in a bucket
+    s3          requests to an object store, with retries
     stream      one backup as a tar stream
     contents    reads every key once from the checkpoints, keeping transactions atomic
     at_rest     reads one shard, with its committed transactions applied and its receipts requeued

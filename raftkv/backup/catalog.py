@@ -1,45 +1,47 @@
-"""Lists the backups in a directory: which files are manifests, their order, and which ones retention may delete.
+"""The backups in a directory or bucket: which files are manifests, their order, and what retention may delete.
 
-A file that might be a manifest and can't be read is reported, never skipped: the files it names would look unused.
-So this module avoids `Path.glob`, `exists`, `is_dir` and `is_symlink`, which hide I/O errors.
+This module does no I/O. A file that might be a manifest and can't be read must be reported, never skipped: the files
+it names would look unused.
 """
 
 from __future__ import annotations
 
 import json
 import re
-import stat
-from os.path import realpath
-from pathlib import Path
+from collections.abc import Collection, Iterable, Mapping
 
 from raftkv.backup.errors import BackupError
-from raftkv.backup.manifest import MANIFEST_BYTES_MAX, Manifest, decode_manifest
+from raftkv.backup.manifest import FILES, Manifest, decode_manifest, numbered_name
 
 _GENERATED_NAME = re.compile(r"backup-([0-9]{6,})\.json|(?:stream|salvage)-[0-9-]+T[0-9]+Z\.json")
+_DATA_FILE = re.compile(rf"{FILES}/[0-9a-f]{{32}}/[0-9]+-[0-9a-f]{{8}}-[^/]+")
 _MANIFEST_KEYS = {"format", "release", "sha256", "backup"}
 
 
 class Catalog:
-    """The manifests among `names`, which is a listing of `directory`.
+    """The manifests at `place`, given the `contents` of the files that `may_be_manifest`, by name.
 
-    `manifests` has the readable ones, oldest first. `problems` says for each of the others why it can't be read.
+    `manifests` has the readable ones, oldest first. `problems` says for each of the others why it can't be read; the
+    argument has those that couldn't be opened. Retention spares the names in `pinned`.
     """
 
-    def __init__(self, directory: Path, names: list[str]) -> None:
-        self.problems: dict[Path, str] = {}
-        self._link_targets: set[str] = set()
+    def __init__(
+        self,
+        place: str,
+        contents: Mapping[str, bytes],
+        problems: Mapping[str, str] | None = None,
+        pinned: Collection[str] = (),
+    ) -> None:
+        self.place = place
+        self.problems = dict(problems or {})
+        self._pinned = pinned
         found = {}
-        for name in sorted(names):
-            path = directory / name
+        for name, content in sorted(contents.items()):
             try:
-                manifest = self._read(path, names)
-            except OSError as error:
-                self.problems[path] = f"{path} can't be read: {error.strerror}"
+                if _GENERATED_NAME.fullmatch(name) or not _is_unrelated(content):
+                    found[name] = decode_manifest(content, f"{place}/{name}")
             except BackupError as error:
-                self.problems[path] = str(error)
-            else:
-                if manifest is not None:
-                    found[path] = manifest
+                self.problems[name] = str(error)
 
         def age(manifest: Manifest) -> tuple[int, int, int]:
             # Only backup numbers always increase. An extracted stream has none, so its time decides its position.
@@ -55,31 +57,72 @@ class Catalog:
     @property
     def last_number(self) -> int:
         """The highest backup number in use, including those of unreadable manifests."""
-        names = (_GENERATED_NAME.fullmatch(path.name) for path in self.problems)
-        unreadable = [int(name[1]) for name in names if name and name[1]]
-        return max([0, *unreadable, *(manifest.number for manifest in self.manifests.values())])
+        return max([0, *map(_number_in, self.problems), *(manifest.number for manifest in self.manifests.values())])
 
-    def expired(self, keep: int) -> list[Path]:
-        """Return the manifests before the last `keep`, except those that were renamed or that a symlink points to."""
-        numbered = [path for path, each in self.manifests.items() if each.number and each.file_name == path.name]
-        return [path for path in numbered[:-keep] if path.name not in self._link_targets]
+    def latest(self, at_ms: int | None = None) -> Manifest:
+        """Return the latest backup, or the latest that was made by `at_ms`. Raise BackupError if that isn't certain."""
+        for problem in self.problems.values():
+            raise BackupError(f"{problem}; specify the manifest of another backup instead of the directory")
+        if not self.manifests:
+            raise BackupError(f"{self.place} has no manifest: no backup into this directory has been completed")
+        if len(self.cluster_ids) > 1:
+            raise BackupError(
+                f"{self.place} has backups of several clusters: specify a manifest instead of the directory"
+            )
+        for manifest in reversed(self.manifests.values()):
+            if at_ms is None or manifest.made_ms <= at_ms:
+                return manifest
+        first = min(self.manifests.values(), key=lambda manifest: manifest.made_ms)
+        raise BackupError(f"{self.place} has no backup as old as that: the oldest is of {first.made}")
 
-    def _read(self, path: Path, names: list[str]) -> Manifest | None:
-        """Return the manifest at `path`, or None if that is certainly something else."""
-        if path.name.startswith("._"):  # macOS keeps the attributes of a file under such a name
-            return None
-        if stat.S_ISLNK(path.lstat().st_mode):
-            target = path.readlink()
-            self._link_targets |= {target.name, Path(realpath(path)).name}
-            if target.name not in names and realpath(path.parent / target.parent) == realpath(path.parent):
-                return None  # its target was deleted from this directory; one elsewhere may just be unmounted
-        if path.suffix != ".json" or not stat.S_ISREG(path.stat().st_mode):
-            return None
-        with path.open("rb") as file:
-            content = file.read(MANIFEST_BYTES_MAX)
-        if not _GENERATED_NAME.fullmatch(path.name) and _is_unrelated(content):
-            return None
-        return decode_manifest(content, str(path))
+    def check_cluster(self, cluster_id: str) -> None:
+        """Refuse another cluster's place: backups of a new, empty cluster must not push out those of a lost one."""
+        for other in self.cluster_ids - {cluster_id}:
+            raise BackupError(f"{self.place} has the backups of another cluster, {other}: choose another directory")
+
+    def expired(self, keep: int) -> list[str]:
+        """Return the manifests before the last `keep`, except those that were renamed or are pinned."""
+        numbered = [name for name, each in self.manifests.items() if each.number and each.file_name == name]
+        return [name for name in numbered[:-keep] if name not in self._pinned]
+
+    def garbage(self, keep: int | None, paths: Iterable[str]) -> tuple[list[str], list[str]]:
+        """Return the expired manifests, and the data files among `paths` that no other manifest needs.
+
+        Raise BackupError if that isn't certain.
+        """
+        for problem in self.problems.values():
+            raise BackupError(f"{problem}; repair that file, or move it out of the directory")
+        if len(self.cluster_ids) > 1:
+            raise BackupError(f"{self.place} has backups of several clusters: give each cluster its own directory")
+        old = self.expired(keep) if keep else []
+        needed = {path for name in self.manifests.keys() - old for path in self.manifests[name].files}
+        return old, sorted(set(data_files(paths)) - needed)
+
+
+def may_be_manifest(name: str) -> bool:
+    return name.endswith(".json") and not name.startswith("._")  # macOS keeps a file's attributes under such a name
+
+
+def neighbours_of(name: str) -> list[str]:
+    """Return the names of the backups before and after a numbered one, and nothing for any other name."""
+    number = _number_in(name)
+    return [numbered_name(other) for other in (number - 1, number + 1) if number and other]
+
+
+def data_files(paths: Iterable[str]) -> list[str]:
+    """Return the paths that a backup may have written."""
+    return list(filter(_DATA_FILE.fullmatch, paths))
+
+
+def stores_of(modified: Mapping[str, float]) -> list[str]:
+    """Return the IDs of the stores that have sent data files, first the one that did so last."""
+    paths = sorted(modified, key=modified.__getitem__, reverse=True)
+    return list(dict.fromkeys(path.split("/")[1] for path in paths))
+
+
+def _number_in(name: str) -> int:
+    found = _GENERATED_NAME.fullmatch(name)
+    return int(found[1] or 0) if found else 0
 
 
 def _is_unrelated(content: bytes) -> bool:

@@ -16,15 +16,17 @@ import fcntl
 import os
 import re
 import shutil
+import stat
 import zlib
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
+from os.path import realpath
 from pathlib import Path
 
-from raftkv.backup.catalog import Catalog
+from raftkv.backup.catalog import Catalog, data_files, may_be_manifest, stores_of
 from raftkv.backup.contents import Contents
-from raftkv.backup.errors import BackupError, RestoreInProgress
-from raftkv.backup.manifest import FILES, MANIFEST_BYTES_MAX, Files, GroupFiles, Manifest, decode_manifest
+from raftkv.backup.errors import BackupError, FileDamaged, RestoreInProgress
+from raftkv.backup.manifest import FILES, MANIFEST_BYTES_MAX, Files, GroupFiles, Manifest, decode_manifest, mismatch
 from raftkv.backup.scratch import scratch_directory
 from raftkv.client.tasks import gather_ordered
 from raftkv.storage.checkpoint import Part
@@ -32,12 +34,11 @@ from raftkv.storage.disk import FILL_BYTES, SYNC_BYTES, TEMPORARY_SUFFIX, OsDisk
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.errors import PASSING, EngineFailed, EngineUnreadable
 
-GROUPS_AT_ONCE = 8
+GROUPS_AT_ONCE = 64
 LOCK_POLL_S = 0.05
 READING_LOCK = "reading.lock"
 WRITING_LOCK = "writing.lock"
 _STORE = re.compile(r"[0-9a-f]{32}")
-_FILE = re.compile(r"[0-9]+-[0-9a-f]{8}-.+")
 
 Advance = Callable[[int], None]
 """A function that is told of each number of bytes that are done."""
@@ -54,39 +55,51 @@ class Directory:
     def free_bytes(self) -> int:
         return self._disk.free_bytes(str(self.path))
 
+    def catalog(self, names: list[str] | None = None) -> Catalog:
+        """Read the manifests among `names`, which is a listing of the directory.
+
+        This avoids `Path.glob`, `exists`, `is_dir` and `is_symlink`, which hide I/O errors.
+        """
+        names = _names_in(self.path) if names is None else names
+        contents, problems, link_targets = {}, {}, set()
+        for name in sorted(name for name in names if not name.startswith("._")):
+            path = self.path / name
+            try:
+                if stat.S_ISLNK(path.lstat().st_mode):
+                    target = path.readlink()
+                    link_targets |= {target.name, Path(realpath(path)).name}
+                    if target.name not in names and realpath(self.path / target.parent) == realpath(self.path):
+                        continue  # its target was deleted from this directory; one elsewhere may just be unmounted
+                if may_be_manifest(name) and stat.S_ISREG(path.stat().st_mode):
+                    with path.open("rb") as file:
+                        contents[name] = file.read(MANIFEST_BYTES_MAX)
+            except OSError as error:
+                problems[name] = f"{path} can't be read: {error.strerror}"
+        return Catalog(str(self.path), contents, problems, link_targets)
+
     def manifests(self) -> dict[Path, Manifest]:
         """Return all manifests, the oldest first. Raise BackupError if one can't be read."""
-        catalog = Catalog(self.path, _names_in(self.path))
+        catalog = self.catalog()
         for problem in catalog.problems.values():
             raise BackupError(problem)
-        return catalog.manifests
+        return {self.path / name: manifest for name, manifest in catalog.manifests.items()}
 
-    def latest(self) -> Manifest:
-        """Return the manifest of the latest backup. Raise BackupError if it isn't certain which one that is."""
-        try:
-            manifests = list(self.manifests().values())
-        except BackupError as error:
-            raise BackupError(f"{error}; specify the manifest of another backup instead of the directory") from None
-        if not manifests:
-            raise BackupError(f"{self.path} has no manifest: no backup into this directory has been completed")
-        if len({manifest.cluster_id for manifest in manifests}) > 1:
-            raise BackupError(
-                f"{self.path} has backups of several clusters: specify a manifest instead of the directory"
-            )
-        return manifests[-1]
+    def latest(self, at_ms: int | None = None) -> Manifest:
+        return self.catalog().latest(at_ms)
 
     def _catalog(self) -> Catalog:
         """Return the catalog of a directory that a backup is being written into."""
         names = _names_in(self.path)
         if READING_LOCK not in names:  # an unmounted file system looks like an empty directory
             raise OSError(errno.ENOENT, "the directory or its lock file has disappeared", str(self.path))
-        return Catalog(self.path, names)
+        return self.catalog(names)
 
     def _files(self) -> list[str]:
         """Return the paths of all data files, relative to the directory."""
         stores = filter(_STORE.fullmatch, _names_in(self.path / FILES))
-        names = [(store, name) for store in stores for name in _names_in(self.path / FILES / store)]
-        return [f"{FILES}/{store}/{name}" for store, name in names if _FILE.fullmatch(name)]
+        return data_files(
+            f"{FILES}/{store}/{name}" for store in stores for name in _names_in(self.path / FILES / store)
+        )
 
     # ---- making a backup
 
@@ -109,9 +122,7 @@ class Directory:
             yield
 
     def stores(self) -> list[str]:
-        """Return the ids of the stores that have sent files, first the one that did so last."""
-        paths = sorted(map(self.path.joinpath, self._files()), key=lambda path: path.stat().st_mtime_ns, reverse=True)
-        return list(dict.fromkeys(path.parent.name for path in paths))
+        return stores_of({name: (self.path / name).stat().st_mtime_ns for name in self._files()})
 
     async def fetch(self, files: Files, advance: Advance) -> None:
         """Fetch the files that are missing or damaged. Those that failed backups have left make room first."""
@@ -170,27 +181,18 @@ class Directory:
         with self._lock_file(READING_LOCK, os.O_RDWR) as lock:
             if not _try_lock(lock, fcntl.LOCK_EX):
                 raise RestoreInProgress(f"a restore is reading {self.path}")
-            catalog = self._catalog()
-            for problem in catalog.problems.values():
-                raise BackupError(f"{problem}; repair that file, or move it out of the directory")
-            if len(catalog.cluster_ids) > 1:
-                raise BackupError(f"{self.path} has backups of several clusters: give each cluster its own directory")
-            old = catalog.expired(keep) if keep else []
-            needed = {name for path, each in catalog.manifests.items() if path not in old for name in each.files}
-            unused = set(self._files()).difference(needed, also_needed)
-            for path in old:
-                path.unlink()
+            old, unused = self._catalog().garbage(keep, set(self._files()).difference(also_needed))
+            for name in old:
+                (self.path / name).unlink()
             self._disk.sync_directory(str(self.path))  # or a crash could bring a manifest back without its files
-            for name in sorted(unused):
+            for name in unused:
                 (self.path / name).unlink()
                 with suppress(OSError):  # succeeds after its last file
                     (self.path / name).parent.rmdir()
             return len(old)
 
     def check_cluster(self, cluster_id: str) -> None:
-        """Refuse another cluster's directory: backups of a new, empty cluster must not push out those of a lost one."""
-        for other in Catalog(self.path, _names_in(self.path)).cluster_ids - {cluster_id}:
-            raise BackupError(f"{self.path} has the backups of another cluster, {other}: choose another directory")
+        self.catalog().check_cluster(cluster_id)
 
     # ---- reading one
 
@@ -209,7 +211,7 @@ class Directory:
         for name, part in manifest.files.items():
             problem = await self._problem(name, part, advance)
             if problem is not None:
-                raise BackupError(f"{self.path / name} {problem}: recover that file, or use another backup")
+                raise FileDamaged(str(self.path / name), problem)
 
     @contextmanager
     def contents(self, manifest: Manifest) -> Iterator[Contents]:
@@ -253,9 +255,7 @@ class Directory:
                 await asyncio.sleep(0)
         except FileNotFoundError:
             return "is missing"
-        if size_bytes != part.size_bytes:
-            return f"has {size_bytes} bytes instead of {part.size_bytes}"
-        return None if crc == part.crc else "has been changed (checksum mismatch)"
+        return mismatch(part, size_bytes, crc)
 
     @contextmanager
     def _lock_file(self, name: str, mode: int) -> Iterator[int]:

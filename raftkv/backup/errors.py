@@ -6,4 +6,19 @@ class BackupError(Exception):
 
 
 class RestoreInProgress(BackupError):
-    """A restore is reading the directory, so nothing can be deleted from it for now."""
+    """A restore is reading the directory or bucket, so nothing can be deleted from it for now."""
+
+
+class FileDamaged(BackupError):
+    """A file of a backup is missing, or not as the manifest says."""
+
+    def __init__(self, where: str, problem: str) -> None:
+        super().__init__(f"{where} {problem}: recover that file, or use another backup")
+
+
+class StoreRefused(BackupError):
+    """An object store has refused a request, and would refuse it again."""
+
+
+class LeaseLost(BackupError):
+    """Another backup is the writer of the bucket now."""

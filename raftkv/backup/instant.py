@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
 from raftkv.backup.errors import BackupError
-from raftkv.backup.manifest import GroupFiles, Manifest, parts_of
+from raftkv.backup.manifest import STORE_PREFIX_CHARS, GroupFiles, Manifest, parts_of
 from raftkv.backup.requests import ANSWER_S, BackupClient
 from raftkv.client.admin.past_owners import look_back
 from raftkv.client.admin.status import read_status
@@ -271,10 +271,12 @@ def _able_to_copy(view: View, stores: Sequence[str]) -> list[str]:
     followers = [
         at for at, said in view.answers.items() if said["state"] == "follower" and said["address"] in keeping_up
     ]
-    rank = {store: position for position, store in enumerate(stores)}
+    rank = {store[:STORE_PREFIX_CHARS]: position for position, store in reversed(list(enumerate(stores)))}
     able = [*followers, view.leader_address]
     intact = [at for at in able if not view.answers[at].get("damaged")]
-    return sorted(intact or able, key=lambda at: rank.get(view.answers[at]["store_id"], len(rank)))
+    return sorted(
+        intact or able, key=lambda at: rank.get(view.answers[at]["store_id"][:STORE_PREFIX_CHARS], len(stores))
+    )
 
 
 def places_of(held: Mapping[int, Mapping[int, tuple[int, int]]]) -> dict[int, int]:

@@ -25,6 +25,8 @@ SALVAGE_FORMAT = 2
 """The format of a salvaged backup. Earlier releases must refuse it: they would take missing shards for empty ones."""
 MANIFEST_BYTES_MAX = 64 << 20
 FILES = "files"
+STORE_PREFIX_CHARS = 24
+"""This much of `GroupFiles.store` identifies the replica's store. A bucket may change the rest, to get a new folder."""
 _MADE_MS_MAX = 2**45
 """About 1,100 years, so that `datetime` can represent the time."""
 
@@ -85,7 +87,7 @@ class Manifest(NamedTuple):
     @property
     def file_name(self) -> str:
         kind = "stream" if self.salvage is None else "salvage"
-        return f"backup-{self.number:06}.json" if self.number else f"{kind}-{self.made.replace(':', '')}.json"
+        return numbered_name(self.number) if self.number else f"{kind}-{self.made.replace(':', '')}.json"
 
     @property
     def files(self) -> dict[str, Part]:
@@ -165,6 +167,17 @@ def _is_consistent(manifest: Manifest) -> bool:
         and 0 < len(manifest.places) <= SHARDS_MAX
         and all(("shardkv", gid) in groups for gid in manifest.places if gid)
     )
+
+
+def numbered_name(number: int) -> str:
+    return f"backup-{number:06}.json"
+
+
+def mismatch(part: Part, size_bytes: int, crc: int) -> str | None:
+    """Return how a file with this size and checksum differs from the manifest's, or None."""
+    if size_bytes != part.size_bytes:
+        return f"has {size_bytes} bytes instead of {part.size_bytes}"
+    return None if crc == part.crc else "has been changed (checksum mismatch)"
 
 
 def utc_text(unix_ms: int) -> str:

@@ -62,6 +62,8 @@ def _run(program: str, arguments: Sequence[str]) -> None:
 
         status = main(program, arguments, sent_with)
     interrupts.ignore()
+    if "obstore" in sys.modules:  # its threads can abort an interpreter that shuts down; the output is flushed already
+        os._exit(status)
     sys.exit(status)
 
 

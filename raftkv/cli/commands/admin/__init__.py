@@ -18,8 +18,8 @@ nodes              Init, Nodes, Scale, Drain, Decommission and Repair; with node
 node_notes         what Lead, Join and Leave add on a cluster of nodes
 upgrade            Upgrade
 verify             Verify
-backup, restore    Backup and Restore; backup_table has their entries
-backup_files       a backup's path or stream, and its key counts; backup_errors reports failures with advice
+backup, restore    Backup and Restore; backups is Backups, and backup_table has the entries of all three
+backup_files       a backup's path, bucket or stream, and its key counts; backup_errors reports failures with advice
 users              Users, Secret, Allow, Deny and Auth; users_table has their entries
 local_admin        keeps the admin of a secure local cluster from being locked out
 """

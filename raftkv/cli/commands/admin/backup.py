@@ -1,4 +1,4 @@
-"""Implements `raftkv-ctl Backup`, to a directory or to standard output."""
+"""Implements `raftkv-ctl Backup`, to a directory, a bucket or standard output."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import json
 import os
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from raftkv.backup.directory import Directory
@@ -16,8 +18,16 @@ from raftkv.backup.requests import BackupClient
 from raftkv.backup.stream import write_stream
 from raftkv.backup.throttle import Throttle
 from raftkv.cli.command_table import Call
-from raftkv.cli.commands.admin.backup_errors import errors_with_advice
-from raftkv.cli.commands.admin.backup_files import count_contents, path_argument, path_text, stream_descriptor
+from raftkv.cli.commands.admin.backup_errors import Advise, errors_with_advice
+from raftkv.cli.commands.admin.backup_files import (
+    bucket_argument,
+    count_contents,
+    is_bucket,
+    noter,
+    path_argument,
+    path_text,
+    stream_descriptor,
+)
 from raftkv.cli.commands.progress import byte_progress
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe
 from raftkv.cli.output.printers import note
@@ -31,11 +41,14 @@ if TYPE_CHECKING:
 
 BACKUP_BYTES_PER_S = 64 << 20
 """The default of --rate. The help in `backup_table.py` shows it as 64M."""
+CHECKED_TABLES_LEVEL = 3
+"""From this cluster version on, every replica verifies the blocks of its tables before it sends them."""
+RESUME = "no backup was made; run the same command again to fetch the remaining files"
 
 
 async def back_up(session: Session, call: Call) -> Result:
     throttle = Throttle(call.options.get("rate", BACKUP_BYTES_PER_S))
-    write = _to_stream if call.words[0] == b"-" else _to_directory
+    write = _to_stream if call.words[0] == b"-" else _to_bucket if is_bucket(call) else _to_directory
     async with session.own_backup_client(call.options) as client:
         return await write(session, call, client, throttle)
 
@@ -51,7 +64,7 @@ async def _to_directory(session: Session, call: Call, client: BackupClient, thro
     with errors_with_advice(session, call, str(directory.path)) as advise, directory.writing():
         async with take(client, time.time, directory.stores()) as instant:
             directory.check_cluster(instant.manifest.cluster_id)
-            advise("no backup was made; run the same command again to fetch the remaining files")
+            advise(RESUME)
             fetcher = Fetcher(client, instant, throttle)
             with byte_progress("Backup", instant.manifest.size_bytes) as advance:
                 await directory.fetch(fetcher, advance)
@@ -62,18 +75,51 @@ async def _to_directory(session: Session, call: Call, client: BackupClient, thro
         path = directory.complete(instant.manifest)
         advise(f"{path} is complete")
         await _notify_controllers(session, call, client, instant)
-        try:
+        removed = 0
+        with _retention(session, call, advise, str(path)):
             removed = directory.prune(call.options.get("keep"), also_needed=instant.manifest.files)
-        except BackupError as error:
-            if "keep" in call.options and not isinstance(error, RestoreInProgress):
-                advise(f"{path} is complete, but --keep removed nothing")
-                raise
-            note(f"{session.settings.program}: {call}: old backups were not removed: {error}")
+    return _result(_fields(instant, fetcher), path_text(path), removed, keys)
+
+
+async def _to_bucket(session: Session, call: Call, client: BackupClient, throttle: Throttle) -> Result:
+    with errors_with_advice(session, call, "the bucket") as advise:
+        bucket, _ = bucket_argument(session, call)
+        async with bucket.writing():
+            async with take(client, time.time, bucket.stores()) as instant:
+                bucket.catalog.check_cluster(instant.manifest.cluster_id)
+                advise(RESUME)
+                fetcher = Fetcher(client, instant, throttle)
+                with byte_progress("Backup", instant.manifest.size_bytes) as advance:
+                    manifest = await bucket.fetch(fetcher, advance)
+            advise("the backup may not be complete; run the same command again")
+            url = await bucket.complete(manifest)
+            advise(f"{url} is complete")
+            await _notify_controllers(session, call, client, instant)
             removed = 0
-    fields = _fields(instant, fetcher)
-    summary = f"{path_text(path)}: {count(keys, 'key')} {fields['summary']}"
+            with _retention(session, call, advise, url):
+                removed = await bucket.prune(call.options.get("keep"))
+    if manifest.level < CHECKED_TABLES_LEVEL:
+        noter(session, call)("daemons before release 0.4.0 don't check the files they send: run `Restore --check`")
+    return _result(_fields(instant, fetcher), url, removed)
+
+
+@contextmanager
+def _retention(session: Session, call: Call, advise: Advise, manifest: str) -> Iterator[None]:
+    """Let a failure to delete old backups fail the command only if it has --keep, and no restore is the cause."""
+    try:
+        yield
+    except BackupError as error:
+        if "keep" in call.options and not isinstance(error, RestoreInProgress):
+            advise(f"{manifest} is complete, but --keep {'failed' if is_bucket(call) else 'removed nothing'}")
+            raise
+        noter(session, call)(f"old backups were not removed: {error}")
+
+
+def _result(fields: dict[str, object], manifest: str, removed: int, keys: int | None = None) -> Done:
+    """`keys` is None if the backup wasn't read back."""
+    summary = f"{manifest}: {'' if keys is None else count(keys, 'key') + ' '}{fields['summary']}"
     summary += f", {count(removed, 'old backup')} removed" if removed else ""
-    return Done({**fields, "summary": summary, "manifest": path_text(path), "keys": keys, "removed": removed})
+    return Done({**fields, "summary": summary, "manifest": manifest, "keys": keys, "removed": removed})
 
 
 async def _to_stream(session: Session, call: Call, client: BackupClient, throttle: Throttle) -> Result:
@@ -98,10 +144,7 @@ async def _notify_controllers(session: Session, call: Call, client: BackupClient
     try:
         await client.backed_up(instant.manifest.map_time_ms)
     except RaftKVError as error:
-        note(
-            f"{session.settings.program}: {call}: the backup is complete, but the controllers could not be notified: "
-            f"{describe(error)}"
-        )
+        noter(session, call)(f"the backup is complete, but the controllers could not be notified: {describe(error)}")
 
 
 def _fields(instant: Instant, fetcher: Fetcher) -> dict[str, object]:

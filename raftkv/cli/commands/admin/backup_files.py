@@ -1,25 +1,31 @@
-"""A backup's files, for Backup, Restore and `raftkv salvage`: their path or stream, and the keys that they hold."""
+"""For Backup, Restore and `raftkv salvage`: a backup's path, bucket or stream, and the keys that it holds."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Collection
+import re
+from collections.abc import Callable, Collection
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
 from raftkv.backup.at_rest import SavedCollection
 from raftkv.backup.contents import Contents
+from raftkv.backup.errors import BackupError
 from raftkv.cli.command_table import Call
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import count
 
 if TYPE_CHECKING:
+    from raftkv.backup.bucket import Bucket
     from raftkv.cli.session import Session
 
 YIELD_EVERY = 1_024
 """`count_contents` yields to the event loop after this many keys or pages, so that Ctrl-C can cancel it."""
+_BUCKET_URL = re.compile(r"(?i:s3)://([A-Za-z0-9][A-Za-z0-9._-]*)((?:/[^/?]+)*)/?")
 
 
 def path_argument(call: Call) -> Path:
@@ -29,13 +35,42 @@ def path_argument(call: Call) -> Path:
         raise UsageError(f"{call.command.name}: empty or invalid directory name; is a shell variable unset?")
     if "://" in name:
         raise UsageError(
-            f"{call}: URLs are not supported; specify a directory, or use - and a pipe to or from a client for that "
-            "storage"
+            f"{call.command.name}: URLs are not supported, except s3://BUCKET/PREFIX; specify a directory, or use - "
+            "and a pipe to or from a client for that storage"
         )
     return Path(os.path.expanduser(name))  # noqa: PTH111 - Path.expanduser fails for an unknown user
 
 
-def path_text(path: Path) -> str:
+def is_bucket(call: Call) -> bool:
+    return call.words[0][:5].lower() == b"s3://"
+
+
+def bucket_argument(session: Session, call: Call, *, may_name_manifest: bool = False) -> tuple[Bucket, str]:
+    """Return the bucket that the command's argument names, and the name of a manifest in it or "".
+
+    Raises UsageError and BackupError. Neither repeats an invalid URL, which may contain credentials.
+    """
+    found = _BUCKET_URL.fullmatch(os.fsdecode(call.words[0]))
+    if found is None or not found[0].isprintable() or {".", ".."} & set(segments := found[2].split("/")[1:]):
+        raise UsageError(
+            f"{call.command.name}: invalid URL; write s3://BUCKET/PREFIX, without `?`, `..` or empty parts, and set "
+            "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT_URL in the environment"
+        )
+    if find_spec("obstore") is None:
+        raise BackupError("s3:// needs the package obstore, which this installation lacks; install `raftkv[s3]`")
+    from raftkv.backup.bucket import Bucket
+    from raftkv.backup.s3 import Objects
+
+    name = segments.pop() if may_name_manifest and segments and found[0].endswith(".json") else ""
+    return Bucket(Objects(found[1], "/".join(segments)), noter(session, call)), name
+
+
+def noter(session: Session, call: Call) -> Callable[[str], None]:
+    """Return a function that prints a remark on a command to standard error."""
+    return lambda text: note(f"{session.settings.program}: {call}: {text}")
+
+
+def path_text(path: Path | str) -> str:
     return os.fsencode(path).decode(errors="backslashreplace")
 
 

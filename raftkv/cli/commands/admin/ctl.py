@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, Option
 from raftkv.cli.commands.admin.arguments import parse_gids, parse_groups, parse_number
-from raftkv.cli.commands.admin.backup_table import BACKUP, RESTORE
+from raftkv.cli.commands.admin.backup_table import BACKUP, BACKUPS, RESTORE
 from raftkv.cli.commands.admin.clients import CLIENTS
 from raftkv.cli.commands.admin.events import EVENTS
 from raftkv.cli.commands.admin.hot import HOT
@@ -484,6 +484,7 @@ COMMANDS = (
     ),
     VERIFY,
     BACKUP,
+    BACKUPS,
     RESTORE,
     Command(
         "Txns",

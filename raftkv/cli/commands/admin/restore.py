@@ -7,11 +7,13 @@ import stat
 import sys
 import time
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.backup.contents import Contents
-from raftkv.backup.directory import Directory, read_manifest
+from raftkv.backup.directory import Advance, Directory, read_manifest
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import Manifest
 from raftkv.backup.outcomes import ask_outcomes
@@ -32,7 +34,13 @@ from raftkv.backup.stream import StreamReader, open_stream
 from raftkv.backup.throttle import Throttle
 from raftkv.cli.command_table import Call
 from raftkv.cli.commands.admin.backup_errors import Advise, errors_with_advice
-from raftkv.cli.commands.admin.backup_files import count_contents, path_argument, stream_descriptor
+from raftkv.cli.commands.admin.backup_files import (
+    bucket_argument,
+    count_contents,
+    is_bucket,
+    path_argument,
+    stream_descriptor,
+)
 from raftkv.cli.commands.progress import byte_progress, progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import ranges, shards_text
@@ -53,24 +61,23 @@ KEYS_SHOWN = 20
 SOME_KEYS_RESTORED = "some keys may have been restored; it is safe to run the command again"
 CLOSED = "the cluster stays closed: run the same command to resume, or `raftkv-ctl Restore --cancel` to reopen it empty"
 OPENING = "the restore has ended, and each group reopens once the controllers notify it"
+AT_NEEDS_A_PLACE = "Restore: --at selects among the backups in a directory or bucket; it can't be used with one backup"
 SOME_USERS_RESTORED = "some users may have been restored; it is safe to run the command again"
 
 
 class _Source(NamedTuple):
-    """A backup whose manifest has been read. Its files are in `directory`, or will be unpacked there from `stream`."""
+    """A backup whose manifest has been read. `load` puts its files into `directory` if need be, and verifies them."""
 
     manifest: Manifest
     directory: Directory
-    stream: StreamReader | None
+    load: Callable[[Advance], Awaitable[None]]
     cleanup: AsyncExitStack
+    is_stream: bool = False
 
     async def open(self) -> Contents:
         """Verify all files against the manifest, and open them."""
         with byte_progress("Reading", self.manifest.size_bytes) as advance:
-            if self.stream is None:
-                await self.directory.verify(self.manifest, advance)
-            else:
-                await self.stream.unpack(self.manifest, self.directory, advance)
+            await self.load(advance)
         return self.cleanup.enter_context(self.directory.contents(self.manifest))
 
 
@@ -105,8 +112,8 @@ def _check_options(call: Call) -> None:
     if "cancel" in given and len(given) > 1:
         raise UsageError("Restore: --cancel can't be combined with other options")
     if "cancel" not in given and not call.words:
-        raise UsageError("Restore: specify the backup: its directory, or - for standard input")
-    if "only_users" in given and len(given) > 1:
+        raise UsageError("Restore: specify the backup: its directory or s3:// URL, or - for standard input")
+    if "only_users" in given and given - {"only_users", "at"}:
         raise UsageError("Restore: --only-users can't be combined with other options")
     if "users" in given and given & {"check", "only", "shards"}:
         raise UsageError("Restore: --users is for a full restore; --only-users restores the users alone")
@@ -137,30 +144,58 @@ def _check_shards(session: Session, call: Call, manifest: Manifest) -> None:
 
 async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Source:
     """Read the manifest of the backup that the command names."""
-    path = path_argument(call)
-    if call.words[0] == b"-":
-        stream = StreamReader(stream_descriptor(session, call, sys.stdin, "standard input"), "standard input")
-    elif stat.S_ISDIR(path.stat().st_mode):
+    if is_bucket(call):
+        return await _find_in_bucket(session, call, cleanup)
+    path, at_ms = path_argument(call), call.options.get("at")
+    if call.words[0] != b"-" and stat.S_ISDIR(path.stat().st_mode):
         directory = Directory(path)
         directory.latest()  # raises if there is no backup, before a lock file is created
         await cleanup.enter_async_context(directory.reading())
-        return _Source(directory.latest(), directory, None, cleanup)
+        manifest = directory.latest(at_ms)
+        return _Source(manifest, directory, partial(directory.verify, manifest), cleanup)
+    if at_ms is not None:
+        raise UsageError(AT_NEEDS_A_PLACE)
+    if call.words[0] == b"-":
+        stream = StreamReader(stream_descriptor(session, call, sys.stdin, "standard input"), "standard input")
     elif ".json" in (path.suffix, path.resolve().suffix):
         manifest, directory = read_manifest(path), Directory(path.resolve().parent)
         await cleanup.enter_async_context(directory.reading())
-        return _Source(manifest, directory, None, cleanup)
+        return _Source(manifest, directory, partial(directory.verify, manifest), cleanup)
     else:
         descriptor = await open_stream(path)
         cleanup.callback(os.close, descriptor)
         stream = StreamReader(descriptor, str(path))
     manifest = await stream.announced()
-    unpacked = Directory(cleanup.enter_context(scratch_directory()))
-    if unpacked.free_bytes < manifest.size_bytes:
+    unpacked = _scratch(cleanup, manifest, "unpack the stream")
+    return _Source(manifest, unpacked, partial(stream.unpack, manifest, unpacked), cleanup, is_stream=True)
+
+
+async def _find_in_bucket(session: Session, call: Call, cleanup: AsyncExitStack) -> _Source:
+    bucket, name = bucket_argument(session, call, may_name_manifest=True)
+    if name and "at" in call.options:
+        raise UsageError(AT_NEEDS_A_PLACE)
+    lease = await cleanup.enter_async_context(AsyncExitStack())
+    await lease.enter_async_context(bucket.reading())
+    manifest = (
+        await bucket.read_manifest(name) if name else (await bucket.read_catalog()).latest(call.options.get("at"))
+    )
+    directory = _scratch(cleanup, manifest, "download the backup")
+
+    async def load(advance: Advance) -> None:
+        async with lease:
+            await bucket.download(manifest, directory, advance)
+
+    return _Source(manifest, directory, load, cleanup)
+
+
+def _scratch(cleanup: AsyncExitStack, manifest: Manifest, purpose: str) -> Directory:
+    directory = Directory(cleanup.enter_context(scratch_directory()))
+    if directory.free_bytes < manifest.size_bytes:
         raise BackupError(
-            f"not enough disk space in {unpacked.path.parent} to unpack the stream "
-            f"({size_text(manifest.size_bytes)}): set TMPDIR to another directory"
+            f"not enough disk space in {directory.path.parent} to {purpose} ({size_text(manifest.size_bytes)}): set "
+            "TMPDIR to another directory"
         )
-    return _Source(manifest, unpacked, stream, cleanup)
+    return directory
 
 
 async def _check(contents: Contents, call: Call) -> Result:
@@ -182,9 +217,9 @@ async def _restore_all(session: Session, call: Call, source: _Source, advise: Ad
     manifest = source.manifest
     async with session.own_backup_client(call.options) as client:
         await check_target(client, session.kv(call.options))
-        # A directory is verified first, so that a damaged one changes nothing. A stream may take hours to read, so the
-        # cluster is closed to clients first.
-        verified = await source.open() if source.stream is None else None
+        # A directory or bucket is verified first, so that a damaged one changes nothing. A stream may take hours to
+        # read, so the cluster is closed to clients first.
+        verified = None if source.is_stream else await source.open()
         if manifest.level >= COLLECTIONS_LEVEL and (level := await level_of(client)) < COLLECTIONS_LEVEL:
             verified = verified or await source.open()
             await refuse_collections(verified.pairs(), level)

@@ -1,0 +1,275 @@
+"""Incremental backups of one cluster below a prefix of an S3 bucket, in the layout of a backup directory.
+
+Methods raise BackupError. They must never delete a file that a manifest references, or a foreign object, whatever a
+listing says and however late a request of another process arrives (`ledger.py`).
+"""
+
+from __future__ import annotations
+
+import secrets
+import zlib
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
+
+from raftkv.backup.catalog import Catalog, data_files, may_be_manifest, neighbours_of, stores_of
+from raftkv.backup.directory import GROUPS_AT_ONCE, Advance, Directory
+from raftkv.backup.errors import BackupError, FileDamaged, LeaseLost, RestoreInProgress, StoreRefused
+from raftkv.backup.ledger import Holder, Ledger, fingerprint, read_ledger
+from raftkv.backup.manifest import (
+    FILES,
+    MANIFEST_BYTES_MAX,
+    STORE_PREFIX_CHARS,
+    Files,
+    GroupFiles,
+    Manifest,
+    decode_manifest,
+    mismatch,
+)
+from raftkv.backup.s3 import ATTEMPTS_MIN, Objects, Stat, Stored
+from raftkv.client.tasks import gather_ordered
+from raftkv.storage.checkpoint import Part
+
+READS_AT_ONCE = 8
+DELETES_AT_ONCE = 200
+"""A command that is killed while it deletes leaves at most this many entries in the ledger."""
+
+
+class Bucket:
+    """The backups below a prefix. `note` shows a line to the user. `catalog` is as of the start of the latest block."""
+
+    def __init__(self, objects: Objects, note: Callable[[str], None]) -> None:
+        self.url = objects.url
+        self.catalog = Catalog(self.url, {})
+        self._objects = objects
+        self._note = note
+        self._writer = Holder(objects, is_writer=True)
+        self._manifests: dict[str, Stored] = {}
+        self._void: list[str] = []
+        self._files: dict[str, Stat] = {}
+
+    async def read_catalog(self, ledger: Ledger | None = None) -> Catalog:
+        """Read the manifests that are listed, that the ledger names, or that are numbered next to one of these."""
+        listed = await self._objects.list_top()
+        ledger = ledger or (await read_ledger(self._objects))[0]
+        found: dict[str, Stored] = {}
+        problems: dict[str, str] = {}
+
+        async def read(name: str) -> None:
+            stored = self._manifests.get(name)
+            try:
+                if stored is None or name not in listed or listed[name].etag != stored.stat.etag:
+                    stored = await self._objects.read(name, MANIFEST_BYTES_MAX)
+            except StoreRefused as error:
+                problems[name] = str(error)
+            else:
+                found.update({name: stored} if stored else {})
+
+        tried: set[str] = set()
+        names = {*filter(may_be_manifest, listed), *ledger.manifests}
+        while names := names - tried:
+            await gather_ordered(map(read, sorted(names)), READS_AT_ONCE)
+            tried |= names
+            names = {other for name in names & found.keys() for other in neighbours_of(name)}
+        self._void = [name for name, stored in found.items() if _is_void(name, stored.content, ledger)]
+        self._manifests = {name: stored for name, stored in found.items() if name not in self._void}
+        return Catalog(self.url, {name: stored.content for name, stored in self._manifests.items()}, problems)
+
+    async def read_manifest(self, name: str) -> Manifest:
+        if (stored := await self._objects.read(name, MANIFEST_BYTES_MAX)) is None:
+            raise BackupError(f"{self.url}/{name} doesn't exist: `raftkv-ctl backups` lists the backups")
+        return decode_manifest(stored.content, f"{self.url}/{name}")
+
+    # ---- making a backup
+
+    @asynccontextmanager
+    async def writing(self) -> AsyncIterator[None]:
+        """Keep other backups out during the block."""
+        async with self._writer.holding(self._note):
+            await self._writer.check_conditions()
+            self.catalog = await self.read_catalog(self._writer.ledger)
+            self._files = await self._objects.list_below(FILES)
+            yield
+
+    def stores(self) -> list[str]:
+        return stores_of({name: self._files[name].modified_s for name in data_files(self._files)})
+
+    async def fetch(self, files: Files, advance: Advance) -> Manifest:
+        """Upload the files that are missing or damaged. Return the manifest that has their paths in the bucket."""
+        manifest = files.manifest._replace(groups=tuple(map(self._placed, files.manifest.groups)))
+        # The backup that wrote a manifest has verified its files, unless they have changed since.
+        verified = {
+            path
+            for name, each in self.catalog.manifests.items()
+            for path, part in each.files.items()
+            if (stat := self._files.get(path))
+            and stat.size_bytes == part.size_bytes
+            and stat.modified_s < self._manifests[name].stat.modified_s
+        }
+
+        async def fetch(source: GroupFiles, placed: GroupFiles) -> None:
+            for part in source.parts:
+                path = placed.path_of(part)
+                if path in verified or (path in self._files and await self._is_intact(path, part)):
+                    advance(part.size_bytes)
+                else:
+                    await self._upload(path, part, partial(files.chunks, source.path_of(part)), _Progress(advance))
+
+        transfers = map(fetch, files.manifest.groups, manifest.groups)
+        await self._writer.while_renewed(gather_ordered(transfers, GROUPS_AT_ONCE))
+        return manifest
+
+    def _placed(self, group: GroupFiles) -> GroupFiles:
+        """Choose the folder of a group's files: the one used last, unless a late delete request could hit one there."""
+        prefix = group.store[:STORE_PREFIX_CHARS]
+        group = group._replace(store=next((each for each in self.stores() if each.startswith(prefix)), group.store))
+        if any(fingerprint(group.path_of(part).encode()) in self._writer.ledger.doomed for part in group.parts):
+            return group._replace(store=prefix + secrets.token_hex((len(group.store) - len(prefix)) // 2))
+        return group
+
+    async def _upload(
+        self, path: str, part: Part, source: Callable[[], AsyncIterator[bytes]], progress: _Progress
+    ) -> None:
+        for _ in range(ATTEMPTS_MIN):
+            is_proven = await self._objects.upload(path, part.size_bytes, lambda: progress.of(source()))
+            if is_proven or await self._is_intact(path, part):
+                return
+        raise BackupError(f"{self.url}/{path} differs from what was written: check the store and the network")
+
+    async def complete(self, manifest: Manifest) -> str:
+        """Write the manifest of a backup whose files are there, and return its URL."""
+        while True:
+            number = max(self.catalog.last_number, self._writer.ledger.last_number) + 1
+            if await self._publish(numbered := manifest._replace(number=number)):
+                return f"{self.url}/{numbered.file_name}"
+
+    async def _publish(self, manifest: Manifest) -> bool:
+        """Write a manifest, unless its name is taken."""
+        name, content = manifest.file_name, manifest.encode()
+
+        def announce(ledger: Ledger) -> None:
+            ledger.last_number = manifest.number
+            ledger.manifests.add(name)
+            ledger.unconfirmed.add(fingerprint(content))
+
+        await self._writer.change(announce)
+        failures = self._objects.failures
+        is_written = await self._objects.put_if(name, content, None)
+        if not is_written:
+            stored = await self._objects.read(name, len(content))
+            is_written = stored is not None and stored.content == content
+        settled = {fingerprint(content)} if failures == self._objects.failures else set()
+        try:
+            await self._writer.change(lambda ledger: ledger.unconfirmed.difference_update(settled))
+        except LeaseLost:
+            if is_written and _is_void(name, content, (await read_ledger(self._objects))[0]):
+                await self._objects.delete([name])
+            raise
+        return is_written
+
+    async def prune(self, keep: int | None) -> int:
+        """Delete the backups that `Catalog.expired` names, and all unused files. Return the number of backups deleted.
+
+        Raise BackupError if a restore is running or a manifest can't be read.
+        """
+        before = self._writer.ledger
+        catalog = await self.read_catalog(before)
+        old, unused = catalog.garbage(keep, await self._objects.list_below(FILES))
+        present = set(catalog.manifests)
+        if vanished := before.manifests - present:
+            # It may have been renamed, and the listing may not show the new name yet.
+            self._note(f"{self.url}/{min(vanished)} is missing, so unused files are kept until the next backup")
+            unused = []
+        await self._writer.change(partial(self._set_manifests, present))
+        if expired := [*old, *self._void]:
+            await self._writer.change(partial(self._doom, []))
+            await self._objects.delete(expired)
+            await self._writer.change(partial(self._set_manifests, present.difference(old)))
+        for start in range(0, len(unused), DELETES_AT_ONCE):
+            await self._delete_files(unused[start : start + DELETES_AT_ONCE])
+        return len(old)
+
+    @staticmethod
+    def _set_manifests(names: set[str], ledger: Ledger) -> None:
+        ledger.manifests = names
+
+    def _doom(self, marks: Sequence[str], ledger: Ledger) -> None:
+        if any(not lease.is_writer for lease in ledger.leases.values()):
+            raise RestoreInProgress(f"a restore is reading {self.url}")
+        ledger.doomed.update(marks)
+
+    async def _delete_files(self, paths: Sequence[str]) -> None:
+        marks = list({fingerprint(path.encode()) for path in paths} - self._writer.ledger.doomed)
+        await self._writer.change(partial(self._doom, marks))
+        failures = self._objects.failures
+        await self._objects.delete(paths)
+        if failures == self._objects.failures:
+            await self._writer.change(lambda ledger: ledger.doomed.difference_update(marks))
+
+    # ---- reading one
+
+    @asynccontextmanager
+    async def reading(self) -> AsyncIterator[None]:
+        """Keep backups from deleting anything during the block, if the credentials allow that."""
+        async with AsyncExitStack() as stack:
+            if any(map(may_be_manifest, await self._objects.list_top())):  # leave no ledger at a mistyped prefix
+                try:
+                    await stack.enter_async_context(Holder(self._objects, is_writer=False).holding(self._note))
+                except StoreRefused:
+                    self._note(
+                        f"{self.url} is not writable, so a concurrent `backup --keep` can make this command fail"
+                    )
+            yield
+
+    async def download(self, manifest: Manifest, directory: Directory, advance: Advance) -> None:
+        """Copy a backup's files into a directory. Raise BackupError if one isn't as the manifest says, and OSError."""
+
+        async def download(path: str, part: Part) -> None:
+            progress = _Progress(advance)
+            with suppress(FileDamaged):  # possibly in transit
+                return await directory.store(path, progress.of(self._chunks(path, part)), lambda _: None)
+            await directory.store(path, progress.of(self._chunks(path, part)), lambda _: None)
+
+        await gather_ordered((download(*each) for each in manifest.files.items()), READS_AT_ONCE)
+
+    async def _chunks(self, path: str, part: Part) -> AsyncIterator[bytes]:
+        """Yield the bytes of a file. Raise FileDamaged at the end if they are wrong."""
+        size_bytes = crc = 0
+        try:
+            async for chunk in self._objects.chunks(path):
+                size_bytes, crc = size_bytes + len(chunk), zlib.crc32(chunk, crc)
+                if size_bytes <= part.size_bytes:
+                    yield chunk
+            problem = mismatch(part, size_bytes, crc)
+        except FileNotFoundError:
+            problem = "is missing"
+        if problem is not None:
+            raise FileDamaged(f"{self.url}/{path}", problem)
+
+    async def _is_intact(self, path: str, part: Part) -> bool:
+        with suppress(FileDamaged):
+            async for _ in self._chunks(path, part):
+                pass
+            return True
+        return False
+
+
+def _is_void(name: str, content: bytes, ledger: Ledger) -> bool:
+    """Whether a delayed request has written this manifest after retention gave up its files."""
+    return bool(neighbours_of(name)) and name not in ledger.manifests and fingerprint(content) in ledger.unconfirmed
+
+
+class _Progress:
+    """Reports the progress of one file's transfer, and counts no byte again when it is retried."""
+
+    def __init__(self, advance: Advance) -> None:
+        self._advance = advance
+        self._reported_bytes = 0
+
+    async def of(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        done_bytes = 0
+        async for chunk in chunks:
+            done_bytes += len(chunk)
+            self._advance(max(0, done_bytes - self._reported_bytes))
+            self._reported_bytes = max(done_bytes, self._reported_bytes)
+            yield chunk

@@ -1,0 +1,218 @@
+"""The ledger of a bucket: one object that backups and restores change by compare-and-swap, in place of file locks.
+
+A process can be paused, and a request delayed, for any time after a check of its lease. So no expired lease is trusted
+to stop anything. A writer records each dangerous request in the ledger first, and later writers work around it.
+docs/decisions/0046-backups-in-buckets.md has the argument.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hashlib
+import os
+import secrets
+import socket
+from collections.abc import AsyncIterator, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any, Literal, TypeVar
+
+import msgspec
+
+from raftkv.backup.errors import BackupError, LeaseLost
+from raftkv.backup.manifest import MANIFEST_BYTES_MAX
+from raftkv.backup.s3 import Objects, back_off
+
+T = TypeVar("T")
+
+LEDGER = "bucket.lock"
+RENEW_S = 5.0
+WRITER_LEASE_S = 30.0
+READER_LEASE_S = 600.0
+POLL_S = 1.0
+RELEASE_S = 10.0
+CONFLICTS_MAX = 20
+
+
+class Lease(msgspec.Struct):
+    """`renewed_s` is by the store's clock. It is None in the version of the ledger that the holder has written."""
+
+    is_writer: bool
+    host: str
+    pid_space: str
+    pid: int
+    renewals: int = 0
+    renewed_s: float | None = None
+
+    def has_ended(self, now_s: float) -> bool:
+        if self.pid_space and self.pid_space == _pid_space():
+            try:
+                os.kill(self.pid, 0)
+            except OSError as error:
+                if error.errno == errno.ESRCH:
+                    return True
+        return now_s - (self.renewed_s or now_s) > (WRITER_LEASE_S if self.is_writer else READER_LEASE_S)
+
+
+class Ledger(msgspec.Struct):
+    """`doomed` and `unconfirmed` hold `fingerprint`s. An entry stays forever if its request may still be executed."""
+
+    format: Literal[1] = 1
+    nonce: str = ""
+    """Gives each version an ETag of its own."""
+    leases: dict[str, Lease] = {}
+    last_number: int = 0
+    """No backup number is used twice."""
+    manifests: set[str] = set()
+    """The manifests that exist or are being written, so that a stale listing can't hide one."""
+    doomed: set[str] = set()
+    """The paths of files that are being deleted. No backup may use them."""
+    unconfirmed: set[str] = set()
+    """The contents of manifests that are being written. Such a manifest is void once it has left `manifests`."""
+
+
+def fingerprint(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:16]
+
+
+async def read_ledger(objects: Objects) -> tuple[Ledger, str | None, float]:
+    """Return the ledger, its ETag (None if there is none yet), and the time of its last change."""
+    if (stored := await objects.read(LEDGER, MANIFEST_BYTES_MAX)) is None:
+        return Ledger(), None, 0.0
+    checksum, _, body = stored.content.partition(b"\n")
+    with suppress(msgspec.MsgspecError):
+        if checksum == fingerprint(body).encode():
+            return msgspec.json.decode(body, type=Ledger), stored.stat.etag, stored.stat.modified_s
+    raise BackupError(
+        f"{objects.url}/{LEDGER} is damaged, or from a later release: delete it while no backup or restore is running"
+    )
+
+
+class Holder:
+    """This process as the holder of a lease. `ledger` is the version that it has written last."""
+
+    def __init__(self, objects: Objects, *, is_writer: bool) -> None:
+        self.ledger = Ledger()
+        self._objects = objects
+        self._id = secrets.token_hex(8)
+        self._lease = Lease(is_writer, socket.gethostname(), _pid_space(), os.getpid())
+        self._changing = asyncio.Lock()
+        self._renewing: asyncio.Task[None] | None = None
+
+    @asynccontextmanager
+    async def holding(self, note: Callable[[str], None]) -> AsyncIterator[None]:
+        """Hold the lease during the block. There is at most one writer, and any number of readers."""
+        try:
+            await self._acquire(note)
+            self._renewing = asyncio.ensure_future(self._renew())
+            yield
+        finally:
+            if self._renewing is not None:
+                self._renewing.cancel()
+                await asyncio.gather(self._renewing, return_exceptions=True)
+            if self._lease.renewals:
+                with suppress(BackupError, TimeoutError):  # the lease then expires
+                    async with asyncio.timeout(RELEASE_S):
+                        await self._swap(lambda ledger: ledger.leases.pop(self._id, None))
+
+    async def change(self, edit: Callable[[Ledger], T]) -> T:
+        """Edit the ledger and renew the lease, atomically. `edit` must be idempotent. Raise LeaseLost for a writer."""
+
+        def as_holder(ledger: Ledger) -> T:
+            if self._lease.is_writer and self._id not in ledger.leases:
+                raise LeaseLost(f"another backup has taken over {self._objects.url} while this one was stalled")
+            self._enter(ledger)
+            return edit(ledger)
+
+        return await self._swap(as_holder)
+
+    async def while_renewed(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work`, but stop it as soon as the lease can't be renewed."""
+        assert self._renewing is not None
+        task = asyncio.ensure_future(work)
+        try:
+            await asyncio.wait([task, self._renewing], return_when=asyncio.FIRST_COMPLETED)
+            if not task.done():
+                self._renewing.result()
+            return task.result()
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    def _enter(self, ledger: Ledger) -> None:
+        self._lease.renewals += 1
+        ledger.leases[self._id] = self._lease
+
+    async def _acquire(self, note: Callable[[str], None]) -> None:
+        def enter_unless_taken(ledger: Ledger) -> Lease | None:
+            rivals = [lease for id, lease in ledger.leases.items() if lease.is_writer and id != self._id]
+            if self._lease.is_writer and rivals:
+                return rivals[0]
+            self._enter(ledger)
+            return None
+
+        # Each poll writes the ledger, because that is how the store tells its time.
+        if (first := await self._swap(enter_unless_taken)) is None:
+            return
+        where = f"{self._objects.url} by process {first.pid} on {first.host}"
+        rival: Lease | None = first
+        for polls in range(int(3 * WRITER_LEASE_S / POLL_S)):
+            if rival is None:
+                return
+            if (rival.host, rival.pid, rival.renewals) != (first.host, first.pid, first.renewals):
+                break
+            if polls * POLL_S <= 2 * RENEW_S < (polls + 1) * POLL_S:
+                note(f"waiting up to {WRITER_LEASE_S:g} s for an interrupted backup into {where}")
+            await asyncio.sleep(POLL_S)
+            rival = await self._swap(enter_unless_taken)
+        if rival is not None:
+            raise BackupError(f"another backup is being written into {where}: wait for it to finish")
+
+    async def _renew(self) -> None:
+        while True:
+            await asyncio.sleep(RENEW_S)
+            try:
+                await self.change(lambda _: None)
+            except BackupError:
+                if self._lease.is_writer:
+                    raise
+
+    async def _swap(self, edit: Callable[[Ledger], T]) -> T:
+        async with self._changing:
+            for attempts in range(1, CONFLICTS_MAX + 1):
+                ledger, etag, now_s = await read_ledger(self._objects)
+                for id, lease in list(ledger.leases.items()):
+                    lease.renewed_s = lease.renewed_s or now_s
+                    if self._lease.is_writer and id != self._id and lease.has_ended(now_s):
+                        del ledger.leases[id]
+                result = edit(ledger)
+                ledger.nonce = secrets.token_hex(8)
+                if await self._objects.put_if(LEDGER, _encode(ledger), etag):
+                    self.ledger = ledger
+                    return result
+                await back_off(attempts)
+        raise BackupError(f"{self._objects.url}/{LEDGER} keeps changing: check what else writes to it")
+
+    async def check_conditions(self) -> None:
+        """Refuse a store that ignores the conditions of writes."""
+        async with self._changing:
+            for etag in (None, f'"{"0" * 32}"'):
+                if await self._objects.put_if(LEDGER, _encode(self.ledger), etag):
+                    raise BackupError(
+                        f"the store of {self._objects.url} ignores conditional writes, which keep concurrent commands "
+                        "apart: back up to a directory, and copy that"
+                    )
+
+
+def _encode(ledger: Ledger) -> bytes:
+    body = msgspec.json.encode(ledger)
+    return b"%s\n%s" % (fingerprint(body).encode(), body)
+
+
+def _pid_space() -> str:
+    """Identify the kernel and namespace in which this process's ID is valid. Return "" where that is unknown."""
+    try:
+        return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()} {Path('/proc/self/ns/pid').readlink()}"
+    except OSError:
+        return ""
