@@ -92,9 +92,9 @@ def sums(folder: Path, backups: int) -> None:
             sys.exit("the restored accounts have the wrong total balance")
 
 
-async def change(cluster: Cluster, keys: int) -> None:
+async def change(cluster: Cluster, keys: int, percent: float = 1.0) -> None:
     async with RaftKV(cluster.controller_addresses, timeout_s=60) as kv:
-        chosen = random.sample(range(keys), keys // 100)
+        chosen = random.sample(range(keys), round(keys * percent / 100))
         await gather_ordered((kv.put(key_of(n), random.randbytes(VALUE_BYTES)) for n in chosen), 256)
 
 

@@ -1,6 +1,6 @@
 """Measure backups in a bucket, with SeaweedFS on loopback (`make s3-tools` installs it).
 
-    python -m bench.buckets size [--gb 2] [--backups 12]
+    python -m bench.buckets size [--gb 2] [--backups 12] [--change 1]
     python -m bench.buckets links [--megabytes 100] [--link 5]
 
 `size`: fills three groups with random 1,000-byte values, and backs them up during transfers, unable to write any local
@@ -96,13 +96,14 @@ def check_restore(folder: Path, url: str, expected: str) -> None:
             sys.exit("the restored cluster has other balances or values")
 
 
-def size(folder: Path, server: Server, keys: int, backups: int) -> None:
+def size(folder: Path, server: Server, keys: int, backups: int, percent: float) -> None:
     url = new_url()
     objects = server.objects(url)
     with temporary_cluster(folder, groups=3, coordinators=3) as cluster, proxy_of(server) as proxy:
         fill(cluster, keys, KEY_BYTES, VALUE_BYTES)
         wait_idle(cluster.processes, 120)
         asyncio.run(back_up_beside_transfers(cluster, url))
+        report("idle, into a new prefix, with --rate 0", measured(cluster, "backup", new_url(), "--rate", 0))
         check_restore(folder, url, digest(cluster))
         server.rclone_copy(url, folder / "copy")
         os.environ.update(proxy.environment)
@@ -111,7 +112,7 @@ def size(folder: Path, server: Server, keys: int, backups: int) -> None:
                 last = decode_manifest(bytes(objects.get(f"backup-{number - 1:06}.json").bytes()), url)
                 for filler in (last._replace(number=n) for n in range(number, BACKUPS_PER_DAY + 1)):
                     objects.put(filler.file_name, filler.encode())
-            asyncio.run(change(cluster, keys))
+            asyncio.run(change(cluster, keys, percent))
             proxy.requests.clear()
             made = measured(cluster, "backup", url, "--keep", BACKUPS_PER_DAY)
             stored_mb = sum(meta["size"] for meta in objects.list().collect()) / 1e6
@@ -151,6 +152,7 @@ def main() -> None:
     parser.add_argument("what", choices=("size", "links"))
     parser.add_argument("--gb", type=float, default=2.0, help="total size of the values, in GB (10^9 bytes)")
     parser.add_argument("--backups", type=int, default=12, help="the number of incremental backups")
+    parser.add_argument("--change", type=float, default=1.0, help="the percentage of values that change between them")
     parser.add_argument("--megabytes", type=int, default=100, help="size of each group's values")
     parser.add_argument("--link", type=float, default=5.0, help="what each replica can send, in MB/s")
     arguments = parser.parse_args()
@@ -163,7 +165,7 @@ def main() -> None:
             del os.environ[variable]
         os.environ.update(server.environment)
         if arguments.what == "size":
-            size(Path(name), server, round(arguments.gb * 1e9 / VALUE_BYTES), arguments.backups)
+            size(Path(name), server, round(arguments.gb * 1e9 / VALUE_BYTES), arguments.backups, arguments.change)
         else:
             links(Path(name), arguments.megabytes * 1_000_000 // VALUE_BYTES, arguments.link)
 

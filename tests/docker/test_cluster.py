@@ -31,6 +31,14 @@ def test_the_image_is_small_and_has_neither_root_nor_a_compiler() -> None:
     assert stack.run("docker", "exec", "kv", "sh", "-c", "command -v cc gcc g++ clang make").stdout == ""
 
 
+def test_the_image_has_the_s3_extra() -> None:
+    program = "from raftkv.backup.s3 import Objects; print(Objects('backups', 'kv').url)"  # it sends no request
+    settings = [
+        word for name in ("ENDPOINT_URL", "METADATA_ENDPOINT") for word in ("-e", f"AWS_{name}=http://127.0.0.1:9")
+    ]
+    assert stack.out("docker", "exec", *settings, "kv", "python", "-c", program) == "s3://backups/kv\n"
+
+
 def test_every_daemon_becomes_healthy() -> None:
     shape = "{{.State.Health.Status}}"
     deadline_s = time.monotonic() + stack.TIMEOUT_S
