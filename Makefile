@@ -12,7 +12,7 @@
 #   make check-platforms  run mypy on the source, for every supported Python version on Linux and macOS
 #   make test-install  install the last commit, compiled, on Python 3.14 (needs micromamba); then put and get.
 #                   Also test a client on Python 3.15 against the daemons in .venv
-#   make s3-tools   install SeaweedFS and rclone (needs micromamba), without which the tests of buckets are skipped
+#   make bucket-tools  install SeaweedFS and rclone (needs micromamba), without which the tests of buckets are skipped
 #   make wheel      build a compiled wheel for this platform; needs a C compiler
 #
 # PYTHON=… selects the interpreter, and WORKERS=… the number of cores for tests. Tests that share a cluster run in
@@ -35,7 +35,7 @@ COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED
 STORM := tests/system/test_storm.py
 
 .PHONY: demo run stop test test-long test-in-process test-daemons test-all test-docker test-release soak
-.PHONY: check check-platforms $(PLATFORM_CHECKS) test-install test-install-servers test-install-client s3-tools wheel help
+.PHONY: check check-platforms $(PLATFORM_CHECKS) test-install test-install-servers test-install-client bucket-tools wheel help
 
 help:
 	@sed -n '3,16s/^# \{0,1\}//p' Makefile
@@ -103,7 +103,7 @@ build/python-%/bin/python:
 		"or use your own interpreter: scripts/smoke-install python$* ." >&2; exit 1; }
 	micromamba create --quiet --yes --prefix '$(CURDIR)/build/python-$*' --override-channels --channel conda-forge python=$*
 
-s3-tools: build/s3/bin/weed
+bucket-tools: build/s3/bin/weed
 
 build/s3/bin/weed:
 	micromamba create --quiet --yes --prefix '$(CURDIR)/build/s3' --override-channels --channel conda-forge seaweedfs=4.18 rclone

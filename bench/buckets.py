@@ -1,4 +1,4 @@
-"""Measure backups in a bucket, with SeaweedFS on loopback (`make s3-tools` installs it).
+"""Measure backups in a bucket, with SeaweedFS on loopback (`make bucket-tools` installs it).
 
     python -m bench.buckets size [--gb 2] [--backups 12] [--change 1]
     python -m bench.buckets links [--megabytes 100] [--link 5]

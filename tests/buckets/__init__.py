@@ -1,1 +1,1 @@
-"""Backups in a bucket, against SeaweedFS on loopback (`make s3-tools` installs it)."""
+"""Backups in a bucket, against SeaweedFS on loopback (`make bucket-tools` installs it)."""

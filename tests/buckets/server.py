@@ -57,7 +57,7 @@ def new_url():
 @contextmanager
 def seaweedfs(folder):
     if not (TOOLS / "weed").exists():
-        (pytest.fail if os.environ.get("RAFTKV_S3") == "required" else pytest.skip)("run `make s3-tools` first")
+        (pytest.fail if os.environ.get("RAFTKV_S3") == "required" else pytest.skip)("run `make bucket-tools` first")
     folder.mkdir(parents=True, exist_ok=True)
     users = [(KEY, SECRET, ["Admin", "Read", "Write", "List"]), (*READ_ONLY.values(), ["Read", "List"])]
     identities = [

@@ -166,6 +166,7 @@ def test_ci_runs_all_checks() -> None:
     assert targets == {
         "check",
         "check-platforms",
+        "bucket-tools",
         "test-install",
         "test",
         "test-in-process",
