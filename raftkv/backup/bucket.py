@@ -6,6 +6,7 @@ listing says and however late a request of another process arrives (`ledger.py`)
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 import zlib
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -14,8 +15,8 @@ from functools import partial
 
 from raftkv.backup.catalog import Catalog, data_files, may_be_manifest, neighbours_of, stores_of
 from raftkv.backup.directory import GROUPS_AT_ONCE, Advance, Directory
-from raftkv.backup.errors import BackupError, FileDamaged, LeaseLost, RestoreInProgress, StoreRefused
-from raftkv.backup.ledger import Holder, Ledger, fingerprint, read_ledger
+from raftkv.backup.errors import BackupError, FileDamaged, LeaseLost, LedgerDamaged, RestoreInProgress, StoreRefused
+from raftkv.backup.ledger import LEDGER, Holder, Ledger, fingerprint, read_ledger
 from raftkv.backup.manifest import (
     FILES,
     MANIFEST_BYTES_MAX,
@@ -31,27 +32,35 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.storage.checkpoint import Part
 
 READS_AT_ONCE = 8
+READER_WAIT_S = 20.0
+"""A restore goes on without a lease after this long, because a full store must not prevent it."""
 DELETES_AT_ONCE = 200
 """A command that is killed while it deletes leaves at most this many entries in the ledger."""
 
 
 class Bucket:
-    """The backups below a prefix. `note` shows a line to the user. `catalog` is as of the start of the latest block."""
+    """The backups below a prefix. `catalog` has those that existed when `writing` began."""
 
-    def __init__(self, objects: Objects, note: Callable[[str], None]) -> None:
+    def __init__(self, objects: Objects) -> None:
         self.url = objects.url
         self.catalog = Catalog(self.url, {})
         self._objects = objects
-        self._note = note
+        self._note = objects.note
         self._writer = Holder(objects, is_writer=True)
         self._manifests: dict[str, Stored] = {}
+        self._missing: set[str] = set()
+        """The manifests that the last `read_catalog` expected, and didn't find."""
         self._void: list[str] = []
         self._files: dict[str, Stat] = {}
 
     async def read_catalog(self, ledger: Ledger | None = None) -> Catalog:
         """Read the manifests that are listed, that the ledger names, or that are numbered next to one of these."""
         listed = await self._objects.list_top()
-        ledger = ledger or (await read_ledger(self._objects))[0]
+        if ledger is None:
+            ledger = Ledger()
+            with suppress(LedgerDamaged):  # a restore must not depend on it
+                ledger = (await read_ledger(self._objects)).ledger
+        expected = {*filter(may_be_manifest, listed), *ledger.manifests}
         found: dict[str, Stored] = {}
         problems: dict[str, str] = {}
 
@@ -61,21 +70,33 @@ class Bucket:
                 if stored is None or name not in listed or listed[name].etag != stored.stat.etag:
                     stored = await self._objects.read(name, MANIFEST_BYTES_MAX)
             except StoreRefused as error:
-                problems[name] = str(error)
-            else:
-                found.update({name: stored} if stored else {})
+                if name in expected:  # some stores refuse to say that an object doesn't exist
+                    problems[name] = str(error)
+                return
+            if stored is not None:
+                found[name] = stored
+            elif name in listed and not neighbours_of(name):
+                problems[name] = f"{self.url}/{name} is listed, but can't be read"
 
         tried: set[str] = set()
-        names = {*filter(may_be_manifest, listed), *ledger.manifests}
-        while names := names - tried:
+        while names := {other for name in {*expected, *found} for other in (name, *neighbours_of(name))} - tried:
             await gather_ordered(map(read, sorted(names)), READS_AT_ONCE)
             tried |= names
-            names = {other for name in names & found.keys() for other in neighbours_of(name)}
-        self._void = [name for name, stored in found.items() if _is_void(name, stored.content, ledger)]
+        self._missing = expected - found.keys()
+        self._void = [name for name, stored in found.items() if await self._is_void(name, stored.content, ledger)]
         self._manifests = {name: stored for name, stored in found.items() if name not in self._void}
         return Catalog(self.url, {name: stored.content for name, stored in self._manifests.items()}, problems)
 
-    async def read_manifest(self, name: str) -> Manifest:
+    async def _is_void(self, name: str, content: bytes, ledger: Ledger) -> bool:
+        """Whether a delayed request has written this manifest after retention began to delete its files."""
+        if name in ledger.manifests or fingerprint(content) not in ledger.unconfirmed or not neighbours_of(name):
+            return False
+        paths = decode_manifest(content, f"{self.url}/{name}").files
+        if any(fingerprint(path) in ledger.doomed for path in paths):
+            return True
+        return None in await gather_ordered(map(self._objects.size_of, paths), READS_AT_ONCE)
+
+    async def _read_manifest(self, name: str) -> Manifest:
         if (stored := await self._objects.read(name, MANIFEST_BYTES_MAX)) is None:
             raise BackupError(f"{self.url}/{name} doesn't exist: `raftkv-ctl backups` lists the backups")
         return decode_manifest(stored.content, f"{self.url}/{name}")
@@ -85,7 +106,7 @@ class Bucket:
     @asynccontextmanager
     async def writing(self) -> AsyncIterator[None]:
         """Keep other backups out during the block."""
-        async with self._writer.holding(self._note):
+        async with self._writer.holding():
             await self._writer.check_conditions()
             self.catalog = await self.read_catalog(self._writer.ledger)
             self._files = await self._objects.list_below(FILES)
@@ -97,14 +118,14 @@ class Bucket:
     async def fetch(self, files: Files, advance: Advance) -> Manifest:
         """Upload the files that are missing or damaged. Return the manifest that has their paths in the bucket."""
         manifest = files.manifest._replace(groups=tuple(map(self._placed, files.manifest.groups)))
-        # The backup that wrote a manifest has verified its files, unless they have changed since.
+        ledger = self._writer.ledger
+        previous = self.catalog.manifests.get(ledger.verified)
         verified = {
             path
-            for name, each in self.catalog.manifests.items()
-            for path, part in each.files.items()
+            for path, part in (previous.files if previous else {}).items()
             if (stat := self._files.get(path))
             and stat.size_bytes == part.size_bytes
-            and stat.modified_s < self._manifests[name].stat.modified_s
+            and stat.modified_s < ledger.verified_s
         }
 
         async def fetch(source: GroupFiles, placed: GroupFiles) -> None:
@@ -123,7 +144,7 @@ class Bucket:
         """Choose the folder of a group's files: the one used last, unless a late delete request could hit one there."""
         prefix = group.store[:STORE_PREFIX_CHARS]
         group = group._replace(store=next((each for each in self.stores() if each.startswith(prefix)), group.store))
-        if any(fingerprint(group.path_of(part).encode()) in self._writer.ledger.doomed for part in group.parts):
+        if any(fingerprint(group.path_of(part)) in self._writer.ledger.doomed for part in group.parts):
             return group._replace(store=prefix + secrets.token_hex((len(group.store) - len(prefix)) // 2))
         return group
 
@@ -159,10 +180,17 @@ class Bucket:
             stored = await self._objects.read(name, len(content))
             is_written = stored is not None and stored.content == content
         settled = {fingerprint(content)} if failures == self._objects.failures else set()
+
+        def confirm(ledger: Ledger) -> None:
+            ledger.unconfirmed -= settled
+            if is_written:
+                ledger.verified, ledger.verified_s = name, self._writer.now_s
+
         try:
-            await self._writer.change(lambda ledger: ledger.unconfirmed.difference_update(settled))
+            await self._writer.change(confirm)
         except LeaseLost:
-            if is_written and _is_void(name, content, (await read_ledger(self._objects))[0]):
+            await self.read_catalog()
+            if name in self._void:
                 await self._objects.delete([name])
             raise
         return is_written
@@ -172,35 +200,43 @@ class Bucket:
 
         Raise BackupError if a restore is running or a manifest can't be read.
         """
-        before = self._writer.ledger
-        catalog = await self.read_catalog(before)
-        old, unused = catalog.garbage(keep, await self._objects.list_below(FILES))
-        present = set(catalog.manifests)
-        if vanished := before.manifests - present:
-            # It may have been renamed, and the listing may not show the new name yet.
-            self._note(f"{self.url}/{min(vanished)} is missing, so unused files are kept until the next backup")
-            unused = []
-        await self._writer.change(partial(self._set_manifests, present))
+        catalog = await self.read_catalog(self._writer.ledger)
+        old, _ = catalog.garbage(keep, ())
         if expired := [*old, *self._void]:
-            await self._writer.change(partial(self._doom, []))
+            await self._writer.change(self._check_no_restore)
+            for name in self._void:
+                self._note(f"deleting {self.url}/{name}, which an interrupted backup wrote after it had lost its files")
             await self._objects.delete(expired)
-            await self._writer.change(partial(self._set_manifests, present.difference(old)))
+            self._manifests = {name: stored for name, stored in self._manifests.items() if name not in expired}
+            catalog = await self.read_catalog(self._writer.ledger)  # one of them may have been copied meanwhile
+        _, unused = catalog.garbage(None, await self._objects.list_below(FILES))
+        spared: set[str] = set()
+        if missing := self._missing.difference(expired):
+            # It may have been renamed, and the listing may not show the new name yet.
+            self._note(f"{self.url}/{min(missing)} is missing, so its files are kept until the next backup")
+            spared = set(map(fingerprint, unused)) - self._writer.ledger.spared
+            unused = [path for path in unused if fingerprint(path) not in spared]
+
+        def record(ledger: Ledger) -> None:
+            ledger.manifests, ledger.spared = set(catalog.manifests), spared
+
+        await self._writer.change(record)
         for start in range(0, len(unused), DELETES_AT_ONCE):
             await self._delete_files(unused[start : start + DELETES_AT_ONCE])
         return len(old)
 
-    @staticmethod
-    def _set_manifests(names: set[str], ledger: Ledger) -> None:
-        ledger.manifests = names
-
-    def _doom(self, marks: Sequence[str], ledger: Ledger) -> None:
+    def _check_no_restore(self, ledger: Ledger) -> None:
         if any(not lease.is_writer for lease in ledger.leases.values()):
             raise RestoreInProgress(f"a restore is reading {self.url}")
-        ledger.doomed.update(marks)
 
     async def _delete_files(self, paths: Sequence[str]) -> None:
-        marks = list({fingerprint(path.encode()) for path in paths} - self._writer.ledger.doomed)
-        await self._writer.change(partial(self._doom, marks))
+        marks = set(map(fingerprint, paths)) - self._writer.ledger.doomed
+
+        def doom(ledger: Ledger) -> None:
+            self._check_no_restore(ledger)
+            ledger.doomed |= marks
+
+        await self._writer.change(doom)
         failures = self._objects.failures
         await self._objects.delete(paths)
         if failures == self._objects.failures:
@@ -209,17 +245,17 @@ class Bucket:
     # ---- reading one
 
     @asynccontextmanager
-    async def reading(self) -> AsyncIterator[None]:
-        """Keep backups from deleting anything during the block, if the credentials allow that."""
+    async def reading(self, name: str = "", at_ms: int | None = None) -> AsyncIterator[Manifest]:
+        """Yield the manifest with a name, or else the latest by `at_ms`. Try to stop deletions during the block."""
+        manifest = await self._read_manifest(name) if name else None
         async with AsyncExitStack() as stack:
-            if any(map(may_be_manifest, await self._objects.list_top())):  # leave no ledger at a mistyped prefix
+            if name or any(map(may_be_manifest, await self._objects.list_top())):  # leave nothing at a mistyped prefix
                 try:
-                    await stack.enter_async_context(Holder(self._objects, is_writer=False).holding(self._note))
-                except StoreRefused:
-                    self._note(
-                        f"{self.url} is not writable, so a concurrent `backup --keep` can make this command fail"
-                    )
-            yield
+                    async with asyncio.timeout(READER_WAIT_S):
+                        await stack.enter_async_context(Holder(self._objects, is_writer=False).holding())
+                except (BackupError, TimeoutError):
+                    self._note(f"{self.url}/{LEDGER} can't be updated, so `Backup --keep` may delete what this reads")
+            yield manifest or (await self.read_catalog()).latest(at_ms)
 
     async def download(self, manifest: Manifest, directory: Directory, advance: Advance) -> None:
         """Copy a backup's files into a directory. Raise BackupError if one isn't as the manifest says, and OSError."""
@@ -252,11 +288,6 @@ class Bucket:
                 pass
             return True
         return False
-
-
-def _is_void(name: str, content: bytes, ledger: Ledger) -> bool:
-    """Whether a delayed request has written this manifest after retention gave up its files."""
-    return bool(neighbours_of(name)) and name not in ledger.manifests and fingerprint(content) in ledger.unconfirmed
 
 
 class _Progress:

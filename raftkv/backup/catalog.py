@@ -35,6 +35,7 @@ class Catalog:
         self.place = place
         self.problems = dict(problems or {})
         self._pinned = pinned
+        self._kind = "prefix" if place.startswith("s3://") else "directory"
         found = {}
         for name, content in sorted(contents.items()):
             try:
@@ -42,6 +43,7 @@ class Catalog:
                     found[name] = decode_manifest(content, f"{place}/{name}")
             except BackupError as error:
                 self.problems[name] = str(error)
+        self.problems = dict(sorted(self.problems.items()))
 
         def age(manifest: Manifest) -> tuple[int, int, int]:
             # Only backup numbers always increase. An extracted stream has none, so its time decides its position.
@@ -62,12 +64,12 @@ class Catalog:
     def latest(self, at_ms: int | None = None) -> Manifest:
         """Return the latest backup, or the latest that was made by `at_ms`. Raise BackupError if that isn't certain."""
         for problem in self.problems.values():
-            raise BackupError(f"{problem}; specify the manifest of another backup instead of the directory")
+            raise BackupError(f"{problem}; specify the manifest of another backup instead of the {self._kind}")
         if not self.manifests:
-            raise BackupError(f"{self.place} has no manifest: no backup into this directory has been completed")
+            raise BackupError(f"{self.place} has no manifest: no backup into this {self._kind} has been completed")
         if len(self.cluster_ids) > 1:
             raise BackupError(
-                f"{self.place} has backups of several clusters: specify a manifest instead of the directory"
+                f"{self.place} has backups of several clusters: specify a manifest instead of the {self._kind}"
             )
         for manifest in reversed(self.manifests.values()):
             if at_ms is None or manifest.made_ms <= at_ms:
@@ -78,7 +80,7 @@ class Catalog:
     def check_cluster(self, cluster_id: str) -> None:
         """Refuse another cluster's place: backups of a new, empty cluster must not push out those of a lost one."""
         for other in self.cluster_ids - {cluster_id}:
-            raise BackupError(f"{self.place} has the backups of another cluster, {other}: choose another directory")
+            raise BackupError(f"{self.place} has the backups of another cluster, {other}: choose another {self._kind}")
 
     def expired(self, keep: int) -> list[str]:
         """Return the manifests before the last `keep`, except those that were renamed or are pinned."""
@@ -91,16 +93,16 @@ class Catalog:
         Raise BackupError if that isn't certain.
         """
         for problem in self.problems.values():
-            raise BackupError(f"{problem}; repair that file, or move it out of the directory")
+            raise BackupError(f"{problem}; repair that file, or move it out of the {self._kind}")
         if len(self.cluster_ids) > 1:
-            raise BackupError(f"{self.place} has backups of several clusters: give each cluster its own directory")
+            raise BackupError(f"{self.place} has backups of several clusters: give each cluster its own {self._kind}")
         old = self.expired(keep) if keep else []
         needed = {path for name in self.manifests.keys() - old for path in self.manifests[name].files}
         return old, sorted(set(data_files(paths)) - needed)
 
 
 def may_be_manifest(name: str) -> bool:
-    return name.endswith(".json") and not name.startswith("._")  # macOS keeps a file's attributes under such a name
+    return name[1:].endswith(".json") and not name.startswith("._")  # macOS keeps attributes under such a name
 
 
 def neighbours_of(name: str) -> list[str]:

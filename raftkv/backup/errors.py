@@ -22,3 +22,7 @@ class StoreRefused(BackupError):
 
 class LeaseLost(BackupError):
     """Another backup is the writer of the bucket now."""
+
+
+class LedgerDamaged(BackupError):
+    """A bucket's ledger can't be decoded."""

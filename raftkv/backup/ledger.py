@@ -16,11 +16,11 @@ import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from raftkv.backup.errors import BackupError, LeaseLost
+from raftkv.backup.errors import BackupError, LeaseLost, LedgerDamaged
 from raftkv.backup.manifest import MANIFEST_BYTES_MAX
 from raftkv.backup.s3 import Objects, back_off
 
@@ -31,7 +31,7 @@ RENEW_S = 5.0
 WRITER_LEASE_S = 30.0
 READER_LEASE_S = 600.0
 POLL_S = 1.0
-RELEASE_S = 10.0
+RELEASE_S = 5.0
 CONFLICTS_MAX = 20
 
 
@@ -56,7 +56,7 @@ class Lease(msgspec.Struct):
 
 
 class Ledger(msgspec.Struct):
-    """`doomed` and `unconfirmed` hold `fingerprint`s. An entry stays forever if its request may still be executed."""
+    """Paths and contents are `fingerprint`s. An entry of a request that may still be executed stays forever."""
 
     format: Literal[1] = 1
     nonce: str = ""
@@ -69,31 +69,44 @@ class Ledger(msgspec.Struct):
     doomed: set[str] = set()
     """The paths of files that are being deleted. No backup may use them."""
     unconfirmed: set[str] = set()
-    """The contents of manifests that are being written. Such a manifest is void once it has left `manifests`."""
+    """The contents of manifests that are being written. One that arrives late is void if it has lost a file."""
+    spared: set[str] = set()
+    """The paths of the unused files that the last backup kept, because a manifest was missing."""
+    verified: str = ""
+    """The manifest of the last backup. Its files were intact at `verified_s`, by the store's clock."""
+    verified_s: float = 0.0
 
 
-def fingerprint(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()[:16]
+class Version(NamedTuple):
+    """The ledger as it was read. `etag` is None if it doesn't exist yet."""
+
+    ledger: Ledger
+    etag: str | None
+    modified_s: float
 
 
-async def read_ledger(objects: Objects) -> tuple[Ledger, str | None, float]:
-    """Return the ledger, its ETag (None if there is none yet), and the time of its last change."""
+def fingerprint(data: bytes | str) -> str:
+    return hashlib.sha256(data.encode() if isinstance(data, str) else data).hexdigest()[:16]
+
+
+async def read_ledger(objects: Objects) -> Version:
     if (stored := await objects.read(LEDGER, MANIFEST_BYTES_MAX)) is None:
-        return Ledger(), None, 0.0
+        return Version(Ledger(), None, 0.0)
     checksum, _, body = stored.content.partition(b"\n")
     with suppress(msgspec.MsgspecError):
         if checksum == fingerprint(body).encode():
-            return msgspec.json.decode(body, type=Ledger), stored.stat.etag, stored.stat.modified_s
-    raise BackupError(
+            return Version(msgspec.json.decode(body, type=Ledger), stored.stat.etag, stored.stat.modified_s)
+    raise LedgerDamaged(
         f"{objects.url}/{LEDGER} is damaged, or from a later release: delete it while no backup or restore is running"
     )
 
 
 class Holder:
-    """This process as the holder of a lease. `ledger` is the version that it has written last."""
+    """This process as the holder of a lease. `ledger` is the version that it wrote last, at `now_s` or later."""
 
     def __init__(self, objects: Objects, *, is_writer: bool) -> None:
         self.ledger = Ledger()
+        self.now_s = 0.0
         self._objects = objects
         self._id = secrets.token_hex(8)
         self._lease = Lease(is_writer, socket.gethostname(), _pid_space(), os.getpid())
@@ -101,10 +114,10 @@ class Holder:
         self._renewing: asyncio.Task[None] | None = None
 
     @asynccontextmanager
-    async def holding(self, note: Callable[[str], None]) -> AsyncIterator[None]:
+    async def holding(self) -> AsyncIterator[None]:
         """Hold the lease during the block. There is at most one writer, and any number of readers."""
         try:
-            await self._acquire(note)
+            await self._acquire()
             self._renewing = asyncio.ensure_future(self._renew())
             yield
         finally:
@@ -144,7 +157,7 @@ class Holder:
         self._lease.renewals += 1
         ledger.leases[self._id] = self._lease
 
-    async def _acquire(self, note: Callable[[str], None]) -> None:
+    async def _acquire(self) -> None:
         def enter_unless_taken(ledger: Ledger) -> Lease | None:
             rivals = [lease for id, lease in ledger.leases.items() if lease.is_writer and id != self._id]
             if self._lease.is_writer and rivals:
@@ -163,7 +176,7 @@ class Holder:
             if (rival.host, rival.pid, rival.renewals) != (first.host, first.pid, first.renewals):
                 break
             if polls * POLL_S <= 2 * RENEW_S < (polls + 1) * POLL_S:
-                note(f"waiting up to {WRITER_LEASE_S:g} s for an interrupted backup into {where}")
+                self._objects.note(f"waiting up to {WRITER_LEASE_S:g} s for an interrupted backup into {where}")
             await asyncio.sleep(POLL_S)
             rival = await self._swap(enter_unless_taken)
         if rival is not None:
@@ -181,10 +194,10 @@ class Holder:
     async def _swap(self, edit: Callable[[Ledger], T]) -> T:
         async with self._changing:
             for attempts in range(1, CONFLICTS_MAX + 1):
-                ledger, etag, now_s = await read_ledger(self._objects)
+                ledger, etag, self.now_s = await read_ledger(self._objects)
                 for id, lease in list(ledger.leases.items()):
-                    lease.renewed_s = lease.renewed_s or now_s
-                    if self._lease.is_writer and id != self._id and lease.has_ended(now_s):
+                    lease.renewed_s = lease.renewed_s or self.now_s
+                    if self._lease.is_writer and id != self._id and lease.has_ended(self.now_s):
                         del ledger.leases[id]
                 result = edit(ledger)
                 ledger.nonce = secrets.token_hex(8)

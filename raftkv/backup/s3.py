@@ -14,6 +14,7 @@ import random
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
@@ -31,6 +32,8 @@ T = TypeVar("T")
 PART_BYTES = 5 << 20
 """The smallest part of a multipart upload that S3 accepts."""
 PARTS_AT_ONCE = 2
+SMALL_BYTES = 64 << 10
+"""If an upload of at most this size times out, the cause is not a slow link."""
 RANGE_BYTES = 8 << 20
 SILENCE_S = 30.0
 """A request fails after this long without a response. For uploads it doubles with each timeout, to suit slow links."""
@@ -39,13 +42,20 @@ RETRY_S = 60.0
 FIRST_RETRY_S = 5.0
 """The same, if no connection to the store has succeeded yet."""
 ATTEMPTS_MIN = 4
+QUIET_S = 10.0
+"""The user is told of a request that has been failing for longer."""
 BACKOFF_S = 0.1
 BACKOFF_S_MAX = 5.0
 
 _ENDPOINT_VARIABLES = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
 _SECRET_VARIABLES = ("AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_TOKEN", "AWS_ACCESS_KEY_ID")
+_PORT = r"[0-5]?\d{1,4}|6[0-4]\d{3}|65[0-4]\d\d|655[0-2]\d|6553[0-5]"
 _VALID = (
-    (_ENDPOINT_VARIABLES, r"https?://([\w.-]+|\[[0-9a-f:]+\])(:\d{1,5})?(/[\w.~/-]*)?", "a URL like https://HOST:PORT"),
+    (
+        _ENDPOINT_VARIABLES,
+        rf"https?://([\w.-]+|\[[0-9a-f:]+\])(:({_PORT}))?(/[\w.~/-]*)?",
+        "a URL like https://HOST:PORT",
+    ),
     (("AWS_REGION", "AWS_DEFAULT_REGION"), r"[\w-]+", "a region like us-east-1"),
     (_SECRET_VARIABLES, r"[!-~]*", "ASCII text without spaces or line breaks"),
 )
@@ -67,8 +77,7 @@ _OTHER_REFUSALS = {
     "InvalidContentType": "the store doesn't speak TLS: check AWS_ENDPOINT_URL",
 }
 _DAMAGED_IN_TRANSIT = {"RequestTimeout", "IncompleteBody", "BadDigest", "XAmzContentSHA256Mismatch", "InvalidPart"}
-_TRANSIENT_STATUSES = {404, 408, 409, 429}
-"""404 is an error only for an upload that the store has forgotten, or has completed without a reply."""
+_TRANSIENT_STATUSES = {408, 409, 429}
 
 
 class Stat(NamedTuple):
@@ -85,18 +94,20 @@ class Stored(NamedTuple):
 
 
 class Objects:
-    """The objects below `prefix`, by their names relative to it.
+    """The objects below `prefix`, by their names relative to it. `note` shows a line to the user.
 
     `failures` counts the attempts that got no definite answer. The store may still execute such a request at any time.
     """
 
-    def __init__(self, bucket: str, prefix: str) -> None:
+    def __init__(self, bucket: str, prefix: str, note: Callable[[str], None]) -> None:
         for names, pattern, expected in _VALID:
             for name in names:
                 if name in os.environ and not re.fullmatch(pattern, os.environ[name], re.ASCII | re.IGNORECASE):
                     raise BackupError(f"{name} must be {expected}: correct it, or unset it")
         self.url = f"s3://{bucket}/{prefix}".rstrip("/")
+        self.note = note
         self.failures = 0
+        self._noted: set[str] = set()
         self._bucket, self._prefix = bucket, prefix
         self._endpoint = next(filter(None, map(os.environ.get, _ENDPOINT_VARIABLES)), "Amazon S3")
         self._has_connected = False
@@ -126,13 +137,8 @@ class Objects:
     async def read(self, name: str, bytes_max: int) -> Stored | None:
         """Return an object, or None if it doesn't exist. Reading stops once it has more than `bytes_max`."""
 
-        async def attempt() -> Stored | None:
-            try:
-                response = await self._store.get_async(name)
-            except FileNotFoundError as error:
-                if "NoSuchBucket" in str(error):
-                    raise
-                return None
+        async def request() -> Stored:
+            response = await self._store.get_async(name)
             stat, content = _stat(response.meta), bytearray()
             async for chunk in response:
                 content += chunk
@@ -140,27 +146,32 @@ class Objects:
                     break
             return Stored(bytes(content), stat)
 
-        return await self._retry("read", name, attempt)
+        return await self._if_exists(name, request)
+
+    async def size_of(self, name: str) -> int | None:
+        meta = await self._if_exists(name, lambda: self._store.head_async(name))
+        return None if meta is None else meta["size"]
 
     async def chunks(self, name: str) -> AsyncIterator[bytes]:
         """Yield an object's bytes. Raise FileNotFoundError if it doesn't exist."""
-
-        async def found(request: Callable[[], Awaitable[T]]) -> T:
-            async def attempt() -> T | None:
-                try:
-                    return await request()
-                except FileNotFoundError:
-                    return None
-
-            if (result := await self._retry("read", name, attempt)) is None:
+        if (size_bytes := await self.size_of(name)) is None:
+            raise FileNotFoundError(name)
+        for start in range(0, size_bytes, RANGE_BYTES):
+            request = partial(self._store.get_range_async, name, start=start, length=RANGE_BYTES)
+            if (chunk := await self._if_exists(name, request)) is None:
                 raise FileNotFoundError(name)
-            return result
+            yield bytes(chunk)
 
-        async def read_range(start: int) -> bytes:
-            return bytes(await found(lambda: self._store.get_range_async(name, start=start, length=RANGE_BYTES)))
+    async def _if_exists(self, name: str, request: Callable[[], Awaitable[T]]) -> T | None:
+        async def attempt() -> T | None:
+            try:
+                return await request()
+            except FileNotFoundError as error:
+                if "NoSuchBucket" in str(error):
+                    raise
+                return None
 
-        for start in range(0, (await found(lambda: self._store.head_async(name)))["size"], RANGE_BYTES):
-            yield await read_range(start)
+        return await self._retry("read", name, attempt)
 
     async def put_if(self, name: str, content: bytes, etag: str | None) -> bool:
         """Write an object if it has this ETag, or with None, if it doesn't exist. Return whether the store did so.
@@ -175,7 +186,7 @@ class Objects:
                 return None
             return result["e_tag"] or ""
 
-        for _ in range(ATTEMPTS_MIN):
+        for _ in range(ATTEMPTS_MIN):  # if the store has other bytes, the next attempt replaces that version
             if (etag := await self._retry("write", name, attempt)) is None:
                 return False
             if etag.strip('"') == hashlib.md5(content, usedforsecurity=False).hexdigest():
@@ -207,7 +218,7 @@ class Objects:
                     name, content, chunk_size=PART_BYTES, max_concurrency=PARTS_AT_ONCE
                 )
             except BaseError as error:
-                if "kind: Timeout" in str(error) and timeout_s == self._upload_timeout_s:
+                if "kind: Timeout" in str(error) and size_bytes > SMALL_BYTES and timeout_s == self._upload_timeout_s:
                     self._set_upload_timeout(2 * timeout_s)
                 raise
             of_parts = f"{hashlib.md5(b''.join(digests), usedforsecurity=False).hexdigest()}-{len(digests)}"
@@ -223,8 +234,8 @@ class Objects:
         for attempts in itertools.count(1):
             try:
                 result = await attempt()
-            except (BaseError, OSError) as error:
-                reason, is_transient = _explain(error)
+            except (BaseError, OSError, NotImplementedError) as error:
+                reason, is_transient = _explain(error, verb)
                 if not is_transient:
                     raise StoreRefused(f"{what}: {reason}") from None
                 self.failures += 1
@@ -234,6 +245,9 @@ class Objects:
                 return result
             if attempts >= ATTEMPTS_MIN and monotonic() - began_s > (RETRY_S if self._has_connected else FIRST_RETRY_S):
                 break
+            if monotonic() - began_s > QUIET_S and reason not in self._noted:
+                self._noted.add(reason)
+                self.note(f"{what}: {reason}; retrying")
             await back_off(attempts)
         advice = "try again later" if self._has_connected else "check AWS_ENDPOINT_URL and the network"
         raise BackupError(f"{what} in {attempts} attempts: {reason}: {advice}")
@@ -262,7 +276,7 @@ def _stats(listing: Iterable[ObjectMeta]) -> dict[str, Stat]:
     return {meta["path"]: _stat(meta) for meta in listing}
 
 
-def _explain(error: Exception) -> tuple[str, bool]:
+def _explain(error: Exception, verb: str) -> tuple[str, bool]:
     """Return why a request failed, and whether a retry may succeed. The library has the details only in its text."""
     text = str(error)
     status = int(_search(r"status code: (\d{3})", text) or 0)
@@ -277,12 +291,13 @@ def _explain(error: Exception) -> tuple[str, bool]:
     if status:
         reply = " ".join(filter(None, [str(status), code, _search(r"<Message>([^<]*)<", text)]))
         is_transient = (status >= 500 and status != 501) or status in _TRANSIENT_STATUSES or code in _DAMAGED_IN_TRANSIT
+        is_transient |= status == 404 and verb == "write"  # an upload that was completed without a reply is gone
         return f"the store replied {_quoted(reply)}", is_transient
     if "kind: Timeout" in text:
         return "the request timed out", True
     if "HttpError" in text:
         return _quoted(_search(r'(?:message|error): "([^"]+)"', text) or "the connection failed"), True
-    return _quoted(text), not isinstance(error, InvalidPathError)
+    return _quoted(text), not isinstance(error, InvalidPathError | NotImplementedError)
 
 
 def _search(pattern: str, text: str) -> str:
@@ -291,7 +306,7 @@ def _search(pattern: str, text: str) -> str:
 
 
 def _quoted(text: str) -> str:
-    """Return the first line of a foreign text, without credentials and control characters."""
+    """Return the first line of a foreign text, without credentials, and with control characters escaped."""
     for secret in filter(None, map(os.environ.get, _SECRET_VARIABLES)):
         text = text.replace(secret, "…")
-    return "".join(filter(str.isprintable, text.partition("\n")[0]))[:200]
+    return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text.partition("\n")[0][:200])

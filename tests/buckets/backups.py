@@ -34,7 +34,7 @@ class Files:
 
 def bucket_at(url, note=lambda _: None):
     bucket, _, prefix = url.removeprefix("s3://").partition("/")
-    return Bucket(Objects(bucket, prefix), note)
+    return Bucket(Objects(bucket, prefix, note))
 
 
 async def back_up(bucket, files, keep=None):

@@ -2,6 +2,7 @@ import pytest
 
 from tests.buckets import server
 from tests.buckets.proxy import proxy_of
+from tests.waiting import HANG_S
 
 s3_server = server.s3_server
 
@@ -17,4 +18,6 @@ def proxy(s3_server, monkeypatch):
     with proxy_of(s3_server) as proxy:
         for name, value in proxy.environment.items():
             monkeypatch.setenv(name, value)
+        for name in ("ledger.RELEASE_S", "bucket.READER_WAIT_S"):
+            monkeypatch.setattr(f"raftkv.backup.{name}", HANG_S)
         yield proxy

@@ -45,7 +45,15 @@ class Server:
 
     def rclone_copy(self, source, destination):
         places = [str(place).replace("s3://", ":s3,provider=SeaweedFS,env_auth:") for place in (source, destination)]
-        options = ["--config", "", "--s3-endpoint", self.environment["AWS_ENDPOINT_URL"], "--s3-no-check-bucket"]
+        options = [
+            "--config",
+            "",
+            "--exclude",
+            "bucket.lock",
+            "--s3-endpoint",
+            self.environment["AWS_ENDPOINT_URL"],
+            "--s3-no-check-bucket",
+        ]
         environment = {**self.environment, "AWS_EC2_METADATA_DISABLED": "true", "PATH": os.environ["PATH"]}
         subprocess.run([TOOLS / "rclone", "copy", *options, *places], env=environment, check=True)
 

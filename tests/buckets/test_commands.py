@@ -123,7 +123,7 @@ def test_the_rate_is_the_total_of_all_groups(source, url):
 def test_credentials_without_some_permissions(s3_server, proxy, source, url):
     result(source, "backup", url)
     ran = run("raftkv-ctl", "restore", url, "--check", **READ_ONLY)
-    assert ran.code == 0 and "is not writable" in ran.err
+    assert ran.code == 0 and "bucket.lock can't be updated" in ran.err
     assert "access is denied" in run("raftkv-ctl", "backup", url, RAFTKV_CONTROLLERS=source.addresses, **READ_ONLY).err
     proxy.rule = lambda request: error(403, "AccessDenied") if request.is_delete else request.forward()
     ran = ctl(source, "backup", url, "--keep", 1)
@@ -138,9 +138,10 @@ def test_credentials_without_some_permissions(s3_server, proxy, source, url):
         ("backups", {"AWS_SECRET_ACCESS_KEY": SECRET + "\n"}, "AWS_SECRET_ACCESS_KEY must be ASCII text without"),
         ("backups", {"AWS_ENDPOINT_URL": f"http://{KEY}:{SECRET}@127.0.0.1:9"}, "AWS_ENDPOINT_URL must be a URL"),
         ("backups", {"AWS_ENDPOINT_URL": "http://127.0.0.1:9"}, "Connection refused: check AWS_ENDPOINT_URL"),
+        ("backups", {"AWS_ENDPOINT_URL": "http://127.0.0.1:65536"}, "AWS_ENDPOINT_URL must be a URL"),
         ("missing", {}, "the bucket doesn't exist"),
     ],
-    ids=range(6),
+    ids=range(7),
 )
 def test_wrong_settings_are_explained_without_secrets(source, bucket, variables, text):
     for command in ("backup", "restore") if "refused" not in text else ("backups",):

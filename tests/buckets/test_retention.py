@@ -5,10 +5,10 @@ import itertools
 import re
 import threading
 from contextlib import suppress
+from unittest.mock import AsyncMock
 
 import pytest
 
-from raftkv.backup import bucket as bucket_module
 from raftkv.backup import ledger, s3
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.directory import Directory
@@ -107,7 +107,7 @@ def test_files_outlive_a_vanished_manifest_by_one_backup(s3_server, proxy, url):
     hide_from_listings(proxy, rb"golden\.json")
     notes = []
     asyncio.run(back_up(bucket_at(url, notes.append), Files("b"), 1))
-    assert notes == [f"{url}/backup-000001.json is missing, so unused files are kept until the next backup"]
+    assert notes == [f"{url}/backup-000001.json is missing, so its files are kept until the next backup"]
     proxy.rule = Request.forward
     assert numbers(s3_server, url) == [1, 2]
     s3_server.objects(url).delete("golden.json")
@@ -136,7 +136,7 @@ def test_no_failed_request_damages_a_backup(s3_server, proxy):
         with suppress(BackupError):
             add(url, "cd", keep=2)
         proxy.rule = Request.forward
-        assert numbers(s3_server, url) in ([1, 2], [1, 2, 3], [2, 3], [2, 4]), nth  # an unreadable 3 is skipped
+        assert numbers(s3_server, url) in ([1, 2], [1, 2, 3], [2, 3]), nth
         return next(counter) > nth
 
     assert next(nth for nth in itertools.count() if not fail_request(nth)) > 20
@@ -241,7 +241,7 @@ ABLATIONS = {
         lambda self, group: group,
         lambda it: b"/files/" in it.body and it.is_delete,
     ),
-    "late manifests count": (bucket_module, "_is_void", lambda *_: False, is_manifest_write),
+    "late manifests count": (Bucket, "_is_void", AsyncMock(return_value=False), is_manifest_write),
 }
 
 
@@ -271,8 +271,7 @@ def test_nothing_is_deleted_during_a_restore(s3_server, url, tmp_path):
 
     async def restore():
         bucket = bucket_at(url)
-        async with bucket.reading():
-            manifest = (await bucket.read_catalog()).latest()
+        async with bucket.reading() as manifest:
             with pytest.raises(RestoreInProgress):
                 await back_up(bucket_at(url), Files("b"), keep=1)
             await bucket.download(manifest, Directory(tmp_path), lambda _: None)
@@ -334,11 +333,81 @@ def test_a_store_that_ignores_conditions_is_refused(s3_server, proxy, url, heade
         add(url, "a")
 
 
+def restorable(url):
+    """Return the number of the backup that a restore selects, and its notes."""
+    notes = []
+
+    async def select():
+        async with bucket_at(url, notes.append).reading() as manifest:
+            return manifest.number
+
+    return asyncio.run(select()), notes
+
+
+def test_a_full_store_does_not_prevent_a_restore(proxy, url, monkeypatch):
+    add(url, "a")
+    for name in ("ledger.RELEASE_S", "bucket.READER_WAIT_S"):
+        monkeypatch.setattr(f"raftkv.backup.{name}", 0.1)
+    proxy.rule = lambda request: error(507, "StorageFull") if request.method == "PUT" else request.forward()
+    assert restorable(url)[0] == 1
+
+
+def test_a_store_may_refuse_requests_for_missing_objects(proxy, url):
+    add(url, "a")
+    proxy.rule = lambda it: error(403, "AccessDenied") if (reply := it.forward()).status == 404 else reply
+    assert restorable(url) == (1, [])
+
+
+def test_a_complete_backup_is_never_void(s3_server, proxy, url):
+    first, objects = iter([True]), s3_server.objects(url)
+    proxy.rule = lambda it: error(503, "SlowDown") if is_manifest_write(it) and next(first, False) else it.forward()
+    add(url, "a")
+    objects.rename("backup-000001.json", "golden.json")
+    add(url, "b")
+    objects.rename("golden.json", "backup-000001.json")
+    for names in "cd":
+        add(url, names)
+    assert numbers(s3_server, url) == [1, 2, 3, 4]
+
+
+def test_a_manifest_that_is_copied_just_before_it_expires_keeps_its_files(s3_server, proxy, url):
+    add(url, "a")
+
+    def rule(request):
+        if request.is_delete and b"000001.json" in request.body:
+            s3_server.objects(url).copy("backup-000001.json", "golden.json")
+        return request.forward()
+
+    proxy.rule = rule
+    add(url, "b", keep=1)
+    assert numbers(s3_server, url) == [1, 2]
+
+
+def test_a_manifest_that_is_listed_and_not_found_stops_retention(s3_server, proxy, url):
+    add(url, "a")
+    s3_server.objects(url).copy("backup-000001.json", "golden.json")
+    proxy.rule = lambda request: error(404, "NoSuchKey") if "golden" in request.path else request.forward()
+    with pytest.raises(BackupError, match=r"golden\.json is listed, but can't be read"):
+        add(url, "b", keep=1)
+    assert file_names(s3_server, url) == "ab"
+
+
+def test_files_are_deleted_although_a_manifest_is_missing_each_time(s3_server, url):
+    for number, names in enumerate("abcd"):
+        s3_server.objects(url).delete(f"backup-{number:06}.json")
+        add(url, names)
+    assert file_names(s3_server, url) == "cd"
+
+
 def test_a_damaged_ledger_is_reported(s3_server, url):
     add(url, "a")
     objects = s3_server.objects(url)
     objects.put(ledger.LEDGER, bytes(objects.get(ledger.LEDGER).bytes()).replace(b"000001", b"000007"))
     with pytest.raises(BackupError, match=r"bucket\.lock is damaged.*delete it while"):
         add(url, "b")
+    assert restorable(url) == (
+        1,
+        [f"{url}/bucket.lock can't be updated, so `Backup --keep` may delete what this reads"],
+    )
     objects.delete(ledger.LEDGER)
     assert add(url, "ab") == "b"

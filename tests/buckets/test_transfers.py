@@ -13,7 +13,7 @@ from raftkv.protocol.errors import Unavailable
 from tests.buckets.backups import Files, assert_whole, back_up, bucket_at, file_names
 from tests.buckets.proxy import Request, error
 from tests.buckets.server import KEY, SECRET
-from tests.waiting import HANG_S
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("proxy")]
 SIZES = pytest.mark.parametrize("size_bytes", [700, 2 * s3.PART_BYTES + 1])
@@ -174,7 +174,7 @@ def test_the_timeout_of_uploads_grows_to_suit_a_slow_link(proxy, url, monkeypatc
     monkeypatch.setattr(s3, "SILENCE_S", 0.05)
     bucket._objects._set_upload_timeout(0.05)
     proxy.rule = lambda it: (it.is_upload and next(counter) < 2 and over.wait(HANG_S), it.forward())[1]
-    asyncio.run(back_up(bucket, Files("a")))
+    asyncio.run(back_up(bucket, Files("a", repeats=s3.SMALL_BYTES + 1)))
     over.set()
     assert bucket._objects._upload_timeout_s >= 0.2
 
@@ -185,7 +185,7 @@ def test_the_timeout_of_uploads_grows_to_suit_a_slow_link(proxy, url, monkeypatc
         (error(503, "SlowDown"), "in 4 attempts: the store is throttling requests: try again later"),
         (None, "in 4 attempts: the connection failed: try again later"),
         (error(301, "PermanentRedirect"), "check AWS_REGION"),
-        (error(400, "Odd", f"{KEY} {SECRET} \x1b[2J"), r"the store replied 400 Odd … … \[2J$"),
+        (error(400, "Odd", f"{KEY} {SECRET} \x1b[2J"), r"the store replied 400 Odd … … \\x1b\[2J$"),
     ],
     ids=range(4),
 )
@@ -194,3 +194,43 @@ def test_a_lasting_failure_is_explained(proxy, url, monkeypatch, reply, text):
     proxy.rule = lambda _: reply
     with pytest.raises(BackupError, match=f"can't read {url}/bucket.lock at http://127.*{text}"):
         asyncio.run(back_up(bucket_at(url), Files("a")))
+
+
+def test_a_long_series_of_retries_is_reported_once(proxy, url, monkeypatch):
+    monkeypatch.setattr(s3, "QUIET_S", 0)
+    counter, notes = itertools.count(), []
+    proxy.rule = lambda request: error(503, "SlowDown") if next(counter) < 3 else request.forward()
+    asyncio.run(bucket_at(url, notes.append).read_catalog())
+    assert len(notes) == 1 and notes[0].endswith("the store is throttling requests; retrying")
+
+
+@pytest.mark.parametrize("copy", ["keep.json", "backup-000001.json"])
+def test_a_manifest_that_was_copied_vouches_for_no_file(s3_server, url, copy):
+    asyncio.run(back_up(bucket_at(url), files := Files("a")))
+    (path,), objects = files.manifest.files, s3_server.objects(url)
+    objects.put(path, b"b" * 700)
+    content, damaged = bytes(objects.get("backup-000001.json").bytes()), objects.head(path)["last_modified"]
+    wait_until(lambda: objects.put(copy, content) and objects.head(copy)["last_modified"] > damaged, pause_s=0.2)
+    asyncio.run(back_up(bucket_at(url), Files("a")))
+    asyncio.run(assert_whole(s3_server, url))
+
+
+def test_the_files_of_the_previous_backup_are_not_read_again(s3_server, proxy, url):
+    objects = s3_server.objects(url)
+
+    def pass_a_second(request):
+        reply = request.forward()
+        if request.is_upload:
+            times = set()
+            wait_until(
+                lambda: (
+                    (objects.put("clock", b""), times.add(objects.head("clock")["last_modified"])) and len(times) > 1
+                ),
+                pause_s=0.2,
+            )
+        return reply
+
+    proxy.rule = pass_a_second
+    asyncio.run(back_up(bucket_at(url), Files("a")))
+    asyncio.run(back_up(bucket_at(url), Files("a")))
+    assert [method for method, path, _ in proxy.requests if "/kv/files/" in path] == ["PUT"]

@@ -26,9 +26,10 @@ from tests.waiting import HANG_S
 TRIALS = 4
 LEASE_S = 1.0
 PROGRAM = f"""
-from raftkv.backup import ledger, s3
+from raftkv.backup import bucket, ledger, s3
 from raftkv.cli.main import raftkv_ctl
 ledger.WRITER_LEASE_S, ledger.RENEW_S, ledger.POLL_S, s3.BACKOFF_S = {LEASE_S}, 1.5, 0.3, 0.02
+bucket.READER_WAIT_S = {HANG_S}
 raftkv_ctl()
 """
 """Leases are renewed too rarely here, so that backups often take over from each other."""

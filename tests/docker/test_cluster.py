@@ -32,7 +32,7 @@ def test_the_image_is_small_and_has_neither_root_nor_a_compiler() -> None:
 
 
 def test_the_image_has_the_s3_extra() -> None:
-    program = "from raftkv.backup.s3 import Objects; print(Objects('backups', 'kv').url)"  # it sends no request
+    program = "from raftkv.backup.s3 import Objects; print(Objects('backups', 'kv', print).url)"  # it sends no request
     settings = [
         word for name in ("ENDPOINT_URL", "METADATA_ENDPOINT") for word in ("-e", f"AWS_{name}=http://127.0.0.1:9")
     ]

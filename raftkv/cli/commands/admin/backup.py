@@ -124,7 +124,7 @@ def _result(fields: dict[str, object], manifest: str, removed: int, keys: int | 
 
 async def _to_stream(session: Session, call: Call, client: BackupClient, throttle: Throttle) -> Result:
     if "keep" in call.options:
-        raise UsageError("Backup: --keep requires a directory; it can't be used with - (standard output)")
+        raise UsageError("Backup: --keep requires a directory or bucket; it can't be used with - (standard output)")
     descriptor = stream_descriptor(session, call, sys.stdout, "standard output")
     with errors_with_advice(session, call, "standard output") as advise:
         async with take(client, time.time) as instant:

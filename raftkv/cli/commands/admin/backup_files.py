@@ -61,8 +61,10 @@ def bucket_argument(session: Session, call: Call, *, may_name_manifest: bool = F
     from raftkv.backup.bucket import Bucket
     from raftkv.backup.s3 import Objects
 
-    name = segments.pop() if may_name_manifest and segments and found[0].endswith(".json") else ""
-    return Bucket(Objects(found[1], "/".join(segments)), noter(session, call)), name
+    name = segments.pop() if segments and segments[-1].endswith(".json") else ""
+    if name and not may_name_manifest:
+        raise UsageError(f"{call}: a URL that ends in .json names one backup; specify a prefix")
+    return Bucket(Objects(found[1], "/".join(segments), noter(session, call))), name
 
 
 def noter(session: Session, call: Call) -> Callable[[str], None]:

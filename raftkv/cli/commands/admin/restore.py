@@ -114,7 +114,7 @@ def _check_options(call: Call) -> None:
     if "cancel" not in given and not call.words:
         raise UsageError("Restore: specify the backup: its directory or s3:// URL, or - for standard input")
     if "only_users" in given and given - {"only_users", "at"}:
-        raise UsageError("Restore: --only-users can't be combined with other options")
+        raise UsageError("Restore: --only-users can't be combined with other options, except --at")
     if "users" in given and given & {"check", "only", "shards"}:
         raise UsageError("Restore: --users is for a full restore; --only-users restores the users alone")
     if "only" not in given and ("into" in given or ("overwrite" in given and "shards" not in given)):
@@ -175,10 +175,7 @@ async def _find_in_bucket(session: Session, call: Call, cleanup: AsyncExitStack)
     if name and "at" in call.options:
         raise UsageError(AT_NEEDS_A_PLACE)
     lease = await cleanup.enter_async_context(AsyncExitStack())
-    await lease.enter_async_context(bucket.reading())
-    manifest = (
-        await bucket.read_manifest(name) if name else (await bucket.read_catalog()).latest(call.options.get("at"))
-    )
+    manifest = await lease.enter_async_context(bucket.reading(name, call.options.get("at")))
     directory = _scratch(cleanup, manifest, "download the backup")
 
     async def load(advance: Advance) -> None:
