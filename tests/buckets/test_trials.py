@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 from raftkv.cli.programs import main
 from tests.buckets.proxy import error, proxy_of
@@ -35,6 +35,11 @@ raftkv_ctl()
 """Leases are renewed too rarely here, so that backups often take over from each other."""
 
 
+def deliver(request):
+    with suppress(ConnectionError):  # the server refuses a part of a finished upload without reading it
+        request.forward()
+
+
 def start(stack, server, rng, timers, arguments):
     """Start a command behind a faulty proxy of its own, which may kill or pause it at a random request."""
     proxy, counter = stack.enter_context(proxy_of(server)), itertools.count()
@@ -54,7 +59,7 @@ def start(stack, server, rng, timers, arguments):
         if chance < 0.06:
             return rng.choice([*FAULTS.values(), lambda _: error(500, "InternalError")])(request)
         if chance < 0.08:  # it arrives long after the client has sent it again
-            later(rng.uniform(0, 3 * LEASE_S), request.forward)
+            later(rng.uniform(0, 3 * LEASE_S), deliver, request)
             return None
         time.sleep(rng.uniform(0, 0.3) if chance < 0.12 else 0)
         return request.forward()
