@@ -159,10 +159,13 @@ class Bucket:
 
     async def complete(self, manifest: Manifest) -> str:
         """Write the manifest of a backup whose files are there, and return its URL."""
-        while True:
+        for _ in range(ATTEMPTS_MIN):
             number = max(self.catalog.last_number, self._writer.ledger.last_number) + 1
             if await self._publish(numbered := manifest._replace(number=number)):
                 return f"{self.url}/{numbered.file_name}"
+            self.catalog = await self.read_catalog(self._writer.ledger)  # the listing was stale
+            self.catalog.check_cluster(manifest.cluster_id)
+        raise BackupError(f"the store says that {self.url}/{numbered.file_name} exists: check what else writes there")
 
     async def _publish(self, manifest: Manifest) -> bool:
         """Write a manifest, unless its name is taken."""

@@ -101,6 +101,12 @@ def test_a_stale_listing_hides_no_numbered_manifest_of_a_copy(s3_server, proxy, 
     assert numbers(s3_server, url) == [1, 2, 3, 4]
 
 
+def test_a_store_that_refuses_every_manifest_is_reported(proxy, url):
+    proxy.rule = lambda request: error(412, "PreconditionFailed") if is_manifest_write(request) else request.forward()
+    with pytest.raises(BackupError, match=r"the store says that .*backup-000004\.json exists"):
+        add(url, "a")
+
+
 def test_files_outlive_a_vanished_manifest_by_one_backup(s3_server, proxy, url):
     add(url, "a")
     s3_server.objects(url).rename("backup-000001.json", "golden.json")
