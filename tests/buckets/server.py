@@ -32,12 +32,15 @@ class Server:
             "AWS_REGION": "us-east-1",
         }
 
-    def objects(self, url):
-        """Direct access to the objects below a URL, past any proxy."""
+    def objects(self, url, retries=10):
+        """Direct access to the objects below a URL, past any proxy.
+
+        When a test cancels a request, SeaweedFS closes an internal connection, and answers unrelated ones with 500.
+        """
         config = {name.lower(): value for name, value in self.environment.items()}
         config["aws_endpoint_url_s3"] = self.environment["AWS_ENDPOINT_URL"]  # it overrides any other setting
         prefix = url.removeprefix(f"s3://{BUCKET}/")
-        options = {"client_options": {"allow_http": True}, "retry_config": {"max_retries": 0}}
+        options = {"client_options": {"allow_http": True}, "retry_config": {"max_retries": retries}}
         return S3Store(BUCKET, prefix=prefix, config=config, **options)
 
     def names(self, url):
@@ -89,7 +92,7 @@ def seaweedfs(folder):
             create = urllib.request.Request(f"http://127.0.0.1:{ports['filer.port']}/buckets/{BUCKET}/", method="POST")
             urllib.request.build_opener(urllib.request.ProxyHandler({})).open(create).close()
         with suppress(OSError, BaseError):
-            return server.objects(new_url()).put("probe", b"probe")
+            return server.objects(new_url(), retries=0).put("probe", b"probe")
 
     with (folder / "log").open("wb") as log, subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as process:
         try:

@@ -233,4 +233,4 @@ def test_the_files_of_the_previous_backup_are_not_read_again(s3_server, proxy, u
     proxy.rule = pass_a_second
     asyncio.run(back_up(bucket_at(url), Files("a")))
     asyncio.run(back_up(bucket_at(url), Files("a")))
-    assert [method for method, path, _ in proxy.requests if "/kv/files/" in path] == ["PUT"]
+    assert {method for method, path, _ in proxy.requests if "/kv/files/" in path} == {"PUT"}
