@@ -1,11 +1,13 @@
 """Check scans in transactions and snapshots on real daemons, with and without faults, and measure their costs.
 
-    python -m bench.ranges [--rooms 200] [--snapshots 1000] [--seconds 5] [--only rooms,snapshots,rates,reverse]
+    python -m bench.ranges [--rooms 200] [--snapshots 1000] [--seconds 5] [--keys 1000000] [--only rooms,…]
 
 rooms      16 clients race for the 2 places of each room, as in examples/booking.py, under faults
 snapshots  each snapshot sums all accounts during transfers, under faults
 rates      the transfers' rate with and without a client that takes snapshots continuously, in alternating windows
 reverse    the time of short scans in both directions
+deletion   the time of `delete_prefix` and of the `put_many` that loaded its 100-byte values, beside a client that
+           pauses for 10 ms after each put
 
 The faults are kills of a group's or the coordinators' leader, and shard moves. A wrong result ends the run.
 """
@@ -20,14 +22,14 @@ import statistics
 import threading
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
 
 from bench.common import fill, key_of, parser_of, temporary_cluster
-from bench.timeline import Timeline, in_processes, recording
+from bench.timeline import Latency, Timeline, in_processes, recording
 from raftkv import RaftKV, RaftKVError, SyncRaftKV, Transaction
 from tests.system.cluster import Cluster
 
@@ -154,12 +156,38 @@ def reverse(cluster: Cluster, options: argparse.Namespace) -> None:
     asyncio.run(run())
 
 
+@asynccontextmanager
+async def few_puts(controllers: tuple[str, ...]) -> AsyncIterator[Timeline]:
+    def put(kv: RaftKV) -> Awaitable[int]:
+        return kv.put(f"other/{random.randrange(ACCOUNTS)}", random.randbytes(100))
+
+    async with RaftKV(controllers) as kv, recording([kv], put, think_s=0.01) as timeline:
+        yield timeline
+
+
+def deletion(cluster: Cluster, options: argparse.Namespace) -> None:
+    with cluster.client(TIMEOUT_S) as kv, in_processes(partial(few_puts, cluster.controller_addresses)) as timelines:
+        began_s = time.monotonic()
+        kv.put_many((b"deleted/%09d" % number, random.randbytes(100)) for number in range(options.keys))
+        loading_s = time.monotonic() - began_s
+        time.sleep(min(options.seconds, 2))
+        began_s = time.monotonic()
+        assert kv.delete_prefix("deleted/") == options.keys
+        took_s = time.monotonic() - began_s
+    other = Latency.of(timelines[0].due((began_s, began_s + took_s)))
+    print(
+        f"deletion: {took_s:.1f} s, {took_s / loading_s:.2f} × the loading; meanwhile {other.requests} puts, "
+        f"p50 {other.p50_ms:.1f} ms, p99 {other.p99_ms:.1f} ms"
+    )
+
+
 def main() -> None:
-    parts = {part.__name__: part for part in (rates, reverse, rooms, snapshots)}
+    parts = {part.__name__: part for part in (rates, reverse, rooms, snapshots, deletion)}
     parser = parser_of(__doc__)
     parser.add_argument("--rooms", type=int, default=200)
     parser.add_argument("--snapshots", type=int, default=1_000)
     parser.add_argument("--seconds", type=float, default=5.0, help="the length of a window of `rates`")
+    parser.add_argument("--keys", type=int, default=1_000_000, help="how many keys `deletion` loads")
     parser.add_argument("--only", default=",".join(parts))
     options = parser.parse_args()
     with temporary_cluster(options.data_dir, groups=2, coordinators=3) as cluster:

@@ -204,6 +204,7 @@ NOT_REPLICATED: Final = frozenset(
         "machines.group.history.UNPACKED_CHUNKS_MAX",
         "machines.group.keyspace.EXPIRED_MAX",
         "machines.group.keyspace.SKIPS_MAX",
+        "machines.group.keyspace.TRACED_KEYS_MAX",
         "machines.group.participants.SEARCHED_WRITES_MAX",
         "machines.group.range_checks.RECORDS_MAX",
         "machines.group.range_reads.HEADS_BYTES_MAX",

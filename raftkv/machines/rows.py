@@ -126,6 +126,8 @@ _GID = struct.Struct(">I")
 _IMPORT = struct.Struct(">BIQBIQQQQ")
 _EXPORT = struct.Struct(">BIQIQQQQ")
 _MOVE_FORMAT = 0
+from_bytes: Final = int.from_bytes
+"""Compiled code would look the method up, and bind it, at each call."""
 VALUE_HEADER: Final = struct.Struct(">BQ")
 """The header of a value row: flags u8, version u64. The value's bytes follow."""
 VALUE_FLAGS_OFFSET: Final = 0
@@ -308,7 +310,7 @@ def expiry_key(expiry_prefix: bytes, at_ms: int, key: bytes) -> bytes:
 def split_expiry_key(row_key: bytes) -> tuple[int, bytes]:
     """Return the time and the user's key in an `expiry_key`."""
     at = _SHARD_PREFIX.size + len(KIND_EXPIRY)
-    return int.from_bytes(row_key[at : at + _U64.size]), row_key[at + _U64.size :]
+    return from_bytes(row_key[at : at + _U64.size]), row_key[at + _U64.size :]
 
 
 def owner_id(key: bytes, generation: int) -> bytes:
@@ -421,14 +423,14 @@ def unpack_value(row: bytes) -> tuple[bytes, int]:
     if row[VALUE_FLAGS_OFFSET] > _FLAGS_MAX:
         raise UnknownRowFormat(f"value row with flags {row[VALUE_FLAGS_OFFSET]:#04x}")
     if row[VALUE_FLAGS_OFFSET] & VALUE_FLAG_EXPIRES:
-        return row[_EXPIRING_HEADER.size :], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES])
-    return row[VALUE_HEADER_BYTES:], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES])
+        return row[_EXPIRING_HEADER.size :], from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES])
+    return row[VALUE_HEADER_BYTES:], from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES])
 
 
 def expiry_of(row: bytes) -> int:
     """Return when the value in a row expires, in ms of the shard's clock; 0 for never."""
     if row[VALUE_FLAGS_OFFSET] & VALUE_FLAG_EXPIRES:
-        return int.from_bytes(row[VALUE_HEADER_BYTES : _EXPIRING_HEADER.size])
+        return from_bytes(row[VALUE_HEADER_BYTES : _EXPIRING_HEADER.size])
     return 0
 
 

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from raftkv.storage.engine import Range, Waste
 
 ROW_BYTES_MIN = 512
-"""Smaller rows aren't noted. They take much space only in numbers, which RocksDB notices."""
+"""Smaller rows are noted only as a `Run`. They take much space only in numbers, and RocksDB counts tombstones."""
 MEMORY_BYTES_MAX = 8 << 20
 """Beyond this the oldest half of the notes is dropped."""
 NOTE_OVERHEAD_BYTES = 100

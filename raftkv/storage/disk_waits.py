@@ -78,9 +78,11 @@ class DiskWaits:
     def end(self, began_s: float) -> None:
         took_s = perf_counter() - began_s
         if took_s >= WAIT_S_MIN:
-            before, self._sleeps, self._watched = self._sleeps, _sleeps(), WATCHED_READS
-            if 0 <= before < self._sleeps:
-                self.note_wait(took_s)
+            before, self._sleeps = self._sleeps, _sleeps()
+            if before < self._sleeps:  # it has slept, or wasn't watched
+                self._watched = WATCHED_READS
+                if before >= 0:
+                    self.note_wait(took_s)
 
     def timed(self, step: Callable[[], None]) -> Callable[[], None]:
         """Return a cursor's `step`, with timing if its seek was watched."""

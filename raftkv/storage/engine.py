@@ -60,6 +60,17 @@ class ScanHint(NamedTuple):
     is_reverse: bool = False
 
 
+class Run(NamedTuple):
+    """Deleted rows with no other row between them, so that one range delete can replace their tombstones."""
+
+    keys: list[bytes]
+    size_bytes: int
+
+    @property
+    def bounds(self) -> Range:
+        return self.keys[0], self.keys[-1] + b"\0"
+
+
 class RowSource(Protocol):
     """The reads of an engine, or of a state that it has pinned."""
 
@@ -136,9 +147,12 @@ class StorageEngine(RowSource, Protocol):
         """About how much memory is occupied only because of pins."""
         ...
 
-    def write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = ()) -> None:
+    def write(
+        self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = (), runs: Sequence[Run] = ()
+    ) -> None:
         """Delete the ranges, and then write the changes, all of it atomically.
 
+        `runs` only describe deletions among the changes, so an engine may ignore them.
         Raises EngineFailed, or WriteStall if the engine is behind with its work; then nothing was written.
         """
         ...
@@ -250,12 +264,13 @@ class Overlay:
     `delete_range` also drops the changes that it finds in its range.
     """
 
-    __slots__ = ("_engine", "changes", "range_deletes")
+    __slots__ = ("_engine", "changes", "range_deletes", "runs")
 
     def __init__(self, engine: StorageEngine) -> None:
         self._engine = engine
         self.changes: Changes = {}
         self.range_deletes: list[Range] = []
+        self.runs: list[Run] = []
 
     def get(self, key: bytes) -> bytes | None:
         if key in self.changes:
@@ -293,7 +308,7 @@ class Overlay:
 
 def changes_in(changes: Mapping[bytes, bytes | None], start: bytes, end: bytes) -> list[tuple[bytes, bytes | None]]:
     """Return the changes whose keys are in [start, end), ascending by key."""
-    return sorted((key, value) for key, value in changes.items() if start <= key < end)
+    return sorted([(key, changes[key]) for key in changes if start <= key < end])
 
 
 def merged(

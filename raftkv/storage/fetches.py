@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Sequence
 from typing import final
 
 
@@ -21,11 +21,11 @@ class Fetches:
             self._latest[key] = self._count
         return self._count
 
-    def note_write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[tuple[bytes, bytes]]) -> None:
+    def note_write(self, keys: Collection[bytes], range_deletes: Sequence[tuple[bytes, bytes]]) -> None:
         if range_deletes:
             self._latest.clear()
         elif self._latest:
-            for key in self._latest.keys() & changes.keys():
+            for key in self._latest.keys() & keys:
                 del self._latest[key]
 
     def end(self, number: int, key: bytes) -> bool:

@@ -21,7 +21,7 @@ from sortedcontainers import SortedDict
 
 from raftkv.storage.disk import Disk, join
 from raftkv.storage.disk_waits import DiskWaits
-from raftkv.storage.engine import HEAD_BYTES, UNOBSTRUCTED, Fetched, Pin, Range, Reach, ScanHint, Waste
+from raftkv.storage.engine import HEAD_BYTES, UNOBSTRUCTED, Fetched, Pin, Range, Reach, Run, ScanHint, Waste
 from raftkv.storage.errors import EngineFailed, EngineUnreadable
 from raftkv.storage.inspection import STATE_ROWS, Damage, Inspector, OnRead, Section, sections_of
 from raftkv.storage.read_plan import VALUE
@@ -165,9 +165,11 @@ class MemoryEngine:
         if self.bad_block is not None and start < self.bad_block[1] and self.bad_block[0] < end:
             raise EngineFailed(self._directory, BAD_BLOCK)
 
-    def write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = ()) -> None:
+    def write(
+        self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = (), runs: Sequence[Run] = ()
+    ) -> None:
         assert not self._closed
-        write = (self._number + 1, dict(changes), tuple(range_deletes))
+        write = (self._number + 1, dict(changes), (*range_deletes, *[run.bounds for run in runs]))
         self._unflushed.append(write)
         self._apply(write)
 

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from time import monotonic
@@ -45,6 +45,7 @@ from raftkv.storage.engine import (
     Pin,
     Range,
     Reach,
+    Run,
     ScanHint,
     Waste,
     changes_in,
@@ -115,6 +116,11 @@ READ_ONLY_FILES_MAX: Final = 32
 READ_AHEAD_BYTES: Final = 256 << 10
 """The size of a scan's reads in a read-only engine, whose scans are long."""
 BACK_SKIPS_MAX: Final = 64
+TIMED_STEPS: Final = 32
+TIMED_STRIDE: Final = 7
+"""Timing a cursor's step costs as much as the step. So a warm engine times only a sample of a long scan's steps."""
+RUN_ROWS_MIN: Final = 128
+"""A shorter `Run` keeps its tombstones. A scan skips a range delete as fast as 12 of them, but `reach` can't see it."""
 RECENT_ROWS_MAX: Final = 256
 """How many changed rows this engine keeps before it gives them to RocksDB together, which takes about half a
 millisecond."""
@@ -129,6 +135,8 @@ SEEK_WORK_BYTES: Final = 64 << 10
 """A seek may read a block of every table."""
 _PLAIN_INDEXES: Final = {"block_based_table_factory": "{enable_index_compression=false}"}
 """`rocks_readers` takes 45 ms to decompress the index of a full table. rocksdict has no setter for this option."""
+_FEW_RANGE_DELETES: Final = {"memtable_max_range_deletions": "256"}
+"""The first read after a range delete sorts all those of the memtable again, which takes 70 µs for this many."""
 _TRIGGER: Final = "level0_file_num_compaction_trigger"
 _AUTOMATIC: Final = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
 _COMPACTING: Final = {**_AUTOMATIC, _TRIGGER: str(TRIGGER_FILES)}
@@ -166,7 +174,7 @@ class RocksEngine:
         """The latest changes, which this engine keeps in memory and hasn't given to RocksDB yet."""
         self._recent_bytes = 0
         self._read: dict[bytes, bytes] = {}
-        """Rows as they were last read from RocksDB, which has none that is newer."""
+        """Rows that were read, as RocksDB has them now."""
         self._read_bytes = 0
         self._large: dict[bytes, _LargeRow] = {}
         """Like `_read`, for the rows that are too large for it. State machines read a pair before they delete it."""
@@ -200,7 +208,7 @@ class RocksEngine:
             )
             self._db.set_write_options(write_options)
             if compacts and not read_only:
-                self._db.set_options(_PLAIN_INDEXES)
+                self._db.set_options(_PLAIN_INDEXES | _FEW_RANGE_DELETES)
         except Exception as error:  # rocksdict raises bare Exception
             raise EngineUnreadable(directory, _one_line(error)) from error
         self.waits = DiskWaits()
@@ -385,13 +393,15 @@ class RocksEngine:
         `Rdict.items` would just end there. `options` is an argument only to stay alive: it holds the bytes of the upper
         bound, and RocksDB has no more than a pointer to them.
         """
-        key, value, step = cursor.key, cursor.value, self.waits.timed(cursor.next)
+        key, value, step = cursor.key, cursor.value, cursor.next
+        timed_step, steps = self.waits.timed(step), 0
         while (found := key()) is not None:
             row: bytes = value()
             note_work(len(row))
             start = yield found, row
+            steps += 1
             if start is None:
-                step()
+                (timed_step if steps <= TIMED_STEPS or not steps % TIMED_STRIDE or self.waits.is_cold else step)()
             else:
                 began_s = self.waits.begin()
                 cursor.seek(start)
@@ -401,7 +411,12 @@ class RocksEngine:
         except Exception as error:
             raise EngineFailed(self._directory, _one_line(error)) from error
 
-    def write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = ()) -> None:
+    def write(
+        self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = (), runs: Sequence[Run] = ()
+    ) -> None:
+        if runs:
+            runs = [run for run in runs if len(run.keys) >= RUN_ROWS_MIN]
+            changes = self._without_runs(changes, runs)
         size_bytes = 0
         has_deletions = False
         for value in changes.values():
@@ -413,16 +428,29 @@ class RocksEngine:
             self._note_deletions(changes)
         if (
             range_deletes
+            or runs
             or len(self._recent) + len(changes) > RECENT_ROWS_MAX
             or self._recent_bytes + size_bytes > RECENT_BYTES_MAX
         ):
             self._settle()
-        if range_deletes or len(changes) > RECENT_ROWS_MAX or size_bytes > RECENT_BYTES_MAX:
-            self._write(changes, range_deletes)
+        if range_deletes or runs or len(changes) > RECENT_ROWS_MAX or size_bytes > RECENT_BYTES_MAX:
+            self._write(changes, range_deletes, runs)
         else:
             self._recent.update(changes)
             self._recent_bytes += size_bytes
         self._unpaced_bytes += size_bytes + PACED_ROW_BYTES * len(changes)
+
+    def _without_runs(self, changes: Mapping[bytes, bytes | None], runs: list[Run]) -> Changes:
+        """Return the changes that remain to be written after the range deletes of `runs`."""
+        others = dict(changes)
+        for run in runs:
+            for key in run.keys:
+                value = others.pop(key, None)
+                if value is not None:  # a later command of the entry has put it again
+                    others[key] = value
+            self._deleted.note(run.keys[0], run.size_bytes // 2)
+            self._deleted.note(run.keys[-1], run.size_bytes // 2)
+        return others
 
     def take_pause_s(self) -> float:
         if self._unpaced_bytes < PACED_BYTES:
@@ -463,21 +491,32 @@ class RocksEngine:
                 await self._slow(self._db.flush, True)
                 await asyncio.sleep(STALL_PAUSE_S)  # it may wait for a compaction, which no flush hurries
 
-    def _write(self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range]) -> None:
-        self._fetches.note_write(changes, range_deletes)
+    def _forget(self, keys: Collection[bytes]) -> list[bytes]:
+        """Drop these rows from the caches, because they are about to change. Return the keys that `_read` had."""
+        self._fetches.note_write(keys, ())
+        read = self._read
+        cached = [key for key in keys if key in read] if read else []
+        for key in cached:
+            self._read_bytes -= len(key) + len(read.pop(key)) + ROW_OVERHEAD_BYTES
+        if self._large:
+            for key in self._large.keys() & keys:
+                del self._large[key]
+        return cached
+
+    def _write(
+        self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range], runs: Sequence[Run] = ()
+    ) -> None:
         batch = WriteBatch(raw_mode=True)
         if range_deletes:
+            self._fetches.note_write((), range_deletes)
             self._forget_reads()
         for start, end in range_deletes:
             if start < end:
                 batch.delete_range(start, end)
-        read = self._read
-        if read:
-            for key in read.keys() & changes.keys():
-                self._read_bytes -= len(key) + len(read.pop(key)) + ROW_OVERHEAD_BYTES
-        if self._large:
-            for key in self._large.keys() & changes.keys():
-                del self._large[key]
+        for run in runs:
+            self._forget(run.keys)
+            batch.delete_range(*run.bounds)
+        cached = self._forget(changes.keys())
         for key, value in changes.items():
             if value is None:
                 del batch[key]
@@ -492,6 +531,10 @@ class RocksEngine:
             if "Write stall" in str(error):
                 raise WriteStall(self._directory) from None
             raise EngineFailed(self._directory, _one_line(error)) from error
+        for key in cached:  # a row that was read before its last change is likely to be read again
+            value = changes[key]
+            if value is not None:
+                self._remember(key, value)
 
     def set_loading(self, is_loading: bool, compresses: bool = False) -> None:
         self._is_loading = is_loading

@@ -60,9 +60,9 @@ SCRIPTS = {
         1,
     ),
     "ranges": (
-        ["--only", "rates,rooms,snapshots", "--rooms", "5", "--snapshots", "10", "--seconds", "0.3"],
-        r"^(?:rates: (\d+) transfers|rooms: .*'booked': (\d+)|snapshots: .*'right': (\d+))",
-        3,
+        ["--only", "rates,rooms,snapshots,deletion", "--rooms=5", "--snapshots=10", "--seconds=0.3", "--keys=3000"],
+        r"^(?:rates: (\d+) transfers|rooms: .*'booked': (\d+)|snapshots: .*'right': (\d+)|deletion: .* ([\d.]+) ×)",
+        4,
     ),
     "limits": (["--only", "key_and_value,publish"], r"^\w+ +[\d.]+ s, leader's CPU +([\d.]+) s, others delayed", 2),
     "outage": (["--seconds", "10"], r"^the healthy groups kept ([\d.]+)", 1),

@@ -14,7 +14,9 @@ from raftkv.machines.group.range_reads import RangeReads
 from raftkv.machines.group.slices import Slice, plan_slice
 from raftkv.machines.key_ranges import KeyRange, subtree_of
 from raftkv.machines.records import RangePage
+from raftkv.machines.rows import prefix_end
 from raftkv.sim.scenario import load
+from raftkv.storage.engine import Run
 from tests.sim.ablations import Ablation
 from tests.sim.counter_ablations import bypass_session
 
@@ -74,12 +76,17 @@ def slice_missing_from_change_list(patch: pytest.MonkeyPatch) -> None:
     """A slice uses range deletes, whose keys a migration's change list doesn't get."""
     delete_rows = Keyspace.delete_rows
 
-    def delete_ranges(self: Keyspace, view: Any, shard: Any, rows: list[tuple[bytes, bytes]]) -> None:
-        delete_rows(self, view, shard, rows)
+    def delete_ranges(self: Keyspace, view: Any, shard: Any, rows: list[tuple[bytes, bytes]], has_gaps: bool) -> None:
+        delete_rows(self, view, shard, rows, has_gaps)
         for row_key, _ in rows:
             view.delete_range(row_key, row_key + b"\0")
 
     patch.setattr(Keyspace, "delete_rows", delete_ranges)
+
+
+def run_without_bounds(patch: pytest.MonkeyPatch) -> None:
+    """The engine's range delete also covers the rows after a slice, which the next one should have counted."""
+    patch.setattr(Run, "bounds", property(lambda run: (run.keys[0], prefix_end(run.keys[-1].rpartition(b"/")[0]))))
 
 
 PREFIX_ABLATIONS = {
@@ -88,5 +95,6 @@ PREFIX_ABLATIONS = {
     "a listing skips more than a subtree": Ablation(subtree_without_its_delimiter, PREFIXES, EXACT),
     "a retried slice applies again": Ablation(lambda patch: bypass_session(patch, DeleteSlice), LOST_REPLIES, EXACT),
     "slice doesn't report locked keys": Ablation(locked_keys_not_reported, PREFIXES, EXACT),
+    "a range delete exceeds its slice": Ablation(run_without_bounds, PREFIXES, EXACT),
     "slice missing from the change list": Ablation(slice_missing_from_change_list, PREFIXES, EXACT),
 }

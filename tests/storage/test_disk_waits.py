@@ -57,3 +57,15 @@ def test_a_slow_read_counts_only_if_the_thread_has_slept(sleeps, monkeypatch):
         slept[0] += sleeps
         waits.end(began_s)
     assert (waits_s, waits.is_cold) == ([0.5] * sleeps, sleeps), "the first slow read only starts the watch"
+
+
+def test_preemptions_do_not_prolong_the_watch(monkeypatch):
+    now_s, checks = [0.0], []
+    monkeypatch.setattr(disk_waits, "perf_counter", lambda: now_s[0])
+    monkeypatch.setattr(disk_waits, "_sleeps", lambda: checks.append(1) or 0)
+    waits = DiskWaits()
+    for took_s in [0.0, 0.5] * (disk_waits.WATCHED_READS // 2) + [0.0] * 100:
+        began_s = waits.begin()
+        now_s[0] += took_s
+        waits.end(began_s)
+    assert len(checks) == disk_waits.WATCHED_READS * 3 // 2

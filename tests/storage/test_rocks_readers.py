@@ -82,6 +82,7 @@ def test_a_cached_block_does_not_hide_a_newer_table_that_is_not_cached(engine):
     fetch(engine, [key(100)])
     engine.write({key(100): b"new"})
     run(engine.flush())
+    engine._forget_reads()
     assert engine.touch(key(100), VALUE) == MISS
     assert engine.get(key(100)) == b"new"
 

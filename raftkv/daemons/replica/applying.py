@@ -67,7 +67,7 @@ class Applier:
     """Applies committed entries in time slices. `index` is the last entry whose effects are in the engine.
 
     - `answer(entry, results)` is called for each applied entry.
-    - `ranges_deleted(ranges)` is called when an entry has deleted key ranges.
+    - `ranges_deleted(ranges)` is called when an entry has deleted key ranges, or with none for a `Run`.
     - `membership_applied()` is called when an entry has changed the members or their addresses.
     - `applied()` is called at the end of each slice.
     - `go_on()` asks the runtime to call `apply_some` again.
@@ -259,7 +259,7 @@ class Applier:
 
     def _write(self, entry: Entry, view: Overlay, results: list[Result]) -> bool:
         try:
-            self._store.engine.write(view.changes, view.range_deletes)
+            self._store.engine.write(view.changes, view.range_deletes, view.runs)
         except WriteStall as stall:
             if self._stalled is None:
                 log.warning("%s: the storage engine is stalled (%s); writes are delayed", self._name, stall)
@@ -269,7 +269,7 @@ class Applier:
             return False
         self._stalled = None
         self.index = entry.index
-        if view.range_deletes:
+        if view.range_deletes or view.runs:
             self._ranges_deleted(view.range_deletes)
         self._answer(entry, results)
         return True

@@ -1,7 +1,7 @@
 """Admits `DeleteSlice` commands to the log a few at a time, so that other clients are served between them.
 
-A slice is a small command that takes milliseconds to apply. The log's own limits count bytes, so without this queue one
-entry could hold hundreds of slices. The queue also shortens a slice that would skip too many deleted rows.
+A slice is a small command that takes up to milliseconds to apply. The log's limits count bytes, so without this queue
+one entry could hold hundreds of slices. The queue also shortens a slice that would skip too many deleted rows.
 """
 
 from __future__ import annotations
@@ -27,13 +27,16 @@ WAITING_MAX: Final = 64
 REST_S: Final = 0.002
 REST_S_PER_PRESSURE: Final = 0.008
 REST_S_MAX: Final = 0.05
-"""With other clients, a full slice is followed by a pause of REST_S + REST_S_PER_PRESSURE * `client_pressure`."""
+"""With other clients, a full slice is followed by a pause of REST_S, plus REST_S_PER_PRESSURE for each unit by which
+`client_pressure` exceeds 1. Waiting for a single entry of slices causes about that much."""
 RESTS_S_MAX: Final = 0.5
 """The pauses of all waiting slices together. Beyond that, their clients could time out and resend them."""
+ENTRY_SLICES: Final = 2
+"""How many full slices are admitted together, to share an entry. During a migration, each costs too much for that."""
 WINDOW_MAX: Final = 3
 WINDOW_STEP_S: Final = 0.01
 LATENCIES_KEPT: Final = 32
-"""The log holds one more full slice for each WINDOW_STEP_S that the fastest recent one took, to hide a slow network.
+"""The log holds one more such entry for each WINDOW_STEP_S that the fastest recent slice took, to hide a slow network.
 The minimum is used because load must not widen the window. Without other clients it is always WINDOW_MAX."""
 
 
@@ -67,6 +70,8 @@ class SliceQueue:
         window = min(WINDOW_MAX, 1 + int(min(self._latencies_s, default=0.0) / WINDOW_STEP_S))
         if not self._serving.require_replica().has_clients():
             window = WINDOW_MAX
+        if not self._machine.exports.change_lists:
+            window *= ENTRY_SLICES
         while self._waiting and self._admitted_keys + self._waiting[0].command.rows_max <= window * SLICE_KEYS_MAX:
             request = self._waiting.popleft()
             if not request.client.closed:
@@ -94,5 +99,5 @@ class SliceQueue:
         replica = self._serving.require_replica()
         if not replica.has_clients():
             return 0.0
-        rest_s = REST_S + REST_S_PER_PRESSURE * replica.client_pressure()
+        rest_s = REST_S + REST_S_PER_PRESSURE * max(0.0, replica.client_pressure() - 1)
         return min(rest_s, REST_S_MAX, RESTS_S_MAX / max(1, len(self._waiting)))

@@ -27,7 +27,7 @@ import msgpack
 from msgspec.msgpack import Encoder
 
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
-from raftkv.protocol.watch_messages import PUT
+from raftkv.protocol.watch_messages import DELETE, PUT
 
 LEFT: Final = 16
 ARRIVED: Final = 17
@@ -89,7 +89,9 @@ class History:
         self.recent = 0
         """The records from this position on are in the last two chunks, and so are cheap to read."""
         self._run: list[Any] = []
-        """Consecutive records that aren't packed yet: the first position, then a tuple or three items for each."""
+        """Consecutive records that aren't packed yet: the first position, then a tuple or three items for each.
+
+        Consecutive deletions at one revision may share a tuple: (shard, revision, keys)."""
         self._chunks: list[bytes] = []
         """Each is a sequence of packed runs."""
         self._chunk_ends: list[int] = []
@@ -142,12 +144,30 @@ class History:
         self._run.append((shard, revision, kind, key, kept, number))
         self._added(len(key) + size_bytes)
 
-    def _added(self, size_bytes: int) -> None:
-        self._next += 1
-        self._open_count += 1
-        self._open_bytes += RECORD_BYTES + size_bytes
-        is_full = self._open_bytes >= CHUNK_BYTES_MAX or self._open_bytes * CHUNKS_MIN >= self.bytes_max
-        if is_full or self._open_count >= CHUNK_RECORDS_MAX:
+    def add_deletions(self, shard: int, revision: int, keys: list[bytes]) -> None:
+        at = 0
+        while at < len(keys):
+            start, size_bytes = at, 0
+            while at < len(keys) and not self._is_full(at - start, size_bytes):
+                size_bytes += len(keys[at])
+                at += 1
+            if not self._run:
+                self._run.append(self._next)
+            self._run.append((shard, revision, keys[start:at]))
+            self._added(size_bytes, at - start)
+
+    def _is_full(self, count: int, size_bytes: int) -> bool:
+        """Whether the open chunk is full after `count` further records of this total size."""
+        size_bytes += self._open_bytes + count * RECORD_BYTES
+        is_large = size_bytes >= CHUNK_BYTES_MAX or size_bytes * CHUNKS_MIN >= self.bytes_max
+        return count > 0 and (is_large or self._open_count + count >= CHUNK_RECORDS_MAX)
+
+    def _added(self, size_bytes: int, count: int = 1) -> None:
+        is_full = self._is_full(count, size_bytes)
+        self._next += count
+        self._open_count += count
+        self._open_bytes += count * RECORD_BYTES + size_bytes
+        if is_full:
             self._close_chunk()
 
     def left(self, shard: int, arrived_by: int, config_num: int, gid: int) -> None:
@@ -230,7 +250,12 @@ class History:
         position: int = run[POSITION]
         at = 1
         while at < len(run):
-            if type(run[at]) is tuple:
+            if type(run[at]) is tuple and len(run[at]) == 3:
+                shard, revision, keys = run[at]
+                records += [(position + n, shard, revision, DELETE, key, None, 0) for n, key in enumerate(keys)]
+                at += 1
+                position += len(keys) - 1
+            elif type(run[at]) is tuple:
                 records.append((position, *run[at]))
                 at += 1
             else:

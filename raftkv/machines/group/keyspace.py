@@ -43,6 +43,7 @@ from raftkv.machines.rows import (
     VALUE_VERSION_OFFSET,
     expiry_key,
     expiry_of,
+    from_bytes,
     kind_of,
     pack_value,
     prefix_end,
@@ -54,7 +55,7 @@ from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
 from raftkv.protocol.long_work import note_work
 from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, PUT, TTL
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN
-from raftkv.storage.engine import Reach
+from raftkv.storage.engine import Reach, Run
 
 if TYPE_CHECKING:
     from raftkv.machines.group.shards import Shard, Shards
@@ -62,6 +63,8 @@ if TYPE_CHECKING:
 
 TRACE_BUCKETS: Final = 1_024
 """A shard's keys are hashed into this many buckets. For each, a replica remembers the revision of its last delete."""
+TRACED_KEYS_MAX: Final = TRACE_BUCKETS // 4
+"""A larger slice of a prefix deletion raises all buckets: a few such slices would do that anyway."""
 EXPIRED_MAX: Final = 1_000
 """A page ends after skipping this many expired keys. That takes 2 ms: a skipped key costs as much as a returned one."""
 SKIPS_MAX: Final = 8_192
@@ -99,7 +102,7 @@ class Keyspace:
         if row[VALUE_FLAGS_OFFSET]:
             return self._read_flagged(shard, key, row)
         # `unpack_value`, inlined
-        return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
+        return Found(row[VALUE_HEADER_BYTES:], from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
 
     def value(self, engine: RowSource, shard: Shard, key: bytes) -> bytes | None:
         """Return `read(...).value`, without the cost of the record. Raise WrongType for a collection."""
@@ -234,7 +237,7 @@ class Keyspace:
         """Like `read`, for one of `rows`."""
         if row[VALUE_FLAGS_OFFSET]:
             return self._read_flagged(shard, key, row)
-        return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
+        return Found(row[VALUE_HEADER_BYTES:], from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
 
     def is_live(self, shard: Shard, row: bytes) -> bool:
         return not row[VALUE_FLAGS_OFFSET] or not self._has_expired(shard, row)
@@ -259,14 +262,14 @@ class Keyspace:
             return _ABSENT
         if row[VALUE_FLAGS_OFFSET]:
             return self._read_flagged(shard, key, row)
-        return Found(row[VALUE_HEADER_BYTES:], int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
+        return Found(row[VALUE_HEADER_BYTES:], from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
 
     def live_version(self, view: Overlay, shard: Shard, key: bytes) -> int:
         """Return `live(...).version`, which needs only the row's header."""
         row = view.head(shard.value_prefix + key)
         if row is None or not self.is_live(shard, row):
             return 0
-        return int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES])
+        return from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES])
 
     def unpurged(self, rows: Overlay | RowSource, shard: Shard, key: bytes) -> Found:
         """Like `live`, but an expired key remains until its purge. The result has no remaining time."""
@@ -281,7 +284,7 @@ class Keyspace:
         row = view.head(shard.value_prefix + key)
         if row is None:
             return self._absent_version(shard)
-        _, version = unpack_value(row)
+        version = from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES])
         return version | EXPIRED_MARK if row[VALUE_FLAGS_OFFSET] and self._has_expired(shard, row) else version
 
     def _has_expired(self, shard: Shard, row: bytes) -> bool:
@@ -409,30 +412,39 @@ class Keyspace:
             self.remove(view, shard, row_key[len(shard.value_prefix) :])
         return False
 
-    def delete_rows(self, view: Overlay, shard: Shard, rows: list[tuple[bytes, bytes]]) -> None:
-        """Delete these results of `rows` at one new revision, if there are any.
+    def delete_rows(self, view: Overlay, shard: Shard, rows: list[tuple[bytes, bytes]], has_gaps: bool) -> None:
+        """Delete these results of `rows` at one new revision, if there are any. See `Slice` for `has_gaps`.
 
         Each is deleted individually, so that watches and a migration's change list see its key.
         """
         if not rows:
             return
         self.next_revision(shard)
-        versions = [row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES] for _, row in rows]  # big-endian, so they sort
-        floor = b""
+        versions = [_version_in(row) for _, row in rows]
+        floor = -1
         if len(rows) > MARKED_KEYS_MAX:
             floor = sorted(versions)[-1 - MARKED_KEYS_MAX]
-            raise_floor(view, shard, int.from_bytes(floor))
-        history, number, revision, key_offset = self._history, shard.number, shard.revision, len(shard.value_prefix)
+            raise_floor(view, shard, floor)
+        row_keys: list[bytes] = []
+        keys: list[bytes] = []
+        size_bytes, key_offset, is_traced = 0, len(shard.value_prefix), len(rows) <= TRACED_KEYS_MAX
         for position, (row_key, row) in enumerate(rows):  # mypyc has no native `zip(strict=True)`
             if len(row) >= ROW_BYTES_MIN:
                 view.get(row_key)  # the engine reclaims a large row's space promptly only if it has seen its size
+            size_bytes += len(row_key) + len(row)
             key = row_key[key_offset:]  # `key_of`, inlined
+            row_keys.append(row_key)
+            keys.append(key)
+            view.delete(row_key)
             if versions[position] > floor:
-                self._remove(view, shard, DELETE, key, row)
-            else:
-                history.add(number, revision, DELETE, key, None, 0)
-                view.delete(row_key)
+                self._trace_delete(view, shard, key, versions[position])
+            elif is_traced:
                 _set_trace(shard, key)
+        if not is_traced:
+            shard.delete_traces, shard.last_delete_revision = None, shard.revision
+        self._history.add_deletions(shard.number, shard.revision, keys)
+        if not has_gaps:
+            view.runs.append(Run(row_keys, size_bytes))
 
     def next_revision(self, shard: Shard) -> None:
         shard.revision += 1
@@ -472,7 +484,7 @@ class Keyspace:
         """Delete a value row at the shard's current revision."""
         self._history.add(shard.number, shard.revision, kind, key, summary, 0)
         view.delete(shard.value_prefix + key)
-        self._trace_delete(view, shard, key, int.from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
+        self._trace_delete(view, shard, key, from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
 
     def _trace_delete(self, view: Overlay, shard: Shard, key: bytes, version: int) -> None:
         if self._shards.level >= COLLECTIONS_LEVEL:
@@ -550,6 +562,14 @@ def as_string(found: Found) -> Found:
     if found.kind:
         raise errors.WrongType(TYPE_NAMES[found.kind])
     return found
+
+
+def _version_in(row: bytes) -> int:
+    """Compiled, this is several times faster than `from_bytes` of a slice."""
+    version = 0
+    for at in range(VALUE_VERSION_OFFSET, VALUE_VERSION_OFFSET + 8):
+        version = version << 8 | row[at]
+    return version
 
 
 def _set_trace(shard: Shard, key: bytes) -> None:

@@ -186,7 +186,7 @@ class Writes:
         """See `slices.py`. The result is [0, [number deleted, locked keys, resume key], revision]."""
         prefix, low, high, rows_max = command.prefix, command.low, command.high, command.rows_max
         plan = plan_slice(self._keyspace, view, shard, prefix, low, high, rows_max, self._shards.map_time_ms)
-        self._keyspace.delete_rows(view, shard, plan.rows)
+        self._keyspace.delete_rows(view, shard, plan.rows, plan.has_gaps)
         return [OK, [len(plan.rows), plan.locked, plan.resume], shard.revision]
 
     def _refuse_version(self, view: Overlay, shard: Shard, key: bytes, if_version: int | None) -> Result | None:

@@ -23,11 +23,15 @@ if TYPE_CHECKING:
 
 
 class Slice(NamedTuple):
-    """The `rows` to delete and the `locked` keys below `resume`, where the next slice begins; None at the end."""
+    """The `rows` to delete and the `locked` keys below `resume`, where the next slice begins; None at the end.
+
+    `has_gaps` says that rows which remain may lie between those to delete.
+    """
 
     rows: list[tuple[bytes, bytes]]
     locked: list[bytes]
     resume: bytes | None
+    has_gaps: bool
 
 
 def plan_slice(
@@ -45,12 +49,12 @@ def plan_slice(
     rows: list[tuple[bytes, bytes]] = []
     locked = {key for key in locks.writers if key.startswith(prefix) and key >= low}
     resume = high
-    bytes_left = SLICE_BYTES_MAX
+    examined, bytes_left = 0, SLICE_BYTES_MAX
     for row_key, row in keyspace.rows(view, shard, prefix, low, high):
-        if not rows_max or bytes_left <= 0:
+        if examined == rows_max or bytes_left <= 0:
             resume = key_of(shard, row_key)
             break
-        rows_max -= 1
+        examined += 1
         bytes_left -= len(row_key) + len(row)
         is_live = keyspace.is_live(shard, row)
         if not is_free:
@@ -66,7 +70,7 @@ def plan_slice(
         if resume is not None and key >= resume:
             break
         if listed_bytes >= HELD_BYTES_MAX:
-            return Slice([(row_key, row) for row_key, row in rows if key_of(shard, row_key) < key], listed, key)
+            return Slice([(row_key, row) for row_key, row in rows if key_of(shard, row_key) < key], listed, key, True)
         listed.append(key)
         listed_bytes += len(key)
-    return Slice(rows, listed, resume)
+    return Slice(rows, listed, resume, len(rows) < examined)

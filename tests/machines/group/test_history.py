@@ -267,3 +267,21 @@ def test_an_entry_with_too_many_records_is_forgotten(earlier: int) -> None:
     history.add(0, 3, PUT, b"next", b"", 0)
     assert history.floor == position_after(5)
     assert records(history, history.floor) == [(position_after(5), 0, 3, PUT, b"next", b"", 0)]
+
+
+@pytest.mark.parametrize("bytes_max", [1 << 20, 2_000])
+@pytest.mark.parametrize("key_bytes", [1, 1_000])
+def test_deletions_added_together_equal_single_ones(bytes_max: int, key_bytes: int) -> None:
+    together, singly = History(), History()
+    together.bytes_max, together.floor, singly.floor = bytes_max, 0, 0
+    for index, count in enumerate([1, CHUNK_RECORDS_MAX - 2, 3, 2 * CHUNK_RECORDS_MAX], 1):
+        keys = [b"%0*d" % (key_bytes, number) for number in range(count)]
+        together.begin_entry(index)
+        together.add_deletions(4, index, keys)
+        singly.begin_entry(index)
+        for key in keys:
+            singly.add(4, index, DELETE, key, None, 0)
+        for history in (together, singly):
+            history.add(4, index, PUT, b"k", b"v", 0)
+    assert together.size_bytes <= bytes_max and (together.floor > 0) == (bytes_max == 2_000)
+    assert records(together) == [record for record in records(singly) if record[0] >= together.floor] != []

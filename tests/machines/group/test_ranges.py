@@ -19,7 +19,7 @@ from raftkv.protocol import errors
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, Range
 from raftkv.protocol.watch_messages import DELETE
-from raftkv.storage.engine import Reach
+from raftkv.storage.engine import Overlay, Reach
 from raftkv.storage.memory import MemoryEngine
 from tests import wire as op
 from tests.machines.group import test_moves
@@ -203,6 +203,28 @@ def test_locked_keys_and_prepared_inserts_are_listed(group: Filled, monkeypatch:
     monkeypatch.setattr(slices, "HELD_BYTES_MAX", len(KEYS[1]) + 1)
     assert group.delete() == [3, KEYS[1:3], KEYS[5]]
     assert group.delete(KEYS[5], 2) == [1, [KEYS[5]], KEYS[7]]
+
+
+@pytest.mark.parametrize("kept", [None, "locked", "expired"])
+def test_slice_is_a_run_unless_a_row_remains_in_it(group: Filled, kept: str | None) -> None:
+    if kept == "locked":
+        group.prepare([KEYS[3]], [])
+    elif kept == "expired":
+        group.stamp_ms = 1_000
+        assert group.run_one(group.client.command(op.PUT_EXPIRING, KEYS[3], b"v", None, 1, 0))[0] == 0
+        group.stamp_ms = 2_000
+    view = Overlay(group.engine)
+    [(_, (deleted, _, _), _)] = group.machine.apply(view, group.entry([group.slice()]))
+    assert deleted == len(KEYS) - bool(kept)
+    prefix = group.machine.shards.serving[SHARD].value_prefix
+    assert [run.keys for run in view.runs] == ([] if kept else [[prefix + key for key in KEYS]])
+
+
+def test_large_slice_changes_the_traces_of_its_keys(group: Filled, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keyspace, "TRACED_KEYS_MAX", 0)
+    group.run_one(group.client.command(op.DELETE, KEYS[0]))
+    _, _, revision = group.run_one(group.slice())
+    assert {group.machine.reads.get(group.engine, SHARD, key).trace for key in KEYS[1:]} == {revision}
 
 
 def test_slice_is_recorded_in_the_change_list(group: Filled) -> None:
