@@ -54,6 +54,10 @@ log = logging.getLogger("raftkv.daemons.replica")
 BACKLOG_BYTES_MAX: Final = 256 << 20
 """A follower with more committed entries to apply stops acknowledging new ones, so that they don't fill its memory.
 To its leader that looks like a slow disk."""
+GATHER_S: Final = 0.02
+GATHERED_BYTES_MAX: Final = 64 << 10
+"""A follower at which nobody waits lets committed entries gather, and applies them together. Most of a small entry's
+cost is that of cache misses."""
 LATE_MS: Final = 10
 """If the timer fires this much after its deadline, the event loop was blocked."""
 
@@ -101,6 +105,9 @@ class Replica:
         self.known_by_all: Callable[[], int | None] = lambda: None
         """Returns the highest cluster version that all members support; None until each has reported its own."""
         self.peer_supports: Callable[[int, int], bool] = lambda peer, version: True
+        self.has_watchers: Callable[[], bool] = lambda: True
+        """Whether requests other than reads may be waiting for entries to be applied."""
+        self._gathering: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
         self._leases = lease_reads
         self._send = send
@@ -257,6 +264,7 @@ class Replica:
                 self._wake()
         elif follower_ok and self.raft.leader is not None and not self.snapshots.installing:
             self.reads.forwarded.append((deliver, token))
+            self._stop_gathering()
             self._wake()
         else:
             deliver(token, self.not_leader())
@@ -537,8 +545,22 @@ class Replica:
                 applier.apply_some()
                 return
             writes.propose()
+        elif self._may_gather(action.entries):
+            self._gathering = self._gathering or self._loop.call_later(GATHER_S, self._stop_gathering)
+            return
         # Apply in the next iteration: other replicas are waiting for this one's messages and log write.
         applier.schedule()
+
+    def _may_gather(self, entries: Sequence[Entry]) -> bool:
+        if self.applier.queued_bytes > GATHERED_BYTES_MAX or not self.reads.is_empty or self.has_watchers():
+            return False
+        return all(entry.kind == EntryKind.COMMANDS for entry in entries)
+
+    def _stop_gathering(self) -> None:
+        if self._gathering is not None:
+            self._gathering.cancel()
+            self._gathering = None
+            self.applier.resume()
 
     def _continue_applying(self) -> None:
         if self._stopped or self.snapshots.installing:

@@ -35,6 +35,9 @@ SHARE_MS: Final = 5
 SHARE_WITH_FEW_MS: Final = 2
 """How long after a proposal further commands wait to share the next entry; less while only a few are uncommitted. If
 commits take longer, several entries are in flight at once."""
+SHARE_OVERLOADED_MS: Final = 12
+"""Replaces SHARE_MS if commits can be faster than that. A slower one has then waited for processors, not for the
+network or the disk, and a further entry would only add to their work."""
 GATHERED_MAX: Final = 32
 """A smaller batch waits while more commands keep arriving, usually from the clients that were just answered."""
 PAUSE_MS_MAX: Final = 1_000
@@ -50,10 +53,6 @@ def array_header(count: int) -> bytes:
     if count < 16:
         return bytes((0x90 | count,))
     return b"\xdc" + count.to_bytes(2, "big")
-
-
-def _share_ms(uncommitted: int) -> int:
-    return SHARE_WITH_FEW_MS if uncommitted < FEW_COMMANDS else SHARE_MS
 
 
 class WriteQueue:
@@ -162,8 +161,13 @@ class WriteQueue:
             uncommitted == 0
             or len(self._encoded) >= BATCH_COMMANDS_MAX
             or self._pending_bytes >= BATCH_BYTES_MAX
-            or self._now_ms() - self._proposed_ms >= _share_ms(uncommitted)
+            or self._now_ms() - self._proposed_ms >= self._share_ms(uncommitted)
         )
+
+    def _share_ms(self, uncommitted: int) -> int:
+        if uncommitted < FEW_COMMANDS:
+            return SHARE_WITH_FEW_MS
+        return SHARE_OVERLOADED_MS if self.delay.base_ms < SHARE_MS else SHARE_MS
 
     def _uncommitted(self) -> int:
         """How many commands of this leader are in the log and not known to be committed."""
@@ -226,7 +230,7 @@ class WriteQueue:
     def deadline_ms(self, latest_ms: int) -> int:
         """When to call `propose` again: at `latest_ms`, or earlier if queued commands may then go to the log."""
         if self._encoded and not self.is_held and len(self._logged) < (1 if self._is_paced else ENTRIES_IN_FLIGHT_MAX):
-            shared_ms = self._proposed_ms + _share_ms(self._uncommitted())
+            shared_ms = self._proposed_ms + self._share_ms(self._uncommitted())
             return min(latest_ms, max(self._paused_until_ms, self._held_until_ms, shared_ms))
         return latest_ms
 

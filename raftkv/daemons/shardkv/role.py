@@ -134,6 +134,7 @@ class ShardKvRole:
 
     def attach(self, replica: Replica) -> None:
         replica.writes.background = _BACKGROUND
+        replica.has_watchers = self.watches.has_watchers
         replica.compaction.imported_bytes = lambda: self.machine.imports.imported_bytes
         replica.compaction.is_exporting = lambda: bool(self.machine.exports.change_lists)
         self._serving.replica = replica

@@ -61,6 +61,9 @@ class Watches:
         """The number of waiting requests."""
         return len(self.polls) + len(self.lock_queues) + len(self._key_waits)
 
+    def has_watchers(self) -> bool:
+        return self._timer is not None  # it also runs between a watcher's polls
+
     # ---- requests
 
     def handle(self, client: ClientConnection, request_id: int, request: WatchRequest) -> None:

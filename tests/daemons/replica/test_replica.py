@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
 from typing import Any
 
 import msgpack
 import pytest
 
-from raftkv.daemons.replica import reads, writes
+from raftkv.daemons.replica import reads, replica, writes
 from raftkv.daemons.replica.writes import array_header
 from raftkv.machines.records import Found
 from raftkv.protocol.errors import Busy, NotLeader, OutcomeUnknown, ShuttingDown
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.messages import AppendEntries, AppendReply, VoteReply
-from raftkv.storage.engine import Range
 from raftkv.storage.errors import WriteStall
 from tests.daemons.rig import Rig
 from tests.virtual import run_virtual
@@ -138,12 +136,12 @@ def test_a_stalled_engine_delays_answers_and_applies_once() -> None:
         write = engine.write
         stalls = 3
 
-        def stalling(changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = ()) -> None:
+        def stalling(*arguments: Any) -> None:
             nonlocal stalls
             if stalls:
                 stalls -= 1
                 raise WriteStall("for the test")
-            write(changes, range_deletes)
+            write(*arguments)
 
         engine.write = stalling  # type: ignore[method-assign]
         rig.put(1)
@@ -167,10 +165,10 @@ def test_a_stalled_write_is_tried_again_after_a_snapshot_that_was_refused() -> N
         engine = rig.store.engine
         write, stalls = engine.write, True
 
-        def stalling(changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = ()) -> None:
+        def stalling(*arguments: Any) -> None:
             if stalls:
                 raise WriteStall("for the test")
-            write(changes, range_deletes)
+            write(*arguments)
 
         engine.write = stalling  # type: ignore[method-assign]
         rig.put(1)
@@ -185,9 +183,11 @@ def test_a_stalled_write_is_tried_again_after_a_snapshot_that_was_refused() -> N
     run_virtual(scenario())
 
 
-def test_commands_share_an_entry_but_wait_for_company_no_longer_than_they_should() -> None:
+@pytest.mark.parametrize(("fastest_ms", "share_ms"), [(1, writes.SHARE_OVERLOADED_MS), (20, writes.SHARE_MS)])
+def test_commands_wait_longer_to_share_an_entry_if_the_quorum_is_near(fastest_ms: int, share_ms: int) -> None:
     async def scenario() -> None:
         rig = await (await Rig(3).start()).lead()
+        rig.replica.writes.delay._base_ms = fastest_ms
         raft = rig.replica.raft
         before = raft.last_index
         for seq in range(1, 1 + writes.FEW_COMMANDS):
@@ -199,7 +199,8 @@ def test_commands_share_an_entry_but_wait_for_company_no_longer_than_they_should
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         if raft.last_index == before + 1:  # not where the machine took longer than that over it
-            assert rig.replica._timer_deadline_ms <= proposed_ms + writes.SHARE_MS
+            assert rig.replica.writes.deadline_ms(proposed_ms + 1_000) == proposed_ms + share_ms
+            assert rig.replica._timer_deadline_ms <= proposed_ms + share_ms
         await rig.until(lambda: raft.last_index == before + 2)
         assert len(rig.replica.writes._logged[before + 2][1]) == 5
 
@@ -379,5 +380,30 @@ def test_a_failed_fsync_ends_the_process_and_acknowledges_nothing() -> None:
         rig.put(2)
         await asyncio.sleep(0.05)
         assert len(failures) == 1 and not rig.answers
+
+    run_virtual(scenario())
+
+
+@pytest.mark.parametrize("hurry", [None, "watcher", "read", "earlier read", "size", "other entry"])
+def test_follower_delays_applying_only_while_nobody_waits(hurry: str | None) -> None:
+    async def scenario() -> None:
+        rig = await Rig(3).start()
+        follower = rig.replica
+        follower.has_watchers = lambda: hurry == "watcher"
+        follower.step(AppendEntries(1, 1, 0, 0, (Entry.make(1, 1, EntryKind.NOOP, 5, b""),), 1, 1))
+        await rig.until(lambda: follower.applied_index == 1)
+        if hurry == "earlier read":
+            follower.read(lambda token, error: None, None, follower_ok=True)
+        commands = [[bytes(replica.GATHERED_BYTES_MAX)]] if hurry == "size" else []
+        kind = EntryKind.TICK if hurry == "other entry" else EntryKind.COMMANDS
+        follower.step(AppendEntries(1, 1, 1, 1, (Entry.make(1, 2, kind, 6, msgpack.packb(commands)),), 2, 1))
+        await asyncio.sleep(replica.GATHER_S / 4)
+        if hurry == "read":
+            follower.read(lambda token, error: None, None, follower_ok=True)
+        await asyncio.sleep(replica.GATHER_S / 4)
+        assert follower.applied_index == (2 if hurry else 1)
+        assert any(isinstance(m, AppendReply) and m.match_index == 2 for _, m in rig.sent)
+        await asyncio.sleep(replica.GATHER_S)
+        assert follower.applied_index == 2
 
     run_virtual(scenario())
