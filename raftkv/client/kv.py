@@ -332,10 +332,9 @@ class RaftKV:
         keys = key_range(prefix, start, end, after, reverse)
         scanner = self._scanner(keys, keys_only, skipped is not None)
         with self._cluster.scan_span("scan", keys.prefix):
-            async with contextlib.aclosing(await scanner.begin(limit, reverse)) as batches:
-                async for batch in batches:
-                    for pair in batch if skipped is None or keys_only else strings_in(batch, skipped):
-                        yield pair
+            async for batch in await scanner.begin(limit, reverse):
+                for pair in batch if skipped is None or keys_only else strings_in(batch, skipped):
+                    yield pair
 
     async def ls(
         self, prefix: bytes | str = b"", *, delimiter: bytes | str | None = None

@@ -656,9 +656,9 @@ class Transaction:
             self._advisory, self._always_validates, self._span = None, False, None
 
     def _check_open(self) -> None:
-        self._check_process()
-        if self._phase is TxnPhase.OPEN:
+        if self._phase is TxnPhase.OPEN and self._process == os.getpid():
             return
+        self._check_process()
         if self._error is not None:
             raise self._error
         raise BadRequest(f"the transaction is {self._phase.value}; it accepts no further operations")
@@ -692,7 +692,8 @@ class Transaction:
         if key not in self._versions:
             self._check_room(key not in self._writes, len(key))
         value, version = found or self._granted(key) or await self._fetch(key)
-        self._check_open()
+        if self._phase is not TxnPhase.OPEN:  # the process is still the same, and asking for it is a system call
+            self._check_open()
         if self._flags & UNCONFIRMED:
             self._is_confirmed = False
         if key not in self._values:  # else somebody else has read it meanwhile

@@ -132,7 +132,7 @@ class GroupCalls:
         return True
 
     def _sent(self, gid: int, channel: Channel, heard: int, deliver: Callable[[Any], None], answer: Any) -> None:
-        if isinstance(answer, _ASK_ANOTHER):
+        if type(answer) is not list and isinstance(answer, _ASK_ANOTHER):
             _abort_if_unresponsive(channel, heard, answer)
             if isinstance(answer, NoAnswer):
                 self._silent[gid] = channel.address
@@ -185,8 +185,8 @@ class GroupCalls:
                     if is_first_try and leader not in tried:  # this one may be the only replica that can reach it
                         may_relay.add(address)
                         queue.append(address)
-            except _ASK_ANOTHER as error:
-                tried[address] = error
+            except _ASK_ANOTHER as failure:
+                tried[address] = failure
             except RaftKVError:
                 self._leaders[gid] = address
                 raise
@@ -219,17 +219,18 @@ class GroupCalls:
         now = asyncio.get_running_loop().time()
         if now < relayed.look_at_s:
             return relayed
-
-        async def look() -> None:
-            with contextlib.suppress(RaftKVError):
-                await self._channel(relayed.leader, gid)
-                self._relays.pop(gid, None)
-                self._leaders[gid] = relayed.leader
-
-        task = asyncio.get_running_loop().create_task(look(), name=f"look for {relayed.leader}")
+        task = asyncio.get_running_loop().create_task(
+            self._look(gid, relayed.leader), name=f"look for {relayed.leader}"
+        )
         self._looking[task] = None
         task.add_done_callback(self._looking.pop)
         return relayed._replace(look_at_s=now + LOOK_S)
+
+    async def _look(self, gid: int, leader: str) -> None:
+        with contextlib.suppress(RaftKVError):
+            await self._channel(leader, gid)
+            self._relays.pop(gid, None)
+            self._leaders[gid] = leader
 
     def close(self) -> None:
         self._generation += 1

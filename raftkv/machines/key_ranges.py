@@ -97,4 +97,5 @@ def subtree_of(key: bytes, prefix: bytes, delimiters: tuple[bytes, ...]) -> KeyR
 
 def ranges_of(part: Part) -> tuple[KeyRange, ...]:
     """Return the ranges that a transaction has scanned in a shard."""
-    return tuple([KeyRange(each.prefix, each.low, each.high) for each in part.ranges])
+    scanned = part.ranges
+    return tuple([KeyRange(each.prefix, each.low, each.high) for each in scanned]) if scanned else ()

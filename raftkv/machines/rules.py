@@ -7,7 +7,7 @@ changing one needs a new cluster version. A rule for a base class applies to all
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar, cast, get_args
 
 from raftkv.machines.commands.base import Command, Invalid, SessionCommand
@@ -83,7 +83,7 @@ ADDRESS_CHARACTERS_MAX: Final = 255
 NOT_A_TXID: Final = "the transaction ID is not 16 bytes that begin with a timestamp"
 _ADDRESS: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+):([0-9]{1,5})", re.ASCII)
 _BAD_EXPIRY: Final = "the expiry is neither a time to live nor an absolute time"
-_WITH_PARTS: Final = frozenset(get_args(WithParts))
+WITH_PARTS: Final = frozenset(get_args(WithParts))
 _WITH_SHARDS: Final = frozenset(get_args(WithShards))
 
 C = TypeVar("C", bound=Command)
@@ -100,6 +100,12 @@ def refuse(command: Command, shards: int, level: int) -> Result | None:
         return _session(cast(Put, command), shards, level) or _key_in_shard(cast(Put, command), shards, level)
     if kind is Set:
         return _set(cast(Set, command), shards, level)
+    if kind is TxnVote:
+        vote = cast(TxnVote, command)
+        return _txid(vote, shards, level) or _parts(vote, shards, level) or _voters(vote, shards, level)
+    if kind is TxnDecide:
+        decision = cast(TxnDecide, command)
+        return _txid(decision, shards, level) or _distinct_shards(decision, shards, level)
     rules = _rules_by_kind.get(kind)
     if rules is None:
         rules = _rules_by_kind[kind] = [rule for base, rule in _RULES if issubclass(kind, base)]
@@ -114,8 +120,8 @@ def _require(is_valid: bool, reason: str) -> Result | None:
     return None if is_valid else bad_request(reason)
 
 
-def _are_distinct(items: Collection[object]) -> bool:
-    return len(set(items)) == len(items)
+def _are_distinct(items: list[Any]) -> bool:
+    return len(items) < 2 or len(set(items)) == len(items)
 
 
 def _invalid(command: Invalid, shards: int, level: int) -> Result | None:
@@ -173,7 +179,7 @@ def _parts(command: WithParts, shards: int, level: int) -> Result | None:
 
 def _voters(vote: TxnVote, shards: int, level: int) -> Result | None:
     voters = set(vote.voters)
-    is_valid = len(voters) == len(vote.voters) and not 0 < shards <= max(voters)
+    is_valid = len(voters) == len(vote.voters) and not (shards and any(voter >= shards for voter in vote.voters))
     is_valid = is_valid and all(part.shard in voters for part in vote.parts)
     return _require(is_valid, "malformed transaction command: the voters must list each of its shards once")
 
@@ -193,15 +199,16 @@ def refuse_parts(parts: list[Part], shards: int, level: int) -> Result | None:
 
     At cluster version 0, a key that is both read and written counts twice towards TXN_KEYS_MAX.
     """
-    if not _are_distinct([part.shard for part in parts]):
+    if len(parts) > 1 and not _are_distinct([part.shard for part in parts]):
         return bad_request("malformed transaction command: a shard is listed twice")
     keys_left, bytes_left = TXN_KEYS_MAX, TXN_BYTES_MAX
     ranges: list[ScannedRange] = []
     for part in parts:
-        ranges += part.ranges
-        reads, writes = part.reads, part.writes
-        read, written = dict(reads), dict(writes)
-        if len(read) < len(reads) or len(written) < len(writes):
+        if part.ranges:
+            ranges += part.ranges
+        writes = part.writes
+        read, written = [key for key, _ in part.reads], [key for key, _ in writes]
+        if not _are_distinct(read) or not _are_distinct(written):
             return bad_request("malformed transaction: a key is read twice, or written twice")
         for key, item in writes:
             if isinstance(item, list) and not _is_valid_item(item):
@@ -212,19 +219,20 @@ def refuse_parts(parts: list[Part], shards: int, level: int) -> Result | None:
             if size_bytes > VALUE_BYTES_MAX and not has_operations(item):
                 return [TOO_LARGE, "the value", VALUE_BYTES_MAX]
             bytes_left -= len(key) + size_bytes
-        keys = list(read | written)
+        keys = written if not read or read == written else list(dict.fromkeys(read + written))
         refusal = _refuse_keys(keys, part.shard, shards)
         if refusal is not None:
             return refusal
         keys_left -= len(keys) if level else len(read) + len(written)
-        bytes_left -= sum(len(key) for key in read)
+        for key in read:
+            bytes_left -= len(key)
     return _refuse_totals(keys_left, bytes_left) or (_refuse_ranges(ranges, bytes_left, level) if ranges else None)
 
 
 def shards_of(command: Command) -> list[int]:
     """Return the shards in which a transaction command acts; none for `TxnResolve`, which concerns the whole group."""
     kind = type(command)
-    if kind in _WITH_PARTS:
+    if kind in WITH_PARTS:
         return [part.shard for part in cast(WithParts, command).parts]
     if kind in _WITH_SHARDS:
         return cast(WithShards, command).shards
@@ -233,7 +241,9 @@ def shards_of(command: Command) -> list[int]:
 
 def check_item_counts(parts: list[Part]) -> None:
     """Raise BadRequest if valid parts have operations that would be too expensive to decode once they are logged."""
-    check_total_item_count([value_of(item) or b"" for part in parts for _, item in part.writes if has_operations(item)])
+    encoded = [value_of(item) or b"" for part in parts for _, item in part.writes if has_operations(item)]
+    if encoded:
+        check_total_item_count(encoded)
 
 
 def _is_valid_item(item: list[bytes | int]) -> bool:

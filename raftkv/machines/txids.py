@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftkv.machines.rows import from_bytes
 from raftkv.protocol.limits import ID_BYTES, NUMBER_MAX
 
 
@@ -10,7 +11,7 @@ def make_txid(map_time_ms: int, entropy: bytes) -> bytes:
 
 
 def txid_ms(txid: bytes) -> int:
-    return int.from_bytes(txid[:8])
+    return from_bytes(txid[:8])
 
 
 def is_txid(value: object) -> bool:

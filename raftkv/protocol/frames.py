@@ -12,6 +12,8 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 import msgpack
+from msgspec import Raw
+from msgspec.msgpack import Encoder
 
 from raftkv.protocol.errors import BadRequest, Malformed, TooLarge
 from raftkv.protocol.item_count import UNCOUNTED_BYTES_MAX, check_item_count
@@ -33,7 +35,9 @@ frame's length they exceed every limit."""
 _pack_length: Final = LENGTH.pack
 _unpack_length: Final = LENGTH.unpack_from
 _unpack: Final = msgpack.unpackb
-_pack: Final = msgpack.Packer().pack  # one encoder with its buffer kept: half the cost of msgpack.packb
+pack: Final = Encoder(enc_hook=lambda value: Raw(msgpack.packb(value))).encode
+"""Returns the same bytes as `msgpack.packb`, several times faster. The hook encodes subclasses of bytes, str and int,
+which programs may pass and msgspec doesn't support."""
 
 
 def encode_body(array: Sequence[object]) -> bytes:
@@ -41,14 +45,14 @@ def encode_body(array: Sequence[object]) -> bytes:
 
     Use this for our own values only, because it checks nothing.
     """
-    body: bytes = _pack(array)
+    body = pack(array)
     note_work(len(body))
     return body
 
 
 def encode_frame(array: Sequence[object]) -> bytes:
     """Return the array as one frame. Raise TooLarge if the body exceeds FRAME_BYTES_MAX."""
-    body: bytes = _pack(array)
+    body = pack(array)
     if len(body) > FRAME_BYTES_MAX:
         raise TooLarge("a message", FRAME_BYTES_MAX)
     return _pack_length(len(body)) + body

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Final
-
-from msgspec.msgpack import Encoder
 from msgspec.structs import astuple
 
-from raftkv.protocol.long_work import note_work
+from raftkv.protocol.frames import encode_body
 from raftkv.protocol.parts import Part
-
-_encode: Final = Encoder().encode
 
 
 def part_of(parts: dict[int, Part], shard: int) -> Part:
@@ -21,12 +16,10 @@ def part_of(parts: dict[int, Part], shard: int) -> Part:
     return part
 
 
-def parts_to_wire(parts: list[Part]) -> list[tuple[object, ...]]:
+def parts_to_wire(parts: list[Part]) -> list[object]:
     """Return parts as they are encoded. Without ranges a part must have three items, but msgspec would write four."""
-    return [astuple(part) if part.ranges else astuple(part)[:-1] for part in parts]
+    return [astuple(part) if part.ranges else [part.shard, part.reads, part.writes] for part in parts]
 
 
 def encode_parts(parts: list[Part]) -> bytes:
-    encoded = _encode(parts_to_wire(parts))
-    note_work(len(encoded))
-    return encoded
+    return encode_body(parts_to_wire(parts))

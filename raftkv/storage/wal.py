@@ -20,7 +20,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -76,22 +76,22 @@ class WalState:
     entries: list[Entry]
 
 
-@dataclass(slots=True)
 class _Batch:
     """Records of the log that one write and sync make durable together.
 
     `hard_state` and `start` are the last ones among them, if there are any.
     """
 
-    parts: list[bytes] = field(default_factory=list)
-    length: int = 0
-    done: list[Callable[[], None]] = field(default_factory=list)
-    first_index: int = 0
-    last_index: int = 0
-    hard_state: HardState | None = None
-    start: LogStart | None = None
-    resets: bool = False
-    end: int = 0
+    def __init__(self) -> None:  # that of a dataclass wouldn't be compiled
+        self.parts: list[bytes] = []
+        self.length = 0
+        self.done: list[Callable[[], None]] = []
+        self.first_index = 0
+        self.last_index = 0
+        self.hard_state: HardState | None = None
+        self.start: LogStart | None = None
+        self.resets = False
+        self.end = 0
 
 
 class Wal:

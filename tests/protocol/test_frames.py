@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import resource
+from http import HTTPStatus
 from typing import Any
 
 import msgpack
@@ -40,6 +41,17 @@ def parse(data: bytes, pieces: list[int], **limits: int) -> tuple[list[list[Any]
         if parser.error is not None:
             break
     return frames, parser.error
+
+
+@given(arrays)
+def test_encoding_is_that_of_msgpack(array: list[Any]) -> None:
+    assert encode_frame(array)[4:] == msgpack.packb(array)
+
+
+def test_subclasses_are_encoded_like_their_bases() -> None:
+    items = [type("Sub", (type(item),), {})(item) for item in (b"b", "s", 7, 1.5, [1], (2,), {"k": 3})]
+    items += [HTTPStatus.OK, bytearray(b"a"), memoryview(b"m")]
+    assert encode_frame(items)[4:] == msgpack.packb(items)
 
 
 def test_golden_bytes() -> None:

@@ -12,9 +12,9 @@ from __future__ import annotations
 import asyncio
 import math
 from bisect import bisect_left
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from itertools import repeat
-from operator import countOf, gt, itemgetter, lt
+from operator import gt, itemgetter, lt
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.rpc.cluster import bad_reply
@@ -41,6 +41,7 @@ WINDOW_STEP_S = 0.008
 hides a slow network. On a fast one, more requests would only keep the server from its other clients."""
 REQUESTS_AT_ONCE = 64
 
+_UNLIMITED = 1 << 50
 _key_of = itemgetter(0)
 
 
@@ -153,47 +154,70 @@ def _take_ready(cursors: list[_Cursor], is_reverse: bool) -> list[Pair]:
     return batch
 
 
-async def scan_ranges(
-    fetch: FetchRange, spans: list[Span], limit: int | None, counts_collections: bool, is_reverse: bool = False
-) -> AsyncGenerator[list[Pair], None]:
-    """Yield up to `limit` pairs of the spans in key order, in batches. Each span should belong to one group.
+class RangeScan:
+    """Iterates over up to `limit` pairs of the spans in key order, in batches. Each span should belong to one group.
 
     Without `counts_collections`, only strings count towards `limit`.
     """
-    cursors = [_Cursor(span, is_reverse) for span in spans]
-    shard_count = sum(len(span.shards) for span in spans)
-    left = math.inf if limit is None else limit
-    window, is_split, has_uncounted = _Window(), False, False
-    while left and cursors:
-        is_long = has_uncounted or left > RANGE_PAIRS_MAX
-        if is_long and window.size > 1 and not is_split:  # a cursor advances one page per round
-            cursors += [part for cursor in cursors for part in cursor.split(window.size)]
-            is_split = True
-        bytes_max = max(PAGE_BYTES_MIN, min(PAGE_BYTES_MAX, HELD_BYTES_MAX // len(cursors)))
-        asking, requests = [], []
-        for cursor in cursors:
+
+    def __init__(
+        self, fetch: FetchRange, spans: list[Span], limit: int | None, counts_collections: bool, is_reverse: bool
+    ) -> None:
+        self._fetch = fetch
+        self._cursors = [_Cursor(span, is_reverse) for span in spans]
+        self._shard_count = sum([len(span.shards) for span in spans])
+        self._left = _UNLIMITED if limit is None else min(limit, _UNLIMITED)
+        self._skips_collections = limit is not None and not counts_collections
+        self._is_reverse = is_reverse
+        self._window = _Window()
+        self._is_split = False
+        self._has_uncounted = False
+
+    def __aiter__(self) -> RangeScan:
+        return self
+
+    async def __anext__(self) -> list[Pair]:
+        while self._left and self._cursors:
+            asking: list[_Cursor] = []
+            replies = await self._window.run(self._requests(asking))
+            for at, cursor in enumerate(asking):
+                self._cursors += cursor.advance(replies[at])
+            batch = self._limited(_take_ready(self._cursors, self._is_reverse))
+            self._cursors = [cursor for cursor in self._cursors if cursor.pairs or cursor.rest is not None]
+            if batch:
+                return batch
+        raise StopAsyncIteration
+
+    def _requests(self, asking: list[_Cursor]) -> list[Coroutine[Any, Any, Reply]]:
+        """Return the requests of the next round, and add their cursors to `asking`."""
+        left, window = self._left, self._window
+        is_long = self._has_uncounted or left > RANGE_PAIRS_MAX
+        if is_long and window.size > 1 and not self._is_split:  # a cursor advances one page per round
+            self._cursors += [part for cursor in self._cursors for part in cursor.split(window.size)]
+            self._is_split = True
+        bytes_max = max(PAGE_BYTES_MIN, min(PAGE_BYTES_MAX, HELD_BYTES_MAX // len(self._cursors)))
+        requests = []
+        for cursor in self._cursors:
             if cursor.rest is None or len(cursor.pairs) > (cursor.page_pairs // 2 if is_long else 0):
                 continue
             # Shares assume an even distribution. After the first round, a short scan has shown that it isn't.
-            share = left * len(cursor.rest.shards) / shard_count
-            wanted = _with_margin(share) if is_long or not window.rounds else left
-            pairs_max = RANGE_PAIRS_MAX if has_uncounted else int(min(wanted, left, RANGE_PAIRS_MAX))
+            share = left * len(cursor.rest.shards) / self._shard_count
+            wanted = int(_with_margin(share)) if is_long or not window.rounds else left
+            pairs_max = RANGE_PAIRS_MAX if self._has_uncounted else min(min(wanted, left), RANGE_PAIRS_MAX)
             asking.append(cursor)
-            requests.append(fetch(cursor.rest, pairs_max, bytes_max))
-        for cursor, reply in zip(asking, await window.run(requests), strict=True):
-            cursors += cursor.advance(reply)
-        batch = _take_ready(cursors, is_reverse)
-        cursors = [cursor for cursor in cursors if cursor.pairs or cursor.rest is not None]
-        if limit is not None:
-            counted: Sequence[int] = range(len(batch))
-            if not counts_collections:
-                counted = [at for at, (_, value) in enumerate(batch) if type(value) is not Collection]
-            has_uncounted |= len(counted) < len(batch)
-            if len(counted) >= left:
-                del batch[counted[int(left) - 1] + 1 :]
-            left = max(0, left - len(counted))
-        if batch:
-            yield batch
+            requests.append(self._fetch(cursor.rest, pairs_max, bytes_max))
+        return requests
+
+    def _limited(self, batch: list[Pair]) -> list[Pair]:
+        """Cut the batch at the limit, and count it."""
+        counted: Sequence[int] = range(len(batch))
+        if self._skips_collections:
+            counted = [at for at, (_, value) in enumerate(batch) if type(value) is not Collection]
+        self._has_uncounted |= len(counted) < len(batch)
+        if len(counted) >= self._left:
+            batch = batch[: counted[self._left - 1] + 1]
+        self._left = max(0, self._left - len(counted))
+        return batch
 
 
 def _with_margin(share: float) -> float:
@@ -203,33 +227,33 @@ def _with_margin(share: float) -> float:
 
 async def count_ranges(fetch: FetchRange, spans: list[Span], add: Callable[[int], Awaitable[None]]) -> None:
     """Count the keys of all spans concurrently, and pass each partial count to `add`."""
+    await gather_ordered([_count(fetch, span, add) for span in spans], REQUESTS_AT_ONCE)
 
-    async def count(span: Span) -> None:
-        pending, window = [span], _Window()
-        while pending:
-            now, pending = pending[: window.size], pending[window.size :]
-            replies = await window.run([fetch(each, COUNTED_KEYS_MAX, SCAN_BYTES_MAX) for each in now])
-            for each, reply in zip(now, replies, strict=True):
-                if reply.resume is not None:
-                    pending.append(Span(reply.served[-1:], reply.resume, each.high))
-                if reply.unserved:
-                    pending.append(each._replace(shards=reply.unserved))
-                await add(reply.counted)
 
-    await gather_ordered((count(span) for span in spans), REQUESTS_AT_ONCE)
+async def _count(fetch: FetchRange, span: Span, add: Callable[[int], Awaitable[None]]) -> None:
+    pending, window = [span], _Window()
+    while pending:
+        now, pending = pending[: window.size], pending[window.size :]
+        replies = await window.run([fetch(each, COUNTED_KEYS_MAX, SCAN_BYTES_MAX) for each in now])
+        for each, reply in zip(now, replies, strict=True):
+            if reply.resume is not None:
+                pending.append(Span(reply.served[-1:], reply.resume, each.high))
+            if reply.unserved:
+                pending.append(each._replace(shards=reply.unserved))
+            await add(reply.counted)
 
 
 def decode_range(body: Any, prefix: bytes, span: Span, range_flags: int) -> Reply:
     """Decode the reply to a RANGE. Raise an error unless it makes progress and is in order: merges rely on that."""
     resume, unserved, counted, keys, values, versions, details, origin = first_fields(body, 8)
-    columns = ((unserved, int), (keys, bytes), (values, bytes), (versions, int), (details, list), (origin, int))
+    columns = [(unserved, int), (keys, bytes), (values, bytes), (versions, int), (details, list), (origin, int)]
     for column, kind in columns:
-        if type(column) is not list or countOf(map(type, column), kind) < len(column):
+        if type(column) is not list or not _are_all(column, kind):
             raise bad_reply("a scan")
     left_out = set(unserved)
     served = [shard for shard in span.shards if shard not in left_out] if unserved else span.shards
     is_valid = type(counted) is int and len(keys) == len(values) == len(versions)
-    is_valid &= all(map(gt if range_flags & REVERSE else lt, keys, keys[1:]))
+    is_valid &= False not in map(gt if range_flags & REVERSE else lt, keys, keys[1:])
     is_valid &= served[:1] == span.shards[:1] and len(served) + len(unserved) == len(span.shards)
     for key in keys[:1] + keys[-1:]:
         is_valid &= key >= span.low and (span.high is None or key < span.high) and key.startswith(prefix)
@@ -246,6 +270,10 @@ def decode_range(body: Any, prefix: bytes, span: Span, range_flags: int) -> Repl
     if details:
         found = _with_details(list(found), details)
     return Reply(zip(keys, found, strict=True), counted, resume, served, unserved, tuple(origin))
+
+
+def _are_all(items: list[Any], kind: object) -> bool:
+    return all(type(item) is kind for item in items)
 
 
 def _with_details(found: list[Value], details: list[list[object]]) -> list[Value]:

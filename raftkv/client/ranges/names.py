@@ -6,7 +6,6 @@ From cluster version 4, each group skips the subtrees. Below it, the client rest
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
 from typing import NamedTuple
 
 from raftkv.client.ranges.scan import Scanner
@@ -56,13 +55,12 @@ async def name_batches(
     last: Name | None = None
     while True:
         scanned = 0
-        async with aclosing(await scanner.begin(keys_max)) as batches:
-            async for batch in batches:
-                scanned += len(batch)
-                names = [name for name in {Name.of(key, prefix, delimiters): 0 for key, _ in batch} if name != last]
-                if names:
-                    last = names[-1]
-                    yield names
+        async for batch in await scanner.begin(keys_max):
+            scanned += len(batch)
+            names = [name for name in {Name.of(key, prefix, delimiters): 0 for key, _ in batch} if name != last]
+            if names:
+                last = names[-1]
+                yield names
         if keys_max is None or scanned < keys_max or last is None:
             return
         low = KeyRange(last.name).end if last.is_prefix else last.name + b"\0"

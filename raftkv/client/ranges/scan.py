@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 from raftkv.client.ranges.groups import HELD_BYTES_MAX as HELD_BYTES_MAX
 from raftkv.client.ranges.groups import PAGE_BYTES_MAX as PAGE_BYTES_MAX
-from raftkv.client.ranges.groups import PAGE_BYTES_MIN, Reply, Span, count_ranges, decode_range, scan_ranges
+from raftkv.client.ranges.groups import PAGE_BYTES_MIN, RangeScan, Reply, Span, count_ranges, decode_range
 from raftkv.client.ranges.groups import Pair as Pair
 from raftkv.client.rpc.cluster import Cluster, ReadAt, bad_reply
 from raftkv.client.rpc.routing import split_by_group
@@ -228,12 +227,11 @@ class Scanner:
 
     async def batches(self, limit: int | None, reverse: bool = False) -> AsyncGenerator[list[Pair], None]:
         """Yield the pairs of `RaftKV.scan` in batches."""
-        async with aclosing(await self.begin(limit, reverse)) as batches:
-            async for batch in batches:
-                yield batch
+        async for batch in await self.begin(limit, reverse):
+            yield batch
 
-    async def begin(self, limit: int | None, reverse: bool = False) -> AsyncGenerator[list[Pair], None]:
-        """Like `batches`, but the generator runs no code when it is closed."""
+    async def begin(self, limit: int | None, reverse: bool = False) -> AsyncIterator[list[Pair]]:
+        """Like `batches`, but the iterator needn't be closed."""
         check_limit(limit)
         if self.keys.is_empty:
             return merged(self.page, [], 0)
@@ -242,7 +240,7 @@ class Scanner:
             await require_ranges(self._cluster, "reverse scans")
         if self.has_ranges:
             fetch = partial(self._range, REVERSE if reverse else 0)
-            return scan_ranges(fetch, spans, limit, self._flags != TYPED, reverse)
+            return RangeScan(fetch, spans, limit, self._flags != TYPED, bool(reverse))
         shards = await self.shards()
 
         async def first_pages(last: bytes | None, pairs_max: int) -> dict[int, Page]:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar, final
 
 from raftkv.client.direct import FirstAttempt
 from raftkv.client.rpc.pool import Pool
@@ -92,11 +92,15 @@ def resume(first: FirstAttempt) -> None:
     _resumed.set(first)
 
 
-class Route(NamedTuple):
+@final
+class Route:
     """The replicas to ask, and the number of the configuration (version of the shard map) that names them."""
 
-    config_num: int
-    replicas: Replicas
+    __slots__ = ("config_num", "replicas")
+
+    def __init__(self, config_num: int, replicas: Replicas) -> None:
+        self.config_num = config_num
+        self.replicas = replicas
 
 
 async def fixed_route(route: Route, call: Call) -> Route:

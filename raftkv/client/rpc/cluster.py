@@ -7,7 +7,7 @@ import contextlib
 import math
 import os
 import random
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextvars import ContextVar
 from datetime import timedelta
 from sys import modules
@@ -202,16 +202,9 @@ class Cluster:
             if seq is not None:
                 session.end(seq)
 
-    @contextlib.contextmanager
-    def unsettled(self, call: Call) -> Iterator[None]:
-        """Include the write `call` in `unsettled_writes` while the block runs."""
-        self._unsettled[call] = asyncio.current_task()
-        try:
-            yield
-        except BaseException:
-            self._settle(call, has_failed=True)
-            raise
-        self._settle(call, has_failed=False)
+    def unsettled(self, call: Call) -> _Unsettled:
+        """Return a context manager that includes the write `call` in `unsettled_writes` while the block runs."""
+        return _Unsettled(self, call)
 
     def _settle(self, call: Call, has_failed: bool) -> None:
         self._unsettled.pop(call, None)  # in the child of a fork it is gone already
@@ -242,6 +235,20 @@ class Cluster:
         if shard == CONTROLLERS_SHARD:
             return self.caller.ask(call, self.router.controllers_route, ControlRequest(encoded), decode)
         return self.caller.ask(call, lambda call: self.router.route(call, shard), WriteRequest(encoded), decode)
+
+
+class _Unsettled:
+    __slots__ = ("_call", "_cluster")
+
+    def __init__(self, cluster: Cluster, call: Call) -> None:
+        self._cluster = cluster
+        self._call = call
+
+    def __enter__(self) -> None:
+        self._cluster._unsettled[self._call] = asyncio.current_task(self._cluster.caller.loop)
+
+    def __exit__(self, kind: object, error: BaseException | None, where: object) -> None:
+        self._cluster._settle(self._call, error is not None)
 
 
 class ClusterView(Cluster):

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.rpc.calls import Caller, Route
@@ -131,10 +131,7 @@ class Router:
 
     async def shard_map(self, call: Call) -> ShardMap:
         """Return the map that was fetched last. Fetch one if there is none yet; raise when `call`'s deadline passes."""
-        if self._map is None:
-            await self._refresh(call, beyond=-1)
-            assert self._map is not None
-        return self._map
+        return self._map or await self._refresh(call, beyond=-1)
 
     async def cluster_id(self, call: Call) -> bytes:
         """Return the cluster's ID. Only a handshake carries it, so reconnect if the cluster had none at the last
@@ -155,7 +152,7 @@ class Router:
             if type(refusal) is WrongGroup:
                 call.last_error = None  # handled here
                 await self._after_wrong_group(call, shard_map, shard, refusal)
-            elif isinstance(refusal, (ConnectFailed, NoAnswer, HandshakeRefused)):
+            elif refusal is not None and isinstance(refusal, (ConnectFailed, NoAnswer, HandshakeRefused)):
                 await self._after_unreachable(call, shard_map, shard)
             shard_map = self._map or shard_map  # others may have fetched a newer one, and its groups, meanwhile
             gid = shard_map.owner(shard)
@@ -399,12 +396,10 @@ class Router:
         """
         assert self._map is not None
         newest = self._map
-        async for earlier in self._earlier_maps(call):
-            owner = earlier.owner(shard)
-            if owner not in (NO_GROUP, newest.owner(shard), silent_gid):
-                if self._map is newest:
-                    self._holders[shard] = self.replicas(earlier, owner)
-                return
+        tried = (NO_GROUP, newest.owner(shard), silent_gid)
+        earlier = await self._earlier_map(call, lambda shard_map: shard_map.owner(shard) not in tried)
+        if earlier is not None and self.cached_map is newest:
+            self._holders[shard] = self.replicas(earlier, earlier.owner(shard))
 
     async def _find(self, call: Call, gid: int) -> Replicas | None:
         """Return the replicas of a group, or None if neither the latest map nor one of those before it has the group.
@@ -413,10 +408,8 @@ class Router:
         """
         if gid in self._groups or gid <= NO_GROUP:
             return self._groups.get(gid)
-        async for earlier in self._earlier_maps(call):
-            if gid in earlier.groups:
-                return self.replicas(earlier, gid)
-        return None
+        earlier = await self._earlier_map(call, lambda shard_map: gid in shard_map.groups)
+        return None if earlier is None else self.replicas(earlier, gid)
 
     def replicas(self, shard_map: ShardMap, gid: int) -> Replicas:
         """Return a group's replicas. If the group isn't cached, take its addresses from `shard_map`."""
@@ -425,25 +418,27 @@ class Router:
             known = self._departed[gid] = Replicas("shardkv", gid, shard_map.groups[gid], self._rng)
         return known
 
-    async def _earlier_maps(self, call: Call) -> AsyncIterator[ShardMap]:
-        """Yield the maps before the latest one, backwards: EARLIER_MAPS_MAX of them, or until no controller answers."""
+    async def _earlier_map(self, call: Call, matches: Callable[[ShardMap], bool]) -> ShardMap | None:
+        """Search the maps before the latest one, backwards: EARLIER_MAPS_MAX, or until no controller answers."""
         assert self._map is not None
         for num in range(self._map.num - 1, max(0, self._map.num - 1 - EARLIER_MAPS_MAX), -1):
             known = self._earlier.get(num)
             if known is None:
                 left_s = call.deadline - asyncio.get_running_loop().time()
                 if left_s <= 0:
-                    return
+                    break
                 timeout_s = min(EARLIER_MAP_WAIT_S, left_s)
                 subrequest = self._caller.call("an earlier shard map", None, is_write=False, timeout_s=timeout_s)
                 try:
                     known = (await self.fetch(subrequest, num)).shard_map
                 except RaftKVError:
-                    return
+                    break
                 if len(self._earlier) >= EARLIER_MAPS_MAX:
                     del self._earlier[min(self._earlier)]
                 self._earlier[num] = known
-            yield known
+            if matches(known):
+                return known
+        return None
 
     async def _refresh(self, call: Call, *, beyond: int, wait_ms: int = 0) -> ShardMap:
         """Return a map with a number above `beyond`, or the latest one if no such map is made within `wait_ms`."""
@@ -551,7 +546,7 @@ def _was_suspended(call: Call, now: float) -> bool:
 
 def _is_unreachable(call: Call, group: Replicas) -> bool:
     """Whether every known address of the group is unresponsive or belongs to another node."""
-    return (call.unreached | call.refused).issuperset(group.addresses)
+    return all(address in call.unreached or address in call.refused for address in group.addresses)
 
 
 def _fetched(body: Any) -> Fetched:

@@ -53,7 +53,7 @@ class Commit:
         self._txid = txid
         self._parts = parts
         self._shards = [part.shard for part in parts]
-        now = asyncio.get_running_loop().time()
+        now = cluster.caller.loop.time()
         self._timeout_s = timeout_s = bounded_s(timeout_s, now)
         self._deadline = now + timeout_s
         commit_s = timeout_s * (1 - RESOLVE_SHARE) if cluster.router.coordinator_gids else timeout_s

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
-from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.retry import Call
 from raftkv.protocol.errors import Aborted, Expired, Malformed
@@ -53,10 +52,7 @@ async def status_at(cluster: Cluster, call: Call, gid: int, txid: bytes) -> Stat
 
 
 async def _ask(cluster: Cluster, call: Call, gid: int, request: CoordinateRequest, decode: Callable[[Any], T]) -> T:
-    async def route(call: Call) -> Route:
-        return await cluster.router.coordinators_route(call, gid)
-
-    return await cluster.caller.ask(call, route, request, decode)
+    return await cluster.caller.ask(call, lambda call: cluster.router.coordinators_route(call, gid), request, decode)
 
 
 def _committed(body: Any) -> None:

@@ -58,7 +58,7 @@ class Locks:
     @property
     def shards(self) -> list[int]:
         """The shards in which the transaction holds locks, or may hold them because a reply was lost."""
-        return sorted(self._requested)
+        return sorted(self._requested) if self._requested else []
 
     @property
     def heartbeat(self) -> asyncio.Task[None] | None:
@@ -128,9 +128,9 @@ class Locks:
 
     def stop(self) -> None:
         """Send no more heartbeats."""
-        self._cluster.on_close.pop(self.stop, None)
         task, self._heartbeat = self._heartbeat, None
         if task is not None:
+            self._cluster.on_close.pop(self.stop, None)
             task.cancel()
 
     async def _retry_releases(self, shards: list[int]) -> None:

@@ -89,7 +89,7 @@ async def list_range(
     values: dict[bytes, Value] = {}
     visible: list[Pair] = []
     counted = size_bytes = 0
-    async with aclosing(batches), aclosing(_interleave(batches, written, reverse)) as pairs:
+    async with aclosing(_interleave(batches, written, reverse)) as pairs:
         async for key, stored in pairs:
             if stored is not None:
                 versions[key] = stored.version

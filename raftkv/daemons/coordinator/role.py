@@ -251,7 +251,7 @@ class CoordinatorRole:
         replica = self._ready()
         if self._transactions is None or self._cuts is None or not replica.is_leader:
             raise replica.not_leader()
-        if isinstance(request, CoordinateCommit):
+        if type(request) is CoordinateCommit:
             self._check_timestamp(request.txid)
             self._transactions.commit(client, request_id, request.txid, request.parts)
         elif isinstance(request, CoordinateResolve):

@@ -35,7 +35,7 @@ from raftkv.machines.commands.transactions import (
 from raftkv.machines.key_ranges import RangeSet, ranges_of
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import ABORTED, CODE, CONFLICT, HOLDER, LOCKED, OK, REASON, raise_if_refused
-from raftkv.machines.rules import check_item_counts, shards_of
+from raftkv.machines.rules import WITH_PARTS, check_item_counts, shards_of
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Busy, Locked, RaftKVError, Unavailable
 
@@ -124,15 +124,16 @@ class Transactions:
         machine = self._machine
         command = machine.validate(decoded, TxnCommand)
         self._check_served(command)
-        if isinstance(command, WithParts):
-            check_item_counts(command.parts)
+        has_parts = type(command) in WITH_PARTS  # msgspec's metaclass makes isinstance slow
+        if has_parts:
+            check_item_counts(cast(WithParts, command).parts)
         # A coordinator's command is exempt, because what the coordinators have accepted must finish.
         if not client.is_coordinator and isinstance(command, (TxnCommit, TxnLock, TxnDecide)):
             self._follower.check_timestamp(txid_ms(command.txid), machine.map_time_ms)
         if type(command) in machine.above:  # a new group serves for a moment before it has the cluster's version
             raise Busy(machine.too_early(type(command))[REASON])
-        if isinstance(command, WithParts):
-            write = Request(client, request_id, raw, command)
+        if has_parts:
+            write = Request(client, request_id, raw, cast(WithParts, command))
             if len(raw) > 3 * ROWS_MIN:  # each key takes at least three bytes
                 replica.prefetcher.add_headers(machine.header_reads([command]), client, len(raw), self._admit, write)
             else:
@@ -221,8 +222,8 @@ class Transactions:
             self._decisions.txn_commands_in_flight -= 1
             self._decisions.answered(command)
         request.client.deliver(request.request_id, result)
-        if self._advisory.queues and isinstance(command, TxnStep):
-            self._advisory.release(command.txid)
+        if self._advisory.queues and TxnStep in type(command).__mro__:
+            self._advisory.release(cast(TxnStep, command).txid)
 
     def _log_map_time(self) -> None:
         """Propose the latest map time before a command whose locks are to last for some time from now.

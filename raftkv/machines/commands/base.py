@@ -4,17 +4,11 @@ from __future__ import annotations
 
 from typing import ClassVar, Final
 
-import msgpack
-from msgspec import Raw
-from msgspec.msgpack import Encoder
 from msgspec.structs import astuple
 
 from raftkv.machines.results import Result
 from raftkv.protocol.fields import Id, Number, Operation, Positive
-from raftkv.protocol.long_work import note_work
-
-_encode: Final = Encoder(enc_hook=lambda value: Raw(msgpack.packb(value))).encode
-"""The hook encodes subclasses of bytes, str and int, which programs may pass and msgspec doesn't support."""
+from raftkv.protocol.frames import encode_body, pack
 
 
 class Command(Operation):
@@ -30,7 +24,7 @@ class Command(Operation):
         return tag
 
     def encode(self) -> bytes:
-        return _encode(self)
+        return pack(self)
 
     def to_array(self) -> list[object]:
         """Return the array that `encode` encodes."""
@@ -38,9 +32,7 @@ class Command(Operation):
 
     def _encode_array(self) -> bytes:
         """The `encode` of a command that overrides `to_array`."""
-        encoded = _encode(self.to_array())
-        note_work(len(encoded))
-        return encoded
+        return encode_body(self.to_array())
 
 
 class Invalid(Command):

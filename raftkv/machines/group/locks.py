@@ -55,7 +55,7 @@ _VOTES_FORMAT: Final = 1
 """The format of the prepared row and of the outcome of a transaction that commits by votes (`TxnVote`)."""
 _RANGES_FORMAT: Final = 2
 """The format of a prepared row that has ranges."""
-_OUTCOME = struct.Struct(">BBQQ")
+_OUTCOME: Final = struct.Struct(">BBQQ")
 _EXPLICIT = struct.Struct(">B16s16sQ")
 
 
@@ -149,7 +149,8 @@ class ShardLocks:
         """Return a prepared transaction, other than `txid`, that writes or has read the key; None if there is none."""
         writer = self.of_read(key, txid)
         if writer is None and key in self.readers:
-            return min((reader for reader in self.readers[key] if reader != txid), default=None)
+            others = [reader for reader in self.readers[key] if reader != txid]
+            return min(others) if others else None
         return writer
 
     def of_range(self, key: bytes, txid: bytes) -> bytes | None:
@@ -311,14 +312,15 @@ _last_voters: Final = _LastVoters()
 
 
 def pack_prepared(prepared: Prepared) -> bytes:
+    fields: list[object] = [prepared.coordinator, prepared.term, prepared.since_ms, prepared.reads, prepared.writes]
     if not prepared.shards and not prepared.ranges:
-        return bytes((_FORMAT,)) + encode_body(prepared[:-2])
+        return _FORMAT.to_bytes(1, "big") + encode_body(fields)
     # None takes one byte, and stands for each field that is appended.
     voters = _last_voters.encoded(prepared.shards)
     if not prepared.ranges:
-        return bytes((_VOTES_FORMAT,)) + encode_body([*prepared[:-2], None])[:-1] + voters
+        return _VOTES_FORMAT.to_bytes(1, "big") + encode_body([*fields, None])[:-1] + voters
     ranges = encode_body([each.to_wire() for each in prepared.ranges])
-    return bytes((_RANGES_FORMAT,)) + encode_body([*prepared[:-2], None, None])[:-2] + voters + ranges
+    return _RANGES_FORMAT.to_bytes(1, "big") + encode_body([*fields, None, None])[:-2] + voters + ranges
 
 
 def unpack_prepared(row: bytes) -> Prepared:
@@ -339,9 +341,8 @@ def unpack_explicit(row: bytes) -> Explicit:
     return Explicit(*_EXPLICIT.unpack(row)[1:])
 
 
-def pack_outcome(outcome: Outcome) -> bytes:
-    row_format = _VOTES_FORMAT if outcome.by_votes else _FORMAT
-    return _OUTCOME.pack(row_format, outcome.committed, outcome.revision, outcome.recorded_ms)
+def pack_outcome(committed: bool, revision: int, recorded_ms: int, by_votes: bool) -> bytes:
+    return _OUTCOME.pack(_VOTES_FORMAT if by_votes else _FORMAT, committed, revision, recorded_ms)
 
 
 def unpack_outcome(row: bytes) -> Outcome:

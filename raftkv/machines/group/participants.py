@@ -114,6 +114,7 @@ VOTED: Final = 3
 FORGOTTEN: Final = -2
 """In the result of an abort or a probe: the shard has no record of the transaction, which is too old to get a vote."""
 
+_new_tuple: Final = tuple.__new__
 _CANCELLED = "it was cancelled or lost its locks"
 _REPLACED = "its coordinator has been replaced"
 _OTHER_CONTENT = "this transaction ID was already used to prepare different reads or writes"
@@ -432,7 +433,8 @@ class Participants:
 
     def _yes(self, part: Part, coordinator: int, term: int, voters: list[int]) -> Prepared:
         read = [key for key, _ in part.reads]
-        return Prepared(coordinator, term, self._shards.map_time_ms, read, part.writes, voters, ranges_of(part))
+        fields = (coordinator, term, self._shards.map_time_ms, read, part.writes, voters, ranges_of(part))
+        return _new_tuple(Prepared, fields)  # the constructor of a NamedTuple isn't compiled
 
     def _vote_no(self, view: Overlay, txid: bytes, shards: dict[int, Shard], refusal: Result) -> Result:
         for shard in shards.values():
@@ -613,7 +615,7 @@ class Participants:
 
     # ---- helpers
 
-    def _served(self, numbers: Iterable[int]) -> dict[int, Shard] | Result:
+    def _served(self, numbers: list[int]) -> dict[int, Shard] | Result:
         """Return these shards by number, or the refusal if one of them isn't served here."""
         shards: dict[int, Shard] = {}
         for number in numbers:
@@ -713,8 +715,8 @@ class Participants:
             for key in sorted(locks.held[txid]):
                 self._unlock(view, shard, key)
         by_votes = writes is not None and prepared is not None and len(prepared.shards) > 0
-        outcome = Outcome(writes is not None, revision, self._shards.map_time_ms, by_votes)
-        view.put(outcome_key(shard, txid), pack_outcome(outcome))
+        outcome = pack_outcome(writes is not None, revision, self._shards.map_time_ms, by_votes)
+        view.put(outcome_key(shard, txid), outcome)
         return revision
 
     def _unlock(self, view: Overlay, shard: Shard, key: bytes) -> None:

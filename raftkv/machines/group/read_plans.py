@@ -204,11 +204,11 @@ class ReadPlanner:
         """Return the value rows whose headers deletes and transactions read. Even from the page cache, that is slow."""
         rows: list[bytes] = []
         for command in commands:
-            if type(command) not in _HEADER_READERS:  # faster than isinstance, for the puts
+            if type(command) not in _HEADER_READERS:  # msgspec's metaclass makes isinstance slow
                 continue
-            if isinstance(command, (Delete, DeleteIf)):
+            if type(command) is Delete or type(command) is DeleteIf:
                 self._add_row(rows, command.shard, command.key)
-            elif isinstance(command, TxnLock):
+            elif type(command) is TxnLock:
                 for key in command.keys:
                     self._add_row(rows, command.shard, key)
             else:

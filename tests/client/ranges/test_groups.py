@@ -13,11 +13,11 @@ from raftkv.client.ranges.groups import (
     HELD_BYTES_MAX,
     RANGE_PAIRS_MAX,
     WINDOW_MAX,
+    RangeScan,
     Reply,
     Span,
     count_ranges,
     decode_range,
-    scan_ranges,
 )
 from raftkv.client.values import Value
 from raftkv.protocol.errors import ServerError
@@ -48,7 +48,7 @@ class Groups:
 
     def scan(self, groups: list[list[int]], limit: int | None = None) -> list[bytes]:
         async def run() -> list[bytes]:
-            batches = scan_ranges(self.fetch, [Span(shards, b"") for shards in groups], limit, True, self.is_reverse)
+            batches = RangeScan(self.fetch, [Span(shards, b"") for shards in groups], limit, True, self.is_reverse)
             return [key async for batch in batches for key, _ in batch]
 
         return run_virtual(run())
