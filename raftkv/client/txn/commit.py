@@ -80,8 +80,8 @@ class Commit:
                         return await self._at_one_group()
                 self._coordinators = await self._find_coordinators()
                 await self._at_coordinators()
-            except Expired as error:  # nothing has applied: else the error would be OutcomeUnknown
-                raise TooOld(error.reason) from None
+            except Expired as expired:  # nothing has applied: else the error would be OutcomeUnknown
+                raise TooOld(expired.reason) from None
             except OutcomeUnknown as error:
                 await self._resolve(error.details)
 
