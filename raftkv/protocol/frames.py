@@ -36,8 +36,8 @@ _pack_length: Final = LENGTH.pack
 _unpack_length: Final = LENGTH.unpack_from
 _unpack: Final = msgpack.unpackb
 pack: Final = Encoder(enc_hook=lambda value: Raw(msgpack.packb(value))).encode
-"""Returns the same bytes as `msgpack.packb`, several times faster. The hook encodes subclasses of bytes, str and int,
-which programs may pass and msgspec doesn't support."""
+"""For the protocol's types, this returns the same bytes as `msgpack.packb`, several times faster. The hook encodes
+subclasses of bytes, str and int, which programs may pass and msgspec doesn't support."""
 
 
 def encode_body(array: Sequence[object]) -> bytes:

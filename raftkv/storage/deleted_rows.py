@@ -49,6 +49,10 @@ class DeletedRows:
         self._sizes[key] = size_bytes
         self.new_bytes += size_bytes
 
+    def note_range(self, first: bytes, last: bytes, size_bytes: int) -> None:
+        self.note(first, size_bytes // 2)
+        self.note(last, size_bytes // 2)
+
     def take_ranges(self, tables: Sequence[Table], free_bytes: int, compression: float = 1.0) -> Waste:
         """Return the key ranges that are worth compacting, and forget their rows. The others may add up later.
 

@@ -23,6 +23,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from time import monotonic
@@ -31,6 +32,7 @@ from typing import Any, Final, NamedTuple, cast
 import rocksdict
 from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions, WriteBatch
 
+from raftkv.protocol.limits import SLICE_BYTES_MAX, SLICE_KEYS_MAX
 from raftkv.protocol.long_work import note_work
 from raftkv.storage.children import lower_priority, threads_named
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table
@@ -60,6 +62,7 @@ from raftkv.storage.rocks_inspector import RocksInspector
 from raftkv.storage.rocks_pins import RocksPin, seek_below, walk_down_to
 from raftkv.storage.rocks_readers import Readers, Values
 from raftkv.storage.rocks_sizes import SMALL_BYTES, SMALL_ROWS, sampled_sizes, small_size
+from raftkv.storage.rocks_table import TableReader
 from raftkv.storage.tombstones import SAMPLE_STRIDE, Tombstones
 from raftkv.storage.writeback import Writeback
 
@@ -221,6 +224,8 @@ class RocksEngine:
         self._readers = Readers(self._db, directory)
         self._writeback: Writeback | None = None
         if compacts and not read_only:
+            with suppress(OSError):  # it is only a hint
+                self._note_stored_runs()
             self._writeback = Writeback(directory)
             for thread in threads_named("rocksdb:high") + threads_named("rocksdb:low"):
                 lower_priority(thread, NICENESS)
@@ -415,7 +420,9 @@ class RocksEngine:
         self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = (), runs: Sequence[Run] = ()
     ) -> None:
         if runs:
-            runs = [run for run in runs if len(run.keys) >= RUN_ROWS_MIN]
+            # Under a pin, a compaction would keep the rows beside their range delete, and scans would step over each.
+            is_pinned = any(not pin.is_closed for pin in self._pins)
+            runs = [run for run in runs if len(run.keys) >= RUN_ROWS_MIN and not is_pinned]
             changes = self._without_runs(changes, runs)
         size_bytes = 0
         has_deletions = False
@@ -448,9 +455,22 @@ class RocksEngine:
                 value = others.pop(key, None)
                 if value is not None:  # a later command of the entry has put it again
                     others[key] = value
-            self._deleted.note(run.keys[0], run.size_bytes // 2)
-            self._deleted.note(run.keys[-1], run.size_bytes // 2)
+            self._deleted.note_range(run.keys[0], run.keys[-1], run.size_bytes)
         return others
+
+    def _note_stored_runs(self) -> None:
+        """Note the range deletes that an earlier process or another replica has left. RocksDB ignores their waste."""
+        if "# range deletions=0;" in (self._db.property_value("rocksdb.aggregated-table-properties") or ""):
+            return
+        files = self._db.live_files()
+        row_bytes: int = sum([file["size"] for file in files]) // max(1, sum([file["num_entries"] for file in files]))
+        size_bytes = min(SLICE_KEYS_MAX * row_bytes, SLICE_BYTES_MAX)
+        for file in files:
+            if file["num_deletions"]:
+                reader = TableReader(Path(self._directory, file["name"].lstrip("/")), file["size"])
+                for row in reader.range_deletes() or ():
+                    start, end = row.range
+                    self._deleted.note_range(start, end.removesuffix(b"\0"), size_bytes)
 
     def take_pause_s(self) -> float:
         if self._unpaced_bytes < PACED_BYTES:

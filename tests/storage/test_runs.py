@@ -48,25 +48,42 @@ def test_runs_change_no_result(engine, monkeypatch, seed):
 def test_only_a_long_run_replaces_its_tombstones(engine, count, tombstones):
     keys = [b"%04d" % number for number in range(count)]
     engine.write(dict.fromkeys(keys, b"v"))
-    pin = engine.pin()
+    engine.pin().close()
     engine.write(dict.fromkeys(keys), (), [Run(keys, 0)])
     assert (list(engine.scan(b"", b"z")), engine.deletions) == ([], tombstones)
+
+
+def test_scans_stay_bounded_after_a_deletion_under_a_pin(engine):
+    keys = [b"%05d" % number for number in range(50_000)]
+    engine.write(dict.fromkeys(keys, b"v"))
+    pin = engine.pin()
+    engine.write(dict.fromkeys(keys), (), [Run(keys, 0)])
+    run(engine.flush())
+    run(engine.reclaim([(b"", b"z")]))
+    assert engine.reach(b"", b"z", 1_000).stop is not None
     assert [key for key, _ in pin.scan(b"", b"z")] == keys
 
 
-def test_space_of_small_rows_is_reclaimed_if_there_is_room(engine):
+@pytest.mark.parametrize("restarts", [False, True])
+def test_space_of_small_rows_is_reclaimed_if_there_is_room(tmp_path, restarts):
+    engine = RocksEngine(str(tmp_path))
     rng, keys = random.Random(1), [b"%05d" % number for number in range(20_000)]
     engine.write({key: rng.randbytes(100) for key in keys})
     run(engine.flush())
     size_bytes = sum(engine.tables().values())
     for at in range(0, 15_000, 500):
         engine.write(dict.fromkeys(keys[at : at + 500]), (), [Run(keys[at : at + 500], 500 * 105)])
-    assert engine.take_waste(size_bytes // 10).ranges == []
-    ranges, _ = engine.take_waste(size_bytes)
-    run(engine.flush())
-    run(engine.reclaim(ranges))
-    assert sum(engine.tables().values()) / size_bytes == pytest.approx(0.25, abs=0.05)
-    assert [key for key, _ in engine.scan(b"", b"z")] == keys[15_000:]
+    if restarts:
+        engine.close()
+        engine = RocksEngine(str(tmp_path))
+    with closing(engine):
+        assert engine.deleted_bytes == pytest.approx(0.75 * size_bytes, rel=0.1)
+        assert engine.take_waste(size_bytes // 10).ranges == []
+        ranges, _ = engine.take_waste(size_bytes)
+        run(engine.flush())
+        run(engine.reclaim(ranges))
+        assert sum(engine.tables().values()) / size_bytes == pytest.approx(0.25, abs=0.05)
+        assert [key for key, _ in engine.scan(b"", b"z")] == keys[15_000:]
 
 
 def test_cached_row_follows_a_write_unless_that_is_refused(engine, monkeypatch):

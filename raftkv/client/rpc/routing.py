@@ -298,11 +298,14 @@ class Router:
             self._add_current_controllers()
         return self._controllers
 
-    async def fetch(self, call: Call, num: int) -> Fetched:
-        """Ask a controller for shard map `num`, bypassing the cache. Raise NoSuchConfig and what `calls` raises."""
+    async def fetch(self, call: Call, num: Any) -> Fetched:
+        """Ask a controller for shard map `num`, bypassing the cache. Raise NoSuchConfig and what `calls` raises.
+
+        `num` may come from a program. With `int`, compiled code would raise TypeError where servers raise BadRequest.
+        """
         return await self._ask(call, GetConfig(num, NO_WAIT, 0))
 
-    async def fetch_beyond(self, call: Call, num: int) -> Fetched:
+    async def fetch_beyond(self, call: Call, num: Any) -> Fetched:
         """Long-poll a controller for a shard map whose number is above `num`.
 
         The controller answers before the attempt times out, even if there is no new one.
