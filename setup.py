@@ -37,6 +37,7 @@ MODULES = (
     "protocol/users", "protocol/watch_messages", "protocol/transport/connection", "protocol/transport/peer_link",
     "protocol/transport/channel", "client/rpc/calls", "client/rpc/replicas", "client/rpc/retry",
     "client/rpc/routing", "client/ranges/groups", "client/txn/commit", "client/txn/coordinators",
+    "client/rpc/pool", "client/txn/locking", "client/txn/advisory_locks",
     "daemons/client_connection", "daemons/histogram", "daemons/service", "daemons/metrics/meters",
     "daemons/access/checks", "daemons/access/logins", "daemons/inspection/slow_log", "daemons/inspection/traces",
     "daemons/replica/applying", "daemons/replica/compaction", "daemons/replica/prefetch",

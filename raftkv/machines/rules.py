@@ -178,9 +178,10 @@ def _parts(command: WithParts, shards: int, level: int) -> Result | None:
 
 
 def _voters(vote: TxnVote, shards: int, level: int) -> Result | None:
-    voters = set(vote.voters)
-    is_valid = len(voters) == len(vote.voters) and not (shards and any(voter >= shards for voter in vote.voters))
-    is_valid = is_valid and all(part.shard in voters for part in vote.parts)
+    voters = vote.voters
+    distinct = set(voters)
+    is_valid = len(distinct) == len(voters) and not (shards and any(voter >= shards for voter in voters))
+    is_valid = is_valid and all(part.shard in distinct for part in vote.parts)
     return _require(is_valid, "malformed transaction command: the voters must list each of its shards once")
 
 

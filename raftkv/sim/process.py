@@ -37,7 +37,7 @@ from raftkv.sim.next_release import NEXT, NextKvMachine, refuse_later_row
 from raftkv.sim.scheduler import Scheduler
 from raftkv.sim.workers import launch_worker
 from raftkv.storage.disk_waits import DiskWaits
-from raftkv.storage.engine import Fetched, Overlay, Range, Run, ScanHint, StorageEngine
+from raftkv.storage.engine import NO_HINTS, Fetched, Hints, Overlay, Range, ScanHint, StorageEngine
 from raftkv.storage.errors import StorageError, WriteStall
 from raftkv.storage.fetches import Fetches
 from raftkv.storage.inspection import Damage, Inspector
@@ -270,7 +270,7 @@ class SimEngine(MemoryEngine):
         self._cache.fetch(rows + [each for scan in scans for each in scan.ranges], keep)
 
     def write(
-        self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = (), runs: Sequence[Run] = ()
+        self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = (), hints: Hints = NO_HINTS
     ) -> None:
         if self._process.engine_stalls and APPLIED_KEY in changes:
             raise WriteStall(self._where)
@@ -284,7 +284,7 @@ class SimEngine(MemoryEngine):
         self._fetches.note_write(changes.keys(), range_deletes)
         for key in list(self._fetched) if range_deletes else self._fetched.keys() & changes.keys():
             del self._fetched[key]
-        super().write(changes, range_deletes, runs)
+        super().write(changes, range_deletes, hints)
 
 
 def rows_under(rows: Overlay | StorageEngine, prefix: bytes) -> dict[bytes, bytes]:

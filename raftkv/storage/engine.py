@@ -71,6 +71,20 @@ class Run(NamedTuple):
         return self.keys[0], self.keys[-1] + b"\0"
 
 
+class Hints:
+    """What is known about a write's changes. An engine may use it to save tombstones, or ignore it."""
+
+    __slots__ = ("inserted", "runs")
+
+    def __init__(self) -> None:
+        self.runs: list[Run] = []
+        self.inserted: list[bytes] = []
+        """Keys that had no row before the write."""
+
+
+NO_HINTS: Final = Hints()
+
+
 class RowSource(Protocol):
     """The reads of an engine, or of a state that it has pinned."""
 
@@ -148,11 +162,10 @@ class StorageEngine(RowSource, Protocol):
         ...
 
     def write(
-        self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = (), runs: Sequence[Run] = ()
+        self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = (), hints: Hints = NO_HINTS
     ) -> None:
         """Delete the ranges, and then write the changes, all of it atomically.
 
-        `runs` only describe deletions among the changes, so an engine may ignore them.
         Raises EngineFailed, or WriteStall if the engine is behind with its work; then nothing was written.
         """
         ...
@@ -264,13 +277,13 @@ class Overlay:
     `delete_range` also drops the changes that it finds in its range.
     """
 
-    __slots__ = ("_engine", "changes", "range_deletes", "runs")
+    __slots__ = ("_engine", "changes", "hints", "range_deletes")
 
     def __init__(self, engine: StorageEngine) -> None:
         self._engine = engine
         self.changes: Changes = {}
         self.range_deletes: list[Range] = []
-        self.runs: list[Run] = []
+        self.hints = Hints()
 
     def get(self, key: bytes) -> bytes | None:
         if key in self.changes:
@@ -285,6 +298,12 @@ class Overlay:
 
     def put(self, key: bytes, value: bytes) -> None:
         self.changes[key] = value
+
+    def insert(self, key: bytes, value: bytes) -> None:
+        """Like `put`, for a key that has no row, and that will probably be deleted soon."""
+        if key not in self.changes:
+            self.hints.inserted.append(key)
+        self.put(key, value)
 
     def delete(self, key: bytes) -> None:
         self.changes[key] = None

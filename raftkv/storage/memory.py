@@ -21,7 +21,7 @@ from sortedcontainers import SortedDict
 
 from raftkv.storage.disk import Disk, join
 from raftkv.storage.disk_waits import DiskWaits
-from raftkv.storage.engine import HEAD_BYTES, UNOBSTRUCTED, Fetched, Pin, Range, Reach, Run, ScanHint, Waste
+from raftkv.storage.engine import HEAD_BYTES, NO_HINTS, UNOBSTRUCTED, Fetched, Hints, Pin, Range, Reach, ScanHint, Waste
 from raftkv.storage.errors import EngineFailed, EngineUnreadable
 from raftkv.storage.inspection import STATE_ROWS, Damage, Inspector, OnRead, Section, sections_of
 from raftkv.storage.read_plan import VALUE
@@ -166,10 +166,11 @@ class MemoryEngine:
             raise EngineFailed(self._directory, BAD_BLOCK)
 
     def write(
-        self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = (), runs: Sequence[Run] = ()
+        self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = (), hints: Hints = NO_HINTS
     ) -> None:
+        assert range_deletes or not any(key in self._state for key in hints.inserted), "an inserted key has a row"
         assert not self._closed
-        write = (self._number + 1, dict(changes), (*range_deletes, *[run.bounds for run in runs]))
+        write = (self._number + 1, dict(changes), (*range_deletes, *[run.bounds for run in hints.runs]))
         self._unflushed.append(write)
         self._apply(write)
 

@@ -40,10 +40,12 @@ from raftkv.storage.disk import Worker, settle
 from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.engine import (
     HEAD_BYTES,
+    NO_HINTS,
     STALL_PAUSE_S,
     TABLE_SUFFIX,
     Changes,
     Fetched,
+    Hints,
     Pin,
     Range,
     Reach,
@@ -176,6 +178,8 @@ class RocksEngine:
         self._recent: Changes = {}
         """The latest changes, which this engine keeps in memory and hasn't given to RocksDB yet."""
         self._recent_bytes = 0
+        self._unstored: list[bytes] = []
+        """Keys in `_recent` that RocksDB has no row for. If they are deleted by then, it needs no tombstone either."""
         self._read: dict[bytes, bytes] = {}
         """Rows that were read, as RocksDB has them now."""
         self._read_bytes = 0
@@ -417,8 +421,9 @@ class RocksEngine:
             raise EngineFailed(self._directory, _one_line(error)) from error
 
     def write(
-        self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = (), runs: Sequence[Run] = ()
+        self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range] = (), hints: Hints = NO_HINTS
     ) -> None:
+        runs = hints.runs
         if runs:
             # Under a pin, a compaction would keep the rows beside their range delete, and scans would step over each.
             is_pinned = any(not pin.is_closed for pin in self._pins)
@@ -443,6 +448,9 @@ class RocksEngine:
         if range_deletes or runs or len(changes) > RECENT_ROWS_MAX or size_bytes > RECENT_BYTES_MAX:
             self._write(changes, range_deletes, runs)
         else:
+            for key in hints.inserted:
+                if key not in self._recent:
+                    self._unstored.append(key)
             self._recent.update(changes)
             self._recent_bytes += size_bytes
         self._unpaced_bytes += size_bytes + PACED_ROW_BYTES * len(changes)
@@ -495,6 +503,10 @@ class RocksEngine:
     def _settle(self) -> None:
         """Give RocksDB the changes that this engine has only kept in memory so far. Raises the errors of `write`."""
         if self._recent:
+            while self._unstored:
+                key = self._unstored.pop()
+                if self._recent[key] is None:
+                    del self._recent[key]
             self._write(self._recent, ())
             self._recent = {}
             self._recent_bytes = 0

@@ -259,7 +259,7 @@ class Applier:
 
     def _write(self, entry: Entry, view: Overlay, results: list[Result]) -> bool:
         try:
-            self._store.engine.write(view.changes, view.range_deletes, view.runs)
+            self._store.engine.write(view.changes, view.range_deletes, view.hints)
         except WriteStall as stall:
             if self._stalled is None:
                 log.warning("%s: the storage engine is stalled (%s); writes are delayed", self._name, stall)
@@ -269,7 +269,7 @@ class Applier:
             return False
         self._stalled = None
         self.index = entry.index
-        if view.range_deletes or view.runs:
+        if view.range_deletes or view.hints.runs:
             self._ranges_deleted(view.range_deletes)
         self._answer(entry, results)
         return True

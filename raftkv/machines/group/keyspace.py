@@ -444,7 +444,7 @@ class Keyspace:
             shard.delete_traces, shard.last_delete_revision = None, shard.revision
         self._history.add_deletions(shard.number, shard.revision, keys)
         if not has_gaps:
-            view.runs.append(Run(row_keys, size_bytes))
+            view.hints.runs.append(Run(row_keys, size_bytes))
 
     def next_revision(self, shard: Shard) -> None:
         shard.revision += 1

@@ -653,10 +653,13 @@ class Participants:
 
     def _save_prepared(self, view: Overlay, shard: Shard, txid: bytes, prepared: Prepared) -> None:
         note_work(3 * len(prepared.shards))
-        if txid not in shard.locks.prepared:
+        key, row = prepared_key(shard, txid), pack_prepared(prepared)
+        if txid in shard.locks.prepared:
+            view.put(key, row)
+        else:
+            view.insert(key, row)
             shard.locks.voted_ms[txid] = self._shards.time_ms
         shard.locks.prepare(txid, prepared)
-        view.put(prepared_key(shard, txid), pack_prepared(prepared))
 
     def _seal(self, view: Overlay, shard: Shard, txid: bytes) -> None:
         prepared = shard.locks.prepared[txid]

@@ -217,7 +217,7 @@ def test_slice_is_a_run_unless_a_row_remains_in_it(group: Filled, kept: str | No
     [(_, (deleted, _, _), _)] = group.machine.apply(view, group.entry([group.slice()]))
     assert deleted == len(KEYS) - bool(kept)
     prefix = group.machine.shards.serving[SHARD].value_prefix
-    assert [run.keys for run in view.runs] == ([] if kept else [[prefix + key for key in KEYS]])
+    assert [run.keys for run in view.hints.runs] == ([] if kept else [[prefix + key for key in KEYS]])
 
 
 def test_large_slice_changes_the_traces_of_its_keys(group: Filled, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""Runs of deleted rows, which RocksDB gets as range deletes."""
+"""The hints with which a write saves RocksDB tombstones."""
 
 from __future__ import annotations
 
@@ -8,11 +8,17 @@ from contextlib import closing
 import pytest
 
 from raftkv.storage import rocks
-from raftkv.storage.engine import Run
+from raftkv.storage.engine import Hints, Run
 from raftkv.storage.errors import WriteStall
 from raftkv.storage.read_plan import VALUE
 from raftkv.storage.rocks import RUN_ROWS_MIN, RocksEngine
 from tests.storage.helpers import run
+
+
+def hints(runs=(), inserted=()):
+    made = Hints()
+    made.runs, made.inserted = list(runs), list(inserted)
+    return made
 
 
 @pytest.fixture
@@ -22,10 +28,10 @@ def engine(tmp_path):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_runs_change_no_result(engine, monkeypatch, seed):
+def test_hints_change_no_result(engine, monkeypatch, seed):
     """Rows may be cached or buffered, and the same write may put keys inside a run's bounds."""
     monkeypatch.setattr(rocks, "RUN_ROWS_MIN", 3)
-    monkeypatch.setattr(rocks, "RECENT_ROWS_MAX", 8)
+    monkeypatch.setattr(rocks, "RECENT_ROWS_MAX", 16)
     rng, rows = random.Random(seed), {}
     keys = [b"%02d" % number for number in range(40)]
     for turn in range(400):
@@ -34,7 +40,8 @@ def test_runs_change_no_result(engine, monkeypatch, seed):
         if rng.random() < 0.3 and (deleted := [key for key in keys[at : at + 10] if key in rows]):
             changes, runs = dict.fromkeys(deleted), [Run(deleted, 0)]
         changes |= {key: b"%d" % turn * rng.choice([1, 5_000]) for key in rng.sample(keys, 3)}
-        engine.write(changes, (), runs)
+        changes[rng.choice(keys[:4])] = rng.choice([None, b"short-lived"])
+        engine.write(changes, (), hints(runs, [key for key in changes if key not in rows]))
         rows = {key: row for key, row in (rows | changes).items() if row is not None}
         for key in rng.sample(keys, 10):
             assert (engine.head(key) or b"")[:17] == rows.get(key, b"")[:17]
@@ -49,15 +56,28 @@ def test_only_a_long_run_replaces_its_tombstones(engine, count, tombstones):
     keys = [b"%04d" % number for number in range(count)]
     engine.write(dict.fromkeys(keys, b"v"))
     engine.pin().close()
-    engine.write(dict.fromkeys(keys), (), [Run(keys, 0)])
+    engine.write(dict.fromkeys(keys), (), hints([Run(keys, 0)]))
     assert (list(engine.scan(b"", b"z")), engine.deletions) == ([], tombstones)
+
+
+@pytest.mark.parametrize("was_stored", [False, True])
+def test_row_that_is_inserted_and_deleted_in_the_buffer_leaves_no_tombstone(engine, was_stored):
+    if was_stored:
+        engine.write({b"k": b"old"})
+        run(engine.flush())
+        engine.write({b"k": None})
+    engine.write({b"k": b"v", b"other": b"v"}, (), hints(inserted=[b"k"]))
+    engine.write({b"k": None})
+    run(engine.flush())
+    assert engine.get(b"k") is None
+    assert was_stored or [file["num_entries"] for file in engine._db.live_files()] == [1]
 
 
 def test_scans_stay_bounded_after_a_deletion_under_a_pin(engine):
     keys = [b"%05d" % number for number in range(50_000)]
     engine.write(dict.fromkeys(keys, b"v"))
     pin = engine.pin()
-    engine.write(dict.fromkeys(keys), (), [Run(keys, 0)])
+    engine.write(dict.fromkeys(keys), (), hints([Run(keys, 0)]))
     run(engine.flush())
     run(engine.reclaim([(b"", b"z")]))
     assert engine.reach(b"", b"z", 1_000).stop is not None
@@ -72,7 +92,7 @@ def test_space_of_small_rows_is_reclaimed_if_there_is_room(tmp_path, restarts):
     run(engine.flush())
     size_bytes = sum(engine.tables().values())
     for at in range(0, 15_000, 500):
-        engine.write(dict.fromkeys(keys[at : at + 500]), (), [Run(keys[at : at + 500], 500 * 105)])
+        engine.write(dict.fromkeys(keys[at : at + 500]), (), hints([Run(keys[at : at + 500], 500 * 105)]))
     if restarts:
         engine.close()
         engine = RocksEngine(str(tmp_path))
