@@ -119,6 +119,7 @@ class RedisPort:
         """Keep the target through an election or a short stall, because a change disconnects all clients."""
         target, now_s = self._target, self._loop.time()
         problem = None if target is None else await self._examine(target)
+        answered_at = target.address if target is not None and problem is not None else None
         if problem == "":
             self._served_s = now_s
         if target is not None and not target.closed and now_s - self._served_s < GRACE_S:
@@ -131,7 +132,8 @@ class RedisPort:
             with suppress(RaftKVError):
                 channel = await self._open(address)
                 if (found := await self._examine(channel)) == "":
-                    self._set_target(channel)
+                    # After a reboot, the address has another process. Idle clients would wait for the old one.
+                    self._set_target(channel, keeps_clients=address == answered_at)
                     self._served_s = self._loop.time()
                     return ""
                 channel.close()
@@ -152,11 +154,11 @@ class RedisPort:
             return None
         return next((text for _, text in status["not_ready"]), "") if status.get("takes_redis") else None
 
-    def _set_target(self, channel: Channel | None) -> None:
+    def _set_target(self, channel: Channel | None, *, keeps_clients: bool = False) -> None:
         before, self._target = self._target, channel
         if before is not None:
             before.close()
-        if channel is None or (before is not None and before.address != channel.address):
+        if not keeps_clients:
             for client in list(self._clients):
                 client.close()
 
