@@ -1,7 +1,8 @@
-"""Compaction hints: tracks the RocksDB key ranges in which large rows were deleted.
+"""Compaction hints: tracks the RocksDB key ranges in which large rows, or runs of rows, were deleted.
 
 RocksDB counts deletions, not their bytes, so deleting a few megabyte-sized values never triggers a compaction. This
-module records their sizes. The record is only a hint: it is lost on restart, and never affects data.
+module records their sizes. The record is only a hint, and never affects data. After a restart, only the
+runs are found again.
 """
 
 from __future__ import annotations

@@ -8,9 +8,10 @@ A shard that has migrated away is deleted as a key range. That frees no space un
 which never happens in a group with few writes. So this module compacts the range explicitly, once no range has been
 deleted for a while. `Machine.dead_ranges` finds ranges left by an earlier process or received in a snapshot.
 
-Individually deleted keys are handled the same way once they total RECLAIM_BYTES_MIN: the engine reports the ranges in
-which they waste space. The engine compacts large numbers of small keys automatically, once the deletions are in its
-tables. The latest deletions stay in memory until a flush, so the engine is also flushed when writes stop.
+Large deleted rows, and the runs of a prefix deletion, are handled the same way once they total RECLAIM_BYTES_MIN: the
+engine reports the ranges in which they waste space. It compacts large numbers of other small keys automatically, once
+their tombstones are in its tables. The latest deletions stay in memory until a flush, so the engine is also flushed
+when writes stop.
 
 While the group is closed for a restore, the store is tuned for a bulk load. Each change of that mode takes a flush.
 The engine also defers its compactions during an import or a bulk deletion, which would otherwise rewrite the same
