@@ -35,12 +35,23 @@ PATIENT_COORDINATORS = """
 from raftkv.daemons.coordinator import open_transactions
 open_transactions.PREPARE_TIMEOUT_S = 3600
 """
+FIRST_TRANSFER_TIMES_OUT = """
+import os, pathlib
+from raftkv.daemons.coordinator import voting
+
+def ask(self, ask=voting.Ballot.ask_for_votes, marker=pathlib.Path(os.environ["PYTHONPATH"], "asked")):
+    open_transactions.PREPARE_TIMEOUT_S = 3600 if marker.exists() else 0.001
+    marker.touch()
+    ask(self)
+
+voting.Ballot.ask_for_votes = ask
+"""
 
 
-def in_coordinators(folder, code):
-    """Return the environment in which each coordinator runs `code` first."""
+def in_coordinators(folder, code=""):
+    """Return the environment in which each coordinator runs `code` first, and waits for votes until it is killed."""
     (folder / "patch").mkdir()
-    text = f"import sys\nif 'coordinator' in sys.orig_argv:\n    exec({code!r})\n"
+    text = f"import sys\nif 'coordinator' in sys.orig_argv:\n    exec({PATIENT_COORDINATORS + code!r})\n"
     (folder / "patch" / "sitecustomize.py").write_text(text)
     return {"PYTHONPATH": str(folder / "patch")}
 
@@ -64,25 +75,32 @@ def leftovers(folder):
     return found
 
 
-def test_without_a_terminal_it_tells_all_stories_and_ignores_the_users_cluster(temporary):
+def test_without_a_terminal_it_tells_all_stories_and_ignores_the_users_cluster(temporary, tmp_path):
     foreign = {"RAFTKV_CONTROLLERS": NOBODY, "RAFTKV_CONTEXT": "prod", "RAFTKV_OUTPUT": "json", "RAFTKV_TIMEOUT": "1ms"}
-    ran = run("raftkv", "demo", timeout_s=DEMO_S, TMPDIR=str(temporary), **foreign)
+    ran = run("raftkv", "demo", timeout_s=DEMO_S, TMPDIR=str(temporary), **foreign, **in_coordinators(tmp_path))
     assert (ran.code, ran.err) == (0, ""), ran.out.decode()
     text = ran.out.decode()
     assert re.findall(r"^== (\d)", text, re.MULTILINE) == ["1", "2", "3"] and "\x1b" not in text
     assert text.count("applied exactly once") == 2 and "checked: the money adds up: 70 + 130 = 200" in text
 
 
+@pytest.mark.release
+def test_the_transfer_is_repeated_if_the_coordinator_times_out_first(temporary, tmp_path):
+    patched = in_coordinators(tmp_path, FIRST_TRANSFER_TIMES_OUT)
+    ran = run("raftkv", "demo", timeout_s=DEMO_S, TMPDIR=str(temporary), **patched)
+    assert (ran.code, ran.err, ran.out.count(b"Once more:")) == (0, "", 1), ran.out.decode()
+
+
 def test_it_fails_if_a_recovery_is_not_atomic(temporary, tmp_path):
-    patched = in_coordinators(tmp_path, PATIENT_COORDINATORS + RECOVERY_IS_NOT_ATOMIC)
+    patched = in_coordinators(tmp_path, RECOVERY_IS_NOT_ATOMIC)
     ran = run("raftkv", "demo", timeout_s=DEMO_S, TMPDIR=str(temporary), **patched)
     assert ran.code == 1 and re.fullmatch(r"raftkv: demo: this check failed: the (money|transfer) .*\n", ran.err), ran
 
 
 @pytest.mark.parametrize(("columns", "rows"), [(80, 24), (120, 40)])
-def test_on_a_terminal_the_stories_are_a_keypress_apart(temporary, columns, rows):
+def test_on_a_terminal_the_stories_are_a_keypress_apart(temporary, tmp_path, columns, rows):
     """The small window sees all stories; the large one is left with Ctrl-C during the second."""
-    demo = Screen("raftkv", "demo", columns=columns, lines=rows, TMPDIR=str(temporary))
+    demo = Screen("raftkv", "demo", columns=columns, lines=rows, TMPDIR=str(temporary), **in_coordinators(tmp_path))
 
     def press_at(prompt):
         demo.wait_for(lambda lines: len(lines) == rows and lines[-1].startswith(f"Press any key {prompt}"), DEMO_S)
@@ -133,7 +151,7 @@ def test_the_tutorial_prints_what_it_shows(tmp_path):
         TERM="dumb",
         RAFTKV_ELECTION_TIMEOUT="3s",  # `where` must not meet an election that a busy machine has caused
         **dict.fromkeys(("RAFTKV_TIMEOUT", "RAFTKV_UP_TIMEOUT", "RAFTKV_DOWN_TIMEOUT"), "600"),
-        **in_coordinators(tmp_path, PATIENT_COORDINATORS),
+        **in_coordinators(tmp_path),
     )
     try:
         with pexpect.spawn("bash", ["-c", script], env=environment, timeout=DEMO_S, dimensions=(50, 300)) as child:

@@ -61,10 +61,12 @@ class Steps:
     def __init__(self, sandbox: Sandbox, stage: Stage) -> None:
         self._sandbox = sandbox
         self._stage = stage
+        self._is_hurrying = False
 
     async def start(self, command: str, shown: str = "{}") -> Process:
         """Start a command. `shown` has what a user would type around it, to give it the same input."""
-        await self._stage.pause()
+        if not self._is_hurrying:
+            await self._stage.pause()
         self._stage.say("command", shown.replace("{}", command))
         return await self._sandbox.spawn(command)
 
@@ -78,6 +80,14 @@ class Steps:
             raise LocalFailure(f"demo: `{command}` exited with {child.returncode}: {one_line(errors.decode().strip())}")
         self.show("" if is_quiet else output.decode())
         return output.decode()
+
+    async def run_at_once(self, command: str) -> str:
+        """Run a command that races against a daemon's timeout, without the pause for reading."""
+        self._is_hurrying = True
+        try:
+            return await self.run(command)
+        finally:
+            self._is_hurrying = False
 
     def show(self, output: str) -> None:
         for line in filter(None, output.splitlines()):
@@ -202,7 +212,7 @@ class Stories:
             client.stdin.close()
             while client.returncode is None and not await has_voted():  # noqa: ASYNC110 - the client has a timeout
                 await asyncio.sleep(_POLL_S)
-            dead = _replica_in(await run("raftkv local kill coordinator/leader"))
+            dead = _replica_in(await self._steps.run_at_once("raftkv local kill coordinator/leader"))
             await _until(lambda: self._leader(None), "an election")
             await run("raftkv-ctl txns", may_be_partial=True)
             if client.returncode is None and await has_voted():
