@@ -100,12 +100,6 @@ def refuse(command: Command, shards: int, level: int) -> Result | None:
         return _session(cast(Put, command), shards, level) or _key_in_shard(cast(Put, command), shards, level)
     if kind is Set:
         return _set(cast(Set, command), shards, level)
-    if kind is TxnVote:
-        vote = cast(TxnVote, command)
-        return _txid(vote, shards, level) or _parts(vote, shards, level) or _voters(vote, shards, level)
-    if kind is TxnDecide:
-        decision = cast(TxnDecide, command)
-        return _txid(decision, shards, level) or _distinct_shards(decision, shards, level)
     rules = _rules_by_kind.get(kind)
     if rules is None:
         rules = _rules_by_kind[kind] = [rule for base, rule in _RULES if issubclass(kind, base)]
