@@ -1,4 +1,8 @@
-"""examples/transfer.js and examples/transfer.go apply a transfer exactly once, whatever happens to their first EXEC."""
+"""examples/transfer.js and examples/transfer.go apply a transfer exactly once, whatever happens to their first EXEC.
+
+A proxy kills or pauses their daemon at that EXEC. A missing library is skipped, unless RAFTKV_REDIS_CLIENTS=required,
+as in CI.
+"""
 
 import os
 import select

@@ -1,1 +1,1 @@
-"""The course's scenarios, re-made as named tests of our own with their limits."""
+"""The scenarios of MIT 6.5840, re-made as named tests with their limits, simulated and on real processes."""

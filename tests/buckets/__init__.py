@@ -1,1 +1,11 @@
-"""Backups in a bucket, against SeaweedFS on loopback (`make bucket-tools` installs it)."""
+"""Backups in a bucket, against SeaweedFS on loopback (`make bucket-tools` installs it).
+
+The tests are skipped without it, unless RAFTKV_S3=required. Requests pass through `proxy`, which fails, holds, cuts and
+changes them.
+
+`test_retention` holds each request of a backup in turn while three other backups overtake it, and has an ablation for
+each fence. `test_trials` kills and pauses concurrent commands at random: four trials in CI, and 200 in
+`make test-release`.
+
+No test may reach a real store or a cloud's metadata service. tests/conftest.py points both settings at loopback.
+"""

@@ -1,1 +1,1 @@
-"""The blocking SDK inside other programs: web servers, job workers, green threads and signal handlers."""
+"""The blocking SDK inside other programs: under gunicorn, gevent, eventlet and RQ, and interrupted by signals."""

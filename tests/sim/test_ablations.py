@@ -1,4 +1,16 @@
-"""Each safety rule, switched off in the real daemons, is noticed: proof that the simulation can fail."""
+"""Each safety rule, switched off in the real daemons, is noticed: proof that the simulation can fail.
+
+    pytest tests/sim/test_ablations.py -k vote
+    pytest tests/sim/test_ablations.py --collect-only    # list the rules
+
+Each entry names the invariant that must detect it. With all rules enabled, the same scenarios pass. `make test-release`
+runs both; CI only checks that each patch still applies. Each search starts at the seed in LIKELY_SEEDS. If a code
+change lengthens the search, `-rP` prints the seeds to put there.
+
+The rules of nodes are in tests/sim/nodes/ablations.py. The Raft core (tests/raft/test_ablation.py), storage, two-phase
+commit (tests/daemons/coordinator/test_ablations.py) and the state machines (tests/machines/test_transaction_world.py,
+tests/machines/test_move_world.py) have their own. Two transaction-fence ablations are detected only there.
+"""
 
 from __future__ import annotations
 

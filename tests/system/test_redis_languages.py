@@ -1,4 +1,12 @@
-"""node-redis, go-redis and redis-rb each log in, scan, and run a MULTI and a script."""
+"""node-redis, go-redis and redis-rb each log in, scan, and run a MULTI and a script.
+
+A missing library is skipped, unless RAFTKV_REDIS_CLIENTS=required. The Debian packages are node-redis, ruby-redis, and
+golang-github-redis-go-redis-dev with golang-go 1.21 or later.
+
+Debian 12 and 13 lack go-redis 9. Download it from unstable, with golang-github-cespare-xxhash-v2-dev and
+golang-github-dgryski-go-rendezvous-dev. Unpack them with `dpkg -x FILE DIR`, and set GOPATH=DIR/usr/share/gocode. On
+Debian 12, also put /usr/lib/go-1.23/bin of the backport golang-1.23-go first on PATH.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The gateway answers what Redis answers: the same commands to both, and the same bytes come back."""
+"""The gateway answers what Redis answers: the same commands to both, and the same bytes come back.
+
+SEEDS=all runs ten times as many random commands, transactions and scripts.
+"""
 
 from __future__ import annotations
 
