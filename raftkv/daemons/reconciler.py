@@ -270,8 +270,8 @@ class Reconciler:
     def handle(self, client: ClientConnection, request_id: int, request: NodesRequest) -> None:
         if self._options.supervision is None:
             raise BadRequest(
-                f"{self._options.name} at {self._options.address} was started by hand, so this cluster has no nodes; "
-                "see `raftkv node --help`"
+                f"the cluster at {self._options.address} is a `raftkv local` or hand-started cluster, which runs "
+                "without `raftkv node` and so has no nodes; `raftkv-ctl status` shows its daemons"
             )
         if isinstance(request, (DescribeNode, StartController)):
             client.reply(request_id, self._description() if isinstance(request, DescribeNode) else None)

@@ -37,6 +37,16 @@ def test_one_shot_commands(shared_cluster: Cluster) -> None:
     assert (missing.code, missing.out, missing.err) == (4, b"", "")
 
 
+@pytest.mark.parametrize(
+    "command", ["nodes", "nodes -o json", "init", "scale 2", "drain h:7000", "decommission h:7000", "repair off"]
+)
+def test_node_commands_explain_a_cluster_without_nodes(shared_cluster: Cluster, command: str) -> None:
+    ran = shared_cluster.ctl(*command.split())
+    assert (ran.code, ran.out) == (1, b"")
+    assert "is a `raftkv local` or hand-started cluster" in ran.err
+    assert ran.err.endswith("has no nodes; `raftkv-ctl status` shows its daemons\n")
+
+
 def test_put_if_version(shared_cluster: Cluster) -> None:
     assert shared_cluster.kv("put", "versioned", "1", "--if-version", "0").code == 0
     version = json.loads(shared_cluster.kv("get", "versioned", "-o", "json").out)["version"]

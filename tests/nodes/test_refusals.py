@@ -89,12 +89,12 @@ def test_nodes_and_hand_started_daemons_do_not_mix(tmp_path: Path) -> None:
     with running(Cluster(tmp_path, groups=0, controllers=1), join=False) as by_hand:
         [controller] = by_hand.controllers
         controller.wait_ready()
-        check(by_hand.ctl("init"), 1, "was started by hand", "raftkv node --help")
+        check(by_hand.ctl("init"), 1, "has no nodes", "raftkv-ctl status")
         with supervised(NodeCluster(tmp_path, [controller.address, address], seeds=1)) as cluster:
             node = cluster.nodes[1]
             start(node)
             before = contents(node.data_dir)
-            wait_until(lambda: "was started by hand" in node.log(), node.log)
+            wait_until(lambda: "hand-started cluster" in node.log(), node.log)
             print(node.log())
             assert contents(node.data_dir) == before
         assert controller.terminate() == 0

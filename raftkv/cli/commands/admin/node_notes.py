@@ -20,7 +20,7 @@ POLICY_TIMEOUT_S = 3.0
 
 
 async def policy_of(session: Session, options: Mapping[str, Any]) -> Policy | None:
-    """Return None if the cluster was started by hand, or its controllers don't respond soon."""
+    """Return None if the cluster has no nodes, or its controllers don't respond soon."""
     client = session.controllers(options)
     poller = Poller(client.status_of, STATUS_TIMEOUT_S)
     try:
