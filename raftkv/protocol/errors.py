@@ -607,7 +607,7 @@ class WrongCluster(HandshakeRefused):
 
 
 class WrongPeer(HandshakeRefused):
-    """The node at this address is not the expected one: its role, group, replica ID or peers differ."""
+    """The daemon at this address is not the expected one: its role, group, replica ID or peers differ."""
 
     code: ClassVar[int] = 15
 

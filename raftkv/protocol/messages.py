@@ -98,16 +98,16 @@ class Hello:
     """How one end of a connection introduces itself.
 
     `cluster_id` has 16 bytes, or none while it is unknown. `store_id`, the id of the data directory, has 16 bytes, or
-    none for a client. `gid` is 0 for a node without a group, and `replica` -1 for a client. The `purpose` is "peer" if
-    the connection is for Raft messages, and "client" if it is for requests. `peers` are the replica ids with which the
-    node was started. With `formed` the node knows its group's membership, and `stores` has its pairs (replica, store
-    id).
+    none for a client. `gid` is 0 for a daemon without a group, and `replica` -1 for a client. The `purpose` is "peer"
+    if the connection is for Raft messages, and "client" if it is for requests. `peers` are the replica ids with which
+    the daemon was started. With `formed` the daemon knows its group's membership, and `stores` has its pairs (replica,
+    store id).
 
-    `level` is that of the group, and `highest` the highest level that the node's `release` knows. `number` is the one
-    by which Raft knows the node, or -1 while it belongs to no group; `replica` is its place. `address` is where others
-    reach it, and `boot` a random id of its process. To its peers it also tells the latest committed `membership` that
-    it knows, and the id of the store that is `meant`, since another one may be at that address. Release 0.1.0 leaves
-    out all that are named in this paragraph.
+    `level` is that of the group, and `highest` the highest level that the daemon's `release` knows. `number` is the one
+    by which Raft knows the daemon, or -1 while it belongs to no group; `replica` is its place. `address` is where
+    others reach it, and `boot` a random id of its process. To its peers it also tells the latest committed `membership`
+    that it knows, and the id of the store that is `meant`, since another one may be at that address. Release 0.1.0
+    leaves out all that are named in this paragraph.
 
     A replica says that it `breaks_leases` if its election timeout is shorter than a lease needs. The field is sent only
     if it is true.

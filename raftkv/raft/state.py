@@ -3,6 +3,8 @@
 `Node` makes no decisions. Each component (election, replication, membership changes, snapshots and so on) has its own
 module and private state, and keeps shared state here. This module enforces only the durability rule: every message is
 tagged with the Persist that must complete first.
+
+In this package `node` always refers to that state. It is unrelated to `raftkv node`.
 """
 
 from __future__ import annotations

@@ -166,7 +166,7 @@ METRICS = (
         roles=("shardkv",),
     ),
     Metric(
-        "raftkv_redis_blocked_clients", GAUGE, "Redis clients of this node in a blocking command, such as BLPOP.",
+        "raftkv_redis_blocked_clients", GAUGE, "Redis clients of this daemon in a blocking command, such as BLPOP.",
         roles=("shardkv",),
     ),
     Metric(

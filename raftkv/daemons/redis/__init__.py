@@ -13,12 +13,12 @@ A module imports only from those listed below it:
     collection_table  the table's rows for collections
     permissions   compares a command with a user's permissions
     commands/     one function for each command
-    gateway       state shared by the sessions of one node
+    gateway       state shared by the sessions of one daemon
     blocking      blocking commands, and the clients that wait in them
-    nodes         the other nodes' listeners, for CLUSTER and MOVED
+    nodes         the other daemons' listeners, for CLUSTER and MOVED
     scripting/    the daemon's side of scripts
     session/      per-client state
-    pubsub/       Pub/Sub subscriptions, message delivery between nodes, and keyspace notifications
+    pubsub/       Pub/Sub subscriptions, message delivery between daemons, and keyspace notifications
     execution/    executes commands on keys, on this replica or through the SDK
     wire/         RESP, and the error policy
 """

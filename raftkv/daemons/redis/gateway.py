@@ -1,4 +1,4 @@
-"""`Gateway`: the state shared by one node's sessions. It calls each command handler with the state that it needs."""
+"""`Gateway`: the state shared by one daemon's sessions. It calls each command handler with the state that it needs."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 SDK_TIMEOUT_S = 4.0
 BROADCAST_TIMEOUT_S = 1.0
 ID_BITS = 48
-"""Session IDs begin at a random number of this size, so that they differ from those of other nodes."""
+"""Session IDs begin at a random number of this size, so that they differ from those of other daemons."""
 
 _TOO_EARLY = f"below cluster version {GATEWAY_LEVEL}; see `raftkv-ctl Upgrade`"
 
@@ -57,7 +57,7 @@ class Gateway:
     """The Redis state of one daemon.
 
     The last two arguments need the command table, which depends on this class. `answer_broadcast(gateway, args)` is a
-    node's part of a `broadcast`. `answer_worker(gateway, job, question)` replies to a worker.
+    daemon's part of a `broadcast`. `answer_worker(gateway, job, question)` replies to a worker.
     """
 
     def __init__(
@@ -127,7 +127,7 @@ class Gateway:
         self.reset()
 
     def reset(self) -> None:
-        """Initialize all state that commands can change on this node. A test cluster repeats this between tests."""
+        """Initialize all state that commands can change on this daemon. A test cluster repeats this between tests."""
         self.runner.kill()
         self.notifications.configure(self.notifications.initial_flags)
         self.census = Census(self.scanner, self.tasks)
@@ -163,7 +163,7 @@ class Gateway:
 
     @property
     def acts_as_master(self) -> bool:
-        """Whether clients are told that this node is a master. Outside of cluster mode every node accepts writes."""
+        """Whether clients are told that this daemon is a master. Outside cluster mode every daemon accepts writes."""
         return not self.is_cluster or self.executor.local.leads
 
     # ---- the cluster version
@@ -193,14 +193,14 @@ class Gateway:
     def _groups(self) -> dict[int, tuple[str, ...]]:
         return self.role.machine.groups if self.is_upgraded else {}
 
-    # ---- commands for all nodes
+    # ---- commands for all daemons
 
     def broadcast(
         self, args: Request, timeout_s: float = BROADCAST_TIMEOUT_S
     ) -> Awaitable[tuple[list[Any], list[str]]]:
-        """Have each node do its part of a command. Return their answers, and the addresses of those that gave none.
+        """Have each daemon do its part of a command. Return their answers, and the addresses of those that gave none.
 
-        This node does its part immediately, or raises Refusal. In cluster mode it is the only one: clients visit each.
+        This daemon does its part immediately, or raises Refusal. In cluster mode clients visit the others.
         """
         return self._ask_others(self._answer_broadcast(self, args), args, timeout_s)
 

@@ -1,7 +1,9 @@
-"""Cluster topology for CLUSTER and MOVED: the other nodes' Redis addresses, and the leader of each group.
+"""Cluster topology for CLUSTER and MOVED: the other daemons' Redis addresses, and the leader of each group.
 
-Only cluster mode uses this. Each node polls the status of all other nodes, and learns its own group's leader from Raft.
-The information may be stale, in which case a client is redirected to the wrong node, which redirects it again.
+Only cluster mode uses this. Each daemon polls the others' status, and learns its own group's leader from Raft.
+The information may be stale, in which case a client is redirected to the wrong daemon, which redirects it again.
+
+`Node` and `Nodes` are named after Redis Cluster's nodes, which are shardkv daemons here, not `raftkv node` processes.
 """
 
 from __future__ import annotations
@@ -30,10 +32,10 @@ if TYPE_CHECKING:
     from raftkv.protocol.status import StatusReply
 
 REFRESH_S = 1.0
-"""How often each of the other nodes is asked for its status, if they are few."""
+"""How often each of the other daemons is asked for its status, if they are few."""
 REFRESH_S_PER_NODE = 0.1
-"""If there are many other nodes, each is asked once in this time multiplied by their number. So a node answers at most
-twenty questions a second, however many others there are."""
+"""If there are many other daemons, each is asked once in this time multiplied by their number. So a daemon answers at
+most twenty questions a second, however many others there are."""
 ANSWER_TIMEOUT_S = 1.0
 ASKED_AT_ONCE = 16
 
@@ -48,7 +50,7 @@ class Node(NamedTuple):
 
     @property
     def id(self) -> str:
-        """The node's id in CLUSTER's replies: 40 hex digits, the same at every node and after a restart."""
+        """The daemon's ID in CLUSTER's replies: 40 hex digits, the same at every daemon and after a restart."""
         return hashlib.sha1(self.address.encode(), usedforsecurity=False).hexdigest()
 
     @property
@@ -58,7 +60,7 @@ class Node(NamedTuple):
 
 
 class Nodes:
-    """All nodes of the cluster, as far as this one knows them."""
+    """All daemons of the cluster, as far as this one knows them."""
 
     def __init__(
         self, options: DaemonOptions, role: ShardKvRole, rng: random.Random, key: ClusterKey | None = None
@@ -69,14 +71,14 @@ class Nodes:
         self._rng = rng
         self._channels: dict[str, Channel] = {}
         self._listeners: dict[str, str] = {}
-        """The address of each node's Redis listener, by the node's own address."""
+        """The address of each daemon's Redis listener, by the daemon's own address."""
         self._terms: dict[str, int] = {}
-        """The Raft terms of the nodes that said that they lead, by address. If two of one group do, the one with the
+        """The Raft terms of the daemons that said that they lead, by address. If two of one group do, the one with the
         higher term leads."""
         self._silent: set[str] = set()
-        """The nodes that did not answer when they were last asked."""
+        """The daemons that did not answer when they were last asked."""
 
-    # ---- what this node knows
+    # ---- what this daemon knows
 
     @property
     def config(self) -> ShardMap | None:
@@ -101,10 +103,10 @@ class Nodes:
         return None if address is None else self._node(address, gid, True)
 
     def of_group(self, gid: int) -> list[Node]:
-        """Return the group's nodes whose Redis listeners are known, the leader first.
+        """Return the group's daemons whose Redis listeners are known, the leader first.
 
         Clients take the first one for the master, and send it commands. While there is no leader, it is a replica that
-        answers: it keeps the commands until there is a leader. Some node has to be shown, because clients of Redis
+        answers: it keeps the commands until there is a leader. Some daemon has to be shown, because clients of Redis
         Cluster refuse a map with a hole in it.
         """
         addresses = self._role.machine.groups.get(gid, ())
@@ -126,9 +128,9 @@ class Nodes:
         return None if listener is None else Node(address, listener, gid, leads)
 
     def redirection(self, slot: int) -> Refusal | None:
-        """Return the MOVED error that sends a client to the node that serves the hash slot.
+        """Return the MOVED error that sends a client to the daemon that serves the hash slot.
 
-        Return None if that node isn't known, or is this one.
+        Return None if that daemon isn't known, or is this one.
         """
         machine = self._role.machine
         shards = machine.shard_count
@@ -223,7 +225,7 @@ class Nodes:
     # ---- how it is found out
 
     async def watch(self) -> None:
-        """Ask all other nodes for their status, again and again, until cancelled."""
+        """Ask all other daemons for their status, again and again, until cancelled."""
         try:
             while True:
                 others = [
@@ -246,7 +248,7 @@ class Nodes:
                 channel.close()
 
     async def _ask(self, address: str) -> None:
-        """Ask one node, and note whether it answers, where its Redis listener is, and whether it leads."""
+        """Ask one daemon, and note whether it answers, where its Redis listener is, and whether it leads."""
         try:
             channel = self._channels.get(address)
             if channel is None or channel.closed:

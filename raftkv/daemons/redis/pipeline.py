@@ -52,12 +52,12 @@ TIMEOUT_S: Final = 4.0
 HALF_CLOSED_TIMEOUT_S: Final = 0.5
 """The same for a client that has closed its sending side. Most of those have gone, but some, like `nc`, still read."""
 HOLD_S: Final = 3.0
-"""How long commands wait for a node that has just started to confirm its user table."""
+"""How long commands wait for a daemon that has just started to confirm its user table."""
 RUN_MAX: Final = 1_024
 RUN_ARGUMENTS_MAX: Final = 4 * RUN_MAX
 RUN_BYTES_MAX: Final = 4 * 1024 * 1024
 """The limits of a run. Its first command may exceed them."""
-STARTING: Final = "LOADING this node has no shard map yet, and doesn't know the cluster version; try again"
+STARTING: Final = "LOADING this daemon has no shard map yet, and doesn't know the cluster version; try again"
 HTTP_LINES: Final = (b"post", b"host:")
 """A web page can make a browser send an HTTP request to any port, with Redis commands in its body. So a line that
 begins like this closes the connection."""

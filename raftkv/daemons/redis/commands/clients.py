@@ -1,6 +1,6 @@
 """The CLIENT command: sets a connection's name and attributes, and lists, closes, pauses and unblocks connections.
 
-Outside cluster mode all nodes appear as one server, so KILL, PAUSE and UNBLOCK act on every node.
+Outside cluster mode all daemons appear as one server, so KILL, PAUSE and UNBLOCK act on every daemon.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ def is_waiting(session: Session) -> bool:
 
 
 def answer_here(gateway: Gateway, args: Request) -> int:
-    """Do this node's part of a command for all nodes. The filters of a KILL follow the id of the requesting client."""
+    """Do this daemon's part of a command for all daemons. A KILL's filters follow the requesting client's ID."""
     match args[1].upper(), args[2:]:
         case b"UNBLOCK", [number, *reasons] if len(reasons) < 2:
             return _unblock_here(gateway, number, reasons[0].upper() if reasons else b"TIMEOUT")
@@ -127,7 +127,7 @@ def _unblock_here(gateway: Gateway, number: bytes, reason: bytes) -> int:
 def _check_all_answered(silent: list[str]) -> None:
     if silent:
         raise Refusal(
-            f"ERR the command was executed, except on these nodes, which are not responding: {', '.join(silent)}"
+            f"ERR the command was executed, except on these daemons, which are not responding: {', '.join(silent)}"
         )
 
 

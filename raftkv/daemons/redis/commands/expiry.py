@@ -1,7 +1,7 @@
 """Key expiry for Redis clients: the options of SET and GETEX, and commands such as EXPIRE and TTL.
 
 The log stores a time to live, which the shard's clock counts down. A client may also set (EXPIREAT) or query
-(EXPIRETIME) an absolute time. This node converts those with its wall clock; nothing else in the store depends on one.
+(EXPIRETIME) an absolute time. This daemon converts those with its wall clock; nothing else in the store depends on one.
 """
 
 from __future__ import annotations

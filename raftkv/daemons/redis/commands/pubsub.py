@@ -1,4 +1,4 @@
-"""Pub/Sub commands: SUBSCRIBE, PUBLISH, PUBSUB and their variants. `bus.py` sends the messages between nodes."""
+"""Pub/Sub commands: SUBSCRIBE, PUBLISH, PUBSUB and their variants. `bus.py` sends the messages between daemons."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from raftkv.daemons.redis.gateway import Gateway
 
 COUNT_TIMEOUT_S = 0.1
-"""How long a script's PUBLISH waits for the other nodes to count their subscribers."""
+"""How long a script's PUBLISH waits for the other daemons to count their subscribers."""
 CHANNEL_BYTES_MAX = 8 * 1024
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
 LISTED_BYTES_MAX = 8 * 1024 * 1024
-"""How many bytes of names one node may answer PUBSUB with."""
+"""How many bytes of names one daemon may answer PUBSUB with."""
 
 TOPICS: Final = {
     b"subscribe": Topic.CHANNEL, b"unsubscribe": Topic.CHANNEL, b"publish": Topic.CHANNEL,
@@ -51,7 +51,7 @@ def subscribe(
     command, names, bus = args[0].lower(), args[1:], gateway.bus
     gateway.check_level(args)
     if not bus.is_member:
-        raise Transient("CLUSTERDOWN this node's group is not part of the cluster, so it receives no Pub/Sub messages")
+        raise Transient("CLUSTERDOWN this daemon's group is not part of the cluster, so it gets no Pub/Sub messages")
     for name in names:
         _check_channel(name)
     is_long = parsed is None and TOPICS[command] is Topic.PATTERN and sum(map(len, names)) > PATTERN_BYTES_MAX
@@ -134,7 +134,7 @@ async def count_receivers(gateway: Gateway, args: Request) -> int:
 def check_publish(gateway: Gateway, args: Request) -> None:
     gateway.check_level(args)
     if gateway.role.machine.config is None:
-        raise Refusal("LOADING this node has not received the shard map yet")
+        raise Refusal("LOADING this daemon has not received the shard map yet")
     _check_channel(args[1])
     if len(args[2]) > MESSAGE_BYTES_MAX:
         raise Refusal(f"ERR the message is longer than {MESSAGE_BYTES_MAX} bytes")
@@ -159,7 +159,7 @@ async def pubsub(gateway: Gateway, session: Session, args: Request) -> Any:
 
 
 def answer_here(gateway: Gateway, args: Request) -> Any:
-    """Return this node's part of the reply to a PUBSUB, or to the question of `count_receivers`."""
+    """Return this daemon's part of the reply to a PUBSUB, or to the question of `count_receivers`."""
     subcommand, subscriptions = args[1].lower(), gateway.bus.subscriptions
     channels = subscriptions.of[Topic.SHARDED if subcommand.startswith(b"shard") else Topic.CHANNEL]
     match subcommand.removeprefix(b"shard"), args[2:]:
@@ -177,5 +177,5 @@ def answer_here(gateway: Gateway, args: Request) -> Any:
 
 
 def _listed(names: list[bytes]) -> list[bytes] | None:
-    """Return the names, or None if they are too much to be sent from one node to another."""
+    """Return the names, or None if they are too much to be sent from one daemon to another."""
     return names if len(names) <= ARRAY_LEN_MAX and sum(map(len, names)) <= LISTED_BYTES_MAX else None

@@ -122,12 +122,12 @@ def script(gateway: Gateway, session: Session, args: Request) -> Any:
 
 async def _kill(gateway: Gateway, args: Request) -> Any:
     counts, silent = await gateway.broadcast(args)
-    unknown = f" These nodes are not responding: {', '.join(silent)}" if silent else ""
+    unknown = f" These daemons are not responding: {', '.join(silent)}" if silent else ""
     return OK if any(counts) else Refusal(f"NOTBUSY No scripts in execution right now.{unknown}")
 
 
 def answer_here(gateway: Gateway, args: Request) -> int:
-    """Do this node's part of a SCRIPT LOAD, FLUSH or KILL. Return how many scripts were killed."""
+    """Do this daemon's part of a SCRIPT LOAD, FLUSH or KILL. Return how many scripts were killed."""
     match args[1].upper(), args[2:]:
         case b"KILL", []:
             return gateway.runner.kill()

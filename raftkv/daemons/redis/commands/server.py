@@ -1,4 +1,4 @@
-"""INFO, ROLE, WAIT, CONFIG and CLUSTER: report a node's state, using the field names that Redis tools expect."""
+"""INFO, ROLE, WAIT, CONFIG and CLUSTER: report a daemon's state, using the field names that Redis tools expect."""
 
 from __future__ import annotations
 

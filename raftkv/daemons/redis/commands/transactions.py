@@ -100,7 +100,7 @@ def watch(gateway: Gateway, session: Session, args: Request) -> Any:
         if len(multi.watched) + len(keys) > WATCHED_MAX:
             raise Refusal(f"ERR at most {WATCHED_MAX} keys can be watched")
     except Refusal as refusal:
-        multi.is_unguarded |= not str(refusal).startswith("MOVED ")  # after MOVED the client watches at the other node
+        multi.is_unguarded |= not str(refusal).startswith("MOVED ")  # after MOVED the client watches elsewhere
         raise
     if not keys:
         return OK

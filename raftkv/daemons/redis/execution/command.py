@@ -41,7 +41,7 @@ class Kind(IntEnum):
     SESSION = 7
     """Needs at most the session, so a worker can execute it, too: `run(session, args)`."""
     NODE = 8
-    """Needs this node, but no keys: `run(gateway, session, args)`, which may return an awaitable."""
+    """Needs this daemon, but no keys: `run(gateway, session, args)`, which may return an awaitable."""
     MULTI = 9
     """Begins, prepares or ends a transaction. Its function is like that of NODE."""
 

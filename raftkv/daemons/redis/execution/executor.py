@@ -36,7 +36,7 @@ COLLECTION_CONFLICTS_MAX = 3
 
 @final
 class Executor:
-    """Executes all sessions' jobs. In cluster mode `redirect(slot)` returns MOVED, if the slot's node is known."""
+    """Executes all sessions' jobs. In cluster mode `redirect(slot)` returns MOVED, if the slot's daemon is known."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class Executor:
             self._attempt(queue, queue.take())
 
     def check_slot(self, keys: Request, follower_ok: bool = False) -> None:
-        """In cluster mode, raise CROSSSLOT if the keys have several slots, or MOVED if another node serves them."""
+        """In cluster mode, raise CROSSSLOT if the keys have several slots, or MOVED if another daemon serves them."""
         if self.redirect is None or not keys:
             return
         slot = slot_of(keys[0])

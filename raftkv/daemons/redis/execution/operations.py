@@ -88,7 +88,7 @@ class OperationStore:
     def _finish(self, token: tuple[Batch, list[OperationJob]], replies: Any) -> None:
         batch, jobs = token
         if isinstance(replies, BadRequest) and REQUIRES_CLUSTER_VERSION in str(replies):
-            replies = Busy("the key's group doesn't have this node's cluster version yet")
+            replies = Busy("the key's group doesn't have this daemon's cluster version yet")
         if isinstance(replies, Exception):
             batch.done(batch, replies)
             return

@@ -112,7 +112,7 @@ class RemoteStore:
         if self._is_closed:
             error = ShuttingDown()
         elif self._in_flight >= IN_FLIGHT_MAX:
-            error = Busy("too many commands are in flight to other nodes")
+            error = Busy("too many commands are in flight to other daemons")
         elif self._loop.time() >= timeout.deadline_s:
             error = timed_out()
         else:
@@ -280,7 +280,7 @@ async def _load(txn: Transaction, keys: Request, prefetch: Request) -> dict[byte
         found[key] = one = _found(await txn._get(key))
         loaded_bytes += len(one.value or b"")
         if loaded_bytes > LOADED_BYTES_MAX:
-            raise Refusal(f"ERR the command would read more than {LOADED_BYTES_MAX} bytes from several nodes")
+            raise Refusal(f"ERR the command would read more than {LOADED_BYTES_MAX} bytes from several daemons")
 
     missing = [key for key in dict.fromkeys(keys) if not txn.has_read(key)]
     if len(missing) > 1:

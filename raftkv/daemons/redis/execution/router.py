@@ -50,7 +50,7 @@ class Route(IntEnum):
 
 
 def route_of(executor: Executor, command: Command) -> Route:
-    """Return a plain command's route, and set its `shard`. Raise Refusal if it is too large, or for another node."""
+    """Return a plain command's route, and set its `shard`. Raise Refusal if it is too large, or for another daemon."""
     local, keys, kind, write = executor.local, command.keys, command.kind, command.write
     if write is not None and write.item is not None:
         check_value(write.item.value)

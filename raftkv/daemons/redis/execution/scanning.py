@@ -1,10 +1,10 @@
 """Commands that iterate over the shards: SCAN, KEYS, DBSIZE, RANDOMKEY, FLUSHDB and FLUSHALL.
 
 A Redis cursor is a number. Here it identifies a position: a shard and a key in that shard. The daemon stores the
-positions of its most recent cursors. It rejects a cursor that is unknown, evicted or from another node, so that a SCAN
-never silently skips keys.
+positions of its most recent cursors. It rejects a cursor that is unknown, evicted or from another daemon, so that a
+SCAN never silently skips keys.
 
-In cluster mode each node scans the shards of its own group. Shards may migrate in or out during a SCAN. The SCAN
+In cluster mode each daemon scans the shards of its own group. Shards may migrate in or out during a SCAN. The SCAN
 follows shards that have left, and ends when it has covered every shard that was in the group at any of its steps. KEYS
 and DBSIZE cover the shards that the group serves at a single point in time, or fail with TRYAGAIN.
 """
@@ -111,7 +111,7 @@ class Scanner:
     """Executes these commands for one daemon, and remembers the cursors of its SCANs.
 
     `rng` makes random cursors, so that one of another daemon is mistaken for one of this daemon's with a probability
-    of at most CURSORS_MAX / CURSOR_END. `here` tells for which shards this node answers; None stands for all shards.
+    of at most CURSORS_MAX / CURSOR_END. `here` tells for which shards this daemon answers; None stands for all shards.
     """
 
     def __init__(self, kv: RaftKV, rng: random.Random, here: ShardsHere | None) -> None:
@@ -134,7 +134,7 @@ class Scanner:
             place = self._places.pop(cursor)
             self._places[cursor] = place  # now it is the last to be forgotten
         else:
-            raise Refusal("ERR unknown or expired cursor; restart the scan with cursor 0 and stay on the same node")
+            raise Refusal("ERR unknown or expired cursor; restart the scan with cursor 0 and stay on the same daemon")
         place, found = await self._step(scope, place, Glob(pattern), count, kind)
         return [b"%d" % (self._remember(place) if place.left else 0), found]
 
@@ -186,7 +186,7 @@ class Scanner:
         return OK
 
     async def shards(self) -> int:
-        """Return the shards for which this node answers, as a set."""
+        """Return the shards for which this daemon answers, as a set."""
         return (await self._with_shards_here(ScanPosition())).wanted
 
     async def pages(self, shards: int, scope: Scope = EVERYTHING, prefix: bytes = b"") -> AsyncIterator[list[Pair]]:
@@ -239,7 +239,7 @@ class Scanner:
         return place.then(shard, after), [(key[skipped:], value) for key, value in page if not scope.hides(key)]
 
     async def _with_shards_here(self, place: ScanPosition) -> ScanPosition:
-        """Return `place` with the shards for which this node answers at present added to `wanted`: some may have come
+        """Return `place` with the shards for which this daemon answers at present added to `wanted`: some may have come
         since the last step of the SCAN."""
         if self._here is not None:
             serving, leaving = await self._here(MOVES_TIMEOUT_S)
@@ -247,7 +247,7 @@ class Scanner:
         return place if place.wanted else place._replace(wanted=(1 << await self._kv.shard_count()) - 1)
 
     async def _of_one_moment(self, look: Callable[[int], Awaitable[T]]) -> T:
-        """Return what `look` finds in the shards for which this node answers, all as they are at one moment.
+        """Return what `look` finds in the shards for which this daemon answers, all as they are at one moment.
 
         If shards have come or gone while `look` ran, it is called again. Raise Refusal if they keep moving.
         """
@@ -262,7 +262,7 @@ class Scanner:
                 if await self._here(MOVES_TIMEOUT_S) == (serving, 0):
                     return found
             if loop.time() >= deadline_s:
-                raise Transient("TRYAGAIN shards are migrating to or from this node")
+                raise Transient("TRYAGAIN shards are migrating to or from this daemon")
             await asyncio.sleep(MOVES_PAUSE_S)
 
     async def _all(self, shards: int, scope: Scope, prefix: bytes) -> AsyncIterator[bytes]:

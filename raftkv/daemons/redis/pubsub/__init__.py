@@ -1,7 +1,7 @@
 """Pub/Sub. Messages are not written to any log.
 
-subscriptions the subscribers at this node
-bus           sends messages and broadcast commands to the other nodes
-senders       receives messages from the other nodes, and detects gaps
+subscriptions the subscribers at this daemon
+bus           sends messages and broadcast commands to the other daemons
+senders       receives messages from the other daemons, and detects gaps
 notifications keyspace notifications, from a watch
 """

@@ -1,11 +1,11 @@
-"""The Pub/Sub bus: broadcasts published messages to all other nodes, and queries that every node must answer.
+"""The Pub/Sub bus: broadcasts published messages to all other daemons, and queries that every daemon must answer.
 
-Nodes don't track remote subscribers, because that information would be stale for a client that has just subscribed. A
-node numbers its messages and sends each once. When idle, it sends heartbeats. `senders.py` is the receiving side.
+Daemons don't track remote subscribers, because that information would be stale for a client that has just subscribed. A
+daemon numbers its messages and sends each once. When idle, it sends heartbeats. `senders.py` is the receiving side.
 
 `protocol/requests/gateway.py` declares the requests.
 
-After a revocation, other nodes refuse this one's requests until it has the new user table, so it retries them. A
+After a revocation, other daemons refuse this one's requests until it has the new user table, so it retries them. A
 message whose publisher has lost its permission meanwhile is sent as [], which keeps the numbers free of gaps.
 """
 
@@ -32,33 +32,33 @@ from raftkv.protocol.requests.gateway import GatewayMessages, GatewayQuestion, G
 from raftkv.protocol.transport.channel import Channel
 
 WAIT_S = 0.1
-"""How long a publisher waits for the other nodes. A node that takes longer isn't waited for until it has answered."""
+"""How long a publisher waits for the other daemons. One that takes longer isn't waited for until it has answered."""
 ANSWER_TIMEOUT_S = 3.0
-"""How long a node may take before the messages for it are dropped."""
+"""How long a daemon may take before the messages for it are dropped."""
 STALE_PAUSE_S = 0.01
-"""The pause before a request is retried that was refused because this node's user table is out of date."""
+"""The pause before a request is retried that was refused because this daemon's user table is out of date."""
 BEAT_S = 1.0
 BEAT_S_PER_NODE = 0.1
-"""How often a node sends a beat: once in BEAT_S, or in this time times the number of nodes if that is longer."""
+"""How often a daemon sends a beat: once in BEAT_S, or in this time times the number of daemons if that is longer."""
 SILENT_BEATS = 5
-"""A node that misses so many beats counts as cut off."""
+"""A daemon that misses so many beats counts as cut off."""
 LOOK_S = 0.25
 QUEUE_BYTES_MAX = 32 * 1024 * 1024
-"""How many bytes of messages may wait for one node. With more they are dropped."""
+"""How many bytes of messages may wait for one daemon. With more they are dropped."""
 BATCH_BYTES = 256 * 1024
 MESSAGE_COST_BYTES = 512
 """What a message that waits counts for, besides its bytes."""
 
 
 class Place(NamedTuple):
-    """The number of one of this node's messages, and when it was published, in loop time."""
+    """The number of one of this daemon's messages, and when it was published, in loop time."""
 
     number: int
     published_s: float
 
 
 class Post:
-    """A message on its way. `done` gets the number of its receivers when no node is `awaited` any more."""
+    """A message on its way. `done` gets the number of its receivers when no daemon is `awaited` any more."""
 
     def __init__(
         self,
@@ -92,7 +92,7 @@ class Post:
 
 
 class Link:
-    """The way to one other node, and the messages that wait for it, whose numbers have no gap."""
+    """The way to one other daemon, and the messages that wait for it, whose numbers have no gap."""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -130,9 +130,9 @@ class Link:
 
 
 class Bus:
-    """This node's links to the others.
+    """This daemon's links to the others.
 
-    `groups()` returns the addresses of all nodes by group, and `answer(words)` this node's answer to a question.
+    `groups()` returns the addresses of all daemons by group, and `answer(words)` this daemon's answer to a question.
     """
 
     def __init__(
@@ -160,13 +160,13 @@ class Bus:
 
     @property
     def is_member(self) -> bool:
-        """Whether this node's group is in the shard map. If not, no node sends messages here."""
+        """Whether this daemon's group is in the shard map. If not, no daemon sends messages here."""
         return self._options.gid in self._groups()
 
     def publish(
         self, topic: Topic, channel: bytes, message: bytes, is_allowed: Callable[[], bool]
     ) -> asyncio.Future[int]:
-        """Send a message to all nodes. The result is the number of its receivers at those that answer in time.
+        """Send a message to all daemons. The result is the number of its receivers at those that answer in time.
 
         `is_allowed()` is asked before each attempt to send it.
         """
@@ -186,7 +186,7 @@ class Bus:
         return post.done
 
     async def ask(self, words: Request, timeout_s: float) -> tuple[list[Any], list[str]]:
-        """Put a question to the other nodes. Return their answers, and the addresses of those that gave none."""
+        """Put a question to the other daemons. Return their answers, and the addresses of those that gave none."""
         answers: list[Any] = []
         silent: list[str] = []
         scope = task_deadline()
@@ -207,10 +207,10 @@ class Bus:
         return answers, silent
 
     def handle(self, request: GatewayRequest) -> Any:
-        """Return the answer to another node's request. Raise Malformed or BadRequest."""
+        """Return the answer to another daemon's request. Raise Malformed or BadRequest."""
         assert isinstance(request, (GatewayMessages, GatewayQuestion))
         if request.boot == self._boot:
-            raise BadRequest("this node has connected to itself through a different address")
+            raise BadRequest("this daemon has connected to itself through a different address")
         if isinstance(request, GatewayQuestion):
             return self._answer(request.arguments)
         address, boot = request.address, request.boot
@@ -221,14 +221,14 @@ class Bus:
         return [self._options.address, self._boot, receivers]
 
     async def watch(self) -> None:
-        """Keep a link to each node of the map, and notice nodes that have fallen silent, until cancelled."""
+        """Keep a link to each daemon of the map, and notice daemons that have fallen silent, until cancelled."""
         while True:
             self._follow_map()
             self._senders.look_for_silence(SILENT_BEATS * self._beat_s)
             await asyncio.sleep(LOOK_S)
 
     async def end(self) -> None:
-        """Tell the other nodes that no more messages will come, so that their subscribers may stay."""
+        """Tell the other daemons that no more messages will come, so that their subscribers may stay."""
         self._is_ending = True
         self._follow_map()
         for link in self._links:
@@ -255,10 +255,10 @@ class Bus:
             link = Link(address)
             self._links[link] = self._tasks.start(self._keep(link), "redis-link")
         if not self.is_member:
-            self.subscriptions.close("this node's group has left the cluster")
+            self.subscriptions.close("this daemon's group has left the cluster")
 
     def _try_again(self) -> None:
-        """Use the links that are down again, at once: some node has started, or is back."""
+        """Use the links that are down again, at once: some daemon has started, or is back."""
         for link in self._links:
             if link.is_down:
                 link.is_down = link.is_vacant = False
@@ -314,7 +314,7 @@ class Bus:
             post.answered(link.address, count)
 
     async def _request(self, channel: Channel, request: Callable[[bool], GatewayRequest], timeout_s: float) -> Any:
-        """Send `request(is_retry)`, and return the answer. Retry while this node's user table is out of date."""
+        """Send `request(is_retry)`, and return the answer. Retry while this daemon's user table is out of date."""
         deadline_s, is_retry = self._loop.time() + timeout_s, False
         while True:
             verb, body = encode(request(is_retry))

@@ -1,10 +1,10 @@
-"""Keyspace notifications: turns the changes that a watch reports into messages for this node's subscribers.
+"""Keyspace notifications: turns the changes that a watch reports into messages for this daemon's subscribers.
 
-Each node has its own watch, and never uses the bus, which would duplicate notifications or lose them at elections. The
-watch runs only while some subscription could match. If it can't continue without a gap, those subscribers are closed.
+Each daemon has its own watch, and never uses the bus, which would duplicate notifications or lose them at elections.
+The watch runs only while a subscription could match. If it can't continue without a gap, those subscribers are closed.
 
 The watch reads all keys with the cluster key, so each delivery checks the subscriber's permission. It uses the client
-that forwards commands: other nodes refuse its polls while this node's user table lacks a revocation.
+that forwards commands: other daemons refuse its polls while this daemon's user table lacks a revocation.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ MESSAGE_COST_BYTES: Final = 128
 
 
 class Notifications:
-    """The keyspace notifications of one node. `flags` is the normalised value of `notify-keyspace-events`."""
+    """The keyspace notifications of one daemon. `flags` is the normalised value of `notify-keyspace-events`."""
 
     def __init__(
         self, options: DaemonOptions, kv: RaftKV, subscriptions: Subscriptions, logins: Logins, tasks: Tasks

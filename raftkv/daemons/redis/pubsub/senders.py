@@ -1,6 +1,6 @@
-"""Receives Pub/Sub messages from other nodes, and disconnects subscribers that may have missed a message.
+"""Receives Pub/Sub messages from other daemons, and disconnects subscribers that may have missed a message.
 
-A message may be lost if a node's message numbers have a gap, if the node stops responding, or if its process exits
+A message may be lost if a daemon's message numbers have a gap, if the daemon stops responding, or if its process exits
 without notice. A gap doesn't affect subscriptions that were created after it.
 """
 
@@ -15,7 +15,7 @@ from raftkv.daemons.redis.pubsub.subscriptions import Subscriptions, Topic
 
 
 class Standing(Enum):
-    """What this node knows of another one's messages."""
+    """What this daemon knows of another one's messages."""
 
     EXPECTED = auto()
     """It answers, but hasn't sent anything here yet."""
@@ -27,7 +27,7 @@ class Standing(Enum):
 
 @dataclass(slots=True)
 class Sender:
-    """A process of another node, when it was last heard, and the number of its last message that this node knows of."""
+    """Another daemon's process, when it was last heard, and the number of its last known message."""
 
     boot: int
     heard_s: float
@@ -36,7 +36,7 @@ class Sender:
 
 
 class Senders:
-    """The nodes from which messages may come."""
+    """The daemons from which messages may come."""
 
     def __init__(self, subscriptions: Subscriptions) -> None:
         self._subscriptions = subscriptions
@@ -52,7 +52,7 @@ class Senders:
         sender = self._at.get(address)
         if sender is None or sender.boot != boot:
             if sender is not None and sender.standing is not Standing.ENDED:
-                self._subscriptions.close(f"the node at {address} has restarted; its last messages may be lost")
+                self._subscriptions.close(f"the daemon at {address} has restarted; its last messages may be lost")
             sender = self._at[address] = Sender(boot, self._loop.time())
         return sender
 
@@ -72,7 +72,7 @@ class Senders:
         if before < sender.number:  # they were held up on a connection that the sender has abandoned
             return [0] * len(messages)
         if before > sender.number:
-            self._subscriptions.close(f"messages from the node at {address} were lost", sender.heard_s - age_s)
+            self._subscriptions.close(f"messages from the daemon at {address} were lost", sender.heard_s - age_s)
         sender.number = before + len(messages)
         return [0 if message is None else self._subscriptions.deliver(*message) for message in messages]
 
@@ -81,14 +81,14 @@ class Senders:
             is_awaited = sender.standing in (Standing.EXPECTED, Standing.HEARD)
             if is_awaited and self._loop.time() > sender.heard_s + silence_s:
                 sender.standing = Standing.SILENT
-                self._subscriptions.close(f"the node at {address} is not responding; its messages may be lost")
+                self._subscriptions.close(f"the daemon at {address} is not responding; its messages may be lost")
 
     def out_of_reach(self, address: str) -> None:
-        """Note that nobody answers at `address`. A process that this node has never heard of may publish there."""
+        """Note that nobody answers at `address`. A process that this daemon has never heard of may publish there."""
         self._at.setdefault(address, Sender(-1, self._loop.time(), standing=Standing.SILENT))
 
     def left(self, address: str) -> None:
-        """Note that a node has left the map. If it is silent, nobody will ever say what it has published."""
+        """Note that a daemon has left the map. If it is silent, nobody will ever say what it has published."""
         if address in self._at and self._at[address].standing is Standing.SILENT:
             del self._at[address]
-            self._subscriptions.close(f"the node at {address} has left; its last messages may be lost")
+            self._subscriptions.close(f"the daemon at {address} has left; its last messages may be lost")

@@ -1,4 +1,4 @@
-"""The subscribers of each channel and pattern at this node, and the delivery of messages to them."""
+"""The subscribers of each channel and pattern at this daemon, and the delivery of messages to them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftkv.daemons.redis.wire.replies import Push, Refusal, encode
 log = logging.getLogger(__name__)
 
 PATTERNS_MAX = 1_000
-"""How many different patterns the clients of one node may listen to: each message is compared with all of them."""
+"""How many different patterns the clients of one daemon may listen to: each message is compared with all of them."""
 NAME_COST_BYTES = 400
 """How much memory a subscription takes besides its name."""
 
@@ -57,7 +57,7 @@ class Subscriber:
 
 
 class Subscriptions:
-    """All subscriptions at this node. `of` has the subscribers of each name."""
+    """All subscriptions at this daemon. `of` has the subscribers of each name."""
 
     def __init__(self) -> None:
         self.of: dict[Topic, dict[bytes, dict[Subscriber, None]]] = {topic: {} for topic in Topic}
@@ -67,7 +67,7 @@ class Subscriptions:
         """Return the patterns that have no subscriber yet. Raise Refusal if there is no room for them."""
         new = [name for name in dict.fromkeys(names) if name not in self._globs]
         if len(self._globs) + len(new) > PATTERNS_MAX:
-            raise Refusal(f"ERR the clients of one node can subscribe to at most {PATTERNS_MAX} patterns")
+            raise Refusal(f"ERR the clients of one daemon can subscribe to at most {PATTERNS_MAX} patterns")
         return new
 
     def add(

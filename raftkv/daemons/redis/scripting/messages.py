@@ -88,7 +88,7 @@ class ReadPages(NamedTuple):
 
 
 class Claim(NamedTuple):
-    """Asks, in cluster mode, whether this node serves all of these keys."""
+    """Asks, in cluster mode, whether this daemon serves all of these keys."""
 
     keys: Request
 

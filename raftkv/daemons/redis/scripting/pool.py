@@ -20,7 +20,7 @@ from raftkv.protocol.errors import Busy
 from raftkv.storage.children import kill_and_reap, spawn_module
 
 WORKERS_MAX = 8
-"""How many scripts run at one node at the same time. Further ones wait."""
+"""How many scripts run at one daemon at the same time. Further ones wait."""
 GROW_S = 0.05
 """Another worker is started when a job has waited for so long."""
 IDLE_S = 60.0

@@ -1,4 +1,4 @@
-"""A node's script cache, keyed by hash. As in Redis, it is in memory only.
+"""A daemon's script cache, keyed by hash. As in Redis, it is in memory only.
 
 Scripts added by SCRIPT LOAD are never evicted, because an EVALSHA inside a MULTI can't be retried. Scripts added by
 EVAL are evicted in least recently used order.

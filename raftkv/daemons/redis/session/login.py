@@ -15,7 +15,7 @@ from raftkv.protocol.users import BY_PREFIX, CERTIFICATE, CHANNEL, Permissions
 DEFAULT_USER: Final = b"default"
 NOAUTH: Final = "NOAUTH Authentication required."
 WRONGPASS: Final = "WRONGPASS invalid username-password pair or user is disabled."
-LOADING: Final = "LOADING this node has not confirmed its user table since it started"
+LOADING: Final = "LOADING this daemon has not confirmed its user table since it started"
 
 _HANDSHAKE: Final = frozenset(("hello", "select", "readonly", "client|setinfo", "client|setname"))
 """Libraries send these on connecting, before the application's first command. Their refusals don't count towards
@@ -26,7 +26,7 @@ _WITHOUT_KEYS: Final = frozenset(("dbsize", "randomkey", "flushdb", "flushall", 
 
 
 class NotReady(Refusal):
-    """This node can't tell yet what the user may do. The command had no effect, and can be started again."""
+    """This daemon can't tell yet what the user may do. The command had no effect, and can be started again."""
 
 
 class Lack(NamedTuple):

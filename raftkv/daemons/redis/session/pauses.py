@@ -1,4 +1,4 @@
-"""CLIENT PAUSE: suspends the commands of this node's Redis clients. Native clients and key expiry are unaffected."""
+"""CLIENT PAUSE: suspends the commands of this daemon's Redis clients. Native clients and key expiry are unaffected."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class Transient(Refusal):
 
 
 def can_forward(result: Any) -> bool:
-    """Whether `result` is an error that had no effect, and that another node or a later retry may avoid."""
+    """Whether `result` is an error that had no effect, and that another daemon or a later retry may avoid."""
     return isinstance(result, RaftKVError) and result.definite and not isinstance(result, errors.Busy | errors.TooLarge)
 
 
