@@ -10,7 +10,6 @@ import pytest
 
 import raftkv
 from raftkv.cli.limits import NO_ERROR, SECTIONS, Limit, number, page
-from raftkv.machines.formats import LIMITS as REPLICATED
 
 SOURCE = Path(raftkv.__file__).parent
 ROOT = SOURCE.parent
@@ -38,12 +37,3 @@ def test_something_says_the_refusal(limit: Limit) -> None:
     if words.endswith(" is larger than"):
         words = f'"{words.removesuffix(" is larger than")}"'
     assert any(words in text for text in sources()), words
-
-
-def test_levels_are_those_of_the_formats() -> None:
-    levels = {since.constant: since.level for since in REPLICATED}
-    assert {limit.constant: limit.level for limit in LIMITS if limit.level} == {
-        constant: level
-        for constant, level in levels.items()
-        if level and constant in {limit.constant for limit in LIMITS}
-    }

@@ -314,8 +314,10 @@ COMMANDS = (
         join,
         (Argument("GID:ADDR,ADDR,…", many=True, completes="departed"),),
         (_NO_WAIT,),
-        "Rebalancing migrates as few shards as possible. Each address is checked first; a daemon of another group\n"
-        "or cluster is refused. Warns if a new group depends on one host or zone, or the shards divide unevenly.\n"
+        "Rebalancing migrates as few shards as possible. Each address is queried first. Refused if a node responds,\n"
+        "or a daemon of another role, group or cluster, or of too old a release. The group joins, with a warning,\n"
+        "even if an address doesn't respond or the list omits one of its replicas, so check the list for typos.\n"
+        "Also warns if a new group depends on one host or zone, or the shards divide unevenly.\n"
         f"{_WAITS}\n"
         "Then waits up to 10 s for the new groups to reach the cluster version (`level` in output and JSON). If they\n"
         "are still behind, Join succeeds with a warning, and they catch up automatically. --no-wait skips both waits.",

@@ -97,7 +97,7 @@ NODE_COMMANDS = (
         (Argument("NODE", completes="nodes"),),
         details="Waits until the node's groups keep a majority without it, and moves its leaders away. It then has a\n"
         "permit for 60 s, or until it restarts; only one node of any group has one at a time. Exits with 3 if the\n"
-        "node must still run after --timeout. Below cluster version 4 there is no permit: drain one node at a time.",
+        "node must still run after --timeout.",
         examples=("Drain 10.0.0.2:7000 --timeout 600",),
         writes=True,
         topic=_TOPIC,

@@ -188,7 +188,7 @@ def parse_key(text: str) -> bytes:
     return unescape(text.encode("utf-8", "surrogateescape"))
 
 
-SNAPSHOT = Option(("--snapshot",), "read from a consistent snapshot; needs cluster version 3", variable=False)
+SNAPSHOT = Option(("--snapshot",), "read from a consistent snapshot", variable=False)
 
 EXPORT = Command(
     "Export",

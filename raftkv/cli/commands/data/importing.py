@@ -352,7 +352,7 @@ IMPORT: Command = Command(
     "JSON lines, and a JSON object or array, optionally compressed with gzip or zstd. Import reports the detected\n"
     "format, refuses an ambiguous file, and reports each skipped record with its line number. Existing keys are\n"
     "overwritten, in file order. If Import stops early, it prints how to resume. Importing a line again is safe\n"
-    "unless another client has written that key since. Collections need cluster version (level) 2.",
+    "unless another client has written that key since.",
     (
         "Import pairs.tsv",
         "Import users.csv --key id --value email",

@@ -250,7 +250,7 @@ LOCK_COMMANDS = (
         (_SEARCH,),
         details=(
             "Shows the holder's host, process and user, the time since it acquired the lock, and the number of\n"
-            "waiters. Only locks whose keys you may read are listed. A holder of release 0.3.0 is shown as unknown.\n"
+            "waiters. Only locks whose keys you may read are listed.\n"
             "Exits with 5 if a group's locks are missing. For the locks of transactions, see `raftkv-ctl Txns`."
         ),
         examples=("Locks", "Locks jobs/ -o json"),

@@ -264,7 +264,7 @@ RANGE_COMMANDS = (
             Option(("--keys",), "print only the keys, including those of collections", variable=False, forms=KEYS),
             *_BOUNDS,
             Option(("--after",), "continue after KEY, as this command prints it", parse_bytes, "KEY", variable=False),
-            Option(("--reverse",), "in descending key order; needs cluster version 3", variable=False),
+            Option(("--reverse",), "in descending key order", variable=False),
             SNAPSHOT,
         ),
         "Streams one KEY<TAB>VALUE line per key, in key order across all shards. Bytes outside printable ASCII are\n"
