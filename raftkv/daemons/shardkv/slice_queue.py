@@ -28,15 +28,13 @@ REST_S: Final = 0.002
 REST_S_PER_PRESSURE: Final = 0.008
 REST_S_MAX: Final = 0.05
 """With other clients, a full slice is followed by a pause of REST_S, plus REST_S_PER_PRESSURE for each unit by which
-`client_pressure` exceeds 1. Waiting for a single entry of slices causes about that much."""
+`client_pressure` exceeds 1. Waiting for a single slice causes about that much."""
 RESTS_S_MAX: Final = 0.5
 """The pauses of all waiting slices together. Beyond that, their clients could time out and resend them."""
-ENTRY_SLICES: Final = 2
-"""How many full slices are admitted together, to share an entry. During a migration, each costs too much for that."""
 WINDOW_MAX: Final = 3
 WINDOW_STEP_S: Final = 0.01
 LATENCIES_KEPT: Final = 32
-"""The log holds one more such entry for each WINDOW_STEP_S that the fastest recent slice took, to hide a slow network.
+"""The log holds one more full slice for each WINDOW_STEP_S that the fastest recent one took, to hide a slow network.
 The minimum is used because load must not widen the window. Without other clients it is always WINDOW_MAX."""
 
 
@@ -70,8 +68,6 @@ class SliceQueue:
         window = min(WINDOW_MAX, 1 + int(min(self._latencies_s, default=0.0) / WINDOW_STEP_S))
         if not self._serving.require_replica().has_clients():
             window = WINDOW_MAX
-        if not self._machine.exports.change_lists:
-            window *= ENTRY_SLICES
         while self._waiting and self._admitted_keys + self._waiting[0].command.rows_max <= window * SLICE_KEYS_MAX:
             request = self._waiting.popleft()
             if not request.client.closed:

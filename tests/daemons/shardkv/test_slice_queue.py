@@ -10,7 +10,7 @@ import msgpack
 import pytest
 
 from raftkv.client.direct import WRITE_ATTEMPT_S
-from raftkv.daemons.shardkv.slice_queue import ENTRY_SLICES, REST_S, WAITING_MAX, WINDOW_MAX, SliceQueue
+from raftkv.daemons.shardkv.slice_queue import REST_S, WAITING_MAX, WINDOW_MAX, SliceQueue
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.protocol.errors import Busy, NotLeader
@@ -20,18 +20,14 @@ from tests.virtual import run_virtual
 
 
 class Leader:
-    """A queue with `count` slices of `keys` keys, and a replica that keeps the submitted ones in `logged`.
+    """A queue with `count` slices of `keys` keys, and a replica that keeps the submitted ones in `logged`."""
 
-    While the group `is_exporting`, an entry has room for one full slice.
-    """
-
-    def __init__(self, count: int, keys: int = SLICE_KEYS_MAX, has_clients: bool = True, is_exporting: bool = True):
+    def __init__(self, count: int, keys: int = SLICE_KEYS_MAX, has_clients: bool = True) -> None:
         self.logged: list[tuple[Any, Any]] = []
         self.has_clients = lambda: has_clients
         self.client_pressure = lambda: 0.0
         self.client = Mock(closed=False)
-        machine = Mock(shards=Mock(serving={}), exports=Mock(change_lists={0: None} if is_exporting else {}))
-        self.queue = SliceQueue(machine, Mock(), Mock(require_replica=lambda: self))
+        self.queue = SliceQueue(Mock(shards=Mock(serving={})), Mock(), Mock(require_replica=lambda: self))
         for number in range(count):
             self.queue.add(self.client, number, DeleteSlice(*NO_SESSION, b"", b"", None, keys))
 
@@ -47,7 +43,6 @@ class Leader:
 def test_one_full_slice_or_several_small_ones_are_in_the_log() -> None:
     async def run() -> None:
         assert len(Leader(9, SLICE_KEYS_MAX // 4).logged) == 4
-        assert len(Leader(9, is_exporting=False).logged) == ENTRY_SLICES
         leader = Leader(1 + WAITING_MAX)
         leader.queue.add(leader.client, 99, DeleteSlice(*NO_SESSION, b"", b"", None, 1))
         request_id, refusal = leader.client.refuse.call_args.args
