@@ -1,4 +1,4 @@
-// Move an amount from alice to bob exactly once, with Redigo, even if nodes fail. See docs/languages.md.
+// Move an amount from alice to bob exactly once, with Redigo, even if daemons fail. See docs/languages.md.
 //
 //	transfer ID AMOUNT redis://HOST:PORT...
 //
@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	timeout       = 10 * time.Second // longer than a node waits for a leader
+	timeout       = 10 * time.Second // longer than a daemon waits for a leader
 	deadline      = 2 * time.Minute
 	markerSeconds = 86400 // must outlast all retries of an ID
 )
@@ -64,25 +64,25 @@ func transfer(conn redis.Conn, id string, amount int64) error {
 	return err
 }
 
-// withFailover calls work with a connection to each node in turn, until it succeeds. work must be idempotent.
+// withFailover calls work with a connection to each daemon in turn, until it succeeds. work must be idempotent.
 func withFailover(urls []string, work func(redis.Conn) error) error {
 	start := time.Now()
 	for attempt := 0; ; attempt++ {
-		node, err := url.Parse(urls[attempt%len(urls)])
-		if err != nil || (node.Scheme != "redis" && node.Scheme != "rediss") {
-			return errors.New("a node's URL must have the form redis://HOST:PORT")
+		daemon, err := url.Parse(urls[attempt%len(urls)])
+		if err != nil || (daemon.Scheme != "redis" && daemon.Scheme != "rediss") {
+			return errors.New("a daemon's URL must have the form redis://HOST:PORT")
 		}
-		canRetry, err := try(node.String(), work)
+		canRetry, err := try(daemon.String(), work)
 		if !canRetry || time.Since(start) > deadline {
 			return err
 		}
-		fmt.Fprintf(os.Stderr, "%s: %v; retrying\n", node.Host, err)
+		fmt.Fprintf(os.Stderr, "%s: %v; retrying\n", daemon.Host, err)
 		time.Sleep(time.Duration(rand.Intn(200)) * time.Millisecond)
 	}
 }
 
-func try(node string, work func(redis.Conn) error) (canRetry bool, err error) {
-	conn, err := redis.DialURL(node,
+func try(daemon string, work func(redis.Conn) error) (canRetry bool, err error) {
+	conn, err := redis.DialURL(daemon,
 		redis.DialConnectTimeout(timeout), redis.DialReadTimeout(timeout), redis.DialWriteTimeout(timeout))
 	disconnected := err != nil
 	if err == nil {

@@ -1,4 +1,4 @@
-// Move an amount from alice to bob exactly once, with node-redis, even if nodes fail. See docs/languages.md.
+// Move an amount from alice to bob exactly once, with node-redis, even if daemons fail. See docs/languages.md.
 //
 //     node transfer.js ID AMOUNT redis://HOST:PORT...
 //
@@ -8,7 +8,7 @@
 const { setTimeout: sleep } = require("node:timers/promises");
 const { createClient, ErrorReply, WatchError } = require("redis");
 
-const ATTEMPT_MS = 10_000; // longer than a node waits for a leader
+const ATTEMPT_MS = 10_000; // longer than a daemon waits for a leader
 const DEADLINE_MS = 120_000;
 const MARKER_TTL_S = 86_400; // must outlast all retries of an ID
 const TRANSIENT = /^(TRYAGAIN|BUSY|CLUSTERDOWN|LOADING|ERR outcome unknown)/;
@@ -31,7 +31,7 @@ async function transfer(client, id, amount) {
   return true;
 }
 
-// Call `work` with a connection to each node in turn, until it succeeds. `work` must be idempotent.
+// Call `work` with a connection to each daemon in turn, until it succeeds. `work` must be idempotent.
 async function withFailover(urls, work) {
   const deadline = Date.now() + DEADLINE_MS;
   for (let attempt = 0; ; attempt++) {

@@ -189,4 +189,4 @@ def _explained(error: BadRequest, who: str) -> RaftKVError:
         return BadRequest(f"{who} runs release 0.4.0, which lacks this command; upgrade all nodes first")
     if "does not support request type" not in str(error):
         return error
-    return BadRequest(f"{who} is a daemon that was started by hand, not a node; see `raftkv node --help`")
+    return BadRequest(f"{who} runs without `raftkv node`, so its cluster has no nodes; see `raftkv-ctl status`")
