@@ -18,6 +18,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests import shared_cluster as shared
+from tests import stalls
 
 shared_cluster = shared.shared_cluster
 
@@ -137,6 +138,9 @@ def pytest_runtest_makereport(item):
     report = yield
     if report.failed and shares_cluster(item):
         report.sections.append(("logs of the shared cluster", shared.note_failure()))
+    if report.failed and item.get_closest_marker("cluster"):
+        folder = item.config._tmp_path_factory.getbasetemp()
+        report.sections.append(("stalls", stalls.evidence(folder, report.start)))
     return report
 
 

@@ -44,6 +44,7 @@ Supporting modules:
     last_words    fatal error messages, and whether a restart helps
     claims        detects two processes that claim to be the same replica
     garbage       garbage collector tuning
+    stalls        logs stalls of the event loop, with their cause
     metrics/      Prometheus metrics and health probes; uses histogram
     tasks         tracked background tasks
     failpoints    crash and stall injection for tests

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftkv import __version__
-from raftkv.daemons import audit_file, garbage
+from raftkv.daemons import audit_file, garbage, stalls
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import from_environment
@@ -153,6 +153,7 @@ async def _serve(options: DaemonOptions, on_ready: Callable[[str], None], pipes:
     await daemon.introduce()
     garbage.keep_what_is_there()
     garbage.GrowthWatch().start()
+    stalls.watch(options.name)
     if pipes is None:
         Worker("ready").submit(on_ready, (f"raftkv {options.name} is ready on {options.listen}",), _said)
     else:

@@ -94,18 +94,15 @@ def test_every_alert_has_something_to_do() -> None:
     assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == alerts
 
 
-@pytest.mark.parametrize(
-    ("page", "heading", "historical"),
-    [("docs/troubleshooting.md", "Errors", {"has format 2"}), ("docs/nodes.md", "Repair", set())],
-)
-def test_quoted_messages_are_in_the_source(page: str, heading: str, historical: set[str]) -> None:
+@pytest.mark.parametrize(("page", "heading"), [("docs/troubleshooting.md", "Errors"), ("docs/nodes.md", "Repair")])
+def test_quoted_messages_are_in_the_source(page: str, heading: str) -> None:
     section = read(page).split(f"\n## {heading}\n")[1].split("\n## ")[0]
     symptoms = " ".join(row.split(" | ")[0] for row in section.splitlines() if row.startswith("| "))
     quoted = [text for text in re.findall(r"`([^`]+)`", symptoms) if "…" in text]
     assert len(quoted) > 5
     source = re.sub(r'"\s+f?"', "", "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("raftkv/**/*.py")))
     fragments = {fragment.strip() for text in quoted for fragment in text.split("…")}
-    assert {fragment for fragment in fragments if fragment not in source} == historical
+    assert {fragment for fragment in fragments if fragment not in source} == set()
 
 
 def test_numbers_on_the_nodes_page_match_the_source() -> None:

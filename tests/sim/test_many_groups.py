@@ -1,6 +1,6 @@
 """The controllers' load and the idle traffic grow no faster than the number of groups.
 
-`python -m tests.sim.test_many_groups` prints the figures of docs/sizing.md.
+`python -m tests.sim.test_many_groups` prints the figures of docs/decisions/0044-throughput.md.
 """
 
 from __future__ import annotations
