@@ -23,7 +23,7 @@ VERSIONS = ("1.28", "1.37")
 """The oldest version of Kubernetes that has the label of a pod's index, and the latest that there are schemas of."""
 SMALL = ("group-1", "controller")
 """The groups that run here. The first can't do anything before the second is there."""
-PAGE = ("docs/deploy.md", "With Kubernetes")
+PAGE = ("docs/older-releases.md", "The manifests in `deploy/kubernetes`")
 
 
 @pytest.mark.long
