@@ -7,7 +7,7 @@
     python -m tests.chaos --minutes 20 --replicas 5,3 --spares 3,3 --reads lease
     python -m tests.chaos --members                 # replace every replica, relocate groups
     python -m tests.chaos --minutes 10 --exchange   # rolling upgrade under load
-    python -m tests.chaos --minutes 30 --everything # all features except TLS and nodes
+    python -m tests.chaos --minutes 30 --everything # all features; tests/nodes/test_chaos.py has TLS and nodes
 
 A run continues past `--minutes` until every fault has occurred. On a busy machine, add `--election-timeout 1.5`. Unlike
 the tests, these commands also fail if clients wait too long. Tests on real processes also check that each group stores

@@ -155,7 +155,10 @@ def replicas(node: NodeSummary) -> int:
 
 
 def summary_of(node: Node, overview: Overview) -> NodeSummary:
-    return next(each for each in overview.nodes if each.node.address == node.address)
+    """After a disk was replaced, the dead node has the same address; prefer the one that is up."""
+    return min(
+        (each for each in overview.nodes if each.node.address == node.address), key=lambda each: each.state != "up"
+    )
 
 
 def shown(overview: Overview) -> str:

@@ -25,8 +25,8 @@ from raftkv.protocol.node_records import NODE_PORTS, SHARDKV
 from raftkv.protocol.tls import client_context
 from tests.cli.clusters import run
 from tests.nodes.cluster import Node, NodeCluster, loopback_addresses, start, summary_of, supervised
+from tests.nodes.drill import variables
 from tests.nodes.load import Load
-from tests.nodes.test_drill import variables
 from tests.ports import free_port
 from tests.waiting import HANG_S, wait_until
 
