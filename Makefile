@@ -23,7 +23,7 @@
 VENV := .venv
 BIN := $(VENV)/bin
 WORKERS ?= 2
-# Tests with daemons spend much of their time waiting, as does the process that has the cluster in `make test`.
+# Tests with daemons spend much of their time waiting, as do some of the others, for a cluster or an S3 server.
 DAEMON_WORKERS ?= $(shell expr 2 \* $(WORKERS))
 MINUTES ?= 30
 PYTHON_VERSIONS := 3.11 3.12 3.13 3.14
@@ -58,7 +58,7 @@ test: $(VENV)/.installed-dev
 test-long: test-in-process test-daemons
 
 test-in-process: $(VENV)/.installed-dev
-	$(PYTEST) -n $(WORKERS) -m 'long and not release and not soak and not cluster'
+	$(PYTEST) -n $$(($(WORKERS) + 1)) -m 'long and not release and not soak and not cluster'
 
 test-daemons: $(VENV)/.installed-dev
 	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'long and not release and not soak and cluster and not docker'

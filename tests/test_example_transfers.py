@@ -136,6 +136,7 @@ def test_transfer_is_not_repeated_if_the_leader_dies_after_the_commit(program, c
     assert balances(kv) == {"alice": "90", "bob": "10"}
 
 
+@pytest.mark.release
 def test_hung_leader_is_skipped_and_its_late_exec_has_no_effect(program, cluster, kv):
     held = []
 

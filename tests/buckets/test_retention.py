@@ -48,6 +48,7 @@ def test_backups_are_incremental_and_old_ones_are_pruned(s3_server, url):
     assert (numbers(s3_server, url), file_names(s3_server, url)) == ([2, 3], "bcd")
 
 
+@pytest.mark.release
 def test_a_prefix_with_3000_objects_is_pruned(s3_server, proxy, url):
     objects = s3_server.objects(url)
     old, shared = Files([f"old{n}" for n in range(1_900)], repeats=1), [f"shared{n}" for n in range(1_100)]

@@ -91,6 +91,7 @@ def test_the_transfer_is_repeated_if_the_coordinator_times_out_first(temporary, 
     assert (ran.code, ran.err, ran.out.count(b"Once more:")) == (0, "", 1), ran.out.decode()
 
 
+@pytest.mark.release
 def test_it_fails_if_a_recovery_is_not_atomic(temporary, tmp_path):
     patched = in_coordinators(tmp_path, RECOVERY_IS_NOT_ATOMIC)
     ran = run("raftkv", "demo", timeout_s=DEMO_S, TMPDIR=str(temporary), **patched)

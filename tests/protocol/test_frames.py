@@ -43,6 +43,7 @@ def parse(data: bytes, pieces: list[int], **limits: int) -> tuple[list[list[Any]
     return frames, parser.error
 
 
+@pytest.mark.long
 @given(arrays)
 def test_encoding_is_that_of_msgpack(array: list[Any]) -> None:
     assert encode_frame(array)[4:] == msgpack.packb(array)

@@ -29,7 +29,16 @@ def zones_of(model, group):
 # ---- coordinator groups
 
 
-@pytest.mark.parametrize(("nodes", "groups", "expected"), [(3, 3, 1), (3, 4, 2), (5, 9, 3), (5, 16, 7), (10, 36, 16)])
+@pytest.mark.parametrize(
+    ("nodes", "groups", "expected"),
+    [
+        (3, 3, 1),
+        (3, 4, 2),
+        (5, 9, 3),
+        pytest.param(5, 16, 7, marks=pytest.mark.long),
+        pytest.param(10, 36, 16, marks=pytest.mark.release),
+    ],
+)
 def test_coordinator_groups_grow_with_the_groups(nodes, groups, expected):
     model = Model(nodes, groups).settle()
     assert coordinators(model) == list(range(1, expected + 1))
@@ -51,6 +60,7 @@ def test_no_coordinator_group_is_added_below_version_4():
 
 
 @pytest.mark.parametrize(("replicas_max", "expected"), [(5, [1]), (6, [1]), (7, [1, 2])])
+@pytest.mark.long
 def test_coordinator_groups_leave_room_for_a_repair(replicas_max, expected):
     model = Model(4, 4)
     for machine in model.machines:
@@ -60,7 +70,11 @@ def test_coordinator_groups_leave_room_for_a_repair(replicas_max, expected):
     assert model.waits == () and overview(model.facts(), (), 0).is_scaled
 
 
-@pytest.mark.parametrize(("zones", "replicas_max", "groups"), [("aabbcc", 8, 6), ("aabbcc", 0, 28), ("abc" * 3, 7, 12)])
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("zones", "replicas_max", "groups"),
+    [("aabbcc", 8, 6), pytest.param("aabbcc", 0, 28, marks=pytest.mark.release), ("abc" * 3, 7, 12)],
+)
 def test_coordinator_groups_leave_that_room_in_each_zone(zones, replicas_max, groups):
     model = Model(len(zones), groups, zones=zones)
     for machine in model.machines:
@@ -89,6 +103,7 @@ def test_groups_grow_from_one_replica_to_three_and_to_five():
         assert all(max(zones_of(model, group).values()) == replicas // 2 for group in model.memberships)
 
 
+@pytest.mark.long
 def test_few_groups_have_an_even_size_at_a_time():
     model = Model(5, 12).settle()
     model.raise_replicas(5)
@@ -99,6 +114,7 @@ def test_few_groups_have_an_even_size_at_a_time():
     assert sizes(model) == {5: 18} and most_even <= 5
 
 
+@pytest.mark.long
 def test_no_group_leaves_an_odd_size_unless_it_can_reach_the_next():
     model = Model(1, 6, replicas=1).settle()
     *_, lost = model.add(), model.add()
@@ -116,6 +132,7 @@ def test_no_group_leaves_an_odd_size_unless_it_can_reach_the_next():
     assert sizes(model.settle()) == {3: 9}
 
 
+@pytest.mark.long
 def test_a_repair_goes_before_growth_and_keeps_the_zone_limit_of_three_voters():
     model = Model(9, 6, zones="aaabbbccc").settle()
     lost = model.machines[-1]
@@ -187,6 +204,7 @@ def test_other_commands_leave_room_for_the_growth():
         model.decommission(model.machines[-1])
 
 
+@pytest.mark.long
 def test_nodes_stay_ready_and_can_be_drained_while_groups_grow():
     model = Model(6, 4).settle()
     model.raise_replicas(5)
