@@ -38,6 +38,8 @@ class DeletedRows:
 
     def __init__(self) -> None:
         self._sizes: dict[bytes, int] = {}
+        self._estimated: set[bytes] = set()
+        """The keys whose sizes may be far too large. They can make a range worth compacting, but never make it fit."""
         self._memory_bytes = 0
         self.new_bytes = 0
         """The bytes of the rows that were noted since `take_ranges` last left no range waiting."""
@@ -50,9 +52,11 @@ class DeletedRows:
         self._sizes[key] = size_bytes
         self.new_bytes += size_bytes
 
-    def note_range(self, first: bytes, last: bytes, size_bytes: int) -> None:
-        self.note(first, size_bytes // 2)
-        self.note(last, size_bytes // 2)
+    def note_range(self, first: bytes, last: bytes, size_bytes: int, is_estimate: bool = False) -> None:
+        for key in (first, last):
+            self.note(key, size_bytes // 2)
+            if is_estimate:
+                self._estimated.add(key)
 
     def take_ranges(self, tables: Sequence[Table], free_bytes: int, compression: float = 1.0) -> Waste:
         """Return the key ranges that are worth compacting, and forget their rows. The others may add up later.
@@ -61,7 +65,7 @@ class DeletedRows:
         fill the disk. `compression` is the size of rows in tables, relative to their own.
         """
         keys = sorted(self._sizes)
-        live_bytes = sum(table.size_bytes for table in tables) - compression * sum(self._sizes.values())
+        live_bytes = sum(table.size_bytes for table in tables) - compression * self._known_bytes(keys)
         # Deletions begin in level 0, which is merged as a whole into the next level that has tables.
         base_level = min((table.level for table in tables if table.level), default=0)
         upper_bytes = sum(table.size_bytes for table in tables if table.level <= base_level)
@@ -76,7 +80,8 @@ class DeletedRows:
             rewritten_bytes = sum(each.size_bytes for each in tables if each.first <= rows[-1] and each.last >= rows[0])
             if freed_bytes <= FREED_SHARE_MIN * rewritten_bytes:
                 continue
-            room_bytes = int(ROOM_FACTOR * min(live_bytes, upper_bytes + rewritten_bytes - compression * freed_bytes))
+            written_bytes = upper_bytes + rewritten_bytes - compression * self._known_bytes(rows)
+            room_bytes = int(ROOM_FACTOR * min(live_bytes, written_bytes))
             if room_bytes > free_bytes:
                 needed_bytes = max(needed_bytes, room_bytes)
                 continue
@@ -87,7 +92,11 @@ class DeletedRows:
             self.new_bytes = 0
         return Waste(ranges, needed_bytes)
 
+    def _known_bytes(self, keys: Sequence[bytes]) -> int:
+        return sum(self._sizes[key] for key in keys if key not in self._estimated)
+
     def _forget(self, keys: Sequence[bytes]) -> None:
+        self._estimated.difference_update(keys)
         for key in keys:
             del self._sizes[key]
             self._memory_bytes -= len(key) + NOTE_OVERHEAD_BYTES

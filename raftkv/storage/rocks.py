@@ -478,7 +478,7 @@ class RocksEngine:
                 reader = TableReader(Path(self._directory, file["name"].lstrip("/")), file["size"])
                 for row in reader.range_deletes() or ():
                     start, end = row.range
-                    self._deleted.note_range(start, end.removesuffix(b"\0"), size_bytes)
+                    self._deleted.note_range(start, end.removesuffix(b"\0"), size_bytes, is_estimate=True)
 
     def take_pause_s(self) -> float:
         if self._unpaced_bytes < PACED_BYTES:

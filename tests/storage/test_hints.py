@@ -99,11 +99,23 @@ def test_space_of_small_rows_is_reclaimed_if_there_is_room(tmp_path, restarts):
     with closing(engine):
         assert engine.deleted_bytes == pytest.approx(0.75 * size_bytes, rel=0.1)
         assert engine.take_waste(size_bytes // 10).ranges == []
-        ranges, _ = engine.take_waste(size_bytes)
+        ranges, _ = engine.take_waste(2 * size_bytes if restarts else size_bytes)
         run(engine.flush())
         run(engine.reclaim(ranges))
         assert sum(engine.tables().values()) / size_bytes == pytest.approx(0.25, abs=0.05)
         assert [key for key, _ in engine.scan(b"", b"z")] == keys[15_000:]
+
+
+def test_overestimated_runs_start_no_compaction_that_would_fill_the_disk(tmp_path):
+    rng, small = random.Random(1), [b"k%05d" % number for number in range(20_000)]
+    with closing(RocksEngine(str(tmp_path))) as engine:
+        engine.write(dict.fromkeys(small, b"x") | {b"m%02d" % at: rng.randbytes(100_000) for at in range(50)})
+        run(engine.flush())
+        for at in range(0, len(small), 500):
+            engine.write(dict.fromkeys(small[at : at + 500]), (), hints([Run(small[at : at + 500], 500 * 7)]))
+    with closing(RocksEngine(str(tmp_path))) as engine:
+        ranges, needed_bytes = engine.take_waste(2_000_000)
+        assert ranges == [] and needed_bytes > 5_000_000
 
 
 def test_cached_row_follows_a_write_unless_that_is_refused(engine, monkeypatch):
