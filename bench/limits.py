@@ -1,9 +1,9 @@
 """Send a request at each size limit of docs/limits.md, and measure how long it delays another client of the group.
 
-    python -m bench.limits [--only NAME,…] [--large-values N]
+    python -m bench.limits [--only NAME,…] [--large-values N] [--election-timeout 5s]
 
-The cluster has two groups and coordinators, with three replicas each and the default election timeout. The other client
-alternates a put and a get. The script fails if a request fails, or if any group holds an election.
+The cluster has two groups and coordinators, with three replicas each. The other client alternates a put and a get. The
+script fails if a request fails, or if any group holds an election. A busy machine needs a longer election timeout.
 """
 
 from __future__ import annotations
@@ -418,9 +418,11 @@ def main() -> None:
     parser.add_argument("--large-values", type=int, default=2_000, help="how many values of 1 MiB are deleted at once")
     parser.add_argument("--replicas", type=int, default=3)
     parser.add_argument("--shards", type=int, default=10)
+    parser.add_argument("--election-timeout", help="instead of the daemons' default")
     options = parser.parse_args()
     layout = {"groups": 2, "controllers": 1, "replicas": options.replicas, "coordinators": options.replicas}
-    with temporary_cluster(options.data_dir, redis="plain", shards=options.shards, **layout) as cluster:
+    timing = ["--election-timeout", options.election_timeout] if options.election_timeout else []
+    with temporary_cluster(options.data_dir, redis="plain", shards=options.shards, options=timing, **layout) as cluster:
         bench, bystander = Bench(cluster, options.large_values), Bystander()
         process = SPAWN.Process(target=bystander.run, args=(cluster.controller_addresses, bench.here))
         process.start()

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 STOP_S_MAX = 12.0
-"""How long a stop may take. Then the process ends at once, because a disk that hangs would keep it for ever."""
+"""How long a stop may take. Then the process ends at once, because a disk that hangs would keep it forever."""
 
 
 def run_daemon(options: DaemonOptions, on_ready: Callable[[str], None], key_file: str | None = None) -> int:

@@ -32,7 +32,7 @@ ELECTION_TIMEOUT_S = 1.0
 NO_LIMIT = -1
 """`maxraftstate`: never cut the log."""
 CLERK_TIMEOUT_S = 120.0
-"""A clerk of the course tries for ever; a test must end in that time."""
+"""A clerk of the course tries forever; a test must end in that time."""
 FORMED_TIMEOUT_S = 30.0
 CLIENT_LOSS = 0.1
 SERVER_RESETS = 0.01

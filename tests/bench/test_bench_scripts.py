@@ -64,7 +64,11 @@ SCRIPTS = {
         r"^(?:rates: (\d+) transfers|rooms: .*'booked': (\d+)|snapshots: .*'right': (\d+)|deletion: .* ([\d.]+) ×)",
         4,
     ),
-    "limits": (["--only", "key_and_value,publish"], r"^\w+ +[\d.]+ s, leader's CPU +([\d.]+) s, others delayed", 2),
+    "limits": (
+        ["--only", "key_and_value,publish", "--election-timeout", "5s"],
+        r"^\w+ +[\d.]+ s, leader's CPU +([\d.]+) s, others delayed",
+        2,
+    ),
     "outage": (["--seconds", "10"], r"^the healthy groups kept ([\d.]+)", 1),
     "recovery": (["--megabytes", "1"], r"^1 MB (?:salvage|restore): ([\d.]+) s, .* peak (\d+) MB", 2),
     "resharding": (

@@ -4,7 +4,7 @@ One machine stands for each group, since a group's replicas are equal. What its 
 step from the machine alone, as after any change of leaders: it may send any request that the state allows, as often
 as it likes. Messages are lost, repeated, and delivered in any order, however late; what is proposed may be lost;
 machines begin again from their rows at any moment. All clients' writes go to an *oracle* as well: one machine
-that has every shard for ever. What a group answers must be what the oracle answers, and at the end the rows must be
+that has every shard forever. What a group answers must be what the oracle answers, and at the end the rows must be
 the oracle's, row for row.
 """
 

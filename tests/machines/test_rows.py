@@ -1,4 +1,4 @@
-"""Golden bytes of every row and key: what is on disk must stay readable for ever."""
+"""Golden bytes of every row and key: what is on disk must stay readable forever."""
 
 from __future__ import annotations
 

@@ -229,7 +229,7 @@ def waiter_matched_by_index_only(patch: pytest.MonkeyPatch) -> None:
 
     def keep_waiters(self: WriteQueue, below_term: int | None) -> None:
         raft = self._raft
-        coming = range(raft.applied_index + 1, raft.last_index + 1)  # the others would wait for ever
+        coming = range(raft.applied_index + 1, raft.last_index + 1)  # the others would wait forever
         kept = {index: waiting for index, waiting in self._logged.items() if index in coming}
         self._logged = {index: waiting for index, waiting in self._logged.items() if index not in coming}
         fail_logged(self, below_term)

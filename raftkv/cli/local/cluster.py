@@ -265,7 +265,7 @@ def starting(
     started: dict[str, subprocess.Popen[bytes]] = {}
     try:
         for process in dead:
-            with interrupts.Held():  # a process that isn't noted would go on for ever
+            with interrupts.Held():  # a process that isn't noted would go on forever
                 started[process.name] = _start(data_dir, state, process)
                 process.pid = started[process.name].pid
                 local_state.save(data_dir, state)

@@ -150,7 +150,7 @@ class Display:
             polling.result()
 
     async def _poll(self) -> None:
-        """Poll the cluster for ever. An error of the cluster is shown; any other exception is raised."""
+        """Poll the cluster forever. An error of the cluster is shown; any other exception is raised."""
         loop = asyncio.get_running_loop()
         while True:
             due_s = loop.time() + self._view.interval_s

@@ -95,7 +95,7 @@ async def _apply_change(cluster: Cluster, controllers: Controllers, kind: str, r
 
 
 async def come_back(cluster: Cluster, controllers: Controllers, groups: dict[int, tuple[str, ...]]) -> None:
-    """Let `groups` join again if the map has no group any more: clients would wait for ever."""
+    """Let `groups` join again if the map has no group any more: clients would wait forever."""
     while True:
         try:
             if (await controllers.query()).groups:
