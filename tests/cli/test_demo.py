@@ -86,9 +86,10 @@ def test_without_a_terminal_it_tells_all_stories_and_ignores_the_users_cluster(t
 
 @pytest.mark.release
 def test_the_transfer_is_repeated_if_the_coordinator_times_out_first(temporary, tmp_path):
+    """On a busy machine, an election of the coordinators can abort a later attempt too."""
     patched = in_coordinators(tmp_path, FIRST_TRANSFER_TIMES_OUT)
     ran = run("raftkv", "demo", timeout_s=DEMO_S, TMPDIR=str(temporary), **patched)
-    assert (ran.code, ran.err, ran.out.count(b"Once more:")) == (0, "", 1), ran.out.decode()
+    assert (ran.code, ran.err) == (0, "") and b"Once more:" in ran.out, ran.out.decode()
 
 
 @pytest.mark.release

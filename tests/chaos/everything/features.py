@@ -25,7 +25,7 @@ UNDER_LOAD = {
     "watches": ("watched writes", "changes delivered", "listings", "progress events", "resumptions"),
     "locks": ("acquisitions", "guarded writes", "stale writes refused"),
     "collections": ("Redis operations", "elements popped", "blocked clients woken"),
-    "ranges": (*COMMITTED.values(), "prefix scans", "prefix counts", "prefix deletions"),
+    "ranges": (*COMMITTED.values(), "prefix scans", "prefix counts", "prefix listings", "prefix deletions"),
     "backups": ("backups verified",),
     "verify": ("replicas found ok",),
     "inspections": tuple(INSPECTIONS),

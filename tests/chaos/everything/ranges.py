@@ -15,6 +15,7 @@ COMMITTED = {"insert": "inserts into ranges", "range": "scans in transactions", 
 CHECKED = {
     "a scan": "prefix scans",
     "a count": "prefix counts",
+    "a listing": "prefix listings",
     "the deletion": "prefix deletions",
     "the final count": "deleted prefixes still empty",
 }
