@@ -5,7 +5,7 @@ import re
 from contextlib import suppress
 from pathlib import Path
 
-SIGNS = re.compile(rb"^.*(?:stalled|slow disk|slow request).*$", re.MULTILINE)
+SIGNS = re.compile(rb"^.*(?:stalled|slow disk|slow request|no handshake within).*$", re.MULTILINE)
 LINES_MAX = 60
 
 

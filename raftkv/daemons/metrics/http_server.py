@@ -12,8 +12,9 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import NamedTuple, cast
 
-from raftkv.protocol.transport.connection import keep_alive, listen
+from raftkv.protocol.transport.connection import keep_alive
 from raftkv.protocol.transport.descriptors import backlog, shortage
+from raftkv.protocol.transport.listening import listen
 
 log = logging.getLogger("raftkv.daemons.http_server")
 

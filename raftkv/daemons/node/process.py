@@ -22,8 +22,8 @@ from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.service_manager import ServiceManager
 from raftkv.protocol.addresses import format_address, parse_address
 from raftkv.protocol.node_records import NODE_PORTS
-from raftkv.protocol.transport.connection import listen
 from raftkv.protocol.transport.descriptors import raise_limit
+from raftkv.protocol.transport.listening import listen
 from raftkv.protocol.transport.lookup import look_up
 from raftkv.protocol.transport.strangers import Strangers
 from raftkv.storage.disk import OsDisk, Worker

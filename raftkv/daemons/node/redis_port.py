@@ -26,8 +26,9 @@ from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.cluster import GetStatus
 from raftkv.protocol.requests.nodes import ForwardRedis
 from raftkv.protocol.transport.channel import Channel
-from raftkv.protocol.transport.connection import accepting, listen
+from raftkv.protocol.transport.connection import accepting
 from raftkv.protocol.transport.descriptors import backlog
+from raftkv.protocol.transport.listening import listen
 from raftkv.protocol.transport.strangers import Strangers
 
 INTERVAL_S: Final = 1.0

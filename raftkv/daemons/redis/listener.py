@@ -25,8 +25,9 @@ from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import SYNTAX, Refusal
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import Busy
-from raftkv.protocol.transport.connection import accepting, listen
+from raftkv.protocol.transport.connection import accepting
 from raftkv.protocol.transport.descriptors import backlog
+from raftkv.protocol.transport.listening import listen
 
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Logins

@@ -1,6 +1,7 @@
 """Connections that carry frames, and the limits on what they may use.
 
 connection      framed connections over a transport, for clients and servers
+listening       opens listening sockets, and accepts connections in batches
 dialing         opens a connection: TCP, TLS and the handshake
 channel         the client side: multiplexes requests
 peer_link       the outbound link from a replica to a Raft peer

@@ -2,7 +2,7 @@
 
 `Connection` is an asyncio Protocol (no streams). It splits incoming bytes into frames, coalesces the frames sent in one
 event-loop iteration into one write, and honours the transport's high- and low-water marks. `Server` accepts
-connections. Only the loop creates sockets. This module never starts a task or interprets a message.
+connections. This module never starts a task or interprets a message.
 
 Backpressure: if a client does not read its replies, the server stops reading its requests until the replies have been
 sent. A slow reader therefore affects only itself, and its buffered replies are bounded by the requests already read.
@@ -11,13 +11,11 @@ sent. A slow reader therefore affects only itself, and its buffered replies are 
 from __future__ import annotations
 
 import asyncio
-import errno
-import os
 import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
-from raftkv.protocol.addresses import format_address, listening_hosts
+from raftkv.protocol.addresses import format_address
 from raftkv.protocol.errors import Busy, Malformed, NotAuthenticated, RaftKVError
 from raftkv.protocol.frames import FrameParser
 from raftkv.protocol.limits import (
@@ -34,6 +32,7 @@ from raftkv.protocol.limits import (
 from raftkv.protocol.messages import encode_refused
 from raftkv.protocol.transport.descriptors import backlog, shortage
 from raftkv.protocol.transport.holdings import NOTED_BYTES_MIN, Holdings
+from raftkv.protocol.transport.listening import listen
 
 if TYPE_CHECKING:
     import ssl
@@ -65,21 +64,6 @@ def keep_alive(sock: Any) -> None:
         option = getattr(socket, name, None)
         if option is not None:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
-
-
-async def listen(factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, backlog: int) -> asyncio.Server:
-    """Return a server that is listening. Raise OSError.
-
-    If another process begins to listen between our bind and our listen, uvloop closes the socket without an error.
-    """
-    hosts = listening_hosts(host) if port else host  # each would take a free port of its own
-    server = await asyncio.get_running_loop().create_server(factory, hosts, port, backlog=backlog)
-    sockets = cast(Any, server).sockets  # uvloop has a list, where compiled code would insist on a tuple
-    if not sockets or None in sockets:
-        server.close()
-        number = errno.EADDRINUSE if sockets else errno.EAFNOSUPPORT
-        raise OSError(number, os.strerror(number))
-    return server
 
 
 def accepting(

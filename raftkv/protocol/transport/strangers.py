@@ -2,7 +2,7 @@
 
 Anyone who reaches a port can open these, so a daemon limits what they use together, on all its ports:
 
-- CPU: their input is processed in small reads, in slices of BUDGET_S with equal pauses in between.
+- CPU: their input is processed in small reads, in slices that are about as long as the pauses in between.
 - Connections and memory: at the limit a stranger is evicted. Refusing the new one would lock out peers and users.
 
 Both are shared fairly between source hosts. Hosts are served round-robin, and the host that uses the most loses its
@@ -24,6 +24,9 @@ log = logging.getLogger("raftkv.protocol.strangers")
 
 BUDGET_S = 0.002
 """The read that exceeds the budget ends the slice. A TLS handshake takes 1 to 4 ms."""
+BUDGET_S_MAX = 0.05
+"""A busy event loop lengthens the pauses, and the budget grows with them up to this. With a fixed budget, a burst of
+handshakes would time out in the queue and begin again, indefinitely."""
 READ_BYTES = 4096
 LOGIN_BYTES = 2 * READ_BYTES
 """Enough for a TLS handshake and a login. A stranger that has sent more is served after the others of its host."""
@@ -66,6 +69,9 @@ class Strangers:
         self._ready_hosts: OrderedDict[_Host, None] = OrderedDict()
         """The hosts with waiting input, in the order in which they are served."""
         self._slice_began_s = self._spent_s = 0.0
+        self._budget_s = BUDGET_S
+        self._served_s = 0.0
+        """When input was last served, by `clock`."""
         self._is_scheduled = False
         self._warned_s = float("-inf")
 
@@ -132,7 +138,7 @@ class Strangers:
         """Deliver the input of a stranger if the budget allows, and return True. Otherwise deliver it later."""
         host = gate.host
         assert host is not None
-        if not self._ready_hosts and self._spent_s < BUDGET_S:
+        if not self._ready_hosts and self._spent_s < self._budget_s:
             self._serve(gate)
             return True
         host.waiting[gate] = self._ready_hosts[host] = None
@@ -147,20 +153,22 @@ class Strangers:
         try:
             gate.deliver()
         finally:
-            self._spent_s += self._clock() - began_s
+            self._served_s = self._clock()
+            self._spent_s += self._served_s - began_s
 
     def _end_slice(self) -> None:
-        """Pause after a full slice. uvloop accepts one connection per iteration, so most iterations must be short."""
+        """Pause after a full slice, so that the daemon's other work gets at least half of the time."""
         if self._spent_s < BUDGET_S:
             self._begin_slice()
         else:
             self._loop.call_later(BUDGET_S, self._begin_slice)
 
     def _begin_slice(self) -> None:
-        self._is_scheduled, self._spent_s = False, 0.0
+        self._is_scheduled, self._spent_s, self._budget_s = False, 0.0, BUDGET_S
         if self._ready_hosts:
+            self._budget_s = max(BUDGET_S, min(self._clock() - self._served_s, BUDGET_S_MAX))
             self.backlog_s += self._loop.time() - self._slice_began_s
-        while self._ready_hosts and self._spent_s < BUDGET_S:
+        while self._ready_hosts and self._spent_s < self._budget_s:
             host, _ = self._ready_hosts.popitem(last=False)
             gate, _ = host.waiting.popitem()
             if host.waiting:

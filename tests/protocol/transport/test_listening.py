@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import socket
+from contextlib import ExitStack, asynccontextmanager
 
 import pytest
 
-from raftkv.protocol.transport.connection import listen
+from raftkv.protocol.transport.listening import listen
 from tests.ports import free_port
 from tests.protocol.loops import both_loops, run
 
@@ -32,3 +34,60 @@ def test_port_that_is_taken_between_bind_and_listen_is_an_error(loop: str, monke
         rival.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         rival.bind(("127.0.0.1", port))
         run(loop, main)
+
+
+class Echo(asyncio.Protocol):
+    def __init__(self, transports):
+        self.transports = transports
+
+    def connection_made(self, transport):
+        self.transport = transport
+        self.transports.append(transport)
+
+    def data_received(self, data):
+        self.transport.write(data)
+
+
+@asynccontextmanager
+async def backlog_of(count):
+    """Yield a server, its transports, and `count` clients that have connected while the loop didn't run."""
+    transports = []
+    server = await listen(lambda: Echo(transports), "127.0.0.1", 0, 128)
+    with ExitStack() as stack:
+        clients = [stack.enter_context(socket.create_connection(server.sockets[0].getsockname())) for _ in range(count)]
+        for client in clients:
+            client.setblocking(False)
+        yield server, transports, clients
+        server.close()
+        for transport in transports:
+            transport.abort()
+
+
+@both_loops
+def test_a_burst_of_connections_is_accepted_in_a_few_iterations(loop):
+    async def main():
+        async with backlog_of(100) as (_, transports, clients):
+            for _ in range(15):
+                await asyncio.sleep(0)
+            assert len(transports) == 100
+            for transport in transports:
+                assert transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+                assert not os.get_inheritable(transport.get_extra_info("socket").fileno())
+            for client in clients:
+                client.send(b"ping")
+                assert await asyncio.get_running_loop().sock_recv(client, 4) == b"ping"
+
+    run(loop, main)
+
+
+def test_a_batch_is_dropped_if_its_server_closes_first():
+    async def main():
+        async with backlog_of(3) as (server, transports, clients):
+            while len(asyncio.all_tasks()) == 1:
+                await asyncio.sleep(0)
+            server.close()
+            for client in clients[1:]:
+                assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
+            assert len(transports) == 1
+
+    run("uvloop", main)

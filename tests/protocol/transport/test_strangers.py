@@ -12,7 +12,7 @@ from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.limits import STRANGER_FRAMES_MAX
 from raftkv.protocol.transport import strangers as module
 from raftkv.protocol.transport.connection import Connection
-from raftkv.protocol.transport.strangers import BUDGET_S, CONNECTION_BYTES, READ_BYTES, Strangers
+from raftkv.protocol.transport.strangers import BUDGET_S, BUDGET_S_MAX, CONNECTION_BYTES, READ_BYTES, Strangers
 from tests.protocol.loops import run
 from tests.protocol.test_tls import Wire
 
@@ -20,10 +20,11 @@ TLS_BYTES = 200_000
 
 
 class World:
-    """Each read that is delivered uses up the budget."""
+    """Each read that is delivered takes `read_s`, which by default uses up the budget."""
 
     def __init__(self, **limits: int) -> None:
         self.cpu_s = 0.0
+        self.read_s = 1.0
         self.served: list[bytes] = []
         self.strangers = Strangers(lambda: self.cpu_s, **limits)
 
@@ -46,7 +47,7 @@ class Client(Wire, asyncio.Protocol):
         self.protocol = protocol
 
     def data_received(self, data: bytes) -> None:
-        self.world.cpu_s += 1.0
+        self.world.cpu_s += self.world.read_s
         self.world.served.append(data[:10])
         self.is_stranger &= data != b"login"
 
@@ -70,6 +71,25 @@ def test_a_burst_is_spread_over_iterations_with_pauses_between() -> None:
         assert all(client.reading for client in clients)
         await asyncio.sleep(1)
         assert world.strangers.backlog_s == pytest.approx(9 * BUDGET_S, rel=0.05)
+
+    run("virtual", main)
+
+
+@pytest.mark.parametrize(("other_work_s", "reads"), [(0.0, 1), (0.02, 7), (10.0, 17)])
+def test_a_slice_is_as_long_as_the_other_work_before_it(other_work_s: float, reads: int) -> None:
+    """Otherwise a busy daemon completes fewer handshakes per second than time out in its queue."""
+
+    async def main() -> None:
+        world = World()
+        world.read_s = 0.003
+        for _ in range(50):
+            Client(world).send(b"hello")
+        await asyncio.sleep(BUDGET_S / 2)
+        for _ in range(2):
+            world.served.clear()
+            world.cpu_s += other_work_s
+            await asyncio.sleep(BUDGET_S)
+            assert len(world.served) == reads and (reads - 1) * world.read_s < BUDGET_S_MAX
 
     run("virtual", main)
 

@@ -1,0 +1,76 @@
+"""Listening sockets that keep up with a burst of connections, also while the event loop is busy."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, cast
+
+from raftkv.protocol.addresses import listening_hosts
+
+Factory = Callable[[], asyncio.BaseProtocol]
+
+ACCEPTS_MAX = 32
+"""How many more connections a socket accepts in one event-loop iteration."""
+
+
+async def listen(factory: Factory, host: str, port: int, backlog: int) -> asyncio.Server:
+    """Return a server that is listening. Raise OSError.
+
+    If another process begins to listen between our bind and our listen, uvloop closes the socket without an error.
+    """
+    loop = asyncio.get_running_loop()
+    hosts = listening_hosts(host) if port else host  # each would take a free port of its own
+    batches = _Batches(factory, min(backlog, ACCEPTS_MAX))
+    is_uvloop = type(loop).__module__ == "uvloop"
+    server = await loop.create_server(batches.on_accepted if is_uvloop else factory, hosts, port, backlog=backlog)
+    batches.server = server
+    sockets = batches.sockets()
+    if not sockets or None in sockets:
+        server.close()
+        number = errno.EADDRINUSE if sockets else errno.EAFNOSUPPORT
+        raise OSError(number, os.strerror(number))
+    return server
+
+
+class _Batches:
+    """Accepts the connections that wait behind one that uvloop has accepted.
+
+    uvloop accepts only one per iteration. With long iterations, diallers time out in the backlog and queue up again,
+    until the server accepts only connections that were already abandoned.
+    """
+
+    def __init__(self, factory: Factory, size: int) -> None:
+        self.server: asyncio.Server | None = None
+        self._factory = factory
+        self._size = size
+        self._loop = asyncio.get_running_loop()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def sockets(self) -> list[Any]:
+        """Return the listening sockets. There are none once the server is closed."""
+        return [] if self.server is None else list(cast(Any, self.server).sockets or ())
+
+    def on_accepted(self) -> asyncio.BaseProtocol:
+        for each in self.sockets():
+            listener = socket.socket(each.family, each.type, each.proto, each.fileno())
+            try:
+                with suppress(OSError):  # the backlog is empty, or uvloop meets the same error next
+                    for _ in range(self._size):
+                        task = self._loop.create_task(self._attach(listener.accept()[0]))
+                        self._tasks.add(task)
+                        task.add_done_callback(self._tasks.discard)
+            finally:
+                listener.detach()
+        return self._factory()
+
+    async def _attach(self, accepted: socket.socket) -> None:
+        if self.sockets():
+            with suppress(OSError):
+                await self._loop.connect_accepted_socket(self._factory, accepted)
+                return
+        accepted.close()
