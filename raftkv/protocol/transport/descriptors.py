@@ -52,6 +52,11 @@ def backlog() -> int:
     return BACKLOG_MAX if most is None else max(1, min(BACKLOG_MAX, most // RESERVE_SHARE // 4))
 
 
+def is_reserved(descriptor: int) -> bool:
+    most = limit()
+    return most is not None and descriptor >= most - most // RESERVE_SHARE
+
+
 def shortage(transport: asyncio.BaseTransport | None, *, is_client: bool) -> str | None:
     """Return the reason to refuse a newly accepted connection, or None if there are enough descriptors.
 

@@ -11,11 +11,14 @@ from contextlib import suppress
 from typing import Any, cast
 
 from raftkv.protocol.addresses import listening_hosts
+from raftkv.protocol.transport.descriptors import is_reserved
 
 Factory = Callable[[], asyncio.BaseProtocol]
 
 ACCEPTS_MAX = 32
-"""How many more connections a socket accepts in one event-loop iteration."""
+ACCEPT_INTERVAL_S = 0.001
+"""A batch has one connection for each such interval since the previous batch, up to ACCEPTS_MAX. Accepting one takes
+about 0.15 ms, so a flood leaves most of the loop's time to other work."""
 
 
 async def listen(factory: Factory, host: str, port: int, backlog: int) -> asyncio.Server:
@@ -25,7 +28,7 @@ async def listen(factory: Factory, host: str, port: int, backlog: int) -> asynci
     """
     loop = asyncio.get_running_loop()
     hosts = listening_hosts(host) if port else host  # each would take a free port of its own
-    batches = _Batches(factory, min(backlog, ACCEPTS_MAX))
+    batches = _Batches(factory)
     is_uvloop = type(loop).__module__ == "uvloop"
     server = await loop.create_server(batches.on_accepted if is_uvloop else factory, hosts, port, backlog=backlog)
     batches.server = server
@@ -44,10 +47,10 @@ class _Batches:
     until the server accepts only connections that were already abandoned.
     """
 
-    def __init__(self, factory: Factory, size: int) -> None:
+    def __init__(self, factory: Factory) -> None:
         self.server: asyncio.Server | None = None
         self._factory = factory
-        self._size = size
+        self._previous_s = float("-inf")
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -56,17 +59,25 @@ class _Batches:
         return [] if self.server is None else list(cast(Any, self.server).sockets or ())
 
     def on_accepted(self) -> asyncio.BaseProtocol:
+        now_s = self._loop.time()
+        size, self._previous_s = int(min((now_s - self._previous_s) / ACCEPT_INTERVAL_S, ACCEPTS_MAX)), now_s
         for each in self.sockets():
             listener = socket.socket(each.family, each.type, each.proto, each.fileno())
             try:
                 with suppress(OSError):  # the backlog is empty, or uvloop meets the same error next
-                    for _ in range(self._size):
-                        task = self._loop.create_task(self._attach(listener.accept()[0]))
-                        self._tasks.add(task)
-                        task.add_done_callback(self._tasks.discard)
+                    self._accept(listener, size)
             finally:
                 listener.detach()
         return self._factory()
+
+    def _accept(self, listener: socket.socket, count: int) -> None:
+        for _ in range(count):
+            accepted, _ = listener.accept()
+            task = self._loop.create_task(self._attach(accepted))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+            if is_reserved(accepted.fileno()):  # it can be refused only some iterations later
+                return
 
     async def _attach(self, accepted: socket.socket) -> None:
         if self.sockets():

@@ -6,11 +6,13 @@ import asyncio
 import errno
 import os
 import socket
+import time
 from contextlib import ExitStack, asynccontextmanager
 
 import pytest
 
-from raftkv.protocol.transport.listening import listen
+from raftkv.protocol.transport import descriptors, listening
+from raftkv.protocol.transport.listening import ACCEPT_INTERVAL_S, ACCEPTS_MAX, listen
 from tests.ports import free_port
 from tests.protocol.loops import both_loops, run
 
@@ -59,15 +61,18 @@ async def backlog_of(count):
             client.setblocking(False)
         yield server, transports, clients
         server.close()
+        for _ in range(5):  # the last batch is still being attached
+            await asyncio.sleep(0)
         for transport in transports:
             transport.abort()
 
 
 @both_loops
-def test_a_burst_of_connections_is_accepted_in_a_few_iterations(loop):
+def test_a_burst_of_connections_is_accepted_in_a_few_long_iterations(loop):
     async def main():
         async with backlog_of(100) as (_, transports, clients):
-            for _ in range(15):
+            for _ in range(10):
+                time.sleep(ACCEPTS_MAX * ACCEPT_INTERVAL_S)
                 await asyncio.sleep(0)
             assert len(transports) == 100
             for transport in transports:
@@ -78,6 +83,22 @@ def test_a_burst_of_connections_is_accepted_in_a_few_iterations(loop):
                 assert await asyncio.get_running_loop().sock_recv(client, 4) == b"ping"
 
     run(loop, main)
+
+
+@pytest.mark.parametrize("cause", ["few descriptors", "short iterations"])
+def test_batches_stay_small_with(cause, monkeypatch):
+    async def main():
+        async with backlog_of(100) as (_, transports, _):
+            if cause == "few descriptors":
+                monkeypatch.setattr(descriptors, "limit", lambda: 4)
+            else:
+                monkeypatch.setattr(listening, "ACCEPT_INTERVAL_S", 1e6)
+            for _ in range(10):
+                time.sleep(ACCEPTS_MAX * ACCEPT_INTERVAL_S)
+                await asyncio.sleep(0)
+            assert 0 < len(transports) <= (20 if cause == "few descriptors" else ACCEPTS_MAX + 10)
+
+    run("uvloop", main)
 
 
 def test_a_batch_is_dropped_if_its_server_closes_first():
