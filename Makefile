@@ -6,7 +6,7 @@
 #   make test       run the quick tests, ≤ 2 minutes on two cores
 #   make test-long  run the long tests: more seeds, compiled daemons; `make test-all` runs both
 #   make test-docker  test a cluster of containers; skipped without a Docker engine and docker-compose
-#   make test-release  run the tests that CI omits; SEEDS=all tries eight times as many seeds
+#   make test-release  run the tests that CI omits; SEEDS=all tries eight times as many seeds, and all damages
 #   make soak       run scenarios and chaos on real processes, then simulation, for MINUTES=30; SEED=… sets the seed
 #   make check      run ruff on all code, and mypy --strict on the source
 #   make check-platforms  run mypy on the source, for every supported Python version on Linux and macOS
@@ -38,7 +38,7 @@ STORM := tests/system/test_storm.py
 
 .PHONY: demo run stop test test-long test-in-process test-daemons test-all test-docker test-release soak
 .PHONY: check check-platforms $(PLATFORM_CHECKS) test-install test-install-servers test-install-client bucket-tools wheel help
-.PHONY: chart-tools test-kubernetes
+.PHONY: chart-tools test-kubernetes release-containers release-in-process
 
 help:
 	@sed -n '3,18s/^# \{0,1\}//p' Makefile
@@ -69,12 +69,20 @@ test-docker: $(VENV)/.installed-dev
 	$(PYTEST) -m 'docker and not release' tests/docker
 
 # With SEEDS=all the long tests have more seeds, too.
-test-release: $(VENV)/.installed-dev check-platforms test-install $(if $(filter all,$(SEEDS)),test-long)
-	$(PYTEST) -n $(WORKERS) -m 'release and not cluster'
+test-release: $(VENV)/.installed-dev $(if $(filter all,$(SEEDS)),test-long)
+	$(MAKE) --jobs $(WORKERS) --output-sync test-install check-platforms
+	$(MAKE) bucket-tools chart-tools
 	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'release and cluster and not docker' --ignore $(STORM)
 	$(COMPILED) $(PYTEST) -m release $(STORM)
+	$(MAKE) --jobs 2 --output-sync release-containers release-in-process
+
+# These two run together, because the first mostly waits, and the second doesn't mind waiting.
+release-containers:
 	$(PYTEST) -m 'release and docker' tests/docker
 	$(MAKE) test-kubernetes
+
+release-in-process:
+	nice $(PYTEST) -n $(WORKERS) -m 'release and not cluster'
 
 # RAFTKV_TEST_KUBECONFIG selects another cluster; KUBECONFIG never does.
 test-kubernetes: $(VENV)/.installed-dev chart-tools bucket-tools $(if $(RAFTKV_TEST_KUBECONFIG),,build/kubernetes/bin/etcd)

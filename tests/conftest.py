@@ -40,6 +40,8 @@ for name in [name for name in os.environ if name.startswith("AWS_")]:
     del os.environ[name]
 os.environ["AWS_ENDPOINT_URL"] = os.environ["AWS_METADATA_ENDPOINT"] = "http://127.0.0.1:9"
 
+RELEASE_HANG_S = 2400
+"""The least timeout of a release test. Some take ten minutes beside the others, on two slow cores."""
 DAEMON_STARTERS = {
     "tests.acceptance.real_rig.RealRig",
     "tests.chaos.cluster.ChaosCluster",
@@ -116,6 +118,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 item.add_marker("cluster")
             if item.get_closest_marker("cluster") and not item.get_closest_marker("smoke"):
                 item.add_marker("long")
+            if item.get_closest_marker("release"):
+                own = item.get_closest_marker("timeout")
+                item.add_marker(pytest.mark.timeout(max(RELEASE_HANG_S, own.args[0] if own else 0)), append=False)
             fixtures = item._fixtureinfo.name2fixturedefs.values()
             if shares_cluster(item):
                 item.add_marker(pytest.mark.xdist_group("shared_cluster"))

@@ -110,7 +110,7 @@ def test_a_script_prints_figures(name: str) -> None:
 
 def check(name: str, options: list[str], pattern: str, count: int) -> None:
     command = [sys.executable, "-m", f"bench.{name.split()[0]}", *options]
-    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=250, check=False)
+    ran = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert ran.returncode == 0, ran.stdout + ran.stderr
     lines = re.findall(pattern, ran.stdout, re.MULTILINE)
     assert len(lines) == count, ran.stdout

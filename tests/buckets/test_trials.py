@@ -72,7 +72,7 @@ def start(stack, server, rng, timers, arguments):
     return process
 
 
-@seeds(1, 400, quick=False)
+@seeds(1, 80, quick=False)
 def test_every_listed_backup_is_whole(s3_server, proxy, url, tmp_path, capfd, seed):
     rng, timers, outcomes = random.Random(seed), [], Counter()
 

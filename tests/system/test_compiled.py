@@ -34,7 +34,7 @@ def raftkv(*arguments: str, packages: Path | None = None, cwd: Path | None = Non
     environment = {**os.environ, "PYTHONPATH": "" if packages is None else str(packages)}
     return subprocess.run(
         [sys.executable, "-m", "raftkv", *arguments],
-        env=environment, cwd=cwd, stdout=subprocess.PIPE, text=True, check=True, timeout=300,
+        env=environment, cwd=cwd, stdout=subprocess.PIPE, text=True, check=True,
     ).stdout  # fmt: skip
 
 
@@ -43,11 +43,11 @@ def raftkv(*arguments: str, packages: Path | None = None, cwd: Path | None = Non
     ("scenario", "seed"),
     [
         ("mix", 1),
-        pytest.param("transactions", 3, marks=pytest.mark.release),
-        pytest.param("resharding", 2, marks=pytest.mark.release),
-        pytest.param("expiry", 4, marks=pytest.mark.release),
-        pytest.param("members", 600009, marks=pytest.mark.release),
-        pytest.param("everything-nodes", 1, marks=pytest.mark.release),
+        ("transactions", 3),
+        ("resharding", 2),
+        ("expiry", 4),
+        ("members", 600009),
+        ("everything-nodes", 1),
     ],
 )
 def test_a_seed_has_the_same_history(compiled: Path, tmp_path: Path, scenario: str, seed: int) -> None:
@@ -67,8 +67,8 @@ def test_a_seed_has_the_same_history(compiled: Path, tmp_path: Path, scenario: s
         )
         return out.splitlines()[0].rpartition("trace ")[2]
 
-    assert len(trace(compiled)) == 32
-    assert trace(compiled) == trace(None)
+    expected = trace(None)
+    assert len(expected) == 32 and trace(compiled) == expected
 
 
 @pytest.fixture

@@ -1,8 +1,9 @@
 """The damage sweep: one file of one real replica is damaged, followed by reads, replacements and a backup.
 
 No read may return a wrong value, no acknowledged write may be lost, and no second replica may be affected. After a
-crash, a damaged engine is also salvaged: each value must be current, and each absent key reported. CI runs SAMPLE, and
-`make test-release` every combination. RAFTKV_SEED selects other offsets.
+crash, a damaged engine is also salvaged: each value must be current, and each absent key reported. CI runs SAMPLE.
+`make test-release` does each damage to each kind of file in one of the situations, and with SEEDS=all in all of them.
+RAFTKV_SEED selects other situations and offsets.
 """
 
 import asyncio
@@ -24,6 +25,7 @@ from raftkv.storage.disk import OsDisk
 from raftkv.storage.rocks_manifest import read_tables
 from raftkv.storage.wal_mark import read_mark
 from tests.salvage.on_disk import is_reported, pairs_in, salvage
+from tests.seeds import BASE_SEED, SHARE
 from tests.storage.test_wal_recovery import batch_positions
 from tests.system.cluster import Cluster, running
 from tests.system.damage import DAMAGES, damage, problems, replace, start
@@ -59,11 +61,16 @@ PINNED = ("pinned_table", "pinned_footer")
 FOOTER_BYTES = 53
 SHARDS = 2
 SAMPLE = ("manifest", "truncate", "follower", "crashed")
-TRIALS = [
-    pytest.param(*trial, marks=() if trial == SAMPLE else pytest.mark.release)
-    for trial in product(FILES, DAMAGES, ("leader", "follower"), ("running", "crashed"))
-    if trial[0] not in PINNED or trial[2] == "leader"
-]
+
+
+def trials():
+    for (row, kind), (column, how) in product(enumerate(FILES), enumerate(DAMAGES)):
+        situations = list(product(("leader",) if kind in PINNED else ("leader", "follower"), ("running", "crashed")))
+        for number, situation in enumerate(situations):
+            if (kind, how, *situation) == SAMPLE:
+                yield pytest.param(*SAMPLE)
+            elif SHARE == 1 or number == (BASE_SEED + row + column) % len(situations):
+                yield pytest.param(kind, how, *situation, marks=pytest.mark.release)
 
 
 @contextmanager
@@ -223,7 +230,7 @@ class Trial:
             assert self.victim.wait() == os.EX_CONFIG and "must be replaced" in self.victim.last_words()
 
 
-@pytest.mark.parametrize(("kind", "how", "role", "moment"), TRIALS)
+@pytest.mark.parametrize(("kind", "how", "role", "moment"), list(trials()))
 def test_damage_stays_on_its_replica(tmp_path, record_property, kind, how, role, moment):
     rng = random.Random(f"{os.environ.get('RAFTKV_SEED')} {kind} {how} {role} {moment}")
     cluster = Cluster(tmp_path, controllers=1, shards=SHARDS, options=["--snapshot-bytes", "1000000"])

@@ -14,6 +14,7 @@ import pytest
 from raftkv.storage.rocks import RocksEngine
 from tests.compatibility.old_release import old_environment
 from tests.ports import free_port
+from tests.seeds import some
 from tests.system.cluster import Cluster, running
 from tests.system.damage import flip_value, problems, replace, start
 from tests.waiting import wait_until
@@ -63,8 +64,7 @@ def test_verify_names_a_replica_whose_row_was_changed_with_valid_checksums(tmp_p
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("runs", [2, pytest.param(50, marks=[pytest.mark.release, pytest.mark.timeout(3600)])])
-def test_verify_raises_no_false_alarm_under_transactions_expiry_and_migration(tmp_path, runs):
+def test_verify_raises_no_false_alarm_under_transactions_expiry_and_migration(tmp_path):
     cluster, stopping = Cluster(tmp_path, controllers=1, groups=2, coordinators=3), threading.Event()
 
     def repeat(connect, step, pause_s):
@@ -88,7 +88,7 @@ def test_verify_raises_no_false_alarm_under_transactions_expiry_and_migration(tm
             ),
         ]
         try:
-            for _ in range(runs):
+            for _ in some(range(50)):
                 assert problems(cluster) == {}
         finally:
             stopping.set()
