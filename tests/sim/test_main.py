@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 import sys
 from pathlib import Path
 
@@ -137,3 +138,10 @@ def test_a_number_stands_for_a_range() -> None:
     scenario = parse({"network": {"latency_ms": 2}, "virtual_seconds": 5}, "x")
     assert scenario.network.latency_ms == (2.0, 2.0)
     assert scenario.virtual_seconds == 5.0
+
+
+@pytest.mark.long
+def test_a_new_process_knows_the_faults_of_every_scenario() -> None:
+    """Faults are registered by imports, which other tests have already made in this process."""
+    code = "from raftkv.sim import main, scenario; [main.check_faults(scenario.load(n)) for n in scenario.names()]"
+    subprocess.run([sys.executable, "-c", code], check=True)
