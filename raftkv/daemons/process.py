@@ -126,7 +126,7 @@ async def _serve(options: DaemonOptions, on_ready: Callable[[str], None], pipes:
         os.getpid(),
         failpoints,
         ClientConnection if meters is None else meters.requests.client,
-        strangers=None if options.tls is None and options.cluster_key is None else Strangers(time.perf_counter),
+        strangers=None if options.tls is None and options.cluster_key is None else Strangers(time.thread_time),
         open_read_only=partial(RocksEngine, read_only=True),
         clock=time.perf_counter,
     )

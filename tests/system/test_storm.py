@@ -2,7 +2,7 @@
 
 `pytest -s` prints the figures. tests/protocol/transport/test_strangers.py tests the mechanisms deterministically.
 
-Don't run it beside other clusters. A storm's longest event-loop iteration takes about 50 ms of CPU, which exceeds the
+Don't run it beside other clusters. A storm's longest event-loop iteration takes 50 to 150 ms of CPU, which exceeds the
 election timeout if the leader gets only a tenth of a core.
 """
 

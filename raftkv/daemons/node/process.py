@@ -54,7 +54,7 @@ async def _serve(options: NodeOptions, launch: Launch, on_ready: Callable[[str],
     shared = options.shared
     is_guarded = shared.tls is not None or shared.cluster_key is not None
     try:
-        node = NodeDaemon(options, OsDisk(), launch, end, Strangers(time.perf_counter) if is_guarded else None)
+        node = NodeDaemon(options, OsDisk(), launch, end, Strangers(time.thread_time) if is_guarded else None)
     except OSError as error:
         raise DiskFailed.of(error, shared.data_dir) from None
     metrics = None if shared.metrics_listen is None else await _serve_metrics(node, shared.metrics_listen)

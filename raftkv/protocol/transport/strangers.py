@@ -24,7 +24,7 @@ log = logging.getLogger("raftkv.protocol.strangers")
 
 BUDGET_S = 0.002
 """The read that exceeds the budget ends the slice. A TLS handshake takes 1 to 4 ms."""
-BUDGET_S_MAX = 0.05
+BUDGET_S_MAX = 0.02
 """A busy event loop lengthens the pauses, and the budget grows with them up to this. With a fixed budget, a burst of
 handshakes would time out in the queue and begin again, indefinitely."""
 READ_BYTES = 4096
@@ -51,7 +51,10 @@ class _Host:
 
 
 class Strangers:
-    """The strangers of one daemon. `clock` returns seconds, and must advance within an event-loop iteration."""
+    """The strangers of one daemon. `clock` returns the CPU time of the event loop's thread.
+
+    Wall time would charge strangers for the waits of a daemon that is short of CPU.
+    """
 
     def __init__(
         self, clock: Callable[[], float], count_max: int = STRANGERS_MAX, bytes_max: int = STRANGERS_HELD_BYTES_MAX

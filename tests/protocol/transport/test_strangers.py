@@ -75,7 +75,7 @@ def test_a_burst_is_spread_over_iterations_with_pauses_between() -> None:
     run("virtual", main)
 
 
-@pytest.mark.parametrize(("other_work_s", "reads"), [(0.0, 1), (0.02, 7), (10.0, 17)])
+@pytest.mark.parametrize(("other_work_s", "reads"), [(0.0, 1), (0.01, 4), (10.0, 7)])
 def test_a_slice_is_as_long_as_the_other_work_before_it(other_work_s: float, reads: int) -> None:
     """Otherwise a busy daemon completes fewer handshakes per second than time out in its queue."""
 
