@@ -1,4 +1,5 @@
-"""A storm of connections that never log in causes no election, takes bounded memory, and locks out no user.
+"""A storm of connections that never log in causes no election, takes bounded memory, and locks out no user. A daemon
+with a busy event loop still admits a burst of clients.
 
 `pytest -s` prints the figures. tests/protocol/transport/test_strangers.py tests the mechanisms deterministically.
 
@@ -53,6 +54,28 @@ def new_event_loop(new=uvloop.new_event_loop):
 uvloop.new_event_loop = new_event_loop
 """
 """A sitecustomize module. It records the event loop's CPU time between two timers, in a file named by the pid."""
+BUSY_LOOP = """
+import time, uvloop
+
+def new_event_loop(new=uvloop.new_event_loop):
+    def tick():
+        until_s = time.monotonic() + 0.05
+        while time.monotonic() < until_s:
+            pass
+        loop.call_soon(tick)
+    loop = new()
+    loop.call_soon(tick)
+    return loop
+
+uvloop.new_event_loop = new_event_loop
+"""
+"""A sitecustomize module. Each iteration of the event loop takes 50 ms."""
+
+
+def environment_with(sitecustomize: str, folder: Path) -> dict[str, str]:
+    (folder / "sitecustomize.py").write_text(sitecustomize)
+    path = {**os.environ, **DAEMONS_ENVIRONMENT}.get("PYTHONPATH")
+    return {"PYTHONPATH": os.pathsep.join(filter(None, (str(folder), path)))}
 
 
 async def turn_authentication_on(cluster: Cluster, key: ClusterKey) -> str:
@@ -84,7 +107,6 @@ async def terms(cluster: Cluster, key: ClusterKey) -> list[int]:
 def test_a_storm_of_strangers(port_kind: str, transport: str, tmp_path: Path) -> None:
     (tmp_path / "key").touch(0o600)
     (tmp_path / "key").write_text(new_secret())
-    (tmp_path / "sitecustomize.py").write_text(STALL_METER)
     key, options = ClusterKey.load(tmp_path / "key"), ["--cluster-key", str(tmp_path / "key")]
     context, ca = None, ""
     if transport == "tls":
@@ -92,8 +114,7 @@ def test_a_storm_of_strangers(port_kind: str, transport: str, tmp_path: Path) ->
         context, ca = client_context(*files), files.ca
         options += [*files.options, "--tls-clients", "optional"]
     cluster = Cluster(tmp_path, controllers=1, options=options, ssl=context, redis="plain")
-    path = os.pathsep.join(filter(None, (str(tmp_path), {**os.environ, **DAEMONS_ENVIRONMENT}.get("PYTHONPATH"))))
-    with running(cluster, environment={"PYTHONPATH": path}):
+    with running(cluster, environment=environment_with(STALL_METER, tmp_path)):
         leader = cluster.leader(1)
         secret = asyncio.run(turn_authentication_on(cluster, key))
         port = parse_address(leader.address)[1] if port_kind == "native" else leader.redis_port
@@ -122,3 +143,26 @@ def test_a_storm_of_strangers(port_kind: str, transport: str, tmp_path: Path) ->
         assert asyncio.run(terms(cluster, key)) == terms_before
         assert 0 < worst_s < STALL_S_MAX
         assert worst_bytes < 1.5 * STRANGERS_HELD_BYTES_MAX  # the allocator keeps some freed memory
+
+
+def test_a_busy_daemon_admits_a_burst_of_clients(tmp_path: Path) -> None:
+    files = Authority(tmp_path / "ca").issue("node")
+    context = client_context(*files)
+    [daemon] = Cluster(tmp_path, groups=0, controllers=1, options=files.options).processes
+
+    async def connect() -> float:
+        async with Controllers([daemon.address], ssl=context, timeout_s=HANG_S) as client:
+            await client.query()
+            return time.monotonic()
+
+    async def burst() -> list[float]:
+        await connect()
+        began_s = time.monotonic()
+        return sorted(ended_s - began_s for ended_s in await asyncio.gather(*(connect() for _ in range(100))))
+
+    daemon.start(environment=environment_with(BUSY_LOOP, tmp_path))
+    try:
+        waits_s = asyncio.run(burst())
+    finally:
+        daemon.kill()
+    print(f"the median client waited {waits_s[50]:.1f} s, the last {waits_s[-1]:.1f} s")
