@@ -33,6 +33,7 @@ PLATFORM_CHECKS := $(foreach platform,linux darwin,$(addprefix check-$(platform)
 NEWEST := $(lastword $(PYTHON_VERSIONS))
 PYTEST := $(BIN)/python -m pytest --dist loadgroup --no-loadscope-reorder --durations 10
 COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled"
+KUBERNETES_TOOLS := $(if $(RAFTKV_TEST_KUBECONFIG),,build/kubernetes/bin/etcd)
 # Runs alone; its docstring says why.
 STORM := tests/system/test_storm.py
 
@@ -69,9 +70,10 @@ test-docker: $(VENV)/.installed-dev
 	$(PYTEST) -m 'docker and not release' tests/docker
 
 # With SEEDS=all the long tests have more seeds, too.
-test-release: $(VENV)/.installed-dev $(if $(filter all,$(SEEDS)),test-long)
+test-release: $(VENV)/.installed-dev
 	$(MAKE) --jobs $(WORKERS) --output-sync test-install check-platforms
-	$(MAKE) bucket-tools chart-tools
+	$(MAKE) bucket-tools chart-tools $(KUBERNETES_TOOLS)
+	$(if $(filter all,$(SEEDS)),$(MAKE) test-long)
 	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'release and cluster and not docker' --ignore $(STORM)
 	$(COMPILED) $(PYTEST) -m release $(STORM)
 	$(MAKE) --jobs 2 --output-sync release-containers release-in-process
@@ -85,7 +87,7 @@ release-in-process:
 	nice $(PYTEST) -n $(WORKERS) -m 'release and not cluster'
 
 # RAFTKV_TEST_KUBECONFIG selects another cluster; KUBECONFIG never does.
-test-kubernetes: $(VENV)/.installed-dev chart-tools bucket-tools $(if $(RAFTKV_TEST_KUBECONFIG),,build/kubernetes/bin/etcd)
+test-kubernetes: $(VENV)/.installed-dev chart-tools bucket-tools $(KUBERNETES_TOOLS)
 	$(PYTEST) --exitfirst --capture=no -m release tests/kubernetes
 
 soak: $(VENV)/.installed-dev
