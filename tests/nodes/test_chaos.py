@@ -4,7 +4,8 @@
 
 An episode starts up to three faults, keeps them for a random time, and ends them. That time may exceed the repair
 delay, so faults also meet replacements and migrations. A disk is lost or damaged only at full redundancy, because no
-group survives the loss of its majority. The run continues past its minutes until every fault has occurred.
+group survives the loss of its majority. After an episode, no request of the same clients may fail. The run continues
+past its minutes until every fault has occurred.
 """
 
 import os
@@ -52,6 +53,8 @@ class Nemesis:
                     time.sleep(rng.uniform(0, 2))
                     stack.enter_context(getattr(self, "_" + name.replace(" ", "_"))(node))
                 time.sleep(rng.uniform(0, 2.5 * REPAIR_AFTER_S))
+        with self._drill.load.step("    healed", is_planned=True):
+            time.sleep(2)
 
     def _draw(self, names):
         """Draw without replacement, so that a short run has every fault."""

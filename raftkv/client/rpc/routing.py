@@ -106,6 +106,8 @@ class Router:
         self._earlier: dict[int, ShardMap] = {}
         self._map: ShardMap | None = None
         self._holders: dict[int, Replicas] = {}
+        self._second_tries: set[int] = set()
+        """The shards whose holder was chosen because another holder was unreachable."""
         self.level = 0
         """The highest cluster version that the controllers have reported."""
         self._map_time_ms = 0
@@ -374,7 +376,7 @@ class Router:
         """If no replica of the target group is reachable, ask the controllers whether the group has moved.
 
         If it hasn't, route to an earlier owner of the shard, which still serves it if the unreachable group never
-        requested the handoff.
+        requested the handoff. Earlier owners may be gone, so after two unreachable ones the owner is asked again.
         """
         holder = self._holders.get(shard)
         group = holder or self._groups.get(shard_map.owner(shard))
@@ -385,11 +387,16 @@ class Router:
         if call.all_refused or asyncio.get_running_loop().time() - self._refreshed_at >= REFRESH_S_MIN:
             await self.refresh_addresses(call)
         present = self._holders.get(shard) or self._groups.get((self._map or shard_map).owner(shard))
-        if call.all_refused or present is not group:
+        if present is not group or (call.all_refused and (holder is None or call.denial is not None)):
             return
+        call.all_refused = False  # other daemons have taken over the holder's addresses
         if holder is None or not call.silent_gid:  # the error names the owner rather than an earlier one
             call.silent_gid = group.gid
-        self._holders.pop(shard, None)
+        if self._holders.pop(shard, None) is not None:
+            if shard in self._second_tries:
+                self._second_tries.remove(shard)
+                return
+            self._second_tries.add(shard)
         await self._try_earlier_owner(call, shard, group.gid)
 
     async def _try_earlier_owner(self, call: Call, shard: int, silent_gid: int) -> None:
@@ -488,6 +495,7 @@ class Router:
             del self._coordinators[gid]
         if latest is None or shard_map.num > latest.num:
             self._holders.clear()
+            self._second_tries.clear()
             self._departed = {gid: group for gid, group in self._groups.items() if gid not in shard_map.groups}
             for gid in self._departed:
                 del self._groups[gid]
@@ -516,6 +524,8 @@ class Router:
 
     async def _freshen(self) -> None:
         set_task_deadline(None)  # all requests share this refresh
+        # A holder may be gone, and requests may be too short to find all its replicas unreachable.
+        self._holders = {shard: holder for shard, holder in self._holders.items() if holder.leader is not None}
         loop = asyncio.get_running_loop()
         try:
             while True:

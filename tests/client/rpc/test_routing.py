@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -416,6 +417,64 @@ def test_an_earlier_owner_is_asked_when_the_owner_is_unreachable() -> None:
             assert await kv.put(key, b"1") == 77
             assert await kv.put(key, b"2") == 77
             assert now() - started < 2 * BACKOFF_S_MIN
+
+    with_cluster(run)
+
+
+@pytest.mark.parametrize("timeout_s", [0.3, 10.0])
+@pytest.mark.parametrize("fate", ["stopped", "addresses reused"])
+def test_a_client_returns_to_the_owner_from_earlier_owners_that_are_gone(fate, timeout_s):
+    """Groups 2 and 3 had the shard and were removed. The owner, group 1, then has an outage."""
+
+    async def run(cluster):
+        key = keys_of_shard(0)[0]
+        addresses = cluster.make_map(1).groups
+        maps = {num: ShardMap(num, (gid,) * 4, {gid: addresses[gid]}) for num, gid in ((1, 3), (2, 2), (3, 1))}
+        cluster.shard_map = maps[-1] = maps[3]
+
+        def config(asked):
+            asked.reply([maps[asked.body[0]].encode(), 1_000])
+            return True
+
+        cluster.everywhere(0, on_verb(Verb.CONFIG, config))
+        for server in cluster.groups[2] + cluster.groups[3]:
+            if fate == "stopped":
+                server.stop()
+            else:
+                server.hello = Hello(role="shardkv", gid=9, replica=0)
+        async with client(cluster, timeout_s) as kv:
+            await kv.put(key, b"1")
+            for server in cluster.groups[1]:
+                server.stop()
+            with pytest.raises(Timeout):
+                await kv.get(key)
+            for server in cluster.groups[1]:
+                await server.start()
+            started, entry = now(), None
+            while entry is None and now() - started < 3:
+                with suppress(Timeout):
+                    entry = await kv.get(key)
+            assert entry is not None and entry.value == b"1"
+
+    with_cluster(run, gids=(1, 2, 3))
+
+
+def test_a_client_with_a_short_timeout_forgets_a_holder_that_is_gone():
+    """No single request lasts long enough to find all replicas of the holder unreachable."""
+
+    async def run(cluster):
+        key = keys_of_shard(0)[0]
+        cluster.shard_map = cluster.make_map(1, (1, 1, 1, 1))
+        cluster.everywhere(1, first(1, refusing(WrongGroup(1, 2))))
+        cluster.everywhere(2, on_verb(Verb.READ, drop))
+        async with client(cluster, 0.1) as kv:
+            started, timeouts = now(), 0
+            while now() - started < 2 * routing.MAP_TIME_OLD_S:
+                with suppress(Timeout):
+                    assert await kv.get(key) is None
+                    break
+                timeouts += 1
+        assert timeouts > 0 and now() - started < routing.MAP_TIME_OLD_S + 1
 
     with_cluster(run)
 
