@@ -232,7 +232,7 @@ class Caller:
                 elif call.denial is not None and address in call.unreached:
                     _raise_if_all_refuse(call, replicas, call.denial)
             else:
-                call.in_flight = False
+                call.in_flight = replicas.is_failing = False
                 if not any_replica and not relayed:
                     replicas.answered(address)
                 return decoded
@@ -302,6 +302,7 @@ class Caller:
         """
         loop = asyncio.get_running_loop()
         self.retries += 1
+        replicas.is_failing = True
         if call.last_error is not None and _logger.getEffectiveLevel() <= logging.DEBUG:
             _log_retry(call.what, address, call.last_error)
         call.visited.add(address)

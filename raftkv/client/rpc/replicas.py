@@ -33,6 +33,7 @@ class Replicas:
         "_suspect_until",
         "addresses",
         "gid",
+        "is_failing",
         "leader",
         "relay",
         "role",
@@ -44,6 +45,8 @@ class Replicas:
         self.role = role
         self.gid = gid
         self.addresses = addresses
+        self.is_failing = False
+        """Whether the latest attempt at any replica had to be retried."""
         self.leader: str | None = None
         self.relay: str | None = None
         self.unreachable: str | None = None
@@ -84,7 +87,7 @@ class Replicas:
 
     def answered(self, address: str) -> None:
         """Record that the replica at `address` answered as the leader."""
-        self.leader = address
+        self.leader, self.is_failing = address, False
         self.relay = self.unreachable = None
         if self._suspect_until:
             self._suspect_until.pop(address, None)

@@ -56,6 +56,10 @@ EARLIER_MAPS_MAX = 16
 EARLIER_MAP_WAIT_S = 1.0
 """How long a search in earlier maps may wait for each of them. By then the unresponsive group may have recovered."""
 
+HOLDERS_CHECK_S = 20.0
+"""At most this often, a fetch of the map drops the holders that are failing. A holder may be gone although no request
+finds all its replicas unreachable: the timeout may be too short, or one replica may still run."""
+
 MAP_TIME_OLD_S = 30.0
 """At this age any request starts a refresh in the background, while writes continue with the old cluster time. That
 only makes a session seem older than it is, and a session lives for an hour of cluster time."""
@@ -108,6 +112,7 @@ class Router:
         self._holders: dict[int, Replicas] = {}
         self._second_tries: set[int] = set()
         """The shards whose holder was chosen because another holder was unreachable."""
+        self._holders_checked_at = 0.0
         self.level = 0
         """The highest cluster version that the controllers have reported."""
         self._map_time_ms = 0
@@ -160,7 +165,8 @@ class Router:
             gid = shard_map.owner(shard)
             group = self._holders.get(shard) or (self._groups[gid] if gid != NO_GROUP else None)
             if group is not None:
-                call.asked_gid = group.gid
+                if group.gid != call.asked_gid:
+                    call.asked_gid, call.all_refused = group.gid, False
                 return Route(shard_map.num, group)
             try:
                 await self._refresh(call, beyond=shard_map.num, wait_ms=OWNERLESS_POLL_MS)
@@ -384,12 +390,12 @@ class Router:
             return
         call.unreached.clear()
         call.last_error = None  # handled here
-        if call.all_refused or asyncio.get_running_loop().time() - self._refreshed_at >= REFRESH_S_MIN:
+        is_last_round = call.all_refused and (holder is None or call.denial is not None)
+        if is_last_round or asyncio.get_running_loop().time() - self._refreshed_at >= REFRESH_S_MIN:
             await self.refresh_addresses(call)
         present = self._holders.get(shard) or self._groups.get((self._map or shard_map).owner(shard))
-        if present is not group or (call.all_refused and (holder is None or call.denial is not None)):
+        if is_last_round or present is not group:
             return
-        call.all_refused = False  # other daemons have taken over the holder's addresses
         if holder is None or not call.silent_gid:  # the error names the owner rather than an earlier one
             call.silent_gid = group.gid
         if self._holders.pop(shard, None) is not None:
@@ -483,6 +489,9 @@ class Router:
     def _update(self, fetched: Fetched, asked_at: float) -> None:
         self._refreshed_at = asked_at
         self.level = max(self.level, fetched.level)
+        if asked_at >= self._holders_checked_at + HOLDERS_CHECK_S:
+            self._holders_checked_at = asked_at
+            self._holders = {shard: holder for shard, holder in self._holders.items() if not holder.is_failing}
         if fetched.map_time_ms >= self._map_time_ms:
             self._map_time_ms = fetched.map_time_ms
             self._fetched_at = asked_at
@@ -524,8 +533,6 @@ class Router:
 
     async def _freshen(self) -> None:
         set_task_deadline(None)  # all requests share this refresh
-        # A holder may be gone, and requests may be too short to find all its replicas unreachable.
-        self._holders = {shard: holder for shard, holder in self._holders.items() if holder.leader is not None}
         loop = asyncio.get_running_loop()
         try:
             while True:

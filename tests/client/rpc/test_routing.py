@@ -446,8 +446,8 @@ def test_a_client_returns_to_the_owner_from_earlier_owners_that_are_gone(fate, t
             await kv.put(key, b"1")
             for server in cluster.groups[1]:
                 server.stop()
-            with pytest.raises(Timeout):
-                await kv.get(key)
+            failures = await asyncio.gather(*(kv.get(key) for _ in range(8)), return_exceptions=True)
+            assert {type(failure) for failure in failures} == {Timeout}
             for server in cluster.groups[1]:
                 await server.start()
             started, entry = now(), None
@@ -459,7 +459,8 @@ def test_a_client_returns_to_the_owner_from_earlier_owners_that_are_gone(fate, t
     with_cluster(run, gids=(1, 2, 3))
 
 
-def test_a_client_with_a_short_timeout_forgets_a_holder_that_is_gone():
+@pytest.mark.parametrize("fetches_often", [False, True])
+def test_a_client_with_a_short_timeout_forgets_a_holder_that_is_gone(fetches_often):
     """No single request lasts long enough to find all replicas of the holder unreachable."""
 
     async def run(cluster):
@@ -474,7 +475,27 @@ def test_a_client_with_a_short_timeout_forgets_a_holder_that_is_gone():
                     assert await kv.get(key) is None
                     break
                 timeouts += 1
+                if fetches_often:
+                    await kv._cluster.router.renew_map_time(kv._cluster.call("fetch the map"))
         assert timeouts > 0 and now() - started < routing.MAP_TIME_OLD_S + 1
+
+    with_cluster(run)
+
+
+def test_follower_reads_stay_with_a_holder_that_answers():
+    async def run(cluster):
+        key = keys_of_shard(0)[0]
+        cluster.shard_map = cluster.make_map(1, (1, 1, 1, 1))
+        cluster.everywhere(1, first(1, refusing(WrongGroup(1, 2))))
+        cluster.everywhere(2, on_verb(Verb.READ, lambda asked: asked.reply(cluster.read(1, asked.body)) or True))
+        async with client(cluster, reads="follower") as kv:
+            await kv.get(key)
+            cluster.everywhere(1, drop)
+            asked_before = sum(len(server.asked(Verb.READ)) for server in cluster.groups[1])
+            for _ in range(20):
+                await asyncio.sleep(routing.MAP_TIME_OLD_S / 4)
+                assert await kv.get(key) is None
+        assert sum(len(server.asked(Verb.READ)) for server in cluster.groups[1]) == asked_before
 
     with_cluster(run)
 
