@@ -127,7 +127,7 @@ class Drill:
             for each in members(summary_of(node, overview))
             if (each.group.label, each.state) == ("1", "leader")
         ]
-        [directory] = node.data_dir.glob("shardkv-1-*")
+        [directory] = (path for path in node.data_dir.glob("shardkv-1-*") if path.suffix != ".damaged")
         table = max(wait_until(lambda: list(directory.glob("engine/*/*.sst"))), key=lambda path: path.stat().st_size)
         damage(table, "flip", table.stat().st_size // 2)
         cluster.wait_for(lambda _: directory.with_suffix(".damaged").exists())
