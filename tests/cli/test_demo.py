@@ -32,19 +32,26 @@ def tell(self, commit, tell=voting.Ballot._tell):
 voting.Ballot._tell = tell
 """
 PATIENT_COORDINATORS = """
-from raftkv.daemons.coordinator import open_transactions
-open_transactions.PREPARE_TIMEOUT_S = 3600
+from raftkv.daemons.coordinator import open_transactions, outages
+open_transactions.PREPARE_TIMEOUT_S = outages.DOWN_AFTER_S = 3600
 """
 FIRST_TRANSFER_TIMES_OUT = """
 import os, pathlib
-from raftkv.daemons.coordinator import voting
+from raftkv.daemons.coordinator import broadcasts, voting
+from raftkv.protocol.errors import Unavailable
 
 def ask(self, ask=voting.Ballot.ask_for_votes, marker=pathlib.Path(os.environ["PYTHONPATH"], "asked")):
     open_transactions.PREPARE_TIMEOUT_S = 3600 if marker.exists() else 0.001
     marker.touch()
     ask(self)
 
+def announce(self, gid, announce=broadcasts.Groups.announce):
+    self.outages.note(gid, Unavailable("no reply yet"))
+    return announce(self, gid)
+
+outages.DOWN_AFTER_S = 0
 voting.Ballot.ask_for_votes = ask
+broadcasts.Groups.announce = announce
 """
 
 
@@ -86,7 +93,7 @@ def test_without_a_terminal_it_tells_all_stories_and_ignores_the_users_cluster(t
 
 @pytest.mark.release
 def test_the_transfer_is_repeated_if_the_coordinator_times_out_first(temporary, tmp_path):
-    """On a busy machine, an election of the coordinators can abort a later attempt too."""
+    """Each new leader of the coordinators notices at once that Bob's group is down."""
     patched = in_coordinators(tmp_path, FIRST_TRANSFER_TIMES_OUT)
     ran = run("raftkv", "demo", timeout_s=DEMO_S, TMPDIR=str(temporary), **patched)
     assert (ran.code, ran.err) == (0, "") and b"Once more:" in ran.out, ran.out.decode()

@@ -179,14 +179,12 @@ class Stories:
         alice, bob = await self._owner("alice"), await self._owner("bob")
         frozen = " ".join(f"{bob}/{replica}" for replica in range(3))
         say("text", "Alice pays Bob 30. Bob's group is frozen, so only Alice's can vote.")
-        await run(f"raftkv local pause {frozen}", is_quiet=True)
-        client, dead = await self._interrupt_transfer(alice)
+        client, dead = await self._interrupt_transfer(alice, frozen)
         say("text", "The new coordinator leader can't know Bob's vote, so it waits for his group.")
         await run(f"raftkv local resume {frozen}", is_quiet=True)
         output, errors = await client.communicate()
         self._steps.show(errors.decode() or "OK")
-        _, txid, *_ = output.decode().split()
-        outcome = str(await self._kv.txn_status(bytes.fromhex(txid)))
+        outcome = str(await self._kv.txn_status(_txid_in(output)))
         is_told = client.returncode == {"committed": ExitCode.DONE, "aborted": ExitCode.CONFLICT}.get(outcome)
         self._check(is_told, f"the transfer is {outcome}, and the client was told so")
         await run(f"raftkv local start {dead}")
@@ -198,14 +196,19 @@ class Stories:
             await run("raftkv-kv", TRANSFERRING, TRANSFER, is_quiet=True)
         await self._check_balances(70, 130)
 
-    async def _interrupt_transfer(self, gid: int) -> tuple[Process, str]:
-        """Kill the coordinators' leader once group `gid` has voted. Return the waiting client, and the dead replica."""
+    async def _interrupt_transfer(self, gid: int, frozen: str) -> tuple[Process, str]:
+        """Pause the replicas `frozen`, begin the transfer, and kill the coordinators' leader once `gid` has voted.
+
+        Return the waiting client, and the dead replica. Each attempt pauses anew, because a leader that has noticed
+        that a group is down asks no group for a vote.
+        """
         run = self._steps.run
 
         async def has_voted() -> bool:
             return bool((await _until(lambda: self._leader(gid), f"a leader of group {gid}")).get("prepared"))
 
         for _ in range(ATTEMPTS_MAX):
+            await run(f"raftkv local pause {frozen}", is_quiet=True)
             client = await self._steps.start("raftkv-kv", f"{TRANSFERRING} &")
             assert client.stdin is not None
             client.stdin.write(TRANSFER.encode())
@@ -220,7 +223,11 @@ class Stories:
                 return client, dead
             self._stage.say("text", "The coordinator timed out and aborted before it was killed. Once more:")
             await run(f"raftkv local start {dead}")
-            await client.wait()
+            await run(f"raftkv local resume {frozen}", is_quiet=True)
+            output, _ = await client.communicate()
+            await self._kv.resolve_txn(_txid_in(output))
+            # This undoes a transfer that has committed meanwhile, and waits until the leader reaches both groups.
+            await self._kv.commit_if({}, {"alice": "100", "bob": "100"})
         raise LocalFailure("demo: the coordinator always aborted the transfer before it could be killed")
 
     # ---- checks
@@ -269,6 +276,12 @@ class Stories:
         groups = await self._controllers.coordinators() if gid is None else (await self._controllers.query()).groups
         addresses = groups[gid or min(groups)]
         return leader_of(await poll_status(self._controllers, addresses, STATUS_TIMEOUT_S))
+
+
+def _txid_in(output: bytes) -> bytes:
+    """Return the transaction's ID in the output of the transfer."""
+    _, txid, *_ = output.decode().split()
+    return bytes.fromhex(txid)
 
 
 def _replica_in(killed: str) -> str:
