@@ -10,6 +10,7 @@ import gc
 import inspect
 import itertools
 import json
+import logging
 import os
 import random
 import signal
@@ -20,6 +21,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
 import raftkv
+from raftkv.client.rpc.calls import log
 from tests.waiting import HANG_S, wait_until
 
 GENERATORS = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR | inspect.CO_COROUTINE
@@ -50,7 +52,7 @@ class Calls:
         self._acknowledged.append(b"%d" % number)
 
     def _check(self):
-        marks = Counter(mark for _, log in self._kv.scan(self._prefix + "log/") for mark in log.value.split(b",")[:-1])
+        marks = Counter(mark for _, got in self._kv.scan(self._prefix + "log/") for mark in got.value.split(b",")[:-1])
         assert set(marks.values()) == {1}, "a write was applied twice"
         assert marks.keys() >= set(self._acknowledged), "a write was lost"
         return {"writes": len(marks), "unacknowledged": len(marks) - len(self._acknowledged)}
@@ -131,6 +133,15 @@ class Calls:
         with self._kv.watch(key=(key := self._fresh())) as watch, self._kv.keep(key, "v", ttl_s=3600):
             next(watch)
 
+    def warning(self):
+        """Any call may deliver a warning of the background thread, such as that about a dropped lock."""
+
+        async def warn():
+            log(logging.WARNING, "a warning")
+
+        with self._kv.watch(key=self._fresh()):  # or the call first polls for the thread's exit, for a varying time
+            self._kv._runner.run(warn())
+
     def administration(self):
         self._controllers.query()
         self._controllers.status()
@@ -148,7 +159,7 @@ class Trial:
         self.arrived, self.slowest_s, self.raised_s = 0, 0, None
 
     def handler(self, number, frame):
-        self.raised_s = time.monotonic()
+        self.raised_s, self.raised_at = time.monotonic(), f"{frame.f_code.co_filename}:{frame.f_lineno}"
         raise TimeLimit
 
     def run(self, name, arm, disarm):
@@ -163,7 +174,7 @@ class Trial:
                 self.arrived += 1
                 self.slowest_s = max(self.slowest_s, time.monotonic() - self.raised_s)
             else:
-                assert self.raised_s is None, f"{name} swallowed the exception"
+                assert self.raised_s is None, f"{name} swallowed the exception raised at {self.raised_at}"
         gc.collect(0)
         return self.raised_s is not None
 
@@ -207,6 +218,7 @@ def main(addresses, mode, count="0"):
     for name in names:  # imports all modules
         trial.run(name, int, int)
     gc.disable()  # Python discards an exception that interrupts a finalizer, whichever library it belongs to
+    logging.disable()  # so does `logging`, while it creates or emits a record
 
     def bystander():
         while not done.wait(0.02):
