@@ -12,12 +12,12 @@ from datetime import datetime, timedelta, timezone
 import pytest
 
 from raftkv.backup.directory import Directory
-from tests.buckets.backups import listed
+from tests.buckets.backups import assert_whole, listed
 from tests.buckets.proxy import Request, error
 from tests.buckets.server import KEY, READ_ONLY, SECRET
 from tests.cli.clusters import run
 from tests.compatibility.old_release import old_environment
-from tests.compatibility.test_releases import each_release, typed
+from tests.compatibility.test_releases import releases_since, switch, typed
 from tests.system.cluster import Cluster, running
 from tests.system.test_backups import begin, ctl, interrupt, stored
 from tests.waiting import HANG_S, wait_until
@@ -172,8 +172,9 @@ def test_a_mistyped_prefix_stays_empty(s3_server, url):
     assert not s3_server.names(url)
 
 
-@each_release
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0", "0.4.0"])
 def test_backups_of_an_earlier_release_restore_from_a_bucket(s3_server, url, tmp_path, version):
+    """These releases write only to directories."""
     old = Cluster(tmp_path / "old", groups=2, replicas=1, controllers=1)
     with running(old, environment=old_environment(version)):
         typed(old, "kv", release=version, stdin=b'put a 1\nput "b\\tc" "\\x00\\xff"\n')
@@ -187,3 +188,38 @@ def test_backups_of_an_earlier_release_restore_from_a_bucket(s3_server, url, tmp
     with running(Cluster(tmp_path / "new", replicas=1, controllers=1)) as new:
         result(new, "restore", f"{url}/backup-000001.json")
         assert typed(new, "kv", "scan") == pairs
+
+
+@releases_since("0.5.0")
+def test_a_bucket_of_an_earlier_release_is_continued_and_restored(s3_server, url, tmp_path, version):
+    """The releases take turns, so each reads the other's ledger and manifests, and reuses and prunes its files."""
+
+    def back_up(release, number):
+        with cluster.client() as kv:
+            kv.put("user:latest", str(number))
+        before = s3_server.names(url)
+        made = json.loads(typed(cluster, "ctl", "backup", url, "--keep", "2", "-o", "json", release=release))
+        manifests = asyncio.run(assert_whole(s3_server, url))
+        assert sorted(manifests) == [f"backup-{each:06}.json" for each in range(1, number + 1)][-2:]
+        assert made["sent_bytes"] == new_bytes(manifests[max(manifests)], before)
+        return made["manifest"]
+
+    pairs = {b"user:%d" % n: bytes([n]) for n in range(30)}
+    cluster = Cluster(tmp_path / "old", groups=2, replicas=1, controllers=1)
+    with running(cluster, environment=old_environment(version)):
+        with cluster.client() as kv:
+            for key, value in pairs.items():
+                kv.put(key, value)
+        back_up(version, 1)
+        switch(cluster, version, None, ["terminate"] * 3)
+        cluster.wait_serving()
+        back_up(None, 2)
+        assert typed(cluster, "ctl", "restore", url, "--check", release=version).startswith(b"OK 31 keys")
+        old_manifest = back_up(version, 3)
+        typed(cluster, "ctl", "upgrade")
+        back_up(None, 4)
+    with running(Cluster(tmp_path / "new", replicas=1, controllers=1)) as new:
+        result(new, "restore", old_manifest)
+        assert stored(new, b"user:") == pairs | {b"user:latest": b"3"}
+        result(new, "restore", url, "--only", "user:latest", "--overwrite")
+        assert stored(new, b"user:") == pairs | {b"user:latest": b"4"}

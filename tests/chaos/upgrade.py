@@ -20,6 +20,7 @@ TOO_NEW = {
     "0.2.0": (78, f"is at level {levels.PRESENT.highest}, which this release, 0.2.0, doesn't know"),
     "0.3.0": (78, f"is at cluster version {levels.PRESENT.highest}, which this release, 0.3.0, doesn't support"),
     "0.4.0": (78, f"is at cluster version {levels.PRESENT.highest}, which this release, 0.4.0, doesn't support"),
+    "0.5.0": (78, f"is at cluster version {levels.PRESENT.highest}, which this release, 0.5.0, doesn't support"),
 }
 """The exit status and the message of each old release on upgraded data."""
 

@@ -1,1 +1,1 @@
-"""The data, programs, clients and daemons of releases 0.1.0 to 0.4.0, and the nodes of 0.4.0, against this release."""
+"""The data, programs, clients and daemons of releases 0.1.0 to 0.5.0, and nodes since 0.4.0, against this release."""

@@ -1,16 +1,17 @@
-"""One valid sample of each command of release 0.4.0, and mutations of them at every field and every bound.
+"""One valid sample of each command of release 0.5.0, and mutations of them at every field and every bound.
 
-`python -m tests.compatibility.mutated_commands` must run under that release. It writes its validators' verdicts.
+`python -m tests.compatibility.mutated_commands ROLE NUMBER…` writes the imported release's verdicts on those commands.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Any
 
 import msgpack
 
+from raftkv.protocol.levels import PRESENT
 from tests import wire as w
 
 SHARDS, SHARD = 16, 15  # the keys' hash tag is in this shard
@@ -42,6 +43,9 @@ SAMPLES: dict[str, list[list[Any]]] = {
         [w.INCR, *SESSION, KEY, -2],
         [w.OPERATE, *SESSION, KEY, b"\x90"],
         [w.DELETE_SLICE, *SESSION, b"p", b"pa", b"pz", 10],
+        [w.INCR_EXPIRING, *SESSION, KEY, -2, 100],
+        [w.OVERWRITE, *SESSION, KEY, b"v", 7, None],
+        [w.OVERWRITE, *SESSION, KEY, b"v", None, b"old"],
         [w.CONFIG, b"map"],
         [w.CONFIG_LOST, b"map", 1000, [2], [1, 2], [[3, 1]]],
         [w.IMPORT_START, 1, 2, 3, 4, 5],
@@ -78,6 +82,7 @@ SAMPLES: dict[str, list[list[Any]]] = {
         [w.INIT, ID, SHARDS],
         [w.INIT_CLOSED, ID, SHARDS],
         [w.PLACE, 1, 2, CHANGE],
+        [w.PERMIT, 1, msgpack.packb(["reason", [[b"n" * 8, b"boot"]]])],
         [w.JOIN, *CONTROL, [[1, ["a:1", "b:1"]], [2, ["c:1"]]]],
         [w.LEAVE, *CONTROL, [1, 2]],
         [w.MOVE, *CONTROL, 1, 2],
@@ -111,8 +116,6 @@ SAMPLES: dict[str, list[list[Any]]] = {
         [w.UNFENCE, TXID],
     ],
 }
-STATES = {"group": [(SHARDS, 3), (0, 3), (SHARDS, 0)], "controller": [(0, 3)], "coordinator": [(0, 3)]}
-"""The numbers of shards and the cluster versions under which each command is validated."""
 
 _BOUNDS = (0, 2, 5, 16, 64, 127, 256, 512, 10_000, 16_384, 2**31, 2**32, 2**48, 2**62, 2**63)
 NUMBERS = sorted({-(2**63), -2, 2**64 - 1, *(bound + step for bound in _BOUNDS for step in (-1, 0, 1))})
@@ -179,12 +182,27 @@ def mutations(sample: list[Any]) -> Iterator[bytes]:
     yield encoded + b"\0"
 
 
+def mutated(role: str, numbers: Container[int]) -> Iterator[bytes]:
+    return (each for sample in SAMPLES[role] if sample[w.NUMBER] in numbers for each in mutations(sample))
+
+
+def states(role: str, level: int) -> list[tuple[int, int]]:
+    """Return the numbers of shards and the cluster versions under which a release at `level` validates each command."""
+    return [(SHARDS, level), (0, level), (SHARDS, 0)] if role == "group" else [(0, level)]
+
+
 def verdict(refusal: list[Any] | None) -> list[Any]:
     """Return a refusal's code, with its fields unless they are only a text; nothing for a valid command."""
     return [] if refusal is None else refusal if len(refusal) > 2 else refusal[:1]
 
 
-def main() -> None:
+def decoder_and_rules(role: str) -> tuple[Callable, Callable]:
+    from raftkv.machines import codec, rules
+
+    return getattr(codec, f"{role.upper()}_COMMANDS").decode, rules.refuse
+
+
+def decoder_and_rules_of_0_4_0(role: str) -> tuple[Callable, Callable]:
     from raftkv.machines.shapes import refuse_shape
 
     from raftkv.machines.controller import ShardMapMachine
@@ -197,13 +215,22 @@ def main() -> None:
         "controller": lambda command, *_: controller._refuse_shape(command),
         "coordinator": lambda command, *_: _shape_problem(command) and bad_request(""),
     }
-    role = sys.argv[1]
-    for encoded in (each for sample in SAMPLES[role] for each in mutations(sample)):
+
+    def decode(encoded: bytes) -> Any:
         try:
-            command = msgpack.unpackb(encoded)
+            return msgpack.unpackb(encoded)
         except (ValueError, TypeError, msgpack.UnpackException):
-            command = None
-        sys.stdout.buffer.write(msgpack.packb([verdict(validators[role](command, *state)) for state in STATES[role]]))
+            return None
+
+    return decode, validators[role]
+
+
+def main() -> None:
+    role, *numbers = sys.argv[1:]
+    decode, refuse = decoder_and_rules_of_0_4_0(role) if PRESENT.name == "0.4.0" else decoder_and_rules(role)
+    for command in map(decode, mutated(role, {*map(int, numbers)})):
+        verdicts = [verdict(refuse(command, *state)) for state in states(role, PRESENT.highest)]
+        sys.stdout.buffer.write(msgpack.packb(verdicts))
 
 
 if __name__ == "__main__":

@@ -70,10 +70,10 @@ class MixedNodes(NodeCluster):
                     check_release(pid, self._versions[node])
         return overview
 
-    def redis(self) -> Resp:
+    def redis(self, node: Node | None = None) -> Resp:
         def connected() -> Resp | None:
             with suppress(ConnectionRefusedError):
-                return Resp(self.nodes[0].redis_port, HANG_S)
+                return Resp((node or self.nodes[0]).redis_port, HANG_S)
 
         return wait_until(connected)
 
@@ -93,7 +93,7 @@ def initialized(
     """
     with supervised(MixedNodes(folder, count, options)) as cluster:
         cluster.start(cluster.nodes[:3], version, environment)
-        script = f"init --replicas {min(count, 3)} --groups {groups} --shards 4\nrepair off --after 7m\n"
+        script = f"init --replicas {3 if count >= 3 else 1} --groups {groups} --shards 4\nrepair off --after 7m\n"
         cluster.type(version, "raftkv-ctl", script.encode())
         cluster.wait_healthy()
         yield cluster

@@ -26,9 +26,10 @@ import raftkv
 from tests.compatibility.archives import unpack_all
 
 VERSION = "0.1.0"
-COMMITS = {"0.1.0": "7e34237", "0.2.0": "da6b9bd", "0.3.0": "20f8883", "0.4.0": "08b6eef3"}
-LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2, "0.4.0": 3}
+COMMITS = {"0.1.0": "7e34237", "0.2.0": "da6b9bd", "0.3.0": "20f8883", "0.4.0": "08b6eef3", "0.5.0": "79c84931"}
+LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2, "0.4.0": 3, "0.5.0": 4}
 """The highest cluster version of each release."""
+NEWEST = list(COMMITS)[-1]
 ROOT = Path(__file__).parents[2]
 
 

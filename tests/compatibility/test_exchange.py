@@ -21,8 +21,9 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
     [
         ("0.1.0", "", 1, []),
         ("0.2.0", "", 1, []),
-        ("0.3.0", "back upgrade", 1, ["move"]),
+        ("0.3.0", "", 1, []),
         ("0.4.0", "back upgrade", 1, ["move"]),
+        ("0.5.0", "back upgrade", 1, ["move"]),
         *(pytest.param(version, "back upgrade", 6, [*MAP], marks=pytest.mark.release) for version in COMMITS),
     ],
 )

@@ -10,19 +10,20 @@ import pytest
 
 import raftkv
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.levels import PRESENT
-from tests.compatibility import application_0_4_0
+from raftkv.protocol.levels import PERMITS_LEVEL, PRESENT
+from tests.compatibility import application_0_4_0, application_0_5_0
 from tests.compatibility.nodes import MixedNodes, initialized, table_of
 from tests.compatibility.old_release import LEVELS
 from tests.compatibility.procedure import DATA, DAY_S, NEW, Load
 from tests.compatibility.test_releases import check_clients_of_all_releases, releases_since
-from tests.nodes.cluster import Node
+from tests.nodes.cluster import Node, summary_of
 from tests.system.test_backups_of_collections import READS, SIZES, write_collections
 from tests.system.undelivered import UNDELIVERED_DECISIONS
 from tests.waiting import HANG_S, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200), releases_since("0.4.0")]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
+APPLICATIONS = {"0.4.0": application_0_4_0, "0.5.0": application_0_5_0}
 SNAPSHOTS = ("--snapshot-entries", "50")
 """Part of the state is then only in the engine, and part of it only in the log."""
 
@@ -100,6 +101,7 @@ def commit_with_a_range(cluster: MixedNodes) -> tuple[str, list[str]]:
         return kv.run_transaction(write)
 
 
+@releases_since("0.4.0")
 def test_directory_and_backup_of_a_node_open_whole(version: str, tmp_path: Path) -> None:
     """Groups of one replica can't hide a loss. Each end leaves the votes of an acknowledged transaction undecided."""
     backup = tmp_path / "backup"
@@ -145,6 +147,29 @@ def check_refuses_upgraded_data(cluster: MixedNodes, node: Node, version: str) -
     cluster.start([node], NEW)
 
 
+@releases_since("0.5.0")
+def test_redis_clients_are_forwarded_between_releases(version: str, tmp_path: Path) -> None:
+    with initialized(tmp_path, version, count=2, groups=1) as cluster:
+        overview = cluster.overview()
+        forwarder, server = sorted(
+            cluster.nodes,
+            key=lambda node: "shardkv" in {each.group.role for each in summary_of(node, overview).replicas},
+        )
+        for old, new in [(server, forwarder), (forwarder, server)]:
+            for node in cluster.nodes:  # a forwarder that outlived its target would disconnect its clients later
+                end(node, "stop")
+            cluster.start([old], version)
+            cluster.start([new], NEW)
+            cluster.wait_healthy()
+            with cluster.redis(server) as producer:
+                assert producer.ask("RPUSH", "jobs", "first", "second") == 2
+                with cluster.redis(forwarder) as consumer:
+                    for job in (b"first", b"second"):
+                        assert consumer.ask("BLPOP", "jobs", 0) == [b"jobs", job]
+                    assert consumer.ask("QUIT") == b"OK"
+                assert producer.ask("LLEN", "jobs") == 0
+
+
 class Rollout:
     """An operator who follows docs/releases.md on a cluster of nodes under load."""
 
@@ -156,8 +181,10 @@ class Rollout:
         cluster, node = self.cluster, self.cluster.nodes[number]
         before = table_of(cluster.overview()), cluster.directories()
         if how == "stop":
-            drained = cluster.attempt(NEW, f"raftkv-ctl --timeout {HANG_S} drain {node.address}")
-            assert drained.code == 0 and "holds no permit" in drained.err, drained
+            has_permits = min(cluster_versions(cluster)) >= PERMITS_LEVEL
+            command = f"raftkv-ctl --timeout {HANG_S} drain {node.address}"
+            drained = cluster.attempt(version if has_permits else NEW, command)
+            assert drained.code == 0 and ("holds no permit" not in drained.err) == has_permits, drained
         end(node, how)
         cluster.start([node], version)
         after = table_of(cluster.wait_healthy()), cluster.directories()
@@ -186,11 +213,12 @@ class Rollout:
         self.cluster.type(version, "raftkv-ctl", script.encode())
 
 
+@releases_since("0.4.0")
 def test_rolling_upgrade_and_rollback_of_nodes(version: str, tmp_path: Path) -> None:
     """In each direction, the first node to switch leads the others while the number of groups changes."""
     with initialized(tmp_path, version, *SNAPSHOTS, "--election-timeout", "1", count=3, groups=1) as cluster:
         fill(cluster, version)
-        expected, load = contents(cluster), Load(cluster, version, application_0_4_0)
+        expected, load = contents(cluster), Load(cluster, version, APPLICATIONS[version])
         rollout = Rollout(cluster, load)
         with load.running():
             for before, after, groups in [(version, NEW, 2), (NEW, version, 1)]:
@@ -205,11 +233,12 @@ def test_rolling_upgrade_and_rollback_of_nodes(version: str, tmp_path: Path) -> 
 
 
 @pytest.mark.release
+@releases_since("0.4.0")
 def test_nodes_are_replaced_across_releases_and_then_upgraded(version: str, tmp_path: Path) -> None:
     """Each new node receives all its replicas as snapshots from leaders of the other release."""
     with initialized(tmp_path, version, *SNAPSHOTS, "--election-timeout", "1", count=5) as cluster:
         fill(cluster, version)
-        expected, load = contents(cluster), Load(cluster, version, application_0_4_0)
+        expected, load = contents(cluster), Load(cluster, version, APPLICATIONS[version])
         rollout = Rollout(cluster, load)
         with load.running():
             rollout.replace(1, 3, NEW)

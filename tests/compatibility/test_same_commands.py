@@ -1,6 +1,7 @@
-"""The decoders and rules accept exactly the commands that the hand-written validators of release 0.4.0 accept.
+"""The decoders and rules accept exactly the commands that the releases since 0.4.0 accept.
 
-Otherwise replicas of the two releases would diverge. msgspec takes part in that decision, so its version is pinned.
+Otherwise replicas of two releases would diverge. msgspec takes part in that decision, so its version is pinned.
+Only 0.4.0, whose validators don't use msgspec, can reveal a change in it.
 """
 
 from __future__ import annotations
@@ -15,35 +16,39 @@ import pytest
 from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS
 from raftkv.machines.results import BAD_REQUEST, BUSY
 from raftkv.machines.rules import refuse
-from tests.compatibility.mutated_commands import SAMPLES, STATES, mutations, verdict
-from tests.compatibility.old_release import LEVELS, ROOT, old_environment
+from tests.compatibility.mutated_commands import SAMPLES, mutated, states, verdict
+from tests.compatibility.old_release import LEVELS, NEWEST, ROOT, old_environment
+from tests.compatibility.test_releases import releases_since
 
 CODECS = {"group": GROUP_COMMANDS, "controller": CONTROLLER_COMMANDS, "coordinator": COORDINATOR_COMMANDS}
+
+
+def numbers_of(role, version):
+    return {number for number, kind in CODECS[role].kinds.items() if kind.since <= LEVELS[version]}
 
 
 @pytest.mark.parametrize("role", CODECS)
 def test_every_released_command_has_a_valid_sample_that_encodes_to_the_same_bytes(role):
     codec = CODECS[role]
-    released = {number for number, kind in codec.kinds.items() if kind.since <= LEVELS["0.4.0"]}
-    assert {number for number, *_ in SAMPLES[role]} == released
+    assert {number for number, *_ in SAMPLES[role]} == numbers_of(role, NEWEST)
     for encoded in map(msgpack.packb, SAMPLES[role]):
         command = codec.decode(encoded)
-        assert refuse(command, *STATES[role][0]) is None, command
+        assert refuse(command, *states(role, LEVELS[NEWEST])[0]) is None, command
         assert command.encode() == msgpack.packb(command.to_array()) == encoded
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("role", CODECS)
-def test_mutated_commands_get_the_verdicts_of_release_0_4_0(role):
-    environment = old_environment("0.4.0")
+@releases_since("0.4.0")
+def test_mutated_commands_get_the_same_verdicts(version, role):
+    environment, numbers = old_environment(version), numbers_of(role, version)
     environment["PYTHONPATH"] += os.pathsep + str(ROOT)
-    program = [sys.executable, "-m", "tests.compatibility.mutated_commands", role]
+    program = [sys.executable, "-m", "tests.compatibility.mutated_commands", role, *map(str, numbers)]
     codec, differences, counts = CODECS[role], [], {True: 0, False: 0}
     with subprocess.Popen(program, env=environment, stdout=subprocess.PIPE) as old:
-        mutated = (each for sample in SAMPLES[role] for each in mutations(sample))
-        for encoded, expected in zip(mutated, msgpack.Unpacker(old.stdout), strict=True):
+        for encoded, expected in zip(mutated(role, numbers), msgpack.Unpacker(old.stdout), strict=True):
             command = codec.decode(encoded)
-            for state, theirs in zip(STATES[role], expected, strict=True):
+            for state, theirs in zip(states(role, LEVELS[version]), expected, strict=True):
                 ours = verdict(refuse(command, *state))
                 is_also_malformed = (theirs, ours) == ([BUSY], [BAD_REQUEST])  # types are now checked first
                 if ours != theirs and not is_also_malformed:

@@ -1,4 +1,4 @@
-"""Scripts and programs for release 0.4.0 get the same output from its commands and daemons as from this release's.
+"""Scripts and programs for a release since 0.4.0 get the same output from its commands and daemons as from today's.
 
 Each combination has a new cluster of one node, so that the versions of keys are the same.
 """
@@ -26,12 +26,15 @@ from tests.compatibility.old_release import LEVELS, ROOT, old_source
 from tests.compatibility.procedure import DAY_S, NEW, release
 from tests.compatibility.test_cluster_version_2 import CLIENTS, COLLECTIONS, in_all_forms
 from tests.compatibility.test_old_clients import is_same
+from tests.compatibility.test_releases import releases_since
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
-OLD = "0.4.0"
-TXID = re.compile(r"\b[0-9a-f]{32}\b")
+SCRIPTS = ("0.3.0", "0.4.0", "0.5.0")
+"""The releases whose new features have scripts in clients/. Each release also runs those of the earlier ones."""
+VARYING = re.compile(r"\b[0-9a-f]{32}\b|\b127[.\d]+:\d+")
+"""Transaction IDs and addresses."""
 ONE_SHOTS = {
     "raftkv-kv import - --format csv --key id --record --prefix i:": 0,
     "raftkv-kv scan i: --null": 0,
@@ -43,7 +46,9 @@ ONE_SHOTS = {
 """Commands and their exit codes."""
 CSV = b"id,name\n1,a\n2,b\n"
 HOT = "hot --duration 0.2"
-BACKUPS = ("backup {folder}/backup", "restore {folder}/backup --check")
+EVENTS = "events"
+CATALOG = ("backups {folder}/backup", "restore {folder}/backup --check --at 2200-01-01T00:00:00Z")
+BACKUPS = ("backup {folder}/backup", "restore {folder}/backup --check", *CATALOG)
 """A client can back up only the cluster versions that it supports."""
 REPORTS = {
     "raftkv-kv": ["locks"],
@@ -63,9 +68,11 @@ REPORTS = {
         *BACKUPS,
         "query -1",
         "version",
+        EVENTS,  # the last, because it prints several lines
     ],
 }
 """Their values vary, so only the members and types of their JSON are compared, and the headings of their tables."""
+SINCE_0_5_0 = (*CATALOG, EVENTS)
 
 
 class Transcript(NamedTuple):
@@ -108,27 +115,32 @@ def reports(cluster: MixedNodes, client: str, omitted: Sequence[str]) -> tuple[d
     return (found, headings) if is_sampled else None
 
 
-def transcript(folder: Path, *, daemons: str, client: str) -> Transcript:
+def transcript(folder: Path, version: str, *, daemons: str, client: str) -> Transcript:
+    """Run what was written for `version`."""
+    scripts = SCRIPTS[: SCRIPTS.index(version) + 1]
+    omitted = () if "0.5.0" in scripts else SINCE_0_5_0
+    if (daemons, client) == (NEW, version) and LEVELS[version] < PRESENT.highest:
+        omitted += BACKUPS
     with initialized(folder, daemons, "--slow-threshold", "0.001ms") as cluster:
         with cluster.redis() as redis:
             for command in COLLECTIONS:
                 assert not isinstance(redis.ask(*command.split()), Exception)
         output = ""
         for program in ("kv", "ctl"):
-            script = in_all_forms(f"{program}-0.3.0.txt") + in_all_forms(f"{program}-0.4.0.txt")
+            script = b"".join(in_all_forms(f"{program}-{each}.txt") for each in scripts)
             output += cluster.type(client, f"raftkv-{program}", script)
         for command, code in ONE_SHOTS.items():
             ran = cluster.attempt(client, command.format(node=cluster.join[0]), CSV)
             assert ran.code == code, (command, ran)
             output += ran.out.decode() + "\n"
         output += cluster.type(client, "raftkv-kv scan i:")
-        program = [sys.executable, str(CLIENTS / "program_0_4_0.py"), cluster.addresses]
-        package = subprocess.check_output(program, env=clean_environment(**release(client)), text=True)
-        assert Path(package).parent == (ROOT if client == NEW else old_source(client))
+        for each in scripts[1:]:  # test_cluster_version_2.py runs the program for 0.3.0, which logs in
+            program = [sys.executable, str(CLIENTS / f"program_{each.replace('.', '_')}.py"), cluster.addresses]
+            package = subprocess.check_output(program, env=clean_environment(**release(client)), text=True)
+            assert Path(package).parent == (ROOT if client == NEW else old_source(client))
         with activity(cluster):
-            omitted = BACKUPS if (daemons, client) == (NEW, OLD) and LEVELS[OLD] < PRESENT.highest else ()
             shown = wait_until(lambda: reports(cluster, client, omitted))
-    return Transcript(TXID.sub("TXID", output).splitlines(), *shown)
+    return Transcript(VARYING.sub("…", output).splitlines(), *shown)
 
 
 def differences(expected: Any, found: Any, path: str = "") -> Iterator[str]:
@@ -143,11 +155,12 @@ def differences(expected: Any, found: Any, path: str = "") -> Iterator[str]:
         yield path
 
 
-def test_scripts_and_programs_work_with_either_client_and_either_daemons(tmp_path: Path) -> None:
-    expected = transcript(tmp_path / "expected", daemons=OLD, client=OLD)
+@releases_since("0.4.0")
+def test_scripts_and_programs_work_with_either_client_and_either_daemons(version: str, tmp_path: Path) -> None:
+    expected = transcript(tmp_path / "expected", version, daemons=version, client=version)
     assert len(expected.lines) > 200 and {"NAME", "NODE", "AGO", "ADDRESS"} <= {each[0] for each in expected.headings}
-    for daemons, client in [(NEW, NEW), (NEW, OLD), (OLD, NEW)]:
-        found = transcript(tmp_path / f"{daemons}-{client}", daemons=daemons, client=client)
+    for daemons, client in [(NEW, NEW), (NEW, version), (version, NEW)]:
+        found = transcript(tmp_path / f"{daemons}-{client}", version, daemons=daemons, client=client)
         which = f"daemons: {daemons}, client: {client}"
         assert [pair for pair in zip(expected.lines, found.lines, strict=True) if not is_same(*pair)] == [], which
         for command, report in found.reports.items():
