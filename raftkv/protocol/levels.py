@@ -31,7 +31,7 @@ class Release(NamedTuple):
         return Level(number, self.first[number])
 
 
-PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"))
+PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"))
 """The release of this program. Its cluster versions are frozen once it is released (docs/upgrading.md)."""
 
 GROUND: Final[Level] = PRESENT.level(0)

@@ -4,7 +4,7 @@
 image:
   # Your image of release 0.5.0 or later, built from the repository's Dockerfile.
   repository: raftkv
-  # The default is the chart's appVersion. To pin a digest, write 0.5.0@sha256:DIGEST.
+  # The default is the chart's appVersion. To pin a digest, write 0.6.0@sha256:DIGEST.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []
