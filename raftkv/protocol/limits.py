@@ -162,6 +162,10 @@ Until then it may buffer HELLO_BYTES_MAX."""
 CLOSE_TIMEOUT_S = 2.0
 """How long a closing connection may take to send its queued frames, before it is cut off."""
 
+CONFIRM_S = 1.0
+"""How long the receipt of a blocking pop outlasts the reply if the client sends nothing. Celery records a popped job
+with a separate request, and drops the job if that fails. The price: a failure may repeat a job of this age."""
+
 PEER_UNACKED_TIMEOUT_MS = 3_000
 """A link between Raft peers is given up, and dialled again, when the peer hasn't acknowledged data for so long
 (TCP_USER_TIMEOUT). Otherwise TCP may wait for minutes after a partition, before it tries again."""

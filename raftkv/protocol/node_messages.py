@@ -146,7 +146,7 @@ class Origin(NamedTuple):
 
 
 TUNNEL_HEADER = struct.Struct(">QI")
-"""The number of reply bytes that have reached a forwarded client's socket, and the length of the input that follows."""
+"""The number of reply bytes whose delivery the forwarding node confirms, and the length of the input that follows."""
 END_OF_INPUT = 0xFFFF_FFFF
 """The length that stands for a half-close."""
 

@@ -1,6 +1,8 @@
 """Copies bytes between a Redis client and its tunnel to a daemon, whose format `redis/tunnel.py` describes.
 
-Each side's backpressure pauses the other. A reply must never be confirmed before it has reached the client's socket.
+Each side's backpressure pauses the other. The node confirms a reply as a gateway does (`redis/blocking.py`): once it
+has reached the client's socket, and the client has then sent more, has disconnected, or has been silent for CONFIRM_S.
+So a popped element returns to its queue if the node fails or closes the connection before that.
 """
 
 from __future__ import annotations
@@ -10,13 +12,11 @@ from collections.abc import Callable
 from typing import Final, cast
 
 from raftkv.protocol.addresses import format_address
-from raftkv.protocol.limits import CLOSE_TIMEOUT_S, LOGIN_TIMEOUT_S
+from raftkv.protocol.limits import CLOSE_TIMEOUT_S, CONFIRM_S, LOGIN_TIMEOUT_S
 from raftkv.protocol.node_messages import END_OF_INPUT, TUNNEL_HEADER, Origin
 from raftkv.protocol.transport.connection import keep_alive
 from raftkv.protocol.transport.descriptors import shortage
 
-CONFIRM_S: Final = 0.01
-"""Replies are confirmed with the client's next request, or after this long."""
 HANDSHAKE_S_MAX: Final = 60.0
 
 
@@ -33,7 +33,9 @@ class ForwardedClient(asyncio.Protocol):
         self._first: list[bytes] = []
         self._timer: asyncio.TimerHandle | None = None
         self._is_silent = True
-        self._written_bytes = self._sent_bytes = 0
+        self._written_bytes = self._sent_bytes = self._confirmed_bytes = 0
+        """The reply bytes that the transport has got, that the kernel has got, and that the daemon knows about."""
+        self._sent_s = 0.0
 
     def is_silent(self) -> bool:
         return self._is_silent
@@ -44,6 +46,10 @@ class ForwardedClient(asyncio.Protocol):
             self.close()
 
     def close(self) -> None:
+        """Close both connections, and confirm nothing more."""
+        upstream, self._upstream = self._upstream, None
+        if upstream is not None:
+            _close(upstream)
         _close(self.transport)
 
     # ---- from the client
@@ -67,7 +73,7 @@ class ForwardedClient(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._upstream is not None:
-            self._send(len(data), data)
+            self._send(self._sent_bytes, len(data), data)
         else:
             self._first.append(data)
             self._begin()
@@ -83,7 +89,7 @@ class ForwardedClient(asyncio.Protocol):
             self._forward(self)
 
     def eof_received(self) -> bool:
-        self._send(END_OF_INPUT)
+        self._send(self._sent_bytes, END_OF_INPUT)
         return self._upstream is not None
 
     def pause_writing(self) -> None:
@@ -92,24 +98,24 @@ class ForwardedClient(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         if self._upstream is not None:
+            self._note_sent()
             self._upstream.resume_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._clients.pop(self, None)
         self._cancel_timer()
-        if self._upstream is not None:
-            self._send(0)
-            _close(self._upstream)
-            self._upstream = None
+        self._send(self._sent_bytes)
+        self.close()
 
     # ---- from the daemon
 
     def on_tunnel(self, upstream: asyncio.Transport) -> None:
         self._upstream, first, self._first = upstream, b"".join(self._first), []
-        self._send(len(first), first)
+        self._send(0, len(first), first)
         if self.transport.is_closing():
             self.connection_lost(None)
         else:
+            self.transport.set_write_buffer_limits(0)  # `resume_writing` then says that the kernel has all replies
             self.transport.resume_reading()
 
     def on_reply(self, data: bytes) -> None:
@@ -117,26 +123,26 @@ class ForwardedClient(asyncio.Protocol):
             self.transport.write(data)
             self._written_bytes += len(data)
             self._note_sent()
-            self._timer = self._timer or self._loop.call_later(CONFIRM_S, self._confirm)
-
-    def on_tunnel_lost(self) -> None:
-        self._upstream = None
-        self.close()
 
     def _note_sent(self) -> None:
         if not self.transport.is_closing() and not self.transport.get_write_buffer_size():
-            self._sent_bytes = self._written_bytes
+            self._sent_bytes, self._sent_s = self._written_bytes, self._loop.time()
+            self._confirm_later()
 
-    def _confirm(self) -> None:
+    def _confirm_later(self) -> None:
+        if self._timer is None and self._confirmed_bytes < self._sent_bytes:
+            self._timer = self._loop.call_at(self._sent_s + CONFIRM_S, self._confirm, self._sent_bytes)
+
+    def _confirm(self, due_bytes: int) -> None:
         self._timer = None
-        self._note_sent()
-        self._send(0)
-        if self._sent_bytes < self._written_bytes:
-            self._timer = self._loop.call_later(10 * CONFIRM_S, self._confirm)
+        if self._confirmed_bytes < due_bytes:
+            self._send(due_bytes)
+        self._confirm_later()
 
-    def _send(self, length: int, data: bytes = b"") -> None:
+    def _send(self, confirmed_bytes: int, length: int = 0, data: bytes = b"") -> None:
+        self._confirmed_bytes = confirmed_bytes
         if self._upstream is not None and not self._upstream.is_closing():
-            self._upstream.write(TUNNEL_HEADER.pack(self._sent_bytes, length) + data)
+            self._upstream.write(TUNNEL_HEADER.pack(confirmed_bytes, length) + data)
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -165,7 +171,7 @@ class Upstream(asyncio.Protocol):
             self._client.transport.resume_reading()
 
     def connection_lost(self, error: Exception | None) -> None:
-        self._client.on_tunnel_lost()
+        self._client.close()
 
 
 def _close(transport: asyncio.Transport) -> None:

@@ -5,7 +5,8 @@ wake-up is only a hint: each attempt is an ordinary command, so elections and mi
 
 A pop leaves a receipt (`machines/group/receipts.py`). If the client disconnects before the reply has been handed to the
 kernel, the element is requeued at once. Otherwise the receipt is acknowledged when the client sends its next command or
-disconnects, or after CONFIRM_S.
+disconnects, or after CONFIRM_S. If the server closes the connection first, the client may be unable to record its job,
+so the element is requeued. A node that forwards the client must confirm the reply, too (`tunnel.py`).
 """
 
 from __future__ import annotations
@@ -23,20 +24,18 @@ from raftkv.daemons.redis.execution.executor import Executor
 from raftkv.daemons.redis.execution.jobs import FunctionJob, Job, OperationJob
 from raftkv.daemons.redis.execution.local import set_result
 from raftkv.daemons.redis.execution.plans import Plan
-from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.session.state import Client, Session
 from raftkv.daemons.redis.wire.errors import DISCONNECT, is_transient
 from raftkv.daemons.redis.wire.replies import NO_ARRAY, WRONG_TYPE, Refusal
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections.operations import ACKNOWLEDGE, NUMBER, OPERATIONS, REQUEUE, STREAM, Operation
 from raftkv.protocol.errors import RaftKVError, TooLarge
+from raftkv.protocol.limits import CONFIRM_S
 
 ATTEMPT_S: Final = 4.0
 POLL_S: Final = 2.0
 """The length of a long poll. A leader that is cut off from its group delays a waiter for this long."""
 PAUSE_S: Final = 0.05
-CONFIRM_S: Final = 1.0
-"""How long a receipt outlasts the reply if the client sends nothing. Celery records a popped job with a separate
-request, and drops the job if this daemon dies before that commits. The price: a crash may repeat a job of this age."""
 SETTLE_ATTEMPTS: Final = 4
 CLOSE_S: Final = 1.0
 """How long a daemon that shuts down waits for its receipts to be settled."""
@@ -91,20 +90,28 @@ class BlockingCommands:
             client = session.client
             is_delivered = session.unblocked_with is not DISCONNECT
             session.is_blocked, session.wake = False, None
-            confirmed: asyncio.Future[None] = self._loop.create_future()
-            session.confirm_reply = partial(set_result, confirmed, None)
+            confirmed: asyncio.Future[bool] = self._loop.create_future()
+            session.confirm_reply = partial(set_result, confirmed)
             send((result.reply if isinstance(result, Served) else result) if is_delivered else DISCONNECT)
             if isinstance(result, Served) and result.has_receipt:
-                is_delivered = is_delivered and not (client is not None and client.is_broken)
-                is_delivered = is_delivered and (client is None or await client.is_passed_on())
-                while is_delivered and client is not None and client.unsent_bytes:
-                    await asyncio.sleep(PAUSE_S)
-                    is_delivered = session.client is not None or client.has_sent_all
-                if is_delivered and not confirmed.done():
-                    await asyncio.wait([confirmed], timeout=CONFIRM_S)
+                is_delivered = is_delivered and (client is None or await self._is_confirmed(session, client, confirmed))
                 await self._settle(command, result.key, [ACKNOWLEDGE if is_delivered else REQUEUE, receipt])
         finally:
             self._unsettled -= 1
+
+    async def _is_confirmed(self, session: Session, client: Client, confirmed: asyncio.Future[bool]) -> bool:
+        """Wait until the reply that was just written counts as delivered. Return False if it never will."""
+        sent_s = self._loop.time()
+        if client.is_broken or not await client.is_passed_on():
+            return False
+        while client.unsent_bytes:
+            await asyncio.sleep(PAUSE_S)
+            sent_s = self._loop.time()
+            if session.client is None and not client.has_sent_all:
+                return False
+        if not confirmed.done():
+            await asyncio.wait([confirmed], timeout=sent_s + CONFIRM_S - self._loop.time())
+        return not confirmed.done() or confirmed.result()
 
     async def _until_served(self, session: Session, command: Command, blocking: Blocking, receipt: bytes) -> Any:
         deadline_s = self._loop.time() + blocking.timeout_s

@@ -113,6 +113,7 @@ class RedisConnection(asyncio.Protocol):
             self.login_changed()
 
     def connection_lost(self, error: Exception | None) -> None:
+        self.session.confirm()
         self._detach()
         self._gateway.unsubscribe_all(self.session)
         self._gateway.pause.waiting.pop(self.session.id, None)
@@ -212,7 +213,10 @@ class RedisConnection(asyncio.Protocol):
             self._flush()
             self.has_sent_all = not self.unsent_bytes and not self.is_broken
             self._detach()
-            transport.close()
+            if self.tunnel is not None and self.session.close_after_reply:
+                self._loop.call_soon(self.tunnel.close_when_confirmed)  # by then, a pop just before QUIT is waiting
+            else:
+                transport.close()
             self._loop.call_later(CLOSE_TIMEOUT_S, transport.abort)
 
     def cut_off(self, error: Busy) -> None:
@@ -359,7 +363,7 @@ class RedisConnection(asyncio.Protocol):
         self._cancel_login_timer()
         self.session.timeout.cancel()
         self.session.unblock(DISCONNECT)
-        self.session.confirm()
+        self.session.confirm(False)
         self.session.end_transaction()
         self.pipeline.queue.clear()
         self.pipeline.output.clear()

@@ -1,7 +1,8 @@
 """The connection over which a node forwards one Redis client (`node/redis_port.py`).
 
 Replies travel unchanged. The client's bytes come in frames, whose header also says how many bytes of replies the node
-has written to the client's socket. Otherwise a popped element would count as delivered when only the node had it.
+confirms (`node/forwarding.py`). Otherwise a popped element would count as delivered when only the node had it. A node
+of release 0.5.0 confirms a reply as soon as it has reached the client's socket.
 """
 
 from __future__ import annotations
@@ -20,19 +21,25 @@ class Tunnel(asyncio.Protocol):
         self.inner: asyncio.Protocol
         self.written_bytes = 0
         self._transport: asyncio.Transport
-        self._confirmed_bytes = 0
+        self._confirmed_bytes = self._wanted_bytes = 0
         self._header = b""
         self._left_bytes = 0
-        self._is_lost = False
+        self._is_lost = self._is_closing = False
         self._changed = asyncio.Event()
 
     async def confirms(self) -> bool:
-        """Wait until the node has passed on all replies so far. Return False if the connection ends first."""
-        wanted_bytes = self.written_bytes
+        """Wait until the node has confirmed all replies so far. Return False if the connection ends first."""
+        wanted_bytes = self._wanted_bytes = self.written_bytes
         while self._confirmed_bytes < wanted_bytes and not self._is_lost:
             self._changed.clear()
             await self._changed.wait()
         return self._confirmed_bytes >= wanted_bytes
+
+    def close_when_confirmed(self) -> None:
+        """Close once no pop waits for its confirmation, which could not arrive afterwards."""
+        self._is_closing = True
+        if self._confirmed_bytes >= self._wanted_bytes:
+            self._transport.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -54,6 +61,8 @@ class Tunnel(asyncio.Protocol):
     def _on_header(self, confirmed_bytes: int, length: int) -> None:
         self._header, self._confirmed_bytes = b"", confirmed_bytes
         self._changed.set()
+        if self._is_closing:
+            self.close_when_confirmed()
         if length != END_OF_INPUT:
             self._left_bytes = length
         elif not self.inner.eof_received():

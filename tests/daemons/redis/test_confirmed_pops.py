@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons.redis.blocking import CONFIRM_S
 from raftkv.daemons.redis.execution.command import Served
 from raftkv.machines.collections.operations import ACKNOWLEDGE
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
+from raftkv.protocol.limits import CONFIRM_S
 from tests.daemons.redis.auth_rig import Client
 from tests.daemons.redis.rig import RedisRig, on_a_leader
 

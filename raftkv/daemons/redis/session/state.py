@@ -38,7 +38,7 @@ class Client(Protocol):
     def is_broken(self) -> bool: ...
 
     async def is_passed_on(self) -> bool:
-        """Return whether the node that forwards this client, if any, has written all replies so far to its socket."""
+        """Wait until the node that forwards this client, if any, confirms all replies so far. False if it doesn't."""
 
     def buffers(self) -> Buffers: ...
 
@@ -100,8 +100,8 @@ class Session:
         self.unblocked_with: Any = None
         """The reply that ends the blocking command in progress, unless an attempt in flight succeeds."""
         self.wake: Callable[[], None] | None = None
-        self.confirm_reply: Callable[[], None] | None = None
-        """To be called at the first command after a blocking one, or when the connection is closed."""
+        self.confirm_reply: Callable[[bool], None] | None = None
+        """After a blocking command, it gets True at the client's next command or close, and False at the server's."""
         self.popped_key: bytes | None = None
         """Where the last blocking pop has found an element without waiting. The next one probably will, too."""
         self.is_script = False
@@ -131,10 +131,10 @@ class Session:
             if self.wake is not None:
                 self.wake()
 
-    def confirm(self) -> None:
+    def confirm(self, is_delivered: bool = True) -> None:
         confirm_reply, self.confirm_reply = self.confirm_reply, None
         if confirm_reply is not None:
-            confirm_reply()
+            confirm_reply(is_delivered)
 
     def end_transaction(self) -> None:
         """Drop the queued commands and the watched keys."""
