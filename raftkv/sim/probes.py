@@ -125,6 +125,7 @@ NAMED = (
     "salvage: skipped after the last group left",
     "blocking pop from its first key",
     "blocking pop from a later key",
+    "server lost before a pop was confirmed",
     "requeue after a timeout",
     "requeue after a disconnect",
     "collection with pages",

@@ -235,7 +235,7 @@ class QueuePlan:
         default_factory=lambda: {
             "push": 22, "pop": 8, "blocking_pop": 22, "abandoned_pop": 8, "transaction": 8, "script": 5,
             "increment": 10, "transfer": 3, "audit": 2, "stream_add": 4, "stream_read": 3, "discard": 2, "watch": 3,
-            "trim": 1,
+            "trim": 1, "slow_pop": 0, "last_pop": 0,
         }
     )  # fmt: skip
 

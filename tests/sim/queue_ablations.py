@@ -11,9 +11,13 @@ import pytest
 
 from raftkv.backup.at_rest import ShardAtRest
 from raftkv.client.collections import Collections
+from raftkv.daemons.node import forwarding
+from raftkv.daemons.node.forwarding import ForwardedClient
 from raftkv.daemons.redis.blocking import BlockingCommands
 from raftkv.daemons.redis.commands.collections import pops
 from raftkv.daemons.redis.execution.operations import OperationStore
+from raftkv.daemons.redis.session.state import Session
+from raftkv.daemons.redis.tunnel import Tunnel
 from raftkv.machines.collections.editor import Editor
 from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE, decode_operations
 from raftkv.machines.commands.keys import Operate
@@ -58,6 +62,18 @@ BACKLOGS = replace(
 WATCHES = short("WATCH", 2.5, {"watch": 1}, {}, 0.2)
 BACKED_UP = replace(CONTENDED, name="queues: backups", backups=BackupPlan(every_s=(0.3, 0.3)))
 WATCHED = replace(ABANDONED, name="queues: watched", watch=load("everything").watch)
+
+
+def on_nodes(action: str, *faults: str) -> Scenario:
+    """Return `queues-nodes` with only pushes, this action and these faults."""
+    whole = load("queues-nodes")
+    return replace(
+        whole,
+        name=f"queues-nodes: {', '.join((action, *faults))}",
+        faults_min=0,
+        queues=replace(whole.queues, mix={"push": 1, action: 1}),
+        nemesis=replace(whole.nemesis, faults=dict.fromkeys(faults, 1)),
+    )
 
 
 def no_receipt(patch: pytest.MonkeyPatch) -> None:
@@ -215,13 +231,61 @@ def emptying_not_reported(patch: pytest.MonkeyPatch) -> None:
     )
 
 
+def forwarder_confirms_at_once(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(forwarding, "CONFIRM_S", 0.01)
+
+
+def forwarder_ignores_silence(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ForwardedClient, "_confirm_later", lambda self: None)
+
+
+def forwarders_close_confirms(patch: pytest.MonkeyPatch) -> None:
+    close = ForwardedClient.close
+
+    def confirm_and_close(self: ForwardedClient) -> None:
+        self._send(self._sent_bytes)
+        close(self)
+
+    patch.setattr(ForwardedClient, "close", confirm_and_close)
+
+
+def forwarder_ignores_disconnect(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ForwardedClient, "connection_lost", lambda self, error: self.close())
+
+
+def gateways_close_confirms(patch: pytest.MonkeyPatch) -> None:
+    confirm = Session.confirm
+    patch.setattr(Session, "confirm", lambda self, is_delivered=True: confirm(self))
+
+
+def quit_closes_the_tunnel(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Tunnel, "close_when_confirmed", lambda self: self._transport.close())
+
+
+INTERRUPTED = ("InterruptedPopsReturn",)
+REPEATED = ("ReceiptsAreAcknowledged",)
 LOST = ("NoElementIsLost",)
 WRONG_ELEMENT = ("NoElementIsLost", "NoDuplicateElement", "NoPhantomElement")
 DAMAGED = ("OnlyRetryableErrors",)
 
 QUEUE_ABLATIONS = {
     "blocking pop leaves no receipt": Ablation(no_receipt, ABANDONED, LOST),
-    "receipt never acknowledged": Ablation(never_acknowledged, IDLE, ("ReceiptsAreAcknowledged",)),
+    "receipt never acknowledged": Ablation(never_acknowledged, IDLE, REPEATED),
+    "forwarder confirms at once, and is killed": Ablation(
+        forwarder_confirms_at_once, on_nodes("slow_pop", "kill_forwarder"), INTERRUPTED
+    ),
+    "forwarder confirms at once, and loses power": Ablation(
+        forwarder_confirms_at_once, on_nodes("slow_pop", "power_off_forwarder"), INTERRUPTED
+    ),
+    "forwarder's own close confirms": Ablation(
+        forwarders_close_confirms, on_nodes("slow_pop", "stop_forwarder"), INTERRUPTED
+    ),
+    "gateway's own close confirms": Ablation(
+        gateways_close_confirms, on_nodes("slow_pop", "stop_gateway"), INTERRUPTED
+    ),
+    "forwarded client's silence doesn't confirm": Ablation(forwarder_ignores_silence, on_nodes("slow_pop"), REPEATED),
+    "forwarded client's reset doesn't confirm": Ablation(forwarder_ignores_disconnect, on_nodes("last_pop"), REPEATED),
+    "forwarded QUIT doesn't await the confirmation": Ablation(quit_closes_the_tunnel, on_nodes("last_pop"), REPEATED),
     "receipt acknowledged after a disconnect": Ablation(always_acknowledged, ABANDONED, LOST),
     "digest of a transaction's replies not compared": Ablation(digest_not_compared, CONTENDED, WRONG_ELEMENT),
     "OPERATE retried with a new sequence number": Ablation(

@@ -120,6 +120,7 @@ LIKELY_SEEDS = {
     "watch retry forgets interim replies": 2,
     "salvage ranks logs by length": 5,
     "requeue ignores locks": 2,
+    "forwarded client's silence doesn't confirm": 2,
     "rebuilt collection keeps its generation": 7,
     "slice missing from the change list": 10,
     "a parked read skips its checks": 4,

@@ -401,3 +401,51 @@ def _command_during_outage(stage: Stage, text: str, action: Action) -> Script:
 
         stage.cluster.world.scheduler.after(12.0, run)
         yield from stage.outage([machine], 20.0)
+
+
+def _strike_after_pop(stage: Stage, strike: Callable[[Machine], Script], *, forwards: bool = True) -> Script:
+    """Wait for a machine whose Redis client has not confirmed a blocking pop, and strike it."""
+
+    def candidates() -> list[Machine]:
+        hosts = stage.cluster.queues.unconfirmed_hosts() if stage.cluster.queues else []
+        return [each for each in stage.machines if each.host in hosts and each.forwards == forwards]
+
+    yield Until(candidates, 3.0)
+    if machine := stage.pick(candidates()):
+        yield stage.rng.uniform(0.0, 0.5)
+        if machine in stage.machines and not stage.healed:
+            yield from strike(machine)
+
+
+def _restart_node(stage: Stage, machine: Machine, *, kills: bool) -> Script:
+    stage.cluster.say(f"the node of {machine} is {'killed' if kills else 'stopped'} after a blocking pop")
+    assert machine.process is not None
+    stage.taken.add(machine)
+    if not kills:
+        machine.stop_node()
+        yield Until(lambda: machine.node is None)
+    if machine.process.running:
+        machine.process.kill()
+    yield stage.rng.random()
+    machine.start_node()
+    stage.taken.remove(machine)
+
+
+@script
+def kill_forwarder(stage: Stage) -> Script:
+    return _strike_after_pop(stage, partial(_restart_node, stage, kills=True))
+
+
+@script
+def stop_forwarder(stage: Stage) -> Script:
+    return _strike_after_pop(stage, partial(_restart_node, stage, kills=False))
+
+
+@script
+def power_off_forwarder(stage: Stage) -> Script:
+    return _strike_after_pop(stage, lambda machine: stage.outage([machine], stage.rng.uniform(0.5, 2.0)))
+
+
+@script
+def stop_gateway(stage: Stage) -> Script:
+    return _strike_after_pop(stage, partial(_restart_node, stage, kills=False), forwards=False)

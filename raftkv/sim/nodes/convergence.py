@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING
 
 from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.node.directory import DAMAGED_SUFFIX
+from raftkv.daemons.node.redis_port import INTERVAL_S
 from raftkv.machines.nodes.scaling import coordinators_for
 from raftkv.protocol.node_records import SHARDKV, AssignmentState, GroupState, NodeState
+from raftkv.sim.network import SimTransport
 from raftkv.sim.nodes.machine import ChildProcess
 
 if TYPE_CHECKING:
@@ -29,6 +31,21 @@ def problems(cluster: NodeCluster) -> Iterator[str]:
     yield from (f"NothingIsLeftOver: {text}" for text in _leftovers(cluster))
     yield from (f"MemoryIsBounded: {text}" for text in _growth(cluster))
     yield from (f"PlacementIsBalanced: {text}" for text in _imbalances(cluster))
+    yield from (f"ForwardingSettles: {text}" for text in _unsettled_forwarders(cluster))
+
+
+def _unsettled_forwarders(cluster: NodeCluster) -> Iterator[str]:
+    """Name the nodes that have yet to disconnect their Redis clients because of an earlier fault or move."""
+    for machine in cluster.machines:
+        if machine.forwards and machine.node is not None and (port := machine.node._redis) is not None:
+            connection = None if port._target is None else port._target._connection
+            link = None if connection is None else connection._transport
+            if any(child.group.role == SHARDKV for child in machine.children):
+                yield f"{machine} forwards, although it has a gateway"
+            elif not isinstance(link, SimTransport) or link.gone or link.into.sender.gone:
+                yield f"{machine} has lost its connection to the daemon for its clients"
+            elif port._loop.time() - port._served_s > 2 * INTERVAL_S:
+                yield f"{machine} has not found its daemon ready lately"
 
 
 def missing_replicas(cluster: NodeCluster) -> Iterator[str]:

@@ -23,6 +23,7 @@ from raftkv.sim.disk import Directory, Media, MediaFile, SimDisk
 from raftkv.sim.loop import Clock, SimLoop
 from raftkv.sim.network import Interface
 from raftkv.sim.process import ClientProcess, DaemonProcess, World
+from raftkv.sim.workloads.redis_user import REDIS_PORT
 from raftkv.storage.disk import parent_of
 from raftkv.storage.errors import DirectoryInUse, StorageError
 from raftkv.storage.identity import Identity
@@ -236,6 +237,12 @@ class Machine:
     @property
     def node(self) -> NodeDaemon | None:
         return self.process.node if self.process is not None and self.process.running else None
+
+    @property
+    def forwards(self) -> bool:
+        """Whether the node itself accepts the Redis clients, and not one of its daemons."""
+        listener = None if self.kernel is None else self.kernel.listeners.get(REDIS_PORT)
+        return listener is not None and self.process is not None and listener.interface.loop is self.process.loop
 
     def boot(self, *, starts_node: bool = True) -> None:
         if self.kernel is None:

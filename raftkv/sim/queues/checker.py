@@ -4,6 +4,7 @@ TransactionsAreAtomic   a transaction's string is written exactly if the transac
 NoPhantomElement        a delivered element was pushed to that queue before, by an operation that may have applied
 NoDuplicateElement      an element is delivered again only after a blocking pop, and once for each reported requeue
 NoElementIsLost         a pushed element is delivered or remains, unless a plain pop with an unknown outcome took it
+InterruptedPopsReturn   an element is requeued if its client lost the server before it had confirmed the blocking pop
 QueueOrderHolds         no pop overtakes an element that is ahead in its queue; a requeued element may be overtaken
 NilIsJustified          a pop returns nil, or skips a key, only if the queue may have been empty during the call
 ReceiptsAreAcknowledged no delivered element is requeued in the absence of faults
@@ -43,6 +44,10 @@ class Operation:
     pops: list[tuple[bytes, bytes | None]] = field(default_factory=list)
     """(key, element) by the reply, in order. None says that the queue was empty."""
     has_receipt: bool = False
+    is_interrupted: bool = False
+    """Whether the server's end of the connection was gone after the reply, and before the client had confirmed it."""
+    is_undisturbed: bool = False
+    """Whether the client is known to have confirmed the reply in a run without faults."""
     target: bytes = b""
     """The list that gets the popped element. Nothing pops from there."""
     mark: bytes = b""
@@ -242,9 +247,12 @@ class _Queues:
 
     def _requeues(self) -> Iterator[str]:
         for (_, element), takes in self._takes.items():
+            interrupted = [take.operation for take in takes if take.operation.is_interrupted]
+            if len(interrupted) > len(self._history.requeues.get(element, ())):
+                yield f"InterruptedPopsReturn: {_show(element)} was not requeued after {interrupted[-1]}"
             for pop in (take.operation for take in takes):
                 later = [at_s for at_s in self._history.requeues.get(element, ()) if at_s > pop.returned_s]
-                if later and pop.returned_s > self._history.calm_s:
+                if later and (pop.is_undisturbed or pop.returned_s > self._history.calm_s):
                     yield f"ReceiptsAreAcknowledged: {_show(element)} went to {pop}, and was requeued at {later[0]:.3f}"
 
     def _backups(self) -> Iterator[str]:

@@ -22,6 +22,8 @@ class Connection(asyncio.Protocol):
     """Sends one pipeline at a time."""
 
     def __init__(self) -> None:
+        self.quits = False
+        """Whether QUIT follows the next pipeline. Its reply is ignored."""
         self._transport: SimTransport | None = None
         self._reader = hiredis.Reader()
         self._replies: list[Any] = []
@@ -41,6 +43,11 @@ class Connection(asyncio.Protocol):
         """Whether both ends are open, and data still gets through."""
         near = self._transport
         return near is not None and not (near.gone or near.into.sender.gone or near.out.lost or near.into.lost)
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the server's end has closed or died, even if the client can't know that yet."""
+        return self._transport is not None and self._transport.into.sender.gone
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, SimTransport)
@@ -65,7 +72,7 @@ class Connection(asyncio.Protocol):
         assert self._transport is not None and self.is_open
         self._replies, self._expected, self._on_written = [], len(commands), on_written
         self._received = asyncio.get_running_loop().create_future()
-        self._transport.write(b"".join(map(encode_command, commands)))
+        self._transport.write(b"".join(map(encode_command, commands)) + (b"QUIT\r\n" if self.quits else b""))
         try:
             async with asyncio.timeout(timeout_s):
                 return await self._received
@@ -77,6 +84,10 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
+    def reset(self) -> None:
+        if self._transport is not None:
+            self._transport.network.reset(self._transport)
+
     def _written(self, data: bytes) -> None:
         assert self._transport is not None
         if self._transport.into.sender.has_read_eof:
@@ -84,6 +95,8 @@ class Connection(asyncio.Protocol):
         self._unread_bytes += len(data)
         self._reader.feed(data)
         while (reply := self._reader.gets()) is not False:
+            if self.quits and len(self._replies) == self._expected and reply == b"OK":
+                continue
             if not isinstance(reply, hiredis.ReplyError):
                 self._was_served = True
             elif not self._was_served and str(reply).startswith("NOAUTH Authentication required within"):

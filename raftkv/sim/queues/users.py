@@ -23,6 +23,7 @@ from raftkv.machines.collections.trimming import REBUILD_WORK_BYTES
 from raftkv.machines.commands.keys import Operate
 from raftkv.machines.group.keyspace import TRACE_BUCKETS
 from raftkv.machines.kv import KvMachine
+from raftkv.protocol.limits import CONFIRM_S
 from raftkv.sim.check.history import Status
 from raftkv.sim.queues.checker import PADDING, Operation, QueueHistory, StreamRead
 from raftkv.sim.queues.connection import Arguments, Connection
@@ -66,6 +67,8 @@ class Records:
         self.sleepers: list[tuple[Operation, Connection]] = []
         """The blocking commands on the late queues, which have no timeout."""
         self.replies = 0
+        self.unconfirmed: dict[Operation, str] = {}
+        """The host of each `slow_pop` whose client has its element, and is still silent. Faults aim at these."""
 
 
 class User:
@@ -78,6 +81,7 @@ class User:
         self._rng = rng
         self._timeout_s = timeout_s
         self._connection = Connection()
+        self._host = ""
         self._helper: User | None = None
         self._stream_position = 0
         self._scratch = b""
@@ -92,10 +96,10 @@ class User:
         """Mostly keep the present connection. Return whether there is one."""
         if not self._connection.is_open or self._rng.random() < 0.05:
             self._connection.close()
-            host, loop = self._rng.choice(self._cluster.gateways()), asyncio.get_running_loop()
+            self._host, loop = self._rng.choice(self._cluster.gateways()), asyncio.get_running_loop()
             try:
                 async with asyncio.timeout(min(1.0, self._timeout_s)):
-                    _, self._connection = await loop.create_connection(Connection, host, REDIS_PORT)
+                    _, self._connection = await loop.create_connection(Connection, self._host, REDIS_PORT)
             except (OSError, TimeoutError):
                 return False
             if (login := self._cluster.workload.login) is not None:
@@ -125,6 +129,28 @@ class User:
     async def blocking_pop(self, families: Sequence[Sequence[bytes]] = FAMILIES) -> None:
         await self._block(families, self._rng.choice((0.05, 0.3, 1.0)), self._timeout_s + 1)
 
+    async def slow_pop(self) -> None:
+        """Stay silent for most of CONFIRM_S after a pop, like a worker that records its job on another connection."""
+        scheduler = self._cluster.world.scheduler
+        if (operation := await self._block(FAMILIES, 0.3, self._timeout_s + 1)) is not None:
+            self._records.unconfirmed[operation] = self._host
+            await asyncio.sleep(operation.returned_s + 0.8 * CONFIRM_S - scheduler.now)
+            del self._records.unconfirmed[operation]
+            if self._connection.is_cut_off and scheduler.now < operation.returned_s + 0.9 * CONFIRM_S:
+                operation.is_interrupted = True
+                self._cluster.probes.hit("server lost before a pop was confirmed")
+
+    async def last_pop(self) -> None:
+        """End the connection after a pop: close it, reset it, or send QUIT in the same pipeline."""
+        ending = self._rng.choice(("close", "reset", "quit"))
+        self._connection.quits = ending == "quit"
+        operation = await self._block(FAMILIES, 0.3, self._timeout_s + 1)
+        if operation is not None:
+            operation.is_undisturbed = not self._cluster.scenario.nemesis.faults
+        if ending == "reset":
+            self._connection.reset()
+        self._connection.close()
+
     async def abandoned_pop(self) -> None:
         """Disconnect while blocked, or while the pop is in flight."""
         await self._block(FAMILIES, 2.0, self._rng.choice((0.002, 0.01, 0.5)) * self._rng.random())
@@ -133,7 +159,10 @@ class User:
         """Block on a late queue without a timeout."""
         await self._block(LATE_FAMILIES, 0.0, None)
 
-    async def _block(self, families: Sequence[Sequence[bytes]], wait_s: float, timeout_s: float | None) -> None:
+    async def _block(
+        self, families: Sequence[Sequence[bytes]], wait_s: float, timeout_s: float | None
+    ) -> Operation | None:
+        """Return the operation if the client has received an element that has a receipt."""
         rng, family = self._rng, self._rng.choice(families)
         keys = rng.sample(family, rng.choice((1, rng.randint(1, len(family)))))
         if not keys[0].startswith(b"z") and rng.random() < 0.25:
@@ -158,7 +187,8 @@ class User:
 
         if not wait_s:
             self._records.sleepers.append((operation, self._connection))
-        await self._run(operation, [[*command, b"%g" % wait_s]], note, timeout_s or float("inf"))
+        is_answered = await self._run(operation, [[*command, b"%g" % wait_s]], note, timeout_s or float("inf"))
+        return operation if is_answered and operation.has_receipt and operation.pops[-1][1] is not None else None
 
     async def transaction(self) -> None:
         rng, operation = self._rng, Operation("EXEC", mark=self._name(b"mark"))

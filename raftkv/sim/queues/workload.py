@@ -72,6 +72,10 @@ class QueueWorkload:
                 await user.sleep()
             await asyncio.sleep(rng.random())
 
+    def unconfirmed_hosts(self) -> list[str]:
+        """Return the hosts whose clients have popped an element, and haven't confirmed that yet."""
+        return list(self._records.unconfirmed.values())
+
     def backed_up(self, contents: Contents, began_ns: int, ended_ns: int) -> None:
         record_backup(self._cluster, self._records, contents, began_ns, ended_ns)
 
