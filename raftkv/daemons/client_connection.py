@@ -94,6 +94,8 @@ class ClientConnection:
 
     def trace(self, request_id: int) -> Trace:
         """Return the trace of a request in flight; an unused one if the client has given two requests the same ID."""
+        if request_id < 0:  # see `watch`
+            request_id %= _REQUEST_IDS
         return self._traces.get(request_id) or Trace(0, self._slow_log.clock)
 
     def end(self, request_id: int, code: int) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Final, cast, final
 
-from raftkv.daemons.access.checks import begin_audit, check_fields, check_kind, may_queue
+from raftkv.daemons.access.checks import COMMITS, begin_audit, check_fields, check_kind, may_queue
 from raftkv.daemons.access.logins import NO_CREDENTIALS, Logins
 from raftkv.daemons.client_connection import ClientConnection, Handler, Handlers
 from raftkv.daemons.relay import Relay
@@ -63,7 +63,7 @@ class Dispatcher:
                 self._commands[int(carrier.verb)] = carried
                 self._handlers.update(dict.fromkeys(carried.values(), handlers[carrier]))
         kinds: list[type[Operation]] = [*requests, *codec.kinds.values()]
-        self._guarded = frozenset([kind for kind in kinds if kind.needs_key or kind.is_audited])
+        self._guarded = frozenset([kind for kind in kinds if kind.needs_key or kind.is_audited or kind in COMMITS])
         """The classes that need attention even if their connection may do everything."""
 
     def dispatch(self, client: ClientConnection, request_id: int, verb: int, body: list[Any]) -> None:
@@ -87,7 +87,7 @@ class Dispatcher:
                 if type(operation) is Queue and not may_queue(logins, login, operation):
                     client.reply(request_id, [])
                     return
-            if is_guarded and kind.is_audited:
+            if is_guarded and (kind.is_audited or kind in COMMITS):
                 request_id = begin_audit(logins, client, request_id, kind, operation)
             # A follower redirects an unknown command, which the leader's release may know. The handler refuses it.
             if type(operation) is Invalid and (is_relayed or operation.unknown_number is None):

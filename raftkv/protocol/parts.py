@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from typing import Annotated, NamedTuple
 
@@ -42,6 +43,21 @@ class Part(Record):
 
 
 Parts = Annotated[list[Part], Meta(min_length=1)]
+
+
+def emptied_prefixes(parts: list[Part]) -> list[bytes]:
+    """Return the prefixes that a transaction has scanned without bounds, and whose keys it all deletes."""
+    is_emptied: dict[bytes, bool] = {}
+    for part in parts:
+        if not part.ranges:
+            continue
+        deleted = sorted(key for key, item in part.writes if item is None)
+        for prefix, low, high, found in part.ranges:
+            if found and low <= prefix and high is None:
+                last = bisect_left(deleted, prefix) + found - 1
+                has_all = last < len(deleted) and deleted[last].startswith(prefix)
+                is_emptied[prefix] = has_all and is_emptied.get(prefix, True)
+    return [prefix for prefix in is_emptied if is_emptied[prefix]]
 
 
 def needs_of(parts: list[Part]) -> Iterator[Need]:

@@ -1,4 +1,4 @@
-"""The audit log: one JSON object for each refusal, failed login and administrative change.
+"""The audit log: one JSON object for each refusal, failed login, administrative change and prefix deletion.
 
 Records go to the logger "raftkv.audit"; `daemons/logs.py` adds the time and writes them to `--audit-log`. A record must
 never contain a value or a secret. It has a user's name only if that user exists, because a secret is easily typed in

@@ -14,11 +14,13 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.controller import SetAuthMode
 from raftkv.machines.commands.keys import KeyWrite
-from raftkv.machines.commands.transactions import TxnDecide, TxnHeartbeat, TxnLock, TxnStep
+from raftkv.machines.commands.transactions import TxnCommit, TxnDecide, TxnHeartbeat, TxnLock, TxnStep
 from raftkv.machines.rules import shards_of
 from raftkv.protocol.errors import BadRequest, NotLeader, RaftKVError
 from raftkv.protocol.fields import Operation
+from raftkv.protocol.parts import emptied_prefixes
 from raftkv.protocol.requests.cluster import Forwards, GetStatus
+from raftkv.protocol.requests.coordinators import CoordinateCommit
 from raftkv.protocol.requests.gateway import GatewayRequest
 from raftkv.protocol.requests.reads import Get, Queue
 from raftkv.protocol.users import ADMIN, ANYONE, MONITOR, READ, WRITE, Mode, Permissions
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Login, Logins
     from raftkv.daemons.client_connection import ClientConnection
 
+COMMITS: Final = frozenset([TxnCommit, CoordinateCommit])
+"""These are audited only if they delete a prefix."""
 _KEY_WRITES: Final = frozenset([kind for kind in GROUP_COMMANDS.kinds.values() if issubclass(kind, KeyWrite)])
 
 
@@ -70,7 +74,7 @@ def may_queue(logins: Logins, login: Login, request: Queue) -> bool:
 def begin_audit(
     logins: Logins, client: ClientConnection, request_id: int, kind: type[Operation], operation: Operation
 ) -> int:
-    """Have the result of an administrative request audited. Return the request ID for its handler."""
+    """Have the result of an administrative request or a deletion audited. Return the request ID for its handler."""
     login = client.login
     turns_auth_on = type(operation) is SetAuthMode and operation.mode == Mode.ON
     if turns_auth_on and not login.is_node and not _is_granted(login, ADMIN):
@@ -79,7 +83,13 @@ def begin_audit(
         )
     if login.users_num >= 0:  # the daemon that forwards the request audits it
         return request_id
-    details = {name: _plain(field) for name, field in operation.audit().items()}
+    fields = operation.audit()
+    if kind in COMMITS:
+        prefixes = emptied_prefixes(operation.parts) if isinstance(operation, (TxnCommit, CoordinateCommit)) else []
+        if not prefixes:
+            return request_id
+        fields = {"prefixes": prefixes}
+    details = {name: _plain(field) for name, field in fields.items()}
     return client.watch(request_id, partial(_audit, logins, login, kind.display_name(), details))
 
 

@@ -143,12 +143,17 @@ class Operate(KeyWrite, tag=12):
 
 
 class PrefixWrite(ShardWrite):
+    is_audited = True
+
     shard: Number
     prefix: Key
 
     @property
     def subject(self) -> bytes:
         return self.prefix
+
+    def audit(self) -> dict[str, object]:
+        return {"shard": self.shard, "prefix": self.prefix}
 
 
 class Clear(PrefixWrite, tag=10):
@@ -168,3 +173,6 @@ class DeleteSlice(PrefixWrite, tag=13):
     low: Key
     high: Key | None
     rows_max: Annotated[int, Meta(ge=1, le=SLICE_KEYS_MAX)]
+
+    def audit(self) -> dict[str, object]:
+        return {**super().audit(), "from": self.low, "to": self.high}

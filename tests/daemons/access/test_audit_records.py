@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.access.audit import WINDOW_S
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.credentials import Password, hash_secret, new_secret
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated
 from raftkv.protocol.messages import KIND_REQUEST, Hello, Verb, hello_array
@@ -135,3 +136,28 @@ def test_a_flood_of_refusals_is_counted(rig: SecureRig) -> None:
     records = rig.audited()
     assert len(records) <= 100
     assert sum(each.get("count", 1) for each in records) == 1000
+
+
+def test_prefix_deletions_are_audited_with_their_user(rig: SecureRig) -> None:
+    kv = rig.kv_as(rig.user("ann", "write"))
+
+    def records_of(work: Any) -> list[dict[str, Any]]:
+        for key in ("{p}1", "{p}2"):
+            rig.do(kv.put(key, "v"))
+        rig.logged.clear()
+        rig.do(work)
+        return essentials(rig.audited())
+
+    async def delete_one(txn: Any) -> None:
+        await txn.count("{p}")
+        await txn.delete("{p}1")
+
+    change = {"event": "change", "user": "ann", "result": "ok"}
+    shard = shard_of(b"{p}", rig.do(kv.shard_count()))
+    where = {**change, "shard": shard, "prefix": "{p}"}
+    assert records_of(kv.delete_prefix("{p}")) == [{**where, "operation": "delete_slice", "from": "{p}1", "to": None}]
+    assert records_of(kv.clear_shard(shard, b"{p}")) == [{**where, "operation": "clear"}]
+    assert records_of(kv.run_transaction(lambda txn: txn.delete_prefix("{p}"))) == [
+        {**change, "operation": "txn_commit", "prefixes": ["{p}"]}
+    ]
+    assert records_of(kv.run_transaction(delete_one)) == []

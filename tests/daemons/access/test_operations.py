@@ -47,7 +47,8 @@ TXID = bytes(16)
 
 TABLE = """
 WRITE      | user               | 1=put 2=append 3=delete 4=cas 5=put_expiring 6=append_if 7=expire_if 9=delete_if
-WRITE      | user               | 10=clear 11=incr 12=operate 13=delete_slice 14=incr_expiring 15=overwrite
+WRITE      | user               | 11=incr 12=operate 14=incr_expiring 15=overwrite
+WRITE      | user audited       | 10=clear 13=delete_slice
 READ       | user               | 1=get 2=scan 3=txn_status 4=check 5=scan 6=get 7=shards 8=exists 9=queue 10=read
 READ       | user               | 11=read 12=scan 13=check 14=check
 CONFIG     | user               | query

@@ -117,6 +117,15 @@ def test_a_secret_replaces_an_optional_certificate_in_every_mode(mode: Mode, mon
     with_users(script, mode, app=APP)
 
 
+def test_flushes_are_audited_with_their_user() -> None:
+    async def script(rig: AuthRig) -> None:
+        assert await rig.client("root").call("FLUSHDB", "FLUSHALL") == [b"OK", b"OK"]
+        audited = [(each["user"], each["operation"], each.get("database")) for each in rig.audit]
+        assert audited == [("root", "redis:flushdb", 0), ("root", "redis:flushall", None)]
+
+    with_users(script, root=ROOT)
+
+
 def test_clients_are_listed_and_killed_by_user() -> None:
     async def script(rig: AuthRig) -> None:
         rig.change(**{"名 前": {}})  # type: ignore[arg-type]
