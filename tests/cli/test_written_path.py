@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv.cli import main
-from raftkv.protocol.local_paths import check_local
+from raftkv.protocol.local_paths import check_backup_directory, check_local
 from tests.cli.clusters import run
 
 REMOTE = "vault:/backups/kv"
@@ -55,6 +55,25 @@ def test_remote_path_is_refused_unless_the_local_directory_exists(path, tmp_path
 @pytest.mark.parametrize("path", [f"./{REMOTE}", f"/{REMOTE}", "2026-12-31T10:00", "10:00/kv", "a/b:/c", "vault:"])
 def test_other_names_with_a_colon_are_local(path):
     assert check_local(path) == path
+
+
+@pytest.mark.parametrize(
+    "path",
+    ["s3:backups/kv", "s3:20", "s3:", "b2:kv:a", "me@vault:kv", "vault:~/kv", "[::1]:kv", "10.0.0.1:9000/kv", ":s3:kv"],
+)
+def test_backup_refuses_other_tools_remote_places_unless_the_directory_exists(path, tmp_path, capsys):
+    assert main._run_click(["salvage", ".", "--to", path]) == 2
+    assert "looks like a remote place" in capsys.readouterr().err
+    check_backup_directory(f"./{path}")
+    (tmp_path / path.partition("/")[0]).mkdir()
+    check_backup_directory(path)
+
+
+@pytest.mark.parametrize(
+    "path", ["2027-01-03T10:30", "kv@2027-01-03T10:30:00+01:00", "kv-9:05/a", "Jan 3: kv", "a/b:c"]
+)
+def test_backup_directory_may_be_named_after_a_time(path):
+    check_backup_directory(path)
 
 
 def test_leading_dot_makes_a_path_local(tmp_path):

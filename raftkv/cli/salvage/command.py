@@ -6,7 +6,7 @@ import click
 
 from raftkv.cli.commands.admin.backup_table import parse_shards
 from raftkv.cli.daemons import option
-from raftkv.protocol.local_paths import check_local
+from raftkv.protocol.local_paths import check_backup_directory
 
 
 def _shards(context: click.Context, parameter: click.Parameter, text: str | None) -> frozenset[int] | None:
@@ -64,7 +64,7 @@ def salvage(
     if "://" in (target or ""):
         raise click.UsageError("URLs are not supported; specify a directory, or use - and a pipe")
     try:
-        check_local(target or "")
+        check_backup_directory(target or "")
     except ValueError as error:
         raise click.UsageError(f"--to: {error}") from None
     from raftkv.cli.salvage.running import Request, run

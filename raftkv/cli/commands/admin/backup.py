@@ -34,7 +34,7 @@ from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Nothing, Result, count, size_text
 from raftkv.cli.server_packages import missing_packages
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.local_paths import check_local
+from raftkv.protocol.local_paths import check_backup_directory
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -56,7 +56,7 @@ async def back_up(session: Session, call: Call) -> Result:
 async def _to_directory(session: Session, call: Call, client: BackupClient, throttle: Throttle) -> Result:
     directory = Directory(path_argument(call))
     try:
-        check_local(os.fsdecode(call.words[0]))
+        check_backup_directory(os.fsdecode(call.words[0]))
     except ValueError as error:
         raise UsageError(f"{call.command.name}: {error}") from None
     if problem := missing_packages("verifying a backup in a directory", ("rocksdict",)):
