@@ -67,6 +67,7 @@ class Option:
     danger: str = ""  # what data is lost, for the question to the user; empty if none is
     preview: Handler | None = None  # says what exactly is lost, before the question; returns Done if nothing is
     forms: Forms | None = None  # how the result looks with this option; None: as without it
+    if_empty: str = ""  # what an empty value does, for a warning if the command writes
 
     @property
     def key(self) -> str:
@@ -95,6 +96,7 @@ class Call:
     options: Mapping[str, Any]
     quoted: tuple[bool, ...] = ()  # for each of the words whether it stood in quotes
     program: tuple[bytes, ...] = ()  # the program after `--` and its arguments, if the command takes one
+    repeated: tuple[str, ...] = ()  # the keys of the options that were given different values
 
     def __str__(self) -> str:
         """Return the command's name and its first argument, such as `Get greeting`, for messages."""
@@ -170,7 +172,8 @@ _OPTIONS_ELSEWHERE = {
         **dict.fromkeys(("--print0", "-print0", "--zero"), "Scan --null PREFIX"),
         "--keys-only": "Scan --keys PREFIX",
     },
-    "Delete": dict.fromkeys(_PREFIX_OPTIONS, "Delete --prefix PREFIX"),
+    "Put": {"--version": "Put KEY VALUE --if-version N"},
+    "Delete": {**dict.fromkeys(_PREFIX_OPTIONS, "Delete --prefix PREFIX"), "--version": "Delete KEY --if-version N"},
     "Exists": dict.fromkeys(_PREFIX_OPTIONS, "Count PREFIX"),
     **{name: dict.fromkeys(_PREFIX_OPTIONS, f"{name} PREFIX") for name in ("Count", "Watch", "Export", "Ls")},
 }
@@ -301,6 +304,7 @@ class Parsed:
     options: dict[str, Any]
     quoted: tuple[bool, ...] = ()
     program: tuple[bytes, ...] = ()
+    repeated: tuple[str, ...] = ()
 
     def call(self) -> Call:
         """Return the command with its arguments and options as a `Call`, which can be executed.
@@ -309,7 +313,7 @@ class Parsed:
         """
         assert self.command is not None
         self.command.check_arity(self.words)
-        return Call(self.command, self.words, self.options, self.quoted, self.program)
+        return Call(self.command, self.words, self.options, self.quoted, self.program, self.repeated)
 
 
 def parse(
@@ -335,6 +339,8 @@ def parse(
     plain: list[Word] = []
     given: dict[str, tuple[Option, str, str | None]] = {}  # as typed: what a value means depends on the command
     program: list[Word] | None = None
+    repeated: list[str] = []
+    swallowed = ""
     has_options = True
     rest = iter(words)
     for word in rest:
@@ -356,8 +362,16 @@ def parse(
             if following is None:
                 raise UsageError(f"{name} needs a value: {_instead(named, name) or option.usage}")
             text = following.data.decode("utf-8", "surrogateescape")
+            if not following.quoted and text.partition("=")[0] in known:
+                swallowed = f"{name} needs a value before {text}; if that is the value, write {name}={text}"
+        if given.get(option.key, (option, name, text)) != (option, name, text):
+            repeated.append(option.key)
         given[option.key] = (option, name, text)
     command_row = table.find(plain[0].data) if plain else None
+    if swallowed and command_row is not None and command_row.writes:  # as in `--prefix $UNSET --dry-run`
+        raise UsageError(swallowed)
+    if "version" in given and command_row is not None and (command_row.writes or plain[1:]):
+        raise _foreign_option(table, command_row, "--version")  # it would print the version, and skip the command
     if on_a_line and command_row is not None and command_row.is_destructive:
         _refuse_shell_syntax(command_row, plain[1:])
     if command_row is not None and program is not None:
@@ -378,9 +392,10 @@ def parse(
     return Parsed(
         command_row,
         tuple(word.data for word in words_after),
-        options,
+        {key: value for key, value in options.items() if value is not False},  # --flag=no is the same as no flag
         tuple(word.quoted for word in words_after),
         tuple(word.data for word in program or ()),
+        tuple(repeated),
     )
 
 

@@ -18,14 +18,17 @@ if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
 
-def question_about(call: Call) -> str | None:
-    """Return the question to ask before a call that loses data; None if it loses none, or has --yes."""
-    if call.options.get("yes"):
-        return None
+def _danger_of(call: Call, cluster: str) -> str | None:
     for option in call.command.options:
-        if option.danger and _is_given(call, option):
-            return f"{call} {option.names[-1]}: {option.danger}. Continue? (y/N) "
+        if option.danger and _is_given(call, option) and not call.options.get("yes"):
+            return f"{call} {option.names[-1]}{cluster and f' on cluster {cluster}'}: {option.danger}"
     return None
+
+
+def question_about(call: Call, cluster: str, *, has_slips: bool = False) -> str | None:
+    """Return the question to ask before a call that has slips, or that loses data and lacks --yes; otherwise None."""
+    subject = _danger_of(call, cluster) or (has_slips and f"{call.command.name} on cluster {cluster}")
+    return f"{subject}. Continue? (y/N) " if subject else None
 
 
 def preview_of(call: Call) -> Call | None:
@@ -78,23 +81,26 @@ def is_yes(answer: str) -> bool:
     return answer.strip().lower() in ("y", "yes")
 
 
-def require_yes(call: Call) -> None:
+def require_yes(call: Call, cluster: str) -> None:
     """Raise UsageError if a call loses data and has no --yes. This is for callers that can't ask the user."""
-    if question_about(call) is not None:
-        option = next(option for option in call.command.options if option.danger and _is_given(call, option))
-        raise UsageError(f"{call} {option.names[-1]}: {option.danger}; pass --yes to confirm")
+    if danger := _danger_of(call, cluster):
+        raise UsageError(f"{danger}; pass --yes to confirm")
 
 
-def ask_once(call: Call) -> bool:
+def ask_once(call: Call, cluster: str) -> bool:
     """Return whether a command that was given on the command line may be carried out.
 
     If it loses data, the user is asked on the terminal. Without a terminal it needs --yes, or UsageError is raised.
     """
-    question = question_about(call)
+    question = question_about(call, cluster)
     if question is None:
         return True
     if not can_ask():
-        require_yes(call)
+        require_yes(call, cluster)
+    return ask(question)
+
+
+def ask(question: str) -> bool:
     print(question, end="", file=sys.stderr, flush=True)
     return is_yes(sys.stdin.readline())
 

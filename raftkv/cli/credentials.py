@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 from raftkv.cli.config_file import by_parameter, in_context
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.session import NO_CONTROLLERS
+from raftkv.cli.slips import check_selection, warn
 from raftkv.cli.tls_files import client_tls
 from raftkv.client.access import Access, is_rereadable, rotatable
 from raftkv.client.settings import BadSettings, SettingsFile, access_variables, context_name, local_controllers
@@ -67,7 +68,9 @@ def click_target() -> Target:
         for source in (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
     )
     context = context_name(given, os.environ)
-    environment, file = in_context(command.obj or SettingsFile(None), context, os.environ)
+    config = command.obj or SettingsFile(None)
+    warn(command.command_path, check_selection(given, os.environ, config))
+    environment, file = in_context(config, context, os.environ)
     if context:
         variables.pop("controllers", None)
     settings = {**command.params, **by_parameter(file), **variables, **given}

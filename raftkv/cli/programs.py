@@ -11,9 +11,10 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import pairwise
 from typing import Any
 
-from raftkv.cli import config_file, interrupts
+from raftkv.cli import config_file, interrupts, slips
 from raftkv.cli.calls import with_values
 from raftkv.cli.command_table import (
     Argument,
@@ -26,7 +27,7 @@ from raftkv.cli.command_table import (
     parse,
     parse_count,
 )
-from raftkv.cli.confirmation import after_preview, ask_once, can_ask, preview_of
+from raftkv.cli.confirmation import after_preview, ask, ask_once, can_ask, preview_of
 from raftkv.cli.credentials import CONTEXT_HELP, CREDENTIAL_OPTIONS, client_arguments, reads_stdin, select_access
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.oneshot import LeaveShell, run_one
@@ -244,6 +245,8 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
     words = [Word(os.fsencode(argument)) for argument in arguments]
     parsed = parse(table, words, environment={})
     if parsed.options.get("help"):
+        if parsed.words and any(one == "-h" and after[:1] != "-" for one, after in pairwise(arguments)):
+            raise UsageError("-h shows help and takes no host; specify the cluster with --controllers HOST:PORT")
         from raftkv.cli.help import help_text
 
         sys.stdout.buffer.write(help_text(table, parsed.command).encode() + b"\n")
@@ -257,15 +260,23 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         return ExitCode.DONE
     given = parsed.options
     context = context_name(given, environment)
-    if "context" in given:  # or a command under `Lock` would write to another cluster than that of its lock
+    config = config_file.load(environment)
+    warnings = slips.check_selection(given, environment, config)
+    slips.warn(program, warnings)
+    if context:  # or a command under `Lock` would write to another cluster than that of its lock
         os.environ[CONTEXT_VARIABLE] = context
-    environment, file = config_file.in_context(config_file.load(environment), context, environment)
+    elif "context" in given:
+        os.environ.pop(CONTEXT_VARIABLE, None)
+    environment, file = config_file.in_context(config, context, environment)
     parsed = parse(table, words, environment=environment)
     for key, value in file.items():
         parsed.options.setdefault(key, value)
     controllers = parsed.options.get("controllers") or local_controllers()
     access = select_access(controllers, given, environment, file)
     call = None if parsed.command is None else parsed.call()
+    is_protected = file.get("protected", False)
+    if call is not None:
+        slips.warn(program, slips.check_call(call, is_protected=is_protected, on_a_line=False))
     if reads_stdin(access) and (call is None or b"-" in call.words):
         raise UsageError(
             "standard input can't supply both the input and a secret or TLS file; use a file or `<(COMMAND)`"
@@ -281,6 +292,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         cert,
         ca,
         "" if "controllers" in given else context,
+        is_protected,
     )
     session = Session(settings, connector)
     out = sys.stdout.buffer
@@ -292,7 +304,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
                 return code
             if can_ask():  # a script needs --yes whatever the data is
                 call = after_preview(call, preview)
-        if not ask_once(call):
+        if not ask_once(call, settings.cluster):
             note(f"{program}: {call}: not confirmed; nothing was changed")
             return ExitCode.REFUSED
         interrupts.raise_once()
@@ -306,6 +318,8 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
     if sys.stdin is not None and sys.stdin.isatty():
         from raftkv.cli.shell.repl import run_repl
 
+        if warnings and controllers and can_ask() and not ask(f"Open the shell on cluster {settings.cluster}? (y/N) "):
+            return ExitCode.REFUSED
         return asyncio.run(run_repl(session, Printer(settings.output, out, nil=True), table, environment))
     return _script(session, Printer(settings.output, out), table, parsed, environment)
 

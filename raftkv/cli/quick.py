@@ -126,6 +126,9 @@ def _parse(arguments: Sequence[str]) -> tuple[str, bytes, list[Any], dict[str, A
     if len(key) > KEY_BYTES_MAX or any(value[:1] == b"@" or len(value) > VALUE_BYTES_MAX for value in values):
         raise ValueError("too large, or a file")
     _decline_pipe(known.path_of(os.environ))
+    is_empty = given.get("context", None if "controllers" in given else os.environ.get(known.CONTEXT_VARIABLE)) == ""
+    if is_empty and ("context" in given or known.read_file(os.environ).contexts):
+        raise ValueError("an empty context, which `slips.py` warns of or refuses")
     variables, file = known.client_settings(os.environ, given)
     settings = {"timeout": known.TIMEOUT_S_DEFAULT, **file, **variables, **given}
     settings["controllers"] = settings.get("controllers") or known.local_controllers()

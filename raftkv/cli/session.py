@@ -12,8 +12,9 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
-from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.exit_codes import UsageError, one_line
 from raftkv.client.settings import TIMEOUT_S_DEFAULT as TIMEOUT_S_DEFAULT
+from raftkv.client.settings import local_controllers
 
 if TYPE_CHECKING:
     import ssl
@@ -98,6 +99,14 @@ class Settings:
     tls_ca: PemSource | None = None
     context: str = ""
     """The name of the context that has selected the controllers, if one has."""
+    is_protected: bool = False
+
+    @property
+    def cluster(self) -> str:
+        """The cluster's name in prompts: its context, `local`, or its first controller; empty without controllers."""
+        if self.context or not self.controllers:
+            return one_line(self.context)
+        return "local" if self.controllers == local_controllers() else self.controllers[0]
 
 
 class _SnapshotReader:

@@ -14,9 +14,11 @@ no quoting. Double quotes support the escapes `\\\\ \\" \\n \\r \\t \\0 \\xHH`; 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import NamedTuple
 
 SPACES = b" \t\r\n\v\f"
+WORDS_SHOWN = 5
 JSON_HINT = """put a JSON value in single quotes, as in '{"a": 1}'"""
 
 
@@ -178,6 +180,11 @@ def unescape(field: bytes) -> bytes:
     if good < len(field):
         raise WordError(f"unknown escape at byte {good + 1} of {show_word(field)}; write a literal backslash as \\\\")
     return _unescape(field)
+
+
+def show_words(words: Sequence[bytes]) -> str:
+    """Return the first WORDS_SHOWN of `words` as text for a message."""
+    return "[" + " ".join([*map(show_word, words[:WORDS_SHOWN]), *["…"] * (len(words) > WORDS_SHOWN)]) + "]"
 
 
 def show_word(data: bytes, longest: int = 60) -> str:

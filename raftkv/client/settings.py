@@ -11,6 +11,7 @@ The settings file is `$XDG_CONFIG_HOME/raftkv/config.toml`:
     tls_ca = "ca.crt"
     user = "app"
     password_file = "app.secret"     # or, instead of a user: cluster_key = "cluster.key"
+    protected = true                 # the command-line clients refuse likely mistakes (`cli/slips.py`)
 
     [contexts.staging]               # for `--context staging`; it takes the same keys
     controllers = ["10.1.0.1:7000"]
@@ -159,10 +160,10 @@ def read_file(environment: Mapping[str, str]) -> SettingsFile:
         raise BadSettings(f"{path}: {DAEMON}.accept_log_tail can lose writes at every start; use the option, once")
     contexts = {}
     for name, table in _table(path, CONTEXTS, settings.pop(CONTEXTS, {})).items():
-        contexts[name] = _parsed(path, f"{CONTEXTS}.{name}.", CLIENT_KEYS, _table(path, f"{CONTEXTS}.{name}", table))
+        contexts[name] = _parsed(path, f"{CONTEXTS}.{name}.", _TABLE_KEYS, _table(path, f"{CONTEXTS}.{name}", table))
         if "controllers" not in table:
             raise BadSettings(f"{path}: {CONTEXTS}.{name}.controllers is missing; a context doesn't inherit them")
-    client = _parsed(path, "", CLIENT_KEYS, settings)
+    client = _parsed(path, "", _TABLE_KEYS, settings)
     return SettingsFile(path, client, _parsed(path, f"{DAEMON}.", DAEMON_KEYS, daemon), contexts)
 
 
@@ -237,6 +238,8 @@ CLIENT_KEYS = {
     **_TLS_KEYS,
     **dict.fromkeys(("user", "password_file", "cluster_key"), _text),
 }
+_TABLE_KEYS = {**CLIENT_KEYS, "protected": _boolean}
+"""The keys of a context and of the top of the file. No option or variable can turn `protected` off."""
 DAEMON_KEYS = {
     "controllers": _addresses,
     **dict.fromkeys(("snapshot_entries", "snapshot_bytes", "snapshot_bytes_per_s"), _number),

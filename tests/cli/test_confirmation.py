@@ -31,16 +31,16 @@ def call(line: str) -> Call:
 
 @pytest.mark.parametrize("line", ["leave 1", "leave 1,2 --no-wait", "leave 1 --force --yes", "leave 1 --yes", "query"])
 def test_what_loses_nothing_goes_on(line: str) -> None:
-    assert question_about(call(line)) is None
-    require_yes(call(line))
+    assert question_about(call(line), "prod") is None
+    require_yes(call(line), "prod")
 
 
 def test_force_loses_data() -> None:
-    assert question_about(call("leave 1 --force")) == (
-        "Leave 1 --force: if no other group remains, all data is lost. Continue? (y/N) "
+    assert question_about(call("leave 1 --force"), "prod") == (
+        "Leave 1 --force on cluster prod: if no other group remains, all data is lost. Continue? (y/N) "
     )
     with pytest.raises(UsageError, match="pass --yes to confirm"):
-        require_yes(call("leave 1 --force"))
+        require_yes(call("leave 1 --force"), "prod")
 
 
 def test_only_a_yes_is_one() -> None:
@@ -60,7 +60,7 @@ def test_every_option_that_loses_data_comes_with_yes() -> None:
 def test_a_program_that_cannot_ask_refuses(stdin: bytes) -> None:
     ran = run("raftkv-ctl", "--controllers", NOBODY, "leave", "1", "--force", stdin=stdin)
     assert (ran.code, ran.out) == (2, b"")
-    assert ran.err.startswith("raftkv-ctl: Leave 1 --force: ")
+    assert ran.err.startswith(f"raftkv-ctl: Leave 1 --force on cluster {NOBODY}: ")
     assert ran.err.endswith("pass --yes to confirm\n")
 
 

@@ -36,7 +36,8 @@ def settings(tmp_path, monkeypatch):
         (tmp_path / f"{name}.secret").write_text(f"secret-of-{name}")
     (tmp_path / "config.toml").write_text(SETTINGS)
     monkeypatch.setenv("RAFTKV_CONFIG", str(tmp_path / "config.toml"))
-    monkeypatch.setenv("RAFTKV_CONTEXT", "")
+    monkeypatch.setenv("RAFTKV_CONTEXT", "")  # so that a value that the program sets is undone
+    monkeypatch.delenv("RAFTKV_CONTEXT")
 
 
 def general_path(arguments, monkeypatch):
@@ -87,7 +88,6 @@ PROD = ("prod:1", "prod:2"), 3, "app", "secret-of-app"
         ("", {"CONTEXT": "prod", "TIMEOUT": "9"}, (PROD[0], 9, *PROD[2:])),
         ("--context=prod --controllers prod:2", {}, (("prod:2",), *PROD[1:])),
         ("--controllers other:1", {"CONTEXT": "prod"}, (("other:1",), 7, "top", "secret-of-top")),
-        ("--context=", {"CONTEXT": "prod"}, (("top:1",), 7, "top", "secret-of-top")),
     ],
 )
 def test_precedence(client, arguments, variables, expected, monkeypatch):
@@ -102,6 +102,28 @@ def test_an_unknown_context_is_refused_with_the_known_ones(client, monkeypatch):
     with pytest.raises((UsageError, ValueError, BadRequest), match=r"unknown context 'prdo' in .*; it has open, prod"):
         client([], monkeypatch)
     assert programs.main("raftkv-kv", ["get", "k"]) == 2
+
+
+@pytest.mark.parametrize("client", [general_path, click_command])
+@pytest.mark.parametrize(("arguments", "variable"), [(["--context="], "prod"), (["--context", ""], "prod"), ([], "")])
+def test_empty_context_warns_and_is_refused_if_protected(client, arguments, variable, monkeypatch, tmp_path, capsys):
+    monkeypatch.setenv("RAFTKV_CONTEXT", variable)
+    with pytest.raises(ValueError, match="an empty context"):
+        fast_path(arguments, monkeypatch)
+    assert client(arguments, monkeypatch) == (("top:1",), 7, "top", "secret-of-top")
+    assert "selects the default cluster; the explicit form" in capsys.readouterr().err
+    for text in [f"protected = true{SETTINGS}", *([f"{SETTINGS}protected = true"] if variable else [])]:
+        monkeypatch.setenv("RAFTKV_CONTEXT", variable)
+        (tmp_path / "config.toml").write_text(text)
+        with pytest.raises(UsageError, match="the cluster is protected: an empty"):
+            client(arguments, monkeypatch)
+
+
+@each_client
+def test_every_client_accepts_a_protected_context(client, monkeypatch, tmp_path):
+    (tmp_path / "config.toml").write_text(f"{SETTINGS}protected = true")
+    monkeypatch.setenv("RAFTKV_CONTEXT", "prod")
+    assert client([], monkeypatch) == PROD
 
 
 def test_programs_that_a_command_runs_inherit_its_context(monkeypatch):

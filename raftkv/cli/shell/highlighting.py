@@ -22,6 +22,7 @@ STYLE = Style.from_dict(
     {
         "prompt": "bold",
         "prompt.transaction": "ansiyellow bold",
+        "prompt.protected": "ansired bold",
         "prompt.lost": "ansired bold",
         "line.command": "ansigreen bold",
         "line.option": "ansicyan",

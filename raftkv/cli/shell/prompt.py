@@ -2,6 +2,7 @@
 
 raftkv-kv local>
 raftkv-kv staging>                      with --context staging
+raftkv-kv prod (protected)>             with `protected = true` in the settings file
 raftkv-kv 10.0.0.1:7000 (txn: 3)>       three operations so far
 raftkv-kv 10.0.0.1:7000 (txn aborted)>  a command failed, or the transaction lost its locks; Commit or Abort ends it
 raftkv-kv 10.0.0.1:7000?>               no controller responds; the ? disappears when one does
@@ -9,26 +10,13 @@ raftkv-kv 10.0.0.1:7000?>               no controller responds; the ? disappears
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from prompt_toolkit.filters import Filter
 from prompt_toolkit.formatted_text import StyleAndTextTuples
 from prompt_toolkit.key_binding import KeyBindings, KeyPressEvent
 
 from raftkv.cli.session import Session
-from raftkv.client.settings import local_controllers
-
-LOCAL = "local"
-
-
-def cluster_name(controllers: Sequence[str]) -> str:
-    """Return what the prompt calls the cluster: `local`, or the address of the first controller.
-
-    `local` is the cluster that is found without --controllers. If no controllers are known, the name is empty.
-    """
-    if not controllers:
-        return ""
-    return LOCAL if tuple(controllers) == local_controllers() else controllers[0]
 
 
 def prompt_pieces(session: Session, cluster: str, operations: int, connected: bool) -> StyleAndTextTuples:
@@ -36,6 +24,8 @@ def prompt_pieces(session: Session, cluster: str, operations: int, connected: bo
     pieces: StyleAndTextTuples = [("class:prompt", f"{session.settings.program} {cluster}")]
     if not connected:
         pieces.append(("class:prompt.lost", "?"))
+    if session.settings.is_protected:
+        pieces.append(("class:prompt.protected", " (protected)"))
     if session.transaction is not None:
         phase = session.transaction.phase.value
         state = f": {operations}" if phase == "open" else f" {phase}"

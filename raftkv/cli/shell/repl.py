@@ -35,7 +35,7 @@ from raftkv.cli.command_table import Call, CommandTable, InTransaction, parse
 from raftkv.cli.commands.admin.node_report import NodeReport
 from raftkv.cli.commands.data.transaction import may_begin
 from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
-from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug, one_line
+from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.oneshot import LeaveShell, error_message, interrupted
 from raftkv.cli.output.printers import OutputClosed, Printer, note
 from raftkv.cli.output.results import Configuration, Done, DoneSoFar, Feed, Found, Result, UserList
@@ -48,11 +48,12 @@ from raftkv.cli.shell.hints import SuggestEarlierLines, hints
 from raftkv.cli.shell.history import open_history
 from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.output import Paged, ShellPipe, Sink, check_shell_command, find_pager, paced
-from raftkv.cli.shell.prompt import cluster_name, continuation, line_keys, prompt_pieces
+from raftkv.cli.shell.prompt import continuation, line_keys, prompt_pieces
 from raftkv.cli.shell.state import ShellState
 from raftkv.cli.shell.tab import TabKey
 from raftkv.cli.shell.typed_line import typed_commands
 from raftkv.cli.shell.watcher import CLIENT_TIMEOUT_S, Notice, Watcher
+from raftkv.cli.slips import check_call, warn
 from raftkv.cli.words import WordError, show_word, split_words
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ class Shell:
         self.table = with_backslash_commands(table, self.state, self)
         self._printer = printer
         self._pager = find_pager(environment)
-        self._cluster = one_line(session.settings.context) or cluster_name(session.settings.controllers)
+        self._cluster = session.settings.cluster
         self._known = Known()
         self._operations = 0
         self._own_configs: set[int] = set()
@@ -259,12 +260,15 @@ class Shell:
             if call is None:
                 return True
             self.state.running = call
+            if warnings := self._check(call):
+                warn(call.command.name, warnings)
+                call = replace(call, options={**call.options, "yes": False})
             preview = preview_of(call)
             if preview is not None:
                 if not await self._run_interruptibly(preview, None):
                     return False
                 call = after_preview(call, preview)
-            question = question_about(call)
+            question = question_about(call, self._cluster, has_slips=bool(warnings) and call.command.writes)
             if question is not None and not await self._ask(question):
                 note(f"{call}: not confirmed; nothing was changed")
                 return False
@@ -286,7 +290,7 @@ class Shell:
         """Parse a line into a call, and the shell command after its pipe. Either may be None.
 
         If a command takes another whole command, as `\\watch` does, that is its last argument, unchanged. A call that
-        loses data needs --yes, unless the caller asks the user (`confirmed`).
+        loses data needs --yes, and one with a slip is refused, unless the caller asks the user (`confirmed`).
         Raises WordError, UsageError, LocalFailure.
         """
         typed = typed_commands(self.table, line)[0]
@@ -311,8 +315,13 @@ class Shell:
         if call.command.name == "\\i" and shell_command is not None:
             raise UsageError("\\i: can't pipe the output of a file; run it as a script instead")
         if not confirmed:
-            require_yes(call)
+            require_yes(call, self._cluster)
+            if warnings := self._check(call):
+                raise UsageError(warnings[0])
         return replace(call, words=(*call.words, *inner)), shell_command
+
+    def _check(self, call: Call) -> list[str]:
+        return check_call(call, is_protected=self.session.settings.is_protected, on_a_line=True)
 
     async def _run_interruptibly(self, call: Call, shell_command: str | None) -> bool:
         """Run a call, and return whether it completed. Ctrl-C cancels it.

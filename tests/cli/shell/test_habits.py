@@ -144,7 +144,7 @@ def test_unquoted_json_gets_a_hint(tmp_path, value):
         (False, "\ufeffput a 1\r\n# comment\r\nput b 2", "OK", [b"a", b"b"]),
         (False, "put a 1\nbogus\nput b 2\n", "line 2: unknown command", [b"a"]),
         (False, "begin\nput a 1\n", "was still open at the end: aborted", []),
-        (False, "put a 1\ndelete --prefix a\n", "pass --yes", [b"a"]),
+        (False, "put a 1\ndelete --prefix a\n", "permanently deleted; pass", [b"a"]),
         (False, "\\i script\n", "unknown command", []),
         (True, "put a 1\nput b 2\n", "OK", [b"a", b"b"]),
         (True, "put a 1\nbogus\n", "the transaction is aborted", []),

@@ -150,6 +150,7 @@ RESTORE = Command(
             parse_bytes,
             "PREFIX",
             variable=False,
+            if_empty="restores all keys of the backup; the explicit form is --shards with all its shards",
         ),
         Option(
             ("--shards",),
@@ -158,7 +159,14 @@ RESTORE = Command(
             "3,5-7",
             variable=False,
         ),
-        Option(("--into",), "with --only: replace that prefix with this PREFIX", parse_bytes, "PREFIX", variable=False),
+        Option(
+            ("--into",),
+            "with --only: replace that prefix with this PREFIX",
+            parse_bytes,
+            "PREFIX",
+            variable=False,
+            if_empty="removes the prefix from the restored keys; omit it to keep their names",
+        ),
         Option(("--overwrite",), "with --only or --shards: overwrite existing keys", variable=False),
         Option(("--users",), "also create the backup's users that don't exist, with their secrets", variable=False),
         Option(("--only-users",), "like --users, but restore no keys", variable=False),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, Option
@@ -17,11 +18,12 @@ from raftkv.cli.commands.admin.shards_table import BALANCE, BY, DURATION, SHARDS
 from raftkv.cli.commands.admin.slow import SLOW
 from raftkv.cli.commands.admin.users_table import USER_COMMANDS
 from raftkv.cli.commands.admin.verify import VERIFY
+from raftkv.cli.confirmation import can_ask
 from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.output.forms import CONFIGURATION, MOVES, REASSIGNMENT, TRANSACTIONS, ranges
 from raftkv.cli.output.health_forms import HEALTH, RELEASES
 from raftkv.cli.output.printers import note
-from raftkv.cli.output.results import Configuration, Done, Moves, Reassignment, Result
+from raftkv.cli.output.results import Configuration, Done, Moves, Nothing, Reassignment, Result
 from raftkv.cli.top.entry import TOP
 from raftkv.cli.words import show_word
 
@@ -273,11 +275,26 @@ _NO_WAIT = Option(
     "return once the new configuration is committed, without waiting for shards to migrate",
     variable=False,
 )
+
+
+async def _show_abandoned_keys(session: Session, call: Call) -> Result:
+    """Show some keys if no group would remain. The groups are usually lost, so a failure is expected."""
+    from raftkv.cli.commands.data.ranges import sample_keys
+    from raftkv.protocol.errors import RaftKVError
+
+    gids, briefly = set(parse_gids(call.words)), {"timeout": min(2.0, session.timeout_s(call.options))}
+    with suppress(RaftKVError):
+        if can_ask() and (await session.controllers(briefly).query()).groups.keys() <= gids:
+            note(f"{session.settings.program}: the cluster has the keys {await sample_keys(session.kv(briefly), b'')}")
+    return Nothing()
+
+
 _FORCE = Option(
     ("--force",),
     "remove the last group after it was lost, abandoning all data; prompts on a terminal, otherwise requires --yes",
     variable=False,
     danger="if no other group remains, all data is lost",
+    preview=_show_abandoned_keys,
 )
 _YES = Option(("--yes",), "skip the confirmation prompt of --force and --lost", variable=False)
 

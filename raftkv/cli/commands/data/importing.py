@@ -292,12 +292,6 @@ def _parse_separator(text: str) -> str:
     return found
 
 
-def _parse_prefix(text: str) -> bytes:
-    if any(text in option.names for option in IMPORT.options):  # `--prefix $EMPTY --dry-run` must not store anything
-        raise ValueError(f"the prefix is missing before {text}")
-    return parse_bytes(text)
-
-
 _SPACES = ("keep", "strip")
 
 IMPORT: Command = Command(
@@ -324,7 +318,14 @@ IMPORT: Command = Command(
         Option(("--key",), "the column or JSON member that holds the keys", str, "NAME", variable=False),
         Option(("--value",), "the column or JSON member that holds the values", str, "NAME", variable=False),
         Option(("--record",), "store each whole row or object as JSON under its --key", variable=False),
-        Option(("--prefix",), "prepend P to every key", _parse_prefix, "P", variable=False),
+        Option(
+            ("--prefix",),
+            "prepend P to every key",
+            parse_bytes,
+            "P",
+            variable=False,
+            if_empty="stores the keys under their own names; the explicit form is to omit it",
+        ),
         Option(("--header",), "the first row of a table is a header", variable=False),
         Option(("--no-header",), "the first row of a table is data", variable=False),
         Option(

@@ -128,7 +128,7 @@ async def append(session: Session, call: Call) -> Result:
 
 async def delete(session: Session, call: Call) -> Result:
     """Remove keys."""
-    if "prefix" in call.options:
+    if "prefix" in call.options or "all" in call.options:
         return await delete_prefix(session, call)
     if "from" in call.options or "to" in call.options:
         raise UsageError("Delete takes --from and --to only with --prefix, which may be empty")
@@ -298,7 +298,9 @@ COMMANDS = (
         (*PREFIX_OPTIONS, _IF_VERSION),
         "Prints the number of deleted keys on a terminal, and OK in a pipe or inside a transaction.\n"
         "A missing key is not an error. Outside a transaction, deleting several keys is not atomic.\n"
-        "In scripts and the shell, quote a key that starts with #, >, &> or digits and > (2>), and the keys | and ||.",
+        "In scripts and the shell, quote a key that starts with #, >, &> or digits and > (2>), and the keys | and ||.\n"
+        "Other unquoted shell syntax, such as a; or &&, and an empty --prefix without bounds cause a warning.\n"
+        "The shell asks first, and a protected cluster refuses them.",
         ("Delete greeting", "Delete user:1 user:2", "Delete lock --if-version 7", "Delete --prefix session:"),
         writes=True,
         pipelines=True,

@@ -27,10 +27,12 @@ from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, readable
 from raftkv.cli.output.forms import KEYS, LINES, NUL_TERMINATED_KEYS, PAIRS, one_line_of
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Lines, Nothing, Pairs, Result, count
-from raftkv.cli.words import WordError, show_word, unescape
+from raftkv.cli.words import WORDS_SHOWN, WordError, show_word, show_words, unescape
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
+    from raftkv.client.kv import RaftKV
+    from raftkv.client.transactions import Transaction
     from raftkv.client.values import Value
 
     Pair = tuple[bytes, Value]
@@ -151,20 +153,26 @@ async def _count(session: Session, call: Call, prefix: bytes) -> int:
             return await kv.count(prefix, progress=lambda number: show(number, ""), **_bounds(call))
 
 
+async def sample_keys(reader: RaftKV | Transaction, prefix: bytes, **bounds: Any) -> str:
+    """Return the first few keys of a range as text for a confirmation."""
+    return show_words([key async for key, _ in reader.scan(prefix, keys_only=True, limit=WORDS_SHOWN + 1, **bounds)])
+
+
 async def preview_prefix_deletion(session: Session, call: Call) -> Result:
-    """Tell the user how many keys `Delete --prefix` would delete, before it is confirmed.
+    """Tell the user how many and which keys `Delete --prefix` would delete, before it is confirmed.
 
     If there are none, return the final result. The deletion must not run then: it would find keys created since.
     """
-    _check_prefix(call)
-    prefix = call.options["prefix"]
+    prefix = _prefix_to_delete(call)
     number = await _count(session, call, prefix)
     keys = (
         f"{count(number, 'key')} begin{'s' if number == 1 else ''} with {show_word(prefix)}"
         if prefix
-        else (f"there {'is' if number == 1 else 'are'} {count(number, 'key')}, and the prefix is empty")
+        else (f"there {'is' if number == 1 else 'are'} {count(number, 'key')} in total")
     )
-    note(f"{session.settings.program}: {keys}{' (within the bounds)' if _bounds(call) else ''}")
+    reader = session.open_transaction(call.options) or session.kv(call.options)
+    sample = f": {await sample_keys(reader, prefix, **_bounds(call))}" if number else ""
+    note(f"{session.settings.program}: {keys}{' (within the bounds)' if _bounds(call) else ''}{sample}")
     if number == 0:
         hint_at_glob(session, prefix, suggest=False)
         return Done({"deleted": 0})
@@ -175,10 +183,10 @@ async def delete_prefix(session: Session, call: Call) -> Result:
     """Delete all keys that begin with --prefix, in batches. Return how many there were."""
     from raftkv.protocol.errors import CommitUnknown, Denied, NotAuthenticated, RaftKVError
 
-    _check_prefix(call)
+    prefix = _prefix_to_delete(call)
     txn = session.open_transaction(call.options)
     if txn is not None:
-        return Done({"deleted": await txn.delete_prefix(call.options["prefix"], **_bounds(call))})
+        return Done({"deleted": await txn.delete_prefix(prefix, **_bounds(call))})
     client, deleted = session.kv(call.options), 0
 
     def resume_advice() -> str:
@@ -192,7 +200,7 @@ async def delete_prefix(session: Session, call: Call) -> Result:
             show(number, "")
 
         try:
-            deleted = await client.delete_prefix(call.options["prefix"], progress=note_deleted, **_bounds(call))
+            deleted = await client.delete_prefix(prefix, progress=note_deleted, **_bounds(call))
         except asyncio.CancelledError:
             session.interrupt_advice = resume_advice()
             raise
@@ -206,22 +214,39 @@ async def delete_prefix(session: Session, call: Call) -> Result:
                 f"{call}: {text}" + ("" if is_refused else f"; {resume_advice()}"), exit_code_of(error)
             ) from None
     if deleted == 0:
-        hint_at_glob(session, call.options["prefix"], suggest=False)
+        hint_at_glob(session, prefix, suggest=False)
     return Done({"deleted": deleted})
 
 
-def _check_prefix(call: Call) -> None:
-    """Raise UsageError if a Delete with --prefix also names keys or a version."""
+def _prefix_to_delete(call: Call) -> bytes:
+    """Return the prefix of a Delete with --prefix or --all. Raise UsageError if it also selects keys otherwise."""
+    if "all" in call.options and (call.words or call.options.keys() & {"prefix", "from", "to", "if_version"}):
+        raise UsageError("Delete --all deletes all keys, so it takes no KEY, --prefix, --from, --to or --if-version")
     if call.words:
         raise UsageError("Delete takes keys or --prefix, not both")
     if "if_version" in call.options:
         raise UsageError("Delete takes --if-version or --prefix, not both")
+    return bytes(call.options.get("prefix", b""))
 
 
 _PREFIX = Argument("PREFIX", required=False, completes="keys")
 _BOUNDS = (
-    Option(("--from",), "start of the key range (inclusive)", parse_bytes, "KEY", variable=False),
-    Option(("--to",), "end of the key range (exclusive)", parse_bytes, "KEY", variable=False),
+    Option(
+        ("--from",),
+        "start of the key range (inclusive)",
+        parse_bytes,
+        "KEY",
+        variable=False,
+        if_empty="starts at the first key; the explicit form is to omit it",
+    ),
+    Option(
+        ("--to",),
+        "end of the key range (exclusive)",
+        parse_bytes,
+        "KEY",
+        variable=False,
+        if_empty="selects no key; omit it for a range without an end",
+    ),
 )
 
 PREFIX_OPTIONS = (
@@ -234,7 +259,14 @@ PREFIX_OPTIONS = (
         danger="these keys will be permanently deleted",
         preview=preview_prefix_deletion,
     ),
-    Option(("--yes",), "skip the confirmation prompt of --prefix", variable=False),
+    Option(
+        ("--all",),
+        "delete all keys, in all Redis databases, even if the cluster is protected; prompts like --prefix",
+        variable=False,
+        danger="all keys will be permanently deleted",
+        preview=preview_prefix_deletion,
+    ),
+    Option(("--yes",), "skip the confirmation prompt of --prefix and --all", variable=False),
     *_BOUNDS,
 )
 

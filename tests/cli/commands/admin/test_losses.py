@@ -49,8 +49,8 @@ def test_loss_is_shown_before_the_confirmation_prompt(capsys: pytest.CaptureFixt
     shown = "raftkv-ctl: shards 2-3 restart empty: their data is lost with group 2\n"
     shown += f"raftkv-ctl: {REFILL.format('2-3')}\n"
     assert capsys.readouterr().err == shown
-    question = "Leave 2 --lost: data held only by these groups is permanently lost. Continue? (y/N) "
-    assert question_about(call) == question
+    question = "Leave 2 --lost on cluster prod: data held only by these groups is permanently lost. Continue? (y/N) "
+    assert question_about(call, "prod") == question
     assert run(shell, call) is ExitCode.DONE
     assert shell.out.getvalue() == b"OK\n" and capsys.readouterr().err == "", "it was shown already"
     assert shell.fakes.controllers_client.calls[-1] == ("give up", LOST)
@@ -59,7 +59,7 @@ def test_loss_is_shown_before_the_confirmation_prompt(capsys: pytest.CaptureFixt
 def test_loss_is_shown_even_with_yes(capsys: pytest.CaptureFixture[str]) -> None:
     shell = shell_with(LOST)
     call = call_of(shell, "leave 2 --lost --yes --no-wait")
-    assert preview_of(call) is None and question_about(call) is None
+    assert preview_of(call) is None and question_about(call, "prod") is None
     assert run(shell, call) is ExitCode.DONE
     assert "shards 2-3 restart empty" in capsys.readouterr().err
 

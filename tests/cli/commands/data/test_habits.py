@@ -83,7 +83,7 @@ def test_null_output_never_splits_a_key(capsys: pytest.CaptureFixture[str]) -> N
         ("scan u: -0", "use --null"),
         ("health", "use `raftkv-ctl Status`"),
         ("endpoint health --cluster", "use `raftkv-ctl Status`"),
-        ("import file --prefix --dry-run", "the prefix is missing"),
+        ("import file --prefix --dry-run", "--prefix needs a value before --dry-run"),
     ],
 )
 def test_usage_error_says_what_to_type(line: str, advice: str) -> None:

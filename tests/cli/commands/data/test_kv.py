@@ -105,7 +105,7 @@ def test_commands_set_keep_or_remove_the_ttl(level: int) -> None:
         ("incr n x", 2, "Incr: 'x' is not a whole number"),
         ("expire n soon", 2, "Expire: 'soon' is not a valid TTL; use 30"),
         ("put a 1 --ttl 1m --keep-ttl", 2, "Put takes --ttl or --keep-ttl, not both"),
-        ("delete", 2, "Delete needs more arguments: usage: Delete [KEY …] [--prefix P] [--yes]"),
+        ("delete", 2, "Delete needs more arguments: usage: Delete [KEY …] [--prefix P] [--all] [--yes]"),
         ("delete a --prefix user: --yes", 2, "Delete takes keys or --prefix, not both"),
     ],
 )
@@ -136,9 +136,9 @@ def test_a_failed_prefix_deletion_says_how_to_resume(capsys: pytest.CaptureFixtu
 @pytest.mark.parametrize("prefix", ["user:", '""'])
 def test_deleting_any_prefix_requires_confirmation(prefix: str) -> None:
     call = parse(stored().table, split_words(f"delete --prefix {prefix}".encode()), environment={}).call()
-    assert question_about(call) is not None and preview_of(call) is not None
+    assert question_about(call, "prod") is not None and preview_of(call) is not None
     with pytest.raises(UsageError):
-        require_yes(call)
+        require_yes(call, "prod")
 
 
 @pytest.mark.parametrize(
