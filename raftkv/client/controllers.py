@@ -15,6 +15,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self
 
+from raftkv.client.admin.joins import correction, former_addresses
 from raftkv.client.admin.past_owners import all_configs
 from raftkv.client.losses import (
     Forecast,
@@ -61,6 +62,7 @@ from raftkv.protocol.errors import (
     BadRequest,
     ConnectionLost,
     DrainOver,
+    GroupExists,
     HandshakeRefused,
     LastGroup,
     Malformed,
@@ -140,6 +142,7 @@ class Controllers:
         """Add groups, given as a mapping from gid to replica addresses. Return the new configuration number.
 
         Shards are rebalanced onto the new groups, and are served during migration. Raise GroupExists or BadRequest.
+        For a group that has already joined, other addresses replace ones at which it doesn't respond.
         """
         if not groups:
             raise BadRequest("Join requires at least one group")
@@ -150,7 +153,19 @@ class Controllers:
                 parse_address(address)
         names = ", ".join(str(gid) for gid in sorted(groups))
         joining = [(gid, list(groups[gid])) for gid in sorted(groups)]
-        return await self._change(f"join of group {names}", Join(*NO_SESSION, joining))
+        try:
+            return await self._change(f"join of group {names}", Join(*NO_SESSION, joining))
+        except GroupExists:
+            corrected = await correction(self, self._cluster, groups)
+            if corrected is None:
+                raise
+        try:
+            return await self._change(f"join of group {names}", corrected)
+        except GroupExists as error:
+            raise error.because("these aren't the addresses of its members; `raftkv-ctl Status` lists them") from None
+
+    async def _former_addresses(self, gid: int) -> tuple[str, ...]:
+        return await former_addresses(self, self._cluster, gid)
 
     async def leave(self, gids: Sequence[int], *, force: bool = False) -> int:
         """Remove groups. Return the new configuration number. Raise NoSuchGroup or LastGroup.

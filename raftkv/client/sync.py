@@ -450,6 +450,7 @@ class SyncControllers:
         """Add groups, given as a mapping from gid to replica addresses. Return the new configuration number.
 
         Shards are rebalanced onto the new groups, and are served during migration. Raise GroupExists or BadRequest.
+        For a group that has already joined, other addresses replace ones at which it doesn't respond.
         """
         return self._runner.run(self._controllers.join(groups))
 

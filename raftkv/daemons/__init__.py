@@ -21,6 +21,8 @@ The three roles, and their helpers:
     coordinator/  coordinates transactions that span groups
     map_follower  polls the controllers for the shard map
     map_deltas    sends a polling group only what has changed in the shard map
+    join_addresses
+                  keeps a group reachable that joined with wrong addresses
     control       submits a group's command to the controllers
     announcement  announces a replacement controller's address to all groups
     group_calls   sends requests to the leader of another group

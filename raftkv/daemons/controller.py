@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from msgspec.structs import astuple
 
 from raftkv.daemons.client_connection import ClientConnection, Handlers
+from raftkv.daemons.join_addresses import JoinAddresses
 from raftkv.daemons.map_deltas import MapEncoder
 from raftkv.daemons.map_follower import seats_of
 from raftkv.daemons.options import DaemonOptions
@@ -88,6 +89,7 @@ class ControllerRole:
         self._parked: dict[Poll, asyncio.TimerHandle] = {}
         self._announced = 0, 0
         self._encoder = MapEncoder()
+        self._join_addresses = JoinAddresses(options, store, self.machine, tasks)
         self._registering = asyncio.Lock()
         self._tick_timer: asyncio.TimerHandle | None = None
         self.reconciler = Reconciler(options, store, self.machine, tasks)
@@ -109,6 +111,7 @@ class ControllerRole:
         machine = self.machine
         groups = {} if machine.present is None else machine.present.groups
         known = [*groups.values(), *machine.moved_away.values(), *machine.coordinators.values()]
+        known += self._join_addresses.unconfirmed.values()
         return list(dict.fromkeys(address for addresses in known for address in addresses))
 
     def stop(self) -> None:
@@ -127,6 +130,7 @@ class ControllerRole:
             "backup_age_ms": self.machine.backup_age_ms,
             "restoring": self.machine.restore.is_on,
             "coordinators": [(gid, list(addresses)) for gid, addresses in self.machine.coordinators.items()],
+            "bypassed": [(gid, list(joined), list(own)) for gid, joined, own in self._join_addresses.bypassed],
         }
 
     # ---- events of the replica
@@ -149,6 +153,9 @@ class ControllerRole:
         if machine.cluster_id and not self._store.identity.cluster_id:
             self._store.set_cluster_id(machine.cluster_id)
             log.info("this is cluster %s with %d shards", machine.cluster_id.hex(), machine.config(0).shards)
+        with suppress(RaftKVError):  # the next entry, at the latest a tick, tries again
+            self._ready().check_readable()
+            self._join_addresses.update()
         if (machine.config_num, machine.users.num) != self._announced:
             self._announced = machine.config_num, machine.users.num
             parked, self._parked = self._parked, {}
@@ -307,24 +314,27 @@ class ControllerRole:
             self._parked[poll] = self._loop.call_later(wait_s, self._waited_enough, poll)
             return
         machine = self.machine
-        shown = machine.present if poll.num == -1 else config
-        assert shown is not None
+        present = machine.present
+        assert present is not None
+        latest, departed = self._join_addresses.publish(present, poll.client.is_daemon)
         located = [address for _, address in seats_of(self._ready().raft.committed_membership)]
         level = self._store.level
         answer = [
-            self._encoder.encode(shown, poll.map_digest) if poll.num == -1 else shown.encode(),
+            self._encoder.encode(latest, poll.map_digest) if poll.num == -1 else config.encode(),
             machine.map_time_ms,
             machine.last_ended_leave,
             list(machine.coordinators.items()),
             [level.number, level.release],
             located or self._founded_at,
-            list(machine.moved_away.items()),
+            list(departed.items()),
             encode_losses(machine.losses(config.num)),
             machine.restore,
             [users.num, int(users.mode)],
         ]
         if poll.num == -1:
             poll.client.users_num_sent = users.num
+            if not poll.client.is_daemon and (unconfirmed := self._join_addresses.unconfirmed):
+                answer.append(list(unconfirmed.items()))
         poll.client.reply(poll.request_id, answer)
 
     def _waited_enough(self, poll: Poll) -> None:

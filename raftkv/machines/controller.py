@@ -19,6 +19,7 @@ from raftkv.machines.commands.controller import (
     BootstrapGroup,
     CancelLastLeave,
     ControlCommand,
+    CorrectJoin,
     DeclareLost,
     FinishLastLeave,
     ForceLeave,
@@ -38,7 +39,7 @@ from raftkv.machines.commands.controller import (
     UpdatePermits,
 )
 from raftkv.machines.control.balance import rebalance
-from raftkv.machines.control.directory import LISTINGS_MAX, Directory
+from raftkv.machines.control.directory import LISTINGS_MAX, Directory, Mismatch
 from raftkv.machines.control.last_leave_book import LastLeaveBook
 from raftkv.machines.control.losses import LossBook
 from raftkv.machines.control.restore_book import RestoreBook
@@ -92,6 +93,8 @@ if TYPE_CHECKING:
 
 CONFIGS_CACHED_MAX: Final = 64
 """The size of the LRU cache of decoded configurations."""
+RECENT_CONFIGS: Final = 17
+"""`address_mismatches` covers the groups of this many configurations, like a client's search for a shard's holder."""
 
 _SESSION_PREFIX: Final = shard_prefix(CONTROLLER_SHARD, Incarnation(0, 0)) + KIND_SESSION
 
@@ -135,6 +138,7 @@ class ShardMapMachine(SessionedMachine):
         self._changes = dict(
             [
                 on(Join, self._join_if_allowed),
+                on(CorrectJoin, self._correct_join),
                 on(Leave, _leave),
                 on(ForceLeave, self._force_leave),
                 on(FinishLastLeave, self._finish_last_leave),
@@ -197,6 +201,19 @@ class ShardMapMachine(SessionedMachine):
     def moved_away(self) -> dict[int, tuple[str, ...]]:
         """The current addresses of groups that have left, if they have changed since the groups joined, by gid."""
         return {} if self._latest is None else self._directory.moved_away(self._latest)
+
+    @property
+    def addresses_version(self) -> tuple[int, int]:
+        """Changes whenever `address_mismatches` may have changed."""
+        return self.config_num, self._directory.changes
+
+    def address_mismatches(self) -> list[Mismatch]:
+        """Groups that have left recently are included, because they may still hold shards."""
+        groups: dict[int, tuple[str, ...]] = {}
+        for num in range(max(0, self.config_num - RECENT_CONFIGS), self.config_num):
+            groups.update(self.config(num + 1).groups)
+        found = [self._directory.mismatch(gid, addresses) for gid, addresses in groups.items()]
+        return [each for each in found if each is not None and self.nodes.join_problem(each.gid, each.own) is None]
 
     @property
     def config_num(self) -> int:
@@ -315,6 +332,18 @@ class ShardMapMachine(SessionedMachine):
             if problem is not None:
                 return bad_request(problem)
         return _join(latest, join)
+
+    def _correct_join(self, latest: ShardMap, command: CorrectJoin) -> Result | ShardMap:
+        if latest.num != command.config_num:
+            return bad_request("the shard map changed while the addresses were checked; try again")
+        groups, reached = dict(latest.groups), dict(command.reached)
+        for gid, addresses in command.groups:
+            if gid not in groups:
+                return [NO_SUCH_GROUP, gid]
+            if not self._directory.may_correct(gid, groups[gid], addresses, reached.get(gid)):
+                return [GROUP_EXISTS, gid]
+            groups[gid] = tuple(addresses)
+        return ShardMap(latest.num + 1, latest.owners, groups)
 
     def _update_node_table(self, view: Overlay, command: UpdateNodeTable) -> Result:
         """Apply a decision of the reconciler, which may also make groups join or leave the shard map."""
@@ -490,7 +519,7 @@ class ShardMapMachine(SessionedMachine):
             if gids:
                 self._losses.record(view, config.num, Loss(config.given_up_ms, gids, [], []))
         for gid, addresses in config.groups.items():
-            if self._latest is not None and gid not in self._latest.groups:
+            if self._latest is not None and addresses != self._latest.groups.get(gid):
                 self._directory.joined(view, gid, addresses)
         view.put(config_key(config.num), config.encode())
         view.put(CONFIG_NUM_KEY, pack_u64(config.num))

@@ -701,7 +701,12 @@ class GroupExists(BadRequest):
         self.reason = f"group {gid} has already joined"
 
     def __str__(self) -> str:
-        return f"group {self.gid} has already joined; nothing was changed"
+        return f"{self.reason}; nothing was changed"
+
+    def because(self, explanation: str) -> GroupExists:
+        """Add why the Join doesn't correct the group's addresses."""
+        self.reason += f", and {explanation}"
+        return self
 
 
 class BadShard(BadRequest):

@@ -292,7 +292,7 @@ class ConfigReply(NamedTuple):
     """A controller's answer to a request for the shard map (CONFIG). Earlier releases omit the later items.
 
         [encoded_map, map_time_ms, last_ended_leave, [[gid, [address …]] …], [level, release that it needs],
-         [address …], [[gid, [address …]] …], losses, restore, [users_num, auth_mode]]
+         [address …], [[gid, [address …]] …], losses, restore, [users_num, auth_mode], own addresses]
 
     `encoded_map` is the shard map, for `ShardMap.decode`. `map_time_ms` is the controllers' clock. A group that has
     closed its shards for last leave number `last_ended_leave`, or an earlier one, reopens them. `coordinators` has the
@@ -301,7 +301,8 @@ class ConfigReply(NamedTuple):
     `controllers` are the present addresses of the controllers. `locations` has those of groups that have left the map
     and have moved since they joined, by gid. The latest map itself names the others at their present addresses.
     `losses` says what was given up as lost, and `restore` how far the latest restore of a backup is. `users_num` is the
-    number of the controllers' user table, and `auth_mode` its `users.Mode`.
+    number of the controllers' user table, and `auth_mode` its `users.Mode`. The last item is for clients, and is sent
+    only if there are unconfirmed groups (`daemons/join_addresses.py`).
     """
 
     encoded_map: bytes

@@ -306,6 +306,9 @@ class FakeControllers:
     async def join(self, groups: Mapping[int, Sequence[str]]) -> int:
         return self._call("join", dict(groups))
 
+    async def _former_addresses(self, gid: int) -> tuple[str, ...]:
+        return ()
+
     async def leave(self, gids: Sequence[int], *, force: bool = False) -> int:
         return self._call("leave by force" if force else "leave", list(gids))
 

@@ -53,7 +53,7 @@ def one_error_line(done: subprocess.CompletedProcess[bytes], code: int) -> str:
         (("raftkv-kv", "get", "k"), "Get k: no controllers: specify --controllers HOST:PORT,… or RAFTKV_CONTROLLERS"),
         (("raftkv-kv", "--controllers", "x", "get", "k"), "--controllers: address 'x' is not HOST:PORT"),
         (("raftkv-kv", "--pipeline", "0"), "--pipeline: 0 is out of range: it must be between 1 and 10000"),
-        (("raftkv-ctl", "join", "1"), "Join: 1 is not GID:HOST:PORT,HOST:PORT,…"),
+        (("raftkv-ctl", "join", "h"), "Join: h is not GID:HOST:PORT,HOST:PORT,…"),
         (("raftkv-ctl", "move", "x", "1"), "SHARD: 'x' is not a whole number"),
         (("raftkv", "kv", "put", "k"), "raftkv-kv: Put needs more arguments"),
         (("raftkv", "ctl", "frobnicate"), "raftkv-ctl: unknown command frobnicate"),

@@ -102,6 +102,7 @@ min_timestamp_ms map_time_ms clock_ms
 2 CONTROLLER 102 AUTH … mode
 3 CONTROLLER 103 PLACE revision config_num change
 4 CONTROLLER 104 PERMIT revision change
+5 CONTROLLER 105 CORRECT_JOIN … groups config_num reached
 0 COORDINATOR 33 MAP_TIME map_time_ms
 1 COORDINATOR 46 LOCATED controllers groups
 2 COORDINATOR 61 USERS base_num num mode revoked_num rows names

@@ -9,7 +9,7 @@
     network           full, one-way and partial partitions; loss, delay, resets, lost replies, malformed bytes
     clocks            drift, jumps, strobing
     clients           crashes, pauses, partitions, invalid shard maps
-    migrations        leader crashes at shard installation, late release requests
+    migrations        leader crashes at shard installation, late release requests; mistyped and corrected Joins
     transactions      a crash or pause at each step in `daemons/failpoints.py`; coordinator groups that start late, and
                       resolve each other's commits
     backups           crashes and hangs during the write barrier; interrupted, cancelled and restarted restores

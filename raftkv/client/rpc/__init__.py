@@ -5,6 +5,8 @@ calls       the retry loop that executes a request
 retry       the retry policy
 routing     the cached shard map
 replicas    each group's leader, and the replica to try next
+reachability
+            chooses between a group's joined addresses and its own
 sessions    sequence numbers, which let servers deduplicate retried writes
 pool        the connection pool: one connection per server
 deadlines   per-task deadlines and cancellation

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.rpc.calls import Caller, Route
 from raftkv.client.rpc.deadlines import set_task_deadline
+from raftkv.client.rpc.reachability import with_reachable_addresses
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
@@ -87,6 +88,8 @@ class Fetched(NamedTuple):
     """The addresses of groups that have left the map and have moved since they joined, by gid."""
     level: int = 0
     """The controllers' cluster version, which the groups follow."""
+    own_addresses: Mapping[int, tuple[str, ...]] = {}
+    """The members' addresses, by gid, of groups that the controller hasn't reached where they joined."""
 
 
 class Router:
@@ -353,6 +356,10 @@ class Router:
         """Send a CONFIG request, and save the controllers' addresses from the reply."""
         fetched = await self._caller.ask(call, self.controllers_route, request, _fetched)
         self._current_controllers = fetched.controllers
+        if fetched.own_addresses:
+            pool, left_s = self._caller.pool, call.deadline - asyncio.get_running_loop().time()
+            shard_map = await with_reachable_addresses(pool, fetched.shard_map, fetched.own_addresses, left_s)
+            return fetched._replace(shard_map=shard_map)
         return fetched
 
     async def _after_wrong_group(self, call: Call, shard_map: ShardMap, shard: int, refusal: WrongGroup) -> None:
@@ -394,7 +401,7 @@ class Router:
         if is_last_round or asyncio.get_running_loop().time() - self._refreshed_at >= REFRESH_S_MIN:
             await self.refresh_addresses(call)
         present = self._holders.get(shard) or self._groups.get((self._map or shard_map).owner(shard))
-        if is_last_round or present is not group:
+        if (is_last_round and call.denial is not None) or present is not group:
             return
         if holder is None or not call.silent_gid:  # the error names the owner rather than an earlier one
             call.silent_gid = group.gid
@@ -574,8 +581,8 @@ def _fetched(body: Any) -> Fetched:
     encoded_map, map_time_ms = first_fields(body, 2)
     if type(encoded_map) is not bytes or type(map_time_ms) is not int:
         raise ServerError(ServerError.code, "its CONFIG reply does not contain a shard map and a cluster time")
-    left_out: list[object] = [[], [], [], []]
-    coordinators, level, controllers, locations = [*body[3:], *left_out][:4]
+    left_out: list[object] = [[]] * 8
+    coordinators, level, controllers, locations, _, _, _, own_addresses = [*body[3:], *left_out][:8]
     try:
         if type(controllers) is not list or not all(type(address) is str for address in controllers):
             raise ValueError("the controllers' addresses are not an array of strings")
@@ -587,6 +594,7 @@ def _fetched(body: Any) -> Fetched:
             tuple(controllers),
             _locations(locations),
             number if type(number) is int else 0,
+            _locations(own_addresses),
         )
     except ValueError as error:
         raise ServerError(ServerError.code, str(error)) from None

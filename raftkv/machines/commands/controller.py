@@ -84,6 +84,18 @@ class Join(AdminCommand, tag=65):
         return {"groups": self.groups}
 
 
+class CorrectJoin(Join, tag=105):
+    """Replace the addresses of joined groups, which the client found unresponsive in configuration `config_num`.
+
+    `reached` has the gid and the own address of each daemon that responded to the client at the new addresses.
+    """
+
+    since = 5
+
+    config_num: int
+    reached: list[tuple[int, str]]
+
+
 class LeaveCommand(AdminCommand):
     gids: list[int]
 

@@ -9,7 +9,7 @@ their leader reports the new ones. Only the latest configuration is published wi
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgpack
@@ -45,6 +45,14 @@ class Listing(NamedTuple):
     moved_to: tuple[str, ...] = ()
 
 
+class Mismatch(NamedTuple):
+    """A shard group that `joined` with none of its members' `own` addresses: with published ports, or with typos."""
+
+    gid: int
+    joined: tuple[str, ...]
+    own: tuple[str, ...]
+
+
 class Directory:
     """The listings of all groups, by role and gid."""
 
@@ -52,6 +60,8 @@ class Directory:
         self._listings: dict[tuple[str, int], Listing] = {}
         self._moved: dict[int, tuple[str, ...]] = {}
         """The current addresses of the shard groups whose addresses have changed since they joined."""
+        self.changes = 0
+        """Increases whenever a listing is loaded or saved. It differs between replicas."""
 
     def load(self, engine: StorageEngine | None) -> None:
         self._listings.clear()
@@ -80,6 +90,23 @@ class Directory:
     def moved_away(self, latest: ShardMap) -> dict[int, tuple[str, ...]]:
         """Return the current addresses of the groups that have left, if they have changed since the groups joined."""
         return {gid: addresses for gid, addresses in self._moved.items() if gid not in latest.groups}
+
+    def mismatch(self, gid: int, configured: tuple[str, ...]) -> Mismatch | None:
+        known = self._listings.get(("shardkv", gid), Listing())
+        joined, own = known.moved_to or configured, _addresses(known.members)
+        return Mismatch(gid, joined, own) if own and set(own).isdisjoint(joined) else None
+
+    def may_correct(self, gid: int, configured: tuple[str, ...], new: Sequence[str], reached: str | None) -> bool:
+        """Whether the `new` addresses lead to the same group, and drop no member's address, even if it is down.
+
+        `reached` is the own address of a daemon that responds at one of them. A group that never started has no data.
+        """
+        known = self._listings.get(("shardkv", gid))
+        if known is None or not known.members:
+            return known is None or reached is not None
+        own = set(_addresses(known.members))
+        keeps_members = own.intersection(known.moved_to or configured).issubset(new)
+        return keeps_members and (own.issuperset(new) or reached in own)
 
     def is_located(self, role: str, gid: int) -> bool:
         """Whether the group has ever reported its members' addresses."""
@@ -173,6 +200,7 @@ class Directory:
 
     def _cache(self, group: tuple[str, int], listing: Listing) -> None:
         self._listings[group] = listing
+        self.changes += 1
         role, gid = group
         if role == "shardkv":
             self._moved.pop(gid, None)

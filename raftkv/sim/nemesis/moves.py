@@ -42,6 +42,18 @@ def join(nemesis: Nemesis) -> Undo | None:
 
 
 @lasting(an_instant)
+def mistyped_join(nemesis: Nemesis) -> Undo | None:
+    """A group joins with wrong ports, wrong hosts or another group's addresses. It may have joined already."""
+    return _change_map(nemesis, "mistyped join")
+
+
+@lasting(an_instant)
+def corrected_join(nemesis: Nemesis) -> Undo | None:
+    """A group in the shard map joins again with its members' addresses."""
+    return _change_map(nemesis, "corrected join")
+
+
+@lasting(an_instant)
 def leave(nemesis: Nemesis) -> Undo | None:
     """Some groups leave the shard map. If no group is left in it, all join again."""
     return _change_map(nemesis, "leave")
@@ -77,6 +89,14 @@ async def _apply_change(cluster: Cluster, controllers: Controllers, kind: str, r
     if kind == "join" and absent:
         groups = rng.sample(absent, rng.randint(1, len(absent)))
         await controllers.join({group.gid: group.present_addresses for group in groups})
+    elif kind == "mistyped join":
+        group = rng.choice(absent or cluster.serving_groups)
+        own, foreign = group.present_addresses, rng.choice(cluster.groups).present_addresses
+        typos = [[f"{address[:-1]}9" for address in own], [f"x{address}" for address in own], foreign]
+        await controllers.join({group.gid: rng.choice(typos)})
+    elif kind == "corrected join" and members:
+        group = rng.choice([group for group in cluster.serving_groups if group.gid in members])
+        await controllers.join({group.gid: group.present_addresses})
     elif kind == "leave" and members:
         leaving = rng.sample(members, rng.randint(1, len(members)))
         cluster.outgoing.update(host for group in cluster.groups if group.gid in leaving for host in group.hosts)

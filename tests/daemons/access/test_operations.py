@@ -55,7 +55,7 @@ CONFIG     | user               | query
 STATUS     | monitor filtered   | status
 CONTROL    | admin audited      | 65=join 66=leave 67=move 68=give_up 69=drain 70=lift 71=leave_drained 75=lose
 CONTROL    | admin audited      | 76=restore_begin 78=restore_end 97=secret 98=allow 99=deny 100=remove_user
-CONTROL    | admin audited      | 101=add_user 102=auth
+CONTROL    | admin audited      | 101=add_user 102=auth 105=correct_join
 CONTROL    | node               | 72=register 73=found 74=locate
 CONTROL    | admin              | 77=restore_mark
 CONTROL    | backup audited     | 79=backed_up
@@ -197,6 +197,7 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         *[(MONITORS, (Verb.INSPECT, [InspectOp[name], 1])) for name in ("HOT", "SLOW", "CLIENTS", "EVENTS")],
         (MONITORS, (Verb.INSPECT, [InspectOp.SIZES])),
         (ADMINS, control(op.JOIN, [[1, ["g1r0:7000"]]])),
+        (ADMINS, control(op.CORRECT_JOIN, [[1, ["g1r0:7000"]]], 0, [])),
         (ADMINS, control(op.LEAVE, [9])),
         (ADMINS, control(op.GIVE_UP, [9])),
         (ADMINS, control(op.DRAIN, [9], 1)),

@@ -10,7 +10,7 @@ from raftkv.machines.control.directory import LISTINGS_MAX
 from raftkv.machines.controller import COORDINATORS_MAX, ShardMapMachine
 from raftkv.machines.results import BAD_REQUEST, GROUP_EXISTS, OK
 from tests.machines.support import Controllers, addresses_of
-from tests.wire import FOUND, JOIN, LOCATE, REGISTER
+from tests.wire import CORRECT_JOIN, FOUND, JOIN, LOCATE, REGISTER
 
 STORES = [[0, b"A" * 16], [1, b"B" * 16], [2, b"C" * 16]]
 OTHERS = [[0, b"D" * 16], [1, b"E" * 16], [2, b"F" * 16]]
@@ -195,3 +195,24 @@ def test_cluster_version_0_rejects_directory_commands() -> None:
     controllers = Controllers()
     for op, *fields in ((FOUND, "shardkv", 1, STORES), (LOCATE, "shardkv", 1, 5, [[0, "a:1"]])):
         assert controllers.run_one(controllers.client.command(op, *fields, shard=-1))[0] == BAD_REQUEST
+
+
+@pytest.mark.parametrize(
+    ("joined", "new", "reached", "config_num", "code"),
+    [
+        ("x:1 x:2", "a:1 a:2", [], 1, OK),
+        ("x:1 x:2", "p:1 p:2", [[1, "a:2"]], 1, OK),
+        ("x:1 x:2", "p:1 p:2", [], 1, GROUP_EXISTS),
+        ("x:1 x:2", "b:1 b:2", [[1, "b:1"]], 1, GROUP_EXISTS),
+        ("a:1 a:2", "a:1 x:2", [[1, "a:1"]], 1, GROUP_EXISTS),
+        ("x:1 x:2", "a:1 a:2", [], 0, BAD_REQUEST),
+    ],
+)
+def test_a_correction_must_lead_to_the_same_members(controllers, joined, new, reached, config_num, code):
+    controllers.machine.set_level(5)
+    controllers.bootstrap(STORES)
+    controllers.locate(7, "a:1", "a:2")
+    controllers.join_at(*joined.split())
+    assert controllers.send(CORRECT_JOIN, [[1, new.split()]], config_num, reached)[0] == code
+    assert " ".join(controllers.published()) == (new if code == OK else joined)
+    assert controllers.bootstrap(OTHERS) == [GROUP_EXISTS, 1]

@@ -18,7 +18,7 @@ _INTEGER_MAX = (1 << 63) - 1
 def parse_groups(words: Sequence[bytes]) -> dict[int, list[str]]:
     """Parse the groups of a Join, such as `1:h1:7001,h2:7001`, and return the addresses of each by gid.
 
-    Raises UsageError.
+    A gid alone has no addresses. Raises UsageError.
     """
     groups: dict[int, list[str]] = {}
     for word in words:
@@ -40,6 +40,8 @@ def parse_gids(words: Sequence[bytes]) -> list[int]:
 def _parse_group(word: bytes) -> tuple[int, list[str]]:
     """Parse one group of a Join, `GID:ADDR,ADDR,…`: return its gid and addresses. Raises UsageError."""
     gid_text, colon, rest = word.partition(b":")
+    if word.isdigit():
+        return parse_number("GID", word), []
     if not colon:
         raise UsageError(f"Join: {show_word(word)} is not GID:HOST:PORT,HOST:PORT,…")
     gid = parse_number("GID", gid_text)

@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
 async def join(session: Session, call: Call) -> Result:
     """Add groups to the shard map, so that shards migrate to them. Their addresses are checked first."""
-    groups = parse_groups(call.words)
-    from raftkv.cli.commands.admin.join_check import check_join, imbalance_of
+    groups = await _joining_groups(session, call, call.words)
+    from raftkv.cli.commands.admin.join_check import check_join, imbalance_of, silence_note
     from raftkv.cli.commands.admin.node_notes import note_scale, policy_of
     from raftkv.cli.commands.admin.redundancy import warn_after_change
 
@@ -53,13 +53,25 @@ async def join(session: Session, call: Call) -> Result:
             "it again with all of its replicas"
         )
     if silent:
-        note(f"{session.settings.program}: joined, but no response yet from {', '.join(silent)}; check the addresses")
+        note(f"{session.settings.program}: {silence_note(groups, silent)}")
     session.config_made = config  # for the message after Ctrl-C
     shard_map = await warn_after_change(client, session.settings.program, session.settings.controllers, placement)
     session.config_made = None
     if shard_map is not None and (imbalance := imbalance_of(shard_map)):
         note(f"{session.settings.program}: warning: {imbalance}")
-    return await _finish(session, call, config, joined=[address for group in groups.values() for address in group])
+    owned = [shard for gid in groups for shard in shard_map.shards_of(gid)] if shard_map else []
+    joined = [address for group in groups.values() for address in group]
+    return await _finish(session, call, config, also=owned, joined=joined)  # a correction reassigns no shard
+
+
+async def _joining_groups(session: Session, call: Call, words: Sequence[bytes]) -> dict[int, list[str]]:
+    """Parse the groups of a Join. A gid alone stands for a former group with its last addresses."""
+    groups = parse_groups(words)
+    for gid, addresses in groups.items():
+        groups[gid] = addresses or list(await session.controllers(call.options)._former_addresses(gid))
+        if not groups[gid]:
+            raise UsageError(f"Join: {gid} is not GID:HOST:PORT,HOST:PORT,…, nor the gid of a group that has left")
+    return groups
 
 
 async def leave(session: Session, call: Call) -> Result:
@@ -187,7 +199,7 @@ async def plan(session: Session, call: Call) -> Result:
         raise UsageError("Plan needs more arguments: usage: Plan Join|Leave GROUP …")
     if call.options.keys() & {BY.key, DURATION.key}:
         raise UsageError("Plan: --by and --duration apply only to Plan Balance")
-    joining = parse_groups(words) if change == "join" else {}
+    joining = await _joining_groups(session, call, words) if change == "join" else {}
     leaving = parse_gids(words) if change == "leave" else []
     from raftkv.machines.control.balance import moves, rebalance
     from raftkv.protocol.errors import GroupExists, NoSuchGroup
@@ -333,12 +345,13 @@ COMMANDS = (
         (_NO_WAIT,),
         "Rebalancing migrates as few shards as possible. Each address is queried first. Refused if a node responds,\n"
         "or a daemon of another role, group or cluster, or of too old a release. The group joins, with a warning,\n"
-        "even if an address doesn't respond or the list omits one of its replicas, so check the list for typos.\n"
+        "even if an address doesn't respond or the list omits one of its replicas. A Join with other addresses\n"
+        "corrects ones that don't respond, and Leave cancels the Join. GID alone reuses a former group's addresses.\n"
         "Also warns if a new group depends on one host or zone, or the shards divide unevenly.\n"
         f"{_WAITS}\n"
         "Then waits up to 10 s for the new groups to reach the cluster version (`level` in output and JSON). If they\n"
         "are still behind, Join succeeds with a warning, and they catch up automatically. --no-wait skips both waits.",
-        ("Join 1:10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001", "Join 1:h1:7001 2:h2:7001"),
+        ("Join 1:10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001", "Join 1:h1:7001 2:h2:7001", "Join 2"),
         writes=True,
         forms=REASSIGNMENT,
         topic="Groups and shards",

@@ -1,4 +1,4 @@
-"""Validates the addresses of a Join before it is sent: a wrong address can't be withdrawn once shards depend on it.
+"""Validates the addresses of a Join before it is sent.
 
 All addresses are queried concurrently, with a short timeout. An address that doesn't respond is not an error, because
 its daemon may not have started yet.
@@ -70,11 +70,19 @@ async def check_join(
             silent.append(address)
         elif reason := _mismatch(gid, answer, cluster_id) or _too_old(answer, newest):
             raise _rejected(gid, address, reason)
-        else:
+        elif len(answer["members"]) > len(groups[gid]):  # the controllers replace a wrong address with the missing one
             omitted |= dict.fromkeys(member for member in answer["members"].values() if member not in groups[gid])
     new = [Group(str(gid), "shardkv", gid, tuple(addresses)) for gid, addresses in groups.items()]
     placement = {group: voters_of(group, view_of(group.gid, group.addresses, answers)) for group in new}
     return JoinFindings(silent, [address for address in omitted if address is not None], placement)
+
+
+def silence_note(groups: Mapping[int, Sequence[str]], silent: Sequence[str]) -> str:
+    gids = ",".join(str(gid) for gid, addresses in groups.items() if set(addresses) & set(silent))
+    return (
+        f"joined, but no response yet from {', '.join(silent)}; check the addresses: a Join with the right ones "
+        f"corrects them, and `Leave {gids}` cancels the Join"
+    )
 
 
 def imbalance_of(shard_map: ShardMap) -> str | None:

@@ -173,6 +173,7 @@ async def _poll_progress(client: Controllers, latest: ShardMap, moved: Sequence[
     gids = sorted({latest.owner(shard) for shard in moved if latest.owner(shard)})
     addresses = [address for gid in gids for address in latest.groups[gid]]
     leaders = leaders_of(latest.groups, await poll_status(client, addresses, POLL_TIMEOUT_S))
+    leaders = {gid: leader for gid, leader in leaders.items() if leader["gid"] == gid}
     waiting = [
         shard for shard in moved if (gid := latest.owner(shard)) and _shard_state(leaders.get(gid), shard) != "serving"
     ]

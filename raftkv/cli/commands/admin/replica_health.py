@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from raftkv.protocol.errors import RaftKVError
     from raftkv.protocol.status import StatusReply
 
+NO_MAJORITY = "no majority; restart {}, or see docs/recovery.md"
 SILENT_S_MAX = 2.0
 """`Status` reports a replica that its leader hasn't heard from for this long. The normal interval is about 0.1 s."""
 BEHIND_S_MAX = 10.0
@@ -183,7 +184,7 @@ class _GroupReport:
             self._problem("no leader")
             if _lacks_majority(self._view):
                 daemons = "the nodes that are down" if self._view.is_managed else "the replicas"
-                self._notice(f"no majority; restart {daemons}, or see docs/recovery.md")
+                self._notice(NO_MAJORITY.format(daemons))
         else:
             for problem in _replication_problems(self._leader, self._view):
                 self._problem(problem)

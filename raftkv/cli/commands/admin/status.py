@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.node_report import refusals, troubles
 from raftkv.cli.commands.admin.notices import authentication_of, certificates_of, disks_of, levels_of, note_backups
-from raftkv.cli.commands.admin.past_owners import holder_of, states_of, waiting_moves
+from raftkv.cli.commands.admin.past_owners import States, holder_of, states_of, waiting_moves
 from raftkv.cli.commands.admin.redundancy import NO_GROUP_JOINED, NO_GROUP_YET, redundancy_warnings, voters_of
-from raftkv.cli.commands.admin.replica_health import replicas_of, view_of
+from raftkv.cli.commands.admin.replica_health import NO_MAJORITY, replicas_of, view_of
 from raftkv.cli.commands.admin.shard_health import estimates_of, moves_of, shards_of
 from raftkv.cli.output.results import ClusterHealth, MoveHealth, ShardHealth
 from raftkv.client.admin import nodes
 from raftkv.client.admin.past_owners import Past, look_back
-from raftkv.client.admin.status import SEE_NODES, STATUS_TIMEOUT_S, Answers, Poller, is_managed, leaders_of
+from raftkv.client.admin.status import SEE_NODES, STATUS_TIMEOUT_S, Answers, Poller, is_managed, leaders_of, responding
 from raftkv.client.members import Group, coordinator_groups, members_of
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, TlsRefused
 
@@ -56,6 +56,7 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
     views = {Group("controller", "controller", 0, tuple(controllers)): view_of(None, controllers, answers)}
     note_backups(answers, problems, notices)
     coordinators = coordinators_of(answers)
+    bypassed = {gid: (at, own) for each in responding(answers).values() for gid, at, own in each.get("bypassed", ())}
     shards: list[ShardHealth] = []
     moves: list[MoveHealth] = []
     if shard_map is not None:
@@ -66,10 +67,11 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         for gid in sorted(groups):
             replicas += replicas_in("shardkv", gid, groups[gid], group_answers)
             views[Group(str(gid), "shardkv", gid, tuple(groups[gid]))] = view_of(gid, groups[gid], group_answers)
-        leaders = leaders_of(groups, group_answers)
+        leaders = {gid: leader for gid, leader in leaders_of(groups, group_answers).items() if leader["gid"] == gid}
         moves = moves_of(leaders, problems)
         past = await _past_owners(client, shard_map, leaders, moves, problems)
         left = {gid: past.addresses[gid] for gid in past.addresses if gid not in shard_map.groups}
+        left |= {gid: (*joined, *own) for gid, (joined, own) in bypassed.items() if gid in left}
         unpolled = [address for address in _addresses_of(left) if address not in group_answers]
         group_answers |= await poll(unpolled)
         answers |= group_answers
@@ -78,6 +80,7 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         for gid in [gid for gid in left if gid in needed]:
             replicas += replicas_in("shardkv", gid, left[gid], group_answers, has_left=True)
         moves += waiting_moves(shard_map, past, states, leaders, moves, problems)
+        _advise_on_joins(shard_map, states, notices)
         estimates = estimates_of(group_answers)
         moves = [replace(move, estimated_bytes=estimates.get(move.shard)) for move in moves]
         moves.sort(key=lambda move: (move.shard, move.config_number))
@@ -92,6 +95,12 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
     expiring = certificates_of(answers)
     placement = {each: voters_of(each, view) for each, view in views.items()}
     warnings = expiring + redundancy_warnings(placement, shard_map)
+    warnings += [
+        f"group {gid} joined with {', '.join(joined)}, but responds only at its own addresses; unless those it joined "
+        f"with are for other clients, correct them with `raftkv-ctl Join {gid}:{','.join(own)}`"
+        for gid, (joined, own) in bypassed.items()
+        if shard_map is not None and shard_map.groups.get(gid) == tuple(own)
+    ]
     if shard_map is not None and not shard_map.groups:
         warnings.append(NO_GROUP_YET if is_managed(answers) else NO_GROUP_JOINED)
     notices += expiring
@@ -104,6 +113,18 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         lines += [SEE_NODES] if problems else []
     number = shard_map.num if shard_map else None
     return ClusterHealth(number, replicas, shards, moves, problems, notices + lines, mode, warnings)
+
+
+def _advise_on_joins(shard_map: ShardMap, states: States, notices: list[str]) -> None:
+    """Replace the pointer to disaster recovery for an unresponsive group while other groups serve all shards."""
+    served = {shard for held in states.values() for shard, state in held.items() if state == "serving"}
+    for gid in shard_map.groups:
+        pointer = f"group {gid}: {NO_MAJORITY.format('the replicas')}"
+        if gid not in states and len(served) == shard_map.shards and pointer in notices:
+            notices[notices.index(pointer)] = (
+                f"group {gid}: it has no shard yet; start its replicas, correct its addresses with "
+                f"`raftkv-ctl Join {gid}:ADDR,…`, or cancel its Join with `raftkv-ctl Leave {gid}`"
+            )
 
 
 async def _note_nodes(client: Controllers, problems: list[str], notices: list[str], warnings: list[str]) -> None:

@@ -66,7 +66,7 @@ def test_query_prints_the_requested_configuration() -> None:
 @pytest.mark.parametrize(
     ("line", "complaint"),
     [
-        ("join 1", "Join: 1 is not GID:HOST:PORT,HOST:PORT,…"),
+        ("join 1", "Join: 1 is not GID:HOST:PORT,HOST:PORT,…, nor the gid of a group that has left"),
         ("join 1:", "Join: group 1: address '' is not HOST:PORT"),
         ("join 1:h", "Join: group 1: address 'h' is not HOST:PORT"),
         ("join 1:h:1,", "Join: group 1: address '' is not HOST:PORT"),
