@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import chain, groupby
 from pathlib import Path
+from typing import NamedTuple
 
 from raftkv.machines.rows import DATA_END, DATA_PREFIX
 from raftkv.salvage.holes import EVERYTHING, Holes, only
@@ -172,26 +173,36 @@ class _Writer:
 
 
 async def merge(paths: Sequence[Path], directory: Path) -> Holes:
-    """Make an engine of the newest readable row of each key, for lack of a MANIFEST that orders the tables."""
-    found: list[tuple[bytes, bytes, TableReader]] = []
+    """Make an engine of the newest readable row of each key, for lack of a MANIFEST that orders the tables.
+
+    A compaction into the last level resets a row's sequence number. A deletion in an earlier file may then be newer
+    than the row, or obsolete, so the row is kept.
+    """
+    found: list[tuple[bytes, bytes, Iterator[_Version]]] = []
     deletes: list[Row] = []
-    holes = Holes()
-    for path in paths:
+    holes, highest = Holes(), 0
+    for path in sorted(paths, key=lambda path: by_number(path.name)):
         reader, keys = TableReader(path, path.stat().st_size), []
-        own_deletes = reader.range_deletes()
+        own_deletes, versions = reader.range_deletes(), _versions(reader, highest)
         deletes += own_deletes or ()
+        highest = max([highest, *(row.sequence for row in own_deletes or ())])
         for block in reader.blocks():
             if block is None or own_deletes is None:
                 holes.add(*EVERYTHING)
             keys += [block[0].key, block[-1].key] if block else []
+            highest = max([highest, *(row.sequence for row in block or ())])
             await asyncio.sleep(0)
-        found += [(keys[0], keys[-1], reader)] if keys else []
+        found += [(keys[0], keys[-1], versions)] if keys else []
     covering = _RangeDeletes(deletes)
     link(directory, [], directory)
     with closing(RocksEngine(str(directory), cache_bytes=FILL_BYTES)) as engine:
-        merged = heapq.merge(*_runs(found), key=lambda row: row.key)
-        for count, (key, rows) in enumerate(groupby(merged, lambda row: row.key)):
-            newest = max(rows, key=lambda row: row.sequence)
+        merged = heapq.merge(*_runs(found), key=lambda each: each.row.key)
+        for count, (key, group) in enumerate(groupby(merged, lambda each: each.row.key)):
+            rows = list(group)
+            newest = max(rows, key=lambda each: (each.row.sequence, each.sequence_max)).row
+            if key >= DATA_PREFIX and (newest.value is None or covering.covers(newest)):
+                row, sequence = max(rows, key=lambda each: (each.sequence_max, not each.row.sequence))
+                newest = row._replace(sequence=sequence)
             if newest.value is not None and not covering.covers(newest):
                 await write_through_stalls(engine, {key: newest.value}, timeout_s=STALL_S_MAX)
             if count % ROWS_AT_ONCE == 0:
@@ -200,14 +211,25 @@ async def merge(paths: Sequence[Path], directory: Path) -> Holes:
     return holes
 
 
-def _runs(tables: list[tuple[bytes, bytes, TableReader]]) -> Iterator[Iterator[Row]]:
+class _Version(NamedTuple):
+    """If the row's sequence number was reset, `sequence_max` is the highest one in the earlier files."""
+
+    row: Row
+    sequence_max: int
+
+
+def _versions(reader: TableReader, highest: int) -> Iterator[_Version]:
+    return (_Version(row, row.sequence or highest) for rows in reader.blocks() for row in rows or ())
+
+
+def _runs(tables: list[tuple[bytes, bytes, Iterator[_Version]]]) -> Iterator[Iterator[_Version]]:
     """Chain the tables whose keys (first, last) don't overlap, so that few blocks are in memory at a time."""
     left = sorted(tables, key=lambda table: table[0])
     while left:
         run, rest = left[:1], left[:0]
         for table in left[1:]:
             (run if table[0] > run[-1][1] else rest).append(table)
-        yield chain.from_iterable(rows or () for _, _, reader in run for rows in reader.blocks())
+        yield chain.from_iterable(versions for _, _, versions in run)
         left = rest
 
 

@@ -17,7 +17,7 @@ import pytest
 from raftkv.backup.directory import Directory
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.salvage.running import Request, run
-from raftkv.salvage.tables import oldest_first, repair
+from raftkv.salvage.tables import merge, oldest_first, repair
 from raftkv.storage.rocks import RocksEngine
 from raftkv.storage.rocks_manifest import read_tables
 from raftkv.storage.wal_mark import Mark
@@ -251,3 +251,26 @@ def test_a_table_that_holds_an_older_tables_bytes_is_lost(tmp_path: Path) -> Non
     holes = asyncio.run(repair(source, [older, newer], {newer.name}, tmp_path / "work", False))
     with closing(RocksEngine(str(tmp_path / "work"), read_only=True)) as engine:
         assert engine.get(b"sk") is None and holes.within(b"sk", b"sl")
+
+
+@pytest.mark.parametrize("is_range", [True, False])
+def test_obsolete_deletion_does_not_hide_a_rewritten_key_without_a_manifest(tmp_path: Path, is_range: bool) -> None:
+    """A compaction resets the key's sequence number, while a pin keeps the table with its earlier deletion."""
+    source = tmp_path / "engine"
+
+    def flush(changes: dict[bytes, bytes | None], *deleted: tuple[bytes, bytes]) -> None:
+        with closing(RocksEngine(str(source), compacts=False)) as engine:
+            engine.write(changes, deleted)
+            asyncio.run(engine.flush())
+
+    flush({b"sa": b"old", b"sb": b"old"})
+    flush({}, (b"sa", b"sc")) if is_range else flush({b"sa": None, b"sb": None})
+    obsolete = {path: path.read_bytes() for path in source.glob("*.sst")}
+    flush({b"sa": b"new", b"sc": b"new"})
+    replicas.split_tables(source, 4_096)
+    flush({}, (b"sc", b"sd")) if is_range else flush({b"sc": None})
+    for path, data in obsolete.items():
+        path.write_bytes(data)
+    assert not asyncio.run(merge(sorted(source.glob("*.sst")), tmp_path / "work"))
+    with closing(RocksEngine(str(tmp_path / "work"), read_only=True)) as engine:
+        assert dict(engine.scan(b"s", b"t")) == {b"sa": b"new"}
