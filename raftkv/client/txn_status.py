@@ -72,6 +72,11 @@ async def txn_status(cluster: Cluster, read: ReadAt, txid: bytes) -> TxnStatus:
     if known is not None and known is not TxnStatus.EXPIRED:
         return known
     found = await _ask_shards(cluster, read, txid, shards)
+    if found is TxnStatus.ABORTED:
+        # A fence leaves tombstones even for a commit. It is logged before them, so the coordinators know it by now.
+        await cluster.router.refresh_addresses(call)
+        known = await _ask_coordinators(cluster, txid, cluster.router.coordinator_gids)
+        return found if known is None or known is TxnStatus.EXPIRED else known
     if found is not None:
         return found
     expired = known is TxnStatus.EXPIRED or txid_ms(txid) < cluster.router.map_time_ms - LIFETIME_MS
