@@ -34,6 +34,17 @@ def canonical(address: str) -> str:
     return f"{host_of(address)}:{address.rpartition(':')[2].lstrip('0')}"
 
 
+def canonical_zone(zone: str) -> str:
+    """Return a text that is equal for all spellings of a zone, such as eu-a, EU-A and eu_a."""
+    return zone.lower().replace("_", "-").replace(".", "-")
+
+
+def zone_names(zones: Iterable[str | None]) -> dict[str | None, str]:
+    """Map each spelling of a zone to the first one, for output."""
+    first: dict[str, str] = {}
+    return {zone: first.setdefault(canonical_zone(zone), zone) for zone in zones if zone}
+
+
 def is_local(addresses: Iterable[str]) -> bool:
     """Return whether all addresses have the same loopback host, as those of a development cluster do."""
     hosts = {host_of(address) for address in addresses}

@@ -77,10 +77,13 @@ def _health_lines(health: ClusterHealth, is_terminal: bool = False) -> list[str]
 
 def _zone_lines(health: ClusterHealth) -> list[str]:
     """List the replicas of each zone, for a terminal, where another column wouldn't fit."""
+    from raftkv.machines.placement import zone_names
+
+    spellings = zone_names(each.zone for each in health.replicas)
     zones: dict[str, list[str]] = {}
     for each in health.replicas:
         if each.zone:
-            zones.setdefault(each.zone, []).append(f"{each.group}/{each.replica}")
+            zones.setdefault(spellings[each.zone], []).append(f"{each.group}/{each.replica}")
     zone_lines = [one_line(f"Zone {zone}: {', '.join(names)}") for zone, names in sorted(zones.items())]
     return ["", *zone_lines] if zones else []
 

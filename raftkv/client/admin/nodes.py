@@ -12,7 +12,7 @@ from raftkv.client.rpc.calls import Route, fixed_route
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.routing import LATEST
 from raftkv.machines.nodes.operations import check_creation
-from raftkv.machines.placement import canonical, host_of
+from raftkv.machines.placement import canonical, canonical_zone, host_of
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable
 from raftkv.protocol.node_messages import Creation, Departure, Description, Overview, Repair
 from raftkv.protocol.node_records import CONTROLLER, Node
@@ -150,9 +150,10 @@ def _controllers_first(nodes: list[Node], replicas: int) -> tuple[Node, ...]:
     rest = list(nodes)
     chosen: list[Node] = []
     while rest and len(chosen) < replicas:
-        hosts, zones = [host_of(node.address) for node in chosen], [node.zone for node in chosen if node.zone]
+        hosts = [host_of(node.address) for node in chosen]
+        zones = [canonical_zone(node.zone) for node in chosen if node.zone]
         _, _, position = min(
-            (host_of(node.address) in hosts, zones.count(node.zone), at) for at, node in enumerate(rest)
+            (host_of(node.address) in hosts, zones.count(canonical_zone(node.zone)), at) for at, node in enumerate(rest)
         )
         chosen.append(rest.pop(position))
     return (*chosen, *rest)

@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from raftkv.machines.nodes.table import Table
-from raftkv.machines.placement import canonical, host_of
+from raftkv.machines.placement import canonical, canonical_zone, host_of
 from raftkv.protocol.node_messages import ChildReport, Fault, LeaderView, ReplicaStatus, Report
 from raftkv.protocol.node_records import Assignment, AssignmentState, GroupId, GroupState, Node, NodeState, Policy
 from raftkv.raft.membership import Membership
@@ -86,6 +86,10 @@ class NodeFacts:
     @cached_property
     def host(self) -> str:
         return host_of(self.node.address)
+
+    @cached_property
+    def zone(self) -> str:
+        return canonical_zone(self.node.zone)
 
     @property
     def is_silent(self) -> bool:
@@ -289,7 +293,11 @@ def repair_delay_s(policy: Policy) -> float:
 
 def has_room(free_bytes: int, size_bytes: int) -> bool:
     """Whether a replica of this size is clear of the reserve that `daemons/shardkv/disk_reserve.py` keeps."""
-    return free_bytes >= min(FREE_BYTES_MIN + size_bytes, RESERVE_BYTES_MAX)
+    return free_bytes >= reserve_for(size_bytes)
+
+
+def reserve_for(size_bytes: int) -> int:
+    return min(FREE_BYTES_MIN + size_bytes, RESERVE_BYTES_MAX)
 
 
 def low_space(free_bytes: int, data_bytes: int = 0) -> str | None:

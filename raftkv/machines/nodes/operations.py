@@ -6,11 +6,12 @@ Each function raises BadRequest if the cluster can't do what is asked, and retur
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from raftkv.machines.nodes.facts import Facts, GroupFacts, NodeFacts
+from raftkv.machines.nodes.facts import Facts, GroupFacts, NodeFacts, reserve_for
 from raftkv.machines.nodes.moves import size_of
 from raftkv.machines.nodes.targets import Targets
 from raftkv.machines.placement import canonical, host_of
@@ -38,6 +39,8 @@ from raftkv.protocol.node_records import (
 
 REPAIR_AFTER_MS_MIN: Final = 1_000
 REPAIR_AFTER_MS_MAX: Final = 30 * 86_400_000
+MOVES_AT_ONCE: Final = 4
+"""How many shards a group receives at a time, as in `daemons/shardkv/moves.py`."""
 _ZONE: Final = re.compile(r"[\w.-]{0,63}", re.ASCII)
 
 
@@ -110,7 +113,36 @@ def scale(facts: Facts, groups: int) -> Change | None:
         raise BadRequest(problem)
     if groups == facts.policy.groups:
         return None
+    if groups < facts.policy.groups:
+        _check_data_fits(facts, groups)
     return Change(f"an operator set the scale to {groups}", facts.policy._replace(groups=groups))
+
+
+def _check_data_fits(facts: Facts, groups: int) -> None:
+    """Raise BadRequest unless each remaining group has room for an equal share of the other groups' data.
+
+    A leaving replica frees its node's space, but each shard's only after that shard has been copied.
+    """
+    active = facts.groups_in(SHARDKV, GroupState.ACTIVE)
+    if len(active) <= groups:
+        return
+    staying, leaving = active[:groups], active[groups:] + facts.groups_in(SHARDKV, GroupState.LEAVING)
+    share_bytes = sum(map(size_of, leaving)) // groups
+    copying_bytes = min(share_bytes, MOVES_AT_ONCE * sum(map(size_of, staying + leaving)) // facts.cluster.shards)
+    reserve_bytes = reserve_for(max(map(size_of, staying)) + share_bytes)
+    receivers = Counter(each.assignment.node for group in staying for each in group.placed)
+    freed_bytes: Counter[bytes] = Counter()
+    for group in leaving:
+        freed_bytes.update({each.assignment.node: size_of(group) for each in group.placed})
+    for node in facts.nodes:
+        if node.report is not None and (count := receivers[node.node.id]):
+            growth_bytes = max(0, count * (share_bytes - copying_bytes) - freed_bytes[node.node.id])
+            needed_bytes = growth_bytes + count * copying_bytes + reserve_bytes
+            if node.report.free_bytes < needed_bytes:
+                raise BadRequest(
+                    f"the data doesn't fit at a scale of {groups}: {node} needs {needed_bytes >> 20} MiB of free disk "
+                    f"space, and has {node.report.free_bytes >> 20} MiB; delete keys, or enlarge its disk"
+                )
 
 
 def raise_replicas(facts: Facts, replicas: int) -> Change | None:

@@ -68,7 +68,7 @@ class Targets:
         self._requires_both_zones = False
         self._active = facts.active_nodes
         self._unfit = {each.node.id: reason for each in self._active if (reason := self._why_unfit(each))}
-        self._fit = [(each.node.id, each.node.zone, each) for each in self._active if each.node.id not in self._unfit]
+        self._fit = [(each.node.id, each.zone, each) for each in self._active if each.node.id not in self._unfit]
 
     def require_both_zones(self) -> None:
         """With two zones, keep a replica of each group in both, for a salvage. A repair must not insist on that."""
@@ -88,9 +88,9 @@ class Targets:
         """Return why a voter must not be on `node`, if the group's other voters are on `others`."""
         if node.host in [other.host for other in others]:
             return "its host has another replica of the group"
-        zone = node.node.zone
-        if zone and [other.node.zone for other in others].count(zone) >= self.zone_limit(len(others) + 1):
-            return f"zone {zone} would hold too many replicas of the group"
+        zone = node.zone
+        if zone and [other.zone for other in others].count(zone) >= self.zone_limit(len(others) + 1):
+            return f"zone {node.node.zone} would hold too many replicas of the group"
         return None
 
     def obstacle(self, node: NodeFacts, role: str, size_bytes: int, source: NodeFacts | None = None) -> str | None:
@@ -163,7 +163,7 @@ class Targets:
         """
         note_work(len(self._fit) * ITEM_BYTES)
         like, total, limit = self.counts.of_kind(role), self.counts.totals, self.zone_limit(len(others) + 1)
-        in_zone = defaultdict(int, Counter(other.node.zone for other in others if other.node.zone))
+        in_zone = defaultdict(int, Counter(other.zone for other in others if other.zone))
         is_controller = role == CONTROLLER
         ranks = [
             (
@@ -229,9 +229,9 @@ class Targets:
 
 def counted_zones(nodes: Sequence[NodeFacts]) -> set[str]:
     """Return the cluster's zones. One that has no live node counts until an operator decommissions a dead one."""
-    leaving = {each.node.zone for each in nodes if each.node.state is NodeState.LEAVING and each.is_silent}
+    leaving = {each.zone for each in nodes if each.node.state is NodeState.LEAVING and each.is_silent}
     staying = (each for each in nodes if each.node.state is not NodeState.LEAVING)
-    return {each.node.zone for each in staying if not (each.is_silent and each.node.zone in leaving)} - {""}
+    return {each.zone for each in staying if not (each.is_silent and each.zone in leaving)} - {""}
 
 
 def is_seed(node: NodeFacts) -> bool:

@@ -78,6 +78,7 @@ class NodeCluster(Cluster):
     def add_machine(self, zone: str, address: str | None = None) -> Machine:  # type: ignore[override]
         """Return a new machine, which is off. Once the cluster exists, its `--join` also lists the current machines."""
         name = f"n{self._machines_added}"
+        zone = zone.upper() if self._machines_added % 2 else zone.lower()  # both spellings name one zone
         self._machines_added += 1
         address = address or f"{name}:{PORT}"
         join = tuple(dict.fromkeys((*self.controllers, *(self.present_controllers() if self.joined else ()))))

@@ -112,7 +112,7 @@ def _imbalances(cluster: NodeCluster) -> Iterator[str]:
     """Each zone holds a replica of every group, so only the nodes of one zone are comparable."""
     table, children = cluster.census.table, cluster.children
     active = [node for node in table.nodes.values() if node.state is NodeState.ACTIVE]
-    zones = sorted({node.zone for node in active})
+    zones = sorted({node.zone.lower() for node in active})
     is_zoned = len(zones) >= 2 and table.policy.replicas >= 3
     if is_zoned:
         for (group, zone), count in Counter((child.group, child.machine.zone) for child in children).items():
@@ -126,6 +126,6 @@ def _imbalances(cluster: NodeCluster) -> Iterator[str]:
     for kind, counted in kinds.items():
         counts = Counter(child.machine.address for child in counted)
         for zone in zones if is_zoned else [""]:
-            peers = {node.address: counts[node.address] for node in active if zone in ("", node.zone)}
+            peers = {node.address: counts[node.address] for node in active if zone in ("", node.zone.lower())}
             if max(peers.values()) - min(peers.values()) > 1:
                 yield f"the numbers of {kind} are {peers}"

@@ -132,6 +132,8 @@ class PlacementInvariants:
     def _check_decision(self, table: Table, change: Change) -> None:
         if not table.revision:
             return
+        if change.policy is not None and change.policy.groups < table.policy.groups:
+            self._check_shrink(table, change.policy.groups, change.reason)
         for row in change.assignments:
             before = table.assignments.get(row.id)
             if before is None:
@@ -150,6 +152,14 @@ class PlacementInvariants:
                 found = self._census.group(group)
                 is_complete = self._living_voters(group) >= table.policy.replicas and found.level >= NODES_LEVEL
                 self._require(is_complete, "GroupJoinsComplete", change.reason)
+
+    def _check_shrink(self, table: Table, groups: int, reason: str) -> None:
+        joined = sorted(self._census.joined)
+        for gid in joined[:groups] if len(joined) > groups else ():
+            for row in {row.replica: row for row in table.of_group(GroupId(SHARDKV, gid)) if row.is_live}.values():
+                contact = self._census.contacts.get(row.node)
+                if contact and self._census.silent_s(row.node) < SLACK_S:
+                    self._require(contact.report.free_bytes >= FREE_BYTES_MIN, "RoomForTheShards", reason)
 
     def _check_new_coordinators(self, table: Table, reason: str) -> None:
         states = [each.state for each in table.groups.values() if each.id.role == COORDINATOR]
@@ -178,7 +188,7 @@ class PlacementInvariants:
         others = [table.nodes[each.node] for each in rows if each.is_live and each.replica != row.replica]
         self._require(all(other.address != node.address for other in others), "OneVoterPerHost", reason)
         if len(self._zones(table)) >= 3 and table.policy.replicas >= 3:
-            in_zone = 1 + sum(other.zone == node.zone for other in others)
+            in_zone = 1 + sum(other.zone.lower() == node.zone.lower() for other in others)
             self._require(in_zone <= max(1, (len(others) + 1) // 2), "NoZoneHoldsAMajority", reason)
         contact = census.contacts.get(node.id)
         self._require(contact and contact.report.free_bytes >= FREE_BYTES_MIN, "RoomForTheCopy", reason)
@@ -191,9 +201,9 @@ class PlacementInvariants:
     def _zones(self, table: Table) -> set[str]:
         """A zone without live nodes counts until an operator decommissions a silent node there."""
         silent = [each for each in table.nodes.values() if self._census.silent_s(each.id) >= SILENT_S - 2 * SLACK_S]
-        given_up = {each.zone for each in silent if each.state is NodeState.LEAVING}
+        given_up = {each.zone.lower() for each in silent if each.state is NodeState.LEAVING}
         staying = (each for each in table.nodes.values() if each.state in (NodeState.ACTIVE, NodeState.DEAD))
-        return {each.zone for each in staying if each not in silent or each.zone not in given_up} - {""}
+        return {each.zone.lower() for each in staying if each not in silent or each.zone.lower() not in given_up} - {""}
 
     def _check_move(self, table: Table, reason: str, row: Assignment) -> None:
         joining = [each for each in table.assignments.values() if each.state is AssignmentState.JOINING]

@@ -212,7 +212,7 @@ class Machine:
         self.options = options
         self.address = options.address
         self.host = self.address.partition(":")[0]
-        self.zone = options.shared.zone or ""
+        self.zone = (options.shared.zone or "").lower()
         self.rng = cluster.world.rng(name)
         self.volume = Volume(cluster.world, name)
         self.clock = Clock(self.rng.uniform(1.0, 1000.0))

@@ -114,7 +114,7 @@ class Operator:
             return
         leaving = {node.id for node in table.nodes.values() if node.state in (NodeState.LEAVING, NodeState.REMOVED)}
         zones = [machine.zone for machine in cluster.machines if machine.node and machine.node.file.id not in leaving]
-        missing = sorted({node.zone for node in table.nodes.values() if node.id not in leaving} - set(zones))
+        missing = sorted({node.zone.lower() for node in table.nodes.values() if node.id not in leaving} - set(zones))
         if missing or len(zones) < table.policy.replicas:
             cluster.add_machine((missing or zones or [""])[0]).boot()
 

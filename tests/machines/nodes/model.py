@@ -72,7 +72,7 @@ class Model:
         self.reasons: list[str] = []
         self.waits: tuple[str, ...] = ()
         for number in range(nodes):
-            self.add(zones[number : number + 1]).is_seed = number < replicas
+            self.add("".join(zones[number : number + 1])).is_seed = number < replicas
         self.commit(operations.create(Creation(tuple(each.node for each in self.machines), replicas, groups, 64)))
         self.commit(operations.set_repair(self.facts(), Repair(True, 1000 * DELAY_S)))
 

@@ -101,3 +101,31 @@ def test_an_address_with_a_lost_and_a_new_node_is_ambiguous():
 def test_more_groups_than_a_shard_map_holds_are_refused():
     with pytest.raises(BadRequest, match="can't have more than 1024 groups"):
         operations.scale(LargeCluster(128, 1, replicas=1).facts(), 1025)
+
+
+def with_space(model, size_gib, free_gib):
+    model.size_bytes = size_gib << 30
+    for machine in model.machines:
+        machine.free_bytes = free_gib << 30
+    model.run(3)
+    return model.facts()
+
+
+@pytest.mark.long
+def test_scaling_down_is_refused_unless_the_data_fits():
+    model = Model(3, 3, replicas=1).settle()
+    assert operations.scale(with_space(model, 10, 22), 1)
+    with pytest.raises(BadRequest, match=r"scale of 1: n.:7000 needs 22528 MiB of free disk space, and has 21504 MiB"):
+        operations.scale(with_space(model, 10, 21), 1)
+    assert operations.scale(with_space(model, 10, 7), 2)
+    with pytest.raises(BadRequest, match="scale of 2"):
+        operations.scale(with_space(model, 10, 6), 2)
+
+
+@pytest.mark.long
+def test_scaling_down_counts_the_space_that_leaving_replicas_free():
+    model = Model(3, 2).settle()
+    with pytest.raises(BadRequest, match="the data doesn't fit"):
+        operations.scale(with_space(model, 100, 3), 1)
+    model.commit(operations.scale(with_space(model, 100, 90), 1))
+    assert operations.scale(with_space(model, 100, 0), 1) is None, "repeating the command resumes waiting"

@@ -298,3 +298,13 @@ def test_a_rejected_replica_that_the_leader_still_hears_was_only_replaced():
     child = voter.replica.child._replace(status=None, fault=Fault.REJECTED)
     rejected = replace(voter, replica=replace(voter.replica, child=child))
     assert (rejected.damage, replace(rejected, unheard_s=0.0).damage) == (None, "has lost data")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("spelling", ["EU-A", "eu_a", "Eu.a"])
+def test_another_spelling_of_a_zone_is_the_same_zone(spelling):
+    model = Model(3, 2, zones=["eu-a", "eu-b", "eu-c"]).settle()
+    added = model.add(spelling)
+    assert model.settle().rows(added)
+    for machine in model.machines[1:3]:
+        assert {row.group for row in model.rows(machine)} == model.table.groups.keys()

@@ -173,7 +173,7 @@ def repair_off_ignored(patch: pytest.MonkeyPatch) -> None:
 def only_living_zones_count(patch: pytest.MonkeyPatch) -> None:
     def create(self: Targets, known: Facts) -> None:
         init(self, known)
-        if len({each.node.zone for each in known.nodes if each.report is not None}) < 3:
+        if len({each.zone for each in known.nodes if each.report is not None}) < 3:
             self.zones = 0
 
     init = Targets.__init__
@@ -537,6 +537,12 @@ ABLATIONS = {
     "several voters on one host": Ablation(returning(Targets, "conflict", None), CALM, "OneVoterPerHost"),
     "zones ignored": Ablation(
         returning(Targets, "zone_limit", math.inf), directed(machines=4, seconds=15, zoned=1.0), "NoZoneHoldsAMajority"
+    ),
+    "zones compared by spelling": Ablation(
+        setting(facts, "canonical_zone", str), directed(machines=4, seconds=15, zoned=1.0), "NoZoneHoldsAMajority"
+    ),
+    "scaling down onto a full disk": Ablation(
+        returning(operations, "_check_data_fits", None), directed("low_disk", "scale", groups=2), "RoomForTheShards", 2
     ),
     "silent nodes' zones don't count": Ablation(
         only_living_zones_count, directed("return_after_replacement", zoned=1.0), "NoZoneHoldsAMajority", 7

@@ -85,7 +85,7 @@ NODE_COMMANDS = (
             _NO_WAIT,
         ),
         "GROUPS adds or removes groups, and migrates shards online. --replicas gives every group more replicas, also\n"
-        f"the controllers and the coordinators. Refused if the replicas can't be placed.\n{_WAITS}",
+        f"the controllers and the coordinators. Refused if the replicas or the data don't fit.\n{_WAITS}",
         ("Scale 4", "Scale --replicas 5"),
         writes=True,
         topic=_TOPIC,

@@ -14,7 +14,7 @@ from raftkv.cli.output.forms import ranges, shards_text
 from raftkv.cli.output.printers import note
 from raftkv.client.admin.status import SEE_NODES, is_managed
 from raftkv.client.members import Group, View
-from raftkv.machines.placement import critical_domains, failures_tolerated, host_of, is_local
+from raftkv.machines.placement import critical_domains, failures_tolerated, host_of, is_local, zone_names
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.node_records import GroupId
 
@@ -83,9 +83,10 @@ def redundancy_warnings(groups: Placement, shard_map: ShardMap | None, others: S
     A cluster on one loopback address is for development, and isn't expected to survive the loss of its host.
     """
     is_development = is_local([*others, *(each.address for voters in groups.values() for each in voters)])
+    names = zone_names(each.zone for voters in groups.values() for each in voters)
     warnings = []
     if not is_development:
-        groups = _with_zones_of_hosts(groups)
+        groups = _with_zones_of_hosts(groups, names)
         warnings += _too_few(groups, 1, shard_map)
     warnings += _too_few(groups, 2, shard_map)
     redundant = {group: voters for group, voters in groups.items() if failures_tolerated(len(voters)) > 0}
@@ -93,8 +94,7 @@ def redundancy_warnings(groups: Placement, shard_map: ShardMap | None, others: S
         for host, lost in _losses(redundant, lambda each: host_of(each.address)).items():
             advice = SEE_NODES if _are_managed(lost) else f"move replicas to other hosts with {_REPLACE}"
             warnings.append(f"losing host {host} would {_outage(lost, shard_map)}: it runs {_names(lost)}; {advice}")
-    spellings = {each.zone.lower(): each.zone for voters in groups.values() for each in reversed(voters) if each.zone}
-    for zone, lost in _losses(redundant, lambda each: spellings.get((each.zone or "").lower())).items():
+    for zone, lost in _losses(redundant, lambda each: names.get(each.zone)).items():
         advice = (
             "run nodes in three zones" if _are_managed(lost) else f"spread each group over three zones with {_REPLACE}"
         )
@@ -112,13 +112,13 @@ def _are_managed(groups: Placement) -> bool:
     return any(each.is_managed for voters in groups.values() for each in voters)
 
 
-def _with_zones_of_hosts(groups: Placement) -> Placement:
+def _with_zones_of_hosts(groups: Placement, names: Mapping[str | None, str]) -> Placement:
     """Give each voter the zone of its host, if the voters there that report a zone agree."""
     zones: dict[str, set[str]] = {}
     for voters in groups.values():
         for each in voters:
             if each.zone:
-                zones.setdefault(host_of(each.address), set()).add(each.zone)
+                zones.setdefault(host_of(each.address), set()).add(names[each.zone])
     agreed = {host: found.pop() for host, found in zones.items() if len(found) == 1}
     return {
         group: [each._replace(zone=agreed.get(host_of(each.address), each.zone)) for each in voters]

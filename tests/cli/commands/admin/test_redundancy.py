@@ -68,6 +68,7 @@ def test_one_warning_covers_all_groups_that_depend_on_a_host() -> None:
     "groups",
     [
         {"g2": "a@x b@X c@y"},
+        {"controller": "b@x c@y d@z", "g1": "b@X c@y d@z", "g2": "a@x b@? c@y"},
         {"g2": "127.0.0.1@x 127.0.0.1@x 127.0.0.1@y"},
         {"controller": "b@x c@y d@z", "g2": "a@x b@? c@y"},
     ],
