@@ -9,6 +9,7 @@ Talking to the cluster:
     restoring   a full restore into an empty cluster, or a partial one into a live cluster
     rebuilding  restores collections into a live cluster
     outcomes    asks a live cluster how the transactions ended that a backup leaves undecided
+    lost_votes  commits the transactions whose missing votes are in a lost group's salvaged backup
     throttle    the rate limiter for backups and restores
 
 Files:

@@ -89,7 +89,7 @@ class Contents:
 
     def decision(self, txid: bytes, prepared: Prepared) -> bool | None:
         """Return whether a prepared transaction is committed; None if the backup shows no commit and no abort."""
-        if prepared.shards and all(self._has_voted(shard, txid) for shard in prepared.shards):
+        if prepared.shards and all(self.has_voted(shard, txid) for shard in prepared.shards):
             return True
         known = self.coordinators.get(prepared.coordinator)
         record = None if known is None else known[0].record(known[1], txid)
@@ -109,6 +109,6 @@ class Contents:
     def _is_committed(self, txid: bytes, prepared: Prepared) -> bool:
         return txid in self.committed_later or bool(self.decision(txid, prepared))
 
-    def _has_voted(self, shard: int, txid: bytes) -> bool:
+    def has_voted(self, shard: int, txid: bytes) -> bool:
         gid = self.manifest.places[shard]
         return bool(gid and self._machines[gid][0].participants.voters(shard, txid))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from raftkv.client.controllers import Controllers
@@ -16,14 +17,17 @@ from raftkv.client.users import Rollout, UserChange, standing, submit
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import AddUser, RecordBackup, RestoreBegin, RestoreEnd, RestoreMark
 from raftkv.machines.commands.maintenance import Piece, RestoreClose, RestoreFill, RestorePieces
+from raftkv.machines.commands.transactions import TxnDecide, TxnProbe
+from raftkv.machines.group.participants import NOT_HERE
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.messages import ConfigReply, decode_config_reply
 from raftkv.protocol.requests.backups import BackupRequest
 from raftkv.protocol.requests.cluster import LATEST_CONFIG
-from raftkv.protocol.requests.commands import RestoreRequest
+from raftkv.protocol.requests.commands import RestoreRequest, TxnRequest
 from raftkv.protocol.restores import Restore
+from raftkv.protocol.txn_messages import decode_decide_reply
 from raftkv.protocol.users import User
 
 ANSWER_S = 0.8
@@ -103,6 +107,18 @@ class BackupClient(Controllers):
         changes = await gather_ordered((add(name, user) for name, user in users.items()), USERS_AT_ONCE)
         last = UserChange(max((change.table for change in changes), default=0), True)
         return sum(change.changed for change in changes), (await rollout.wait(last, revokes=False)).lagging
+
+    async def cluster_id(self) -> bytes:
+        return await self._cluster.router.cluster_id(self._cluster.call("query"))
+
+    async def state_after(self, command: TxnProbe | TxnDecide) -> int:
+        """Log a command for one shard, wherever that is served, and return the transaction's state there."""
+        cluster, [shard], state = self._cluster, command.shards, NOT_HERE
+        call, request = cluster.call(f"recovery of transaction {command.txid.hex()}"), TxnRequest(command.encode())
+        route = partial(cluster.router.route, shard=shard)
+        while state == NOT_HERE:
+            state = (await cluster.caller.ask(call, route, request, decode_decide_reply))[shard]
+        return state
 
     async def close_group(self, shard_map: ShardMap, gid: int, restore: Restore) -> bool:
         """Close the shards of a group, unless they hold data. Return whether they are closed."""

@@ -8,6 +8,7 @@ from pathlib import Path
 import pexpect
 import pytest
 
+from raftkv.backup.directory import Directory
 from raftkv.machines.slots import shard_of
 from tests.cli.clusters import BIN, Ran, clean_environment, run
 from tests.system.cluster import Cluster, running
@@ -100,3 +101,31 @@ def test_acknowledged_transaction_is_listed_before_it_is_aborted(folder: Path) -
         assert (done.code, done.out) == (0, b"OK\n") and "may be aborted" in done.err
         coordinator.start()
         assert client.get(doomed.keys[0]) is None and client.get(safe.keys[0]) is not None
+
+
+def test_only_the_right_salvaged_backup_is_accepted_and_keeps_a_commit(folder: Path) -> None:
+    cluster = Cluster(folder, groups=2, replicas=1, controllers=1, coordinators=1)
+    with running(cluster, environment=UNDELIVERED_DECISIONS), cluster.client() as client:
+        txid, keys = commit(cluster, "key", 1, 2)
+        [coordinator], [lost], salvaged = cluster.coordinators, cluster.groups[2], folder / "salvaged"
+        coordinator.kill()
+        lost.kill()
+        assert run("raftkv", "salvage", str(lost.data_dir), "--shards", "5-9", "--to", str(salvaged)).code == 0
+        assert "add --salvaged DIR" in cluster.ctl("Leave", "2", "--lost").err
+
+        leave = ("Leave", "2", "--lost", "--yes", "--salvaged", str(salvaged))
+        [(path, manifest)] = Directory(salvaged).manifests().items()
+        for problem, wrong in {
+            "from another cluster": manifest._replace(cluster_id="00"),
+            "has no salvaged backup": manifest._replace(salvage=None),
+            "lacks the lost shards 5-9": manifest._replace(places=manifest.places[::-1]),
+        }.items():
+            path.write_bytes(wrong.encode())
+            refused = cluster.ctl(*leave)
+            assert refused.code == 1 and problem in refused.err and "nothing was declared lost" in refused.err
+        path.write_bytes(manifest.encode())
+        done = cluster.ctl(*leave)
+        assert (done.code, done.out) == (0, b"OK\n") and f"committed transaction {txid.hex()}" in done.err
+        coordinator.start()
+        assert cluster.ctl("Restore", str(salvaged), "--shards", "5-9").code == 0
+        assert all(client.get(key) is not None for key in keys)

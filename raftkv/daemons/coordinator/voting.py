@@ -38,6 +38,7 @@ class Ballot:
         self._refusal: RaftKVError | None = None
         self._is_exact = False
         """Whether this leader knows the answer to every request for a vote that it has sent."""
+        self._has_met_loss = False
 
     # ---- votes
 
@@ -95,6 +96,10 @@ class Ballot:
         if commit is None:
             return
         if not commit and NO not in states.values():
+            if VOTED in states.values() and not self._has_met_loss:
+                self._has_met_loss = True  # `leave --lost --salvaged` may have committed it since those shards answered
+                self.probe()
+                return
             txn = self._txn
             txn.unknown = (self._is_exact and self._refusal) or OutcomeUnknown(f"transaction {txn.txid.hex()}")
             txn.refuse(txn.unknown)

@@ -81,7 +81,7 @@ def test_candidates(line: str, offered: list[str]) -> None:
         ("leave ", ["1", "12", "2"]),
         ("leave 1", ["1", "12"]),
         ("leave 2,1", ["1", "12"]),
-        ("leave 2 --", ["--no-wait", "--force", "--lost", "--yes", "--output", "--timeout"]),
+        ("leave 2 --", ["--no-wait", "--force", "--lost", "--salvaged", "--yes", "--output", "--timeout"]),
         ("move ", ["0", "1", "2", "3"]),
         ("move 3 ", ["1", "12", "2"]),
         ("plan ", ["Join", "Leave", "Balance"]),

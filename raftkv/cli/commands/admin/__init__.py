@@ -7,6 +7,7 @@ migration_wait     waits for shard migrations to finish; migration_display shows
 shards             Shards; shard_report has its result, and shards_table the entries of Shards and Balance
 balancing          Balance and Plan Balance; balance_plan chooses the moves, and balance_report has the result
 losses             Leave --lost; endangered_transactions lists the transactions that it may abort
+salvaged_votes     Leave --lost --salvaged
 status             Status: polls the cluster; replica_health, shard_health and notices interpret the replies
 redundancy         warns of groups that would not survive the loss of a replica, host or zone
 past_owners        finds, for Status, the former owners that still hold a shard's data

@@ -81,6 +81,8 @@ async def leave(session: Session, call: Call) -> Result:
     """
     from raftkv.cli.commands.admin.node_notes import note_scale, policy_of
 
+    if "salvaged" in call.options and not call.options.get("lost"):
+        raise UsageError("Leave: --salvaged needs --lost")
     if call.options.get("lost"):
         if call.options.get("force"):
             raise UsageError(
@@ -317,6 +319,19 @@ async def _show_loss(session: Session, call: Call) -> Result:
     return await show_loss(session, call)
 
 
+def _directory(text: str) -> str:
+    if not text or "\0" in text:
+        raise ValueError("empty or invalid directory name; is a shell variable unset?")
+    return text
+
+
+_SALVAGED = Option(
+    ("--salvaged",),
+    "with --lost, first commit the transactions whose lost votes are in this backup from `raftkv salvage`",
+    _directory,
+    "DIR",
+    variable=False,
+)
 _LOST = Option(
     ("--lost",),
     "declare groups lost when all their disks are gone and other groups remain; reports the data loss, then prompts "
@@ -361,7 +376,7 @@ COMMANDS = (
         "decommission groups and rebalance their shards",
         leave,
         (Argument("GID[,GID…]", many=True, completes="gids"),),
-        (_NO_WAIT, _FORCE, _LOST, _YES),
+        (_NO_WAIT, _FORCE, _LOST, _SALVAGED, _YES),
         _WAITS
         + "\nThe last group can leave only if it is empty. If it is lost, --force removes it and abandons all data;"
         + "\nthis is refused while any of its replicas responds."

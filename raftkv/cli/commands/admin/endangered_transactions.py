@@ -31,6 +31,8 @@ class Endangered:
 
     keys: dict[bytes, set[bytes]] = field(default_factory=dict)
     """The keys that each transaction reads or writes in those groups, by txid."""
+    voters: dict[bytes, list[int]] = field(default_factory=dict)
+    """All shards of those that their votes decide."""
     gaps: list[str] = field(default_factory=list)
     """The reasons why transactions may be missing."""
 
@@ -69,6 +71,8 @@ def _add_group(found: Endangered, leader: StatusReply, forecast: Forecast) -> No
             found.gaps.append(f"group {leader['gid']} shows txids and keys only to an admin")
             return
         found.keys.setdefault(lock["txid"], set()).update(lock["keys"])
+        if voters := lock.get("voters"):
+            found.voters[lock["txid"]] = list(voters)
 
 
 def _is_affected(lock: LockStatus, forecast: Forecast) -> bool:

@@ -42,6 +42,10 @@ async def declare_lost(session: Session, call: Call) -> tuple[int, list[int] | N
             f"{call}: the expected loss has changed since it was shown; nothing was declared lost; run the command "
             "again"
         )
+    if "salvaged" in call.options and forecast.shards:
+        from raftkv.cli.commands.admin.salvaged_votes import commit
+
+        await commit(session, call, forecast)
     config_num = await session.controllers(call.options).give_up_lost(forecast)
     if forecast.role == "coordinator":
         return config_num, None
@@ -53,6 +57,8 @@ async def _forecast(session: Session, call: Call) -> Forecast:
     names = [name for word in call.words for name in word.decode("utf-8", "replace").lower().split(",")]
     if not any(name.startswith("coordinator") for name in names):
         return await client.foresee_loss(parse_gids(call.words))
+    if "salvaged" in call.options:
+        raise UsageError("Leave: coordinators hold no votes; omit --salvaged")
     return await client.foresee_loss(await _coordinators(client, names), role="coordinator")
 
 
@@ -78,7 +84,16 @@ async def _coordinators(client: Controllers, names: Sequence[str]) -> list[int]:
 
 async def _report(session: Session, call: Call, forecast: Forecast) -> None:
     endangered = await find_endangered(session.controllers(call.options), forecast)
-    for line in (*lines_of(forecast), *warning_lines(endangered, forecast)):
+    lines = [*lines_of(forecast), *warning_lines(endangered, forecast)]
+    if "salvaged" in call.options and forecast.shards:
+        from raftkv.cli.commands.admin.salvaged_votes import preview
+
+        lines += await preview(session, call, forecast, endangered.voters)
+    elif "salvaged" in call.options:
+        lines.append("--salvaged has no effect, because no shard restarts empty")
+    elif forecast.shards and (endangered.voters or endangered.gaps):
+        lines.append("to keep acknowledged commits, run `raftkv salvage` first, and add --salvaged DIR")
+    for line in lines:
         note(f"{session.settings.program}: {line}")
 
 

@@ -91,6 +91,9 @@ def test_coordinator_names_resolve_to_gids(word: str, registered: dict[int, list
     [
         ("leave 2 --lost --force", "use --lost for lost groups while other groups remain, or --force for the last"),
         ("leave coordinator-1,2 --lost", "'2' is neither coordinator nor coordinator-3"),
+        ("leave 2 --salvaged dir", "--salvaged needs --lost"),
+        ("leave 2 --lost --salvaged ''", "is a shell variable unset"),
+        ("leave coordinator-1 --lost --salvaged dir", "coordinators hold no votes"),
         ("leave coordinator --lost", "specify the lost group: coordinator-1, coordinator-3"),
         ("leave coordinator", "GID: 'coordinator' is not a whole number"),
     ],
