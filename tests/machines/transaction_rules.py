@@ -169,4 +169,4 @@ def client_abort_accepted_on_a_vote(patch: pytest.MonkeyPatch) -> None:
 
 
 def backup_ignores_votes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Contents, "_has_voted", lambda self, shard, txid: False)
+    patch.setattr(Contents, "has_voted", lambda self, shard, txid: False)

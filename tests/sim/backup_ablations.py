@@ -157,7 +157,7 @@ def late_decisions(patch: pytest.MonkeyPatch) -> None:
 
 def votes_not_counted(patch: pytest.MonkeyPatch) -> None:
     late_decisions(patch)
-    patch.setattr(Contents, "_has_voted", lambda *_: False)
+    patch.setattr(Contents, "has_voted", lambda *_: False)
 
 
 HISTORY = (

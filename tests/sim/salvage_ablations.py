@@ -45,7 +45,7 @@ def partial_import_counts(patch: pytest.MonkeyPatch) -> None:
 
 
 def votes_not_counted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Contents, "_has_voted", lambda *_: False)
+    patch.setattr(Contents, "has_voted", lambda *_: False)
 
 
 def commits_not_audited(patch: pytest.MonkeyPatch) -> None:
