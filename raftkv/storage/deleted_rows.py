@@ -20,8 +20,12 @@ MEMORY_BYTES_MAX = 8 << 20
 NOTE_OVERHEAD_BYTES = 100
 FREED_SHARE_MIN = 0.2
 """A range is compacted if that frees at least this share of the tables that it rewrites."""
+SHORT_FREED_SHARE_MIN = 0.02
+"""The same while the disk `is_short` of space."""
 ROOM_FACTOR = 1.5
 """How much more free space a compaction needs than it is expected to write. The log must still be able to grow."""
+LOG_ROOM_BYTES = 32 << 20
+"""No compaction writes more than all live rows, so it needs only this much more than those."""
 
 
 class Table(NamedTuple):
@@ -31,6 +35,29 @@ class Table(NamedTuple):
     last: bytes
     size_bytes: int
     level: int = 0
+
+
+def is_short(free_bytes: int, tables_bytes: int) -> bool:
+    """Whether the disk is so full that a node refuses writes, or soon will (`daemons/shardkv/disk_reserve.py`)."""
+    return free_bytes < 1.25 * min(tables_bytes + (256 << 20), 2176 << 20)
+
+
+def room_for_dead(tables: Sequence[Table], dead: Sequence[Range], compacted: Range) -> int:
+    """Return the free space for compacting one of the `dead` ranges. Tables inside those are dropped unread."""
+    kept = [table for table in tables if not any(start <= table.first and table.last < end for start, end in dead)]
+    start, end = compacted
+    base_level = _base_level(tables)
+    rewritten = [table for table in kept if table.level <= base_level or (table.first < end and table.last >= start)]
+    return _room_bytes(sum(table.size_bytes for table in rewritten), sum(table.size_bytes for table in kept))
+
+
+def _base_level(tables: Sequence[Table]) -> int:
+    """Deletions begin in level 0, which is merged as a whole into the next level that has tables."""
+    return min((table.level for table in tables if table.level), default=0)
+
+
+def _room_bytes(written_bytes: float, live_bytes: float) -> int:
+    return int(min(ROOM_FACTOR * min(written_bytes, live_bytes), live_bytes + LOG_ROOM_BYTES))
 
 
 class DeletedRows:
@@ -65,9 +92,10 @@ class DeletedRows:
         fill the disk. `compression` is the size of rows in tables, relative to their own.
         """
         keys = sorted(self._sizes)
-        live_bytes = sum(table.size_bytes for table in tables) - compression * self._known_bytes(keys)
-        # Deletions begin in level 0, which is merged as a whole into the next level that has tables.
-        base_level = min((table.level for table in tables if table.level), default=0)
+        tables_bytes = sum(table.size_bytes for table in tables)
+        live_bytes = tables_bytes - compression * self._known_bytes(keys)
+        share = SHORT_FREED_SHARE_MIN if is_short(free_bytes, tables_bytes) else FREED_SHARE_MIN
+        base_level = _base_level(tables)
         upper_bytes = sum(table.size_bytes for table in tables if table.level <= base_level)
         ranges: list[Range] = []
         needed_bytes = 0
@@ -75,13 +103,13 @@ class DeletedRows:
             start, end = bisect_left(keys, table.first), bisect_right(keys, table.last)
             rows = keys[start:end]
             freed_bytes = sum(self._sizes[key] for key in rows)
-            if freed_bytes <= FREED_SHARE_MIN * table.size_bytes:
+            if freed_bytes <= share * table.size_bytes:
                 continue
             rewritten_bytes = sum(each.size_bytes for each in tables if each.first <= rows[-1] and each.last >= rows[0])
-            if freed_bytes <= FREED_SHARE_MIN * rewritten_bytes:
+            if freed_bytes <= share * rewritten_bytes:
                 continue
             written_bytes = upper_bytes + rewritten_bytes - compression * self._known_bytes(rows)
-            room_bytes = int(ROOM_FACTOR * min(live_bytes, written_bytes))
+            room_bytes = _room_bytes(written_bytes, live_bytes)
             if room_bytes > free_bytes:
                 needed_bytes = max(needed_bytes, room_bytes)
                 continue

@@ -27,8 +27,8 @@ import sys
 import threading
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, NamedTuple
@@ -162,6 +162,11 @@ class Disk(ABC):
 
     @abstractmethod
     def unlock(self, path: str) -> None: ...
+
+    @contextmanager
+    def try_lock(self, path: str) -> Iterator[bool]:
+        """Hold an advisory lock on a file, without changing it. Yield False if another process has the lock."""
+        yield True
 
     @abstractmethod
     def free_bytes(self, path: str) -> int: ...
@@ -671,6 +676,18 @@ class OsDisk(Disk):
         for descriptor in self._locks.pop(path, ()):
             if descriptor >= 0:
                 os.close(descriptor)
+
+    @contextmanager
+    def try_lock(self, path: str) -> Iterator[bool]:
+        with ExitStack() as stack:
+            is_free = True
+            try:
+                descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                stack.callback(os.close, descriptor)
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError as error:  # if the file is missing, or can't be locked, no process has the lock
+                is_free = not isinstance(error, BlockingIOError)
+            yield is_free
 
     def free_bytes(self, path: str) -> int:
         return shutil.disk_usage(path).free

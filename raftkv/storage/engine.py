@@ -214,8 +214,11 @@ class StorageEngine(RowSource, Protocol):
         """How many single keys this engine has deleted since it was opened; 0 if deletions cause it no later work."""
         ...
 
-    def take_waste(self, free_bytes: int) -> Waste:
-        """Return the ranges in which such pairs take enough disk space to be worth a `flush` and a `reclaim`."""
+    def take_waste(self, free_bytes: int, dead: Sequence[Range] = ()) -> Waste:
+        """Return the ranges that are worth a `flush` and a `reclaim`, and whose compaction fits into `free_bytes`.
+
+        They are the ones in which such pairs take much disk space, and those of `dead`, which were deleted as a whole.
+        """
         ...
 
     async def reclaim(self, ranges: Sequence[Range]) -> None:

@@ -25,6 +25,8 @@ from raftkv.storage.errors import Corruption, FormatTooNew, LevelTooHigh, OtherC
 VERSION = 2
 VERSION_WITHOUT_LEVEL = 1
 STORE_ID_BYTES = 16
+NODE_FILE = "node"
+"""The identity of a node. It is beside the directories of the node's replicas."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -220,8 +220,8 @@ class MemoryEngine:
     def deletions(self) -> int:
         return 0
 
-    def take_waste(self, free_bytes: int) -> Waste:
-        return Waste([], 0)
+    def take_waste(self, free_bytes: int, dead: Sequence[Range] = ()) -> Waste:
+        return Waste(list(dead), 0)
 
     async def reclaim(self, ranges: Sequence[Range]) -> None:
         """Do nothing, because deleted pairs take no space."""

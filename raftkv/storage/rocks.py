@@ -35,7 +35,7 @@ from rocksdict import AccessType, CompactOptions, Rdict, RdictIter, ReadOptions,
 from raftkv.protocol.limits import SLICE_BYTES_MAX, SLICE_KEYS_MAX
 from raftkv.protocol.long_work import note_work
 from raftkv.storage.children import lower_priority, threads_named
-from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table
+from raftkv.storage.deleted_rows import ROW_BYTES_MIN, DeletedRows, Table, is_short, room_for_dead
 from raftkv.storage.disk import Worker, settle
 from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.engine import (
@@ -107,6 +107,9 @@ PACED_BYTES: Final = 256 << 10
 PACED_ROW_BYTES: Final = 50
 DELETED_SHARE: Final = 0.25
 """RocksDB soon compacts a table in which a larger share of the rows are deletions, without waiting for later writes."""
+COMPACTION_BYTES: Final = 1600 << 20
+SHORT_COMPACTION_BYTES: Final = 128 << 20
+"""How much one compaction may read: RocksDB's default, and while space is reclaimed on a disk that is short of it."""
 NICENESS: Final = 5
 """On a busy machine, flushes and compactions get the processor after clients' requests. With 10, or with RocksDB's own
 setting, compactions can't keep up with a bulk load."""
@@ -143,6 +146,7 @@ _PLAIN_INDEXES: Final = {"block_based_table_factory": "{enable_index_compression
 _FEW_RANGE_DELETES: Final = {"memtable_max_range_deletions": "256"}
 """The first read after a range delete sorts all those of the memtable again, which takes 70 µs for this many."""
 _TRIGGER: Final = "level0_file_num_compaction_trigger"
+_COMPACTION_BYTES: Final = "max_compaction_bytes"
 _AUTOMATIC: Final = {"disable_auto_compactions": "false", "compression": "kSnappyCompression"}
 _COMPACTING: Final = {**_AUTOMATIC, _TRIGGER: str(TRIGGER_FILES)}
 _SCANNING: Final = {**_AUTOMATIC, _TRIGGER: str(SCANNING_FILES)}
@@ -196,6 +200,7 @@ class RocksEngine:
         self._cleaner = Worker("rocksdb-reclaim")
         self._inspector = RocksInspector()
         self._cleaning = False
+        self._is_short = False
         self._closing = False
         write_options = rocksdict.WriteOptions()
         write_options.disable_wal = True  # type: ignore[method-assign,assignment] # a property, in fact
@@ -634,13 +639,18 @@ class RocksEngine:
     def deletions(self) -> int:
         return self._deletions
 
-    def take_waste(self, free_bytes: int) -> Waste:
+    def take_waste(self, free_bytes: int, dead: Sequence[Range] = ()) -> Waste:
         files = self._db.live_files()
         tables = [Table(file["start_key"], file["end_key"], file["size"], file["level"]) for file in files]
         properties = self._db.property_value("rocksdb.aggregated-table-properties") or ""
         raw_bytes = sum(int(size) for size in re.findall(r"raw (?:key|value) size=(\d+)", properties))
-        compression = min(1.0, sum(table.size_bytes for table in tables) / (raw_bytes or 1))
-        return self._deleted.take_ranges(tables, free_bytes, compression)
+        tables_bytes = sum(table.size_bytes for table in tables)
+        self._is_short = is_short(free_bytes, tables_bytes)
+        waste = self._deleted.take_ranges(tables, free_bytes, min(1.0, tables_bytes / (raw_bytes or 1)))
+        rooms = {each: room_for_dead(tables, dead, each) for each in dead}
+        fitting = [each for each in dead if rooms[each] <= free_bytes]
+        needed_bytes = max([waste.needed_bytes, *(room for room in rooms.values() if room > free_bytes)])
+        return Waste([*waste.ranges, *fitting], needed_bytes)
 
     async def reclaim(self, ranges: Sequence[Range]) -> None:
         if self._closing:
@@ -652,8 +662,10 @@ class RocksEngine:
                 raise EngineFailed(self._directory, _one_line(error)) from error
 
     def _compact(self, ranges: Sequence[Range]) -> None:
-        self._cleaning = True
+        self._cleaning, is_limited = True, self._is_short
         try:
+            if is_limited:
+                self._db.set_options({_COMPACTION_BYTES: str(SHORT_COMPACTION_BYTES)})
             options = CompactOptions()
             options.set_exclusive_manual_compaction(False)  # or RocksDB's own would wait for ours
             deletes = self._with_deletes()
@@ -663,6 +675,8 @@ class RocksEngine:
                 if any(low < end and high >= start for low, high in deletes):
                     self._db.compact_range(start, end, options)
                     deletes = self._with_deletes()
+            if is_limited:
+                self._db.set_options({_COMPACTION_BYTES: str(COMPACTION_BYTES)})
         finally:
             self._cleaning = False
 

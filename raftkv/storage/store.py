@@ -22,7 +22,7 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -51,7 +51,7 @@ from raftkv.storage.errors import (
     SnapshotDamaged,
     StorageError,
 )
-from raftkv.storage.identity import Identity, check_identity, mint
+from raftkv.storage.identity import NODE_FILE, Identity, check_identity, mint
 from raftkv.storage.inspection import Damage, OnRead
 from raftkv.storage.integrity import DAMAGED_FILE, ENGINES, Integrity, LiveEngine
 from raftkv.storage.kept_log import KeptLog
@@ -232,6 +232,10 @@ class Store:
     def free_bytes(self) -> int:
         """Return the free space of the directory's file system. Raises OSError."""
         return self._disk.free_bytes(self._directory)
+
+    def try_lock_disk(self) -> AbstractContextManager[bool]:
+        """Exclude the other replicas of this one's node, if any, which would count on the same free space."""
+        return self._disk.try_lock(join(parent_of(self._directory), NODE_FILE))
 
     def set_cluster_id(self, cluster_id: bytes) -> None:
         """Write durably to which cluster the directory belongs.

@@ -75,8 +75,8 @@ class DictEngine:
     def deletions(self) -> int:
         return 0
 
-    def take_waste(self, free_bytes: int) -> Any:
-        return [], 0
+    def take_waste(self, free_bytes: int, dead: Sequence[Range] = ()) -> Any:
+        return list(dead), 0
 
     async def reclaim(self, ranges: Sequence[Range]) -> None:
         return None

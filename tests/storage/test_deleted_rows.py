@@ -55,3 +55,15 @@ def test_a_large_database_needs_room_for_one_range_and_its_upper_levels_only() -
     rows.note(b"007a", 64 * MB)
     assert rows.take_ranges(tables, 149 * MB) == ([], 150 * MB)
     assert rows.take_ranges(tables, 150 * MB) == ([(b"007a", b"007a\0")], 0)
+
+
+@pytest.mark.parametrize(("free_mb", "is_compacted"), [(5000, False), (400, True), (310, True), (290, False)])
+def test_a_tenth_is_worth_compacting_only_on_a_short_disk_that_has_room(free_mb: int, is_compacted: bool) -> None:
+    rows = DeletedRows()
+    rows.note(b"c", 30 * MB)
+    assert bool(rows.take_ranges([Table(b"a", b"z", 300 * MB, 6)], free_mb * MB).ranges) == is_compacted
+
+
+def test_tables_inside_dead_ranges_need_no_room() -> None:
+    tables = [Table(b"%d" % n, b"%d~" % n, 64 * MB, 6) for n in range(10)] + [Table(b"0", b"9~", 2 * MB, 5)]
+    assert deleted_rows.room_for_dead(tables, [(b"1a", b"7")], (b"1a", b"7")) == 1.5 * 66 * MB

@@ -24,10 +24,9 @@ from raftkv.protocol.node_records import NODE_ID_BYTES, Assignment, NodeState
 from raftkv.protocol.typed import unpack
 from raftkv.storage.disk import TEMPORARY_SUFFIX, Disk, join
 from raftkv.storage.errors import FormatTooNew, StorageError
-from raftkv.storage.identity import Identity
+from raftkv.storage.identity import NODE_FILE, Identity
 
 VERSION: Final = 1
-NODE_FILE: Final = "node"
 DAMAGED_SUFFIX: Final = ".damaged"
 DOWN_SUFFIX: Final = ".down"
 _NOT_DATA: Final = ("LOCK", "lost+found", NODE_FILE, NODE_FILE + TEMPORARY_SUFFIX)

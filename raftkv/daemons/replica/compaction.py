@@ -11,7 +11,8 @@ deleted for a while. `Machine.dead_ranges` finds ranges left by an earlier proce
 Large deleted rows, and the runs of a prefix deletion, are handled the same way once they total RECLAIM_BYTES_MIN: the
 engine reports the ranges in which they waste space. It compacts large numbers of other small keys automatically, once
 their tombstones are in its tables. The latest deletions stay in memory until a flush, so the engine is also flushed
-when writes stop.
+when writes stop. On a disk that is short of space, much smaller gains are worth a compaction. No range is compacted
+before there is room for the tables that it rewrites, and a node's replicas take turns.
 
 While the group is closed for a restore, the store is tuned for a bulk load. Each change of that mode takes a flush.
 The engine also defers its compactions during an import or a bulk deletion, which would otherwise rewrite the same
@@ -22,6 +23,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Callable, Sequence
 
 from raftkv.daemons.replica.catch_up import CatchUp
@@ -29,6 +31,7 @@ from raftkv.daemons.replica.runtime import Runtime
 from raftkv.daemons.replica.snapshots import SnapshotTransfers
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.machine import Machine
+from raftkv.storage.deleted_rows import is_short
 from raftkv.storage.engine import Range
 
 log = logging.getLogger("raftkv.daemons.compaction")
@@ -39,6 +42,10 @@ compaction for all of them is cheaper and disturbs clients less."""
 RECLAIM_DELAY_S_MAX = 60.0
 """The longest delay before a deleted range is reclaimed, even if deletions continue."""
 RECLAIM_BYTES_MIN = 1 << 20
+TURN_POLL_S = 0.2
+SPACE_POLL_S = 5.0
+SHORT_DELETIONS = 1_000
+"""While the disk is short of space, the engine is flushed once it has so many further deletions."""
 REST_S = 10.0
 """When no entry has been applied for this time, the engine is flushed."""
 REST_BYTES_MIN = 512 * 1024
@@ -84,6 +91,8 @@ class Compaction:
         self._deleted: dict[Range, None] = {}
         self._deleted_s = 0.0
         self._reclaiming = False
+        self._is_due = False
+        """Whether the deleted keys are to be examined, however few of them are new."""
         self._lacks_room = False
         self._awaiting_rest = False
         self._catching_up = False
@@ -96,6 +105,11 @@ class Compaction:
         """Set by the role: a counter of the bytes that migrations have written."""
         self.is_exporting: Callable[[], bool] = lambda: False
         """Set by the role: whether further shards are about to be deleted."""
+
+    def start(self) -> None:
+        """Reclaim the space of data that earlier processes deleted, and watch the disk from now on."""
+        self.deleted(self._machine.dead_ranges())
+        self._tasks.start(self._watch_space(), "disk space")
 
     def consider(self) -> None:
         """Start a flush of the engine if the log has grown too long, so that old entries can be dropped.
@@ -167,7 +181,30 @@ class Compaction:
             self._tasks.start(self._reclaim(), "reclaim")
 
     def _has_deleted_much(self) -> bool:
-        return self._replica.store.engine.deleted_bytes >= RECLAIM_BYTES_MIN
+        return self._is_due or self._replica.store.engine.deleted_bytes >= RECLAIM_BYTES_MIN
+
+    async def _watch_space(self) -> None:
+        """Once the disk is short of space, don't let deletions wait for a flush or for further deletions."""
+        seen: int | None = None
+        while True:
+            await asyncio.sleep(SPACE_POLL_S)
+            engine = self._replica.store.engine
+            if self._snapshots.installing or not self._is_short():
+                seen = None
+            elif seen is None or abs(engine.deletions - seen) >= SHORT_DELETIONS:
+                seen, self._is_due = engine.deletions, True
+                if not self._running and self._flushed_index < self._replica.applied_index:
+                    self._begin()
+                if not self._reclaiming:
+                    self.deleted(())
+
+    def _is_short(self) -> bool:
+        """Listing thousands of tables takes milliseconds, so it is skipped if their size can't matter."""
+        engine, free_bytes = self._replica.store.engine, self._free_bytes()
+        try:
+            return is_short(free_bytes, sys.maxsize) and is_short(free_bytes, sum(engine.tables().values()))
+        except OSError:
+            return False
 
     async def _flush_at_rest(self) -> None:
         """Wait until no entry has been applied for REST_S, then start a flush."""
@@ -209,25 +246,27 @@ class Compaction:
         try:
             while self._deleted or self._has_deleted_much():
                 await self._until_calm()
-                store = self._replica.store
-                ranges = sorted([*self._deleted, *self._wasteful_ranges()])
-                self._deleted.clear()
-                self._deleted_s = asyncio.get_running_loop().time()
-                if not ranges:
-                    continue
-                await store.flush()  # the engine drops no table for a deletion that is only in memory
-                await store.engine.reclaim(ranges)
-                log.debug("%s: reclaimed the disk space of %d key ranges", self._replica.name, len(ranges))
+                while not await self._try_reclaim():  # noqa: ASYNC110 - another process has the turn
+                    await asyncio.sleep(TURN_POLL_S)
         finally:
             self._reclaiming = False
 
-    def _wasteful_ranges(self) -> list[Range]:
-        """Return the ranges to compact for single deleted keys. Warn once if others have to wait for free space."""
+    async def _try_reclaim(self) -> bool:
         store = self._replica.store
-        if not self._has_deleted_much():
-            return []
+        with store.try_lock_disk() as has_turn:
+            if has_turn and (ranges := self._take_ranges()):
+                await store.flush()  # the engine drops no table for a deletion that is only in memory
+                await store.engine.reclaim(ranges)
+                log.debug("%s: reclaimed the disk space of %d key ranges", self._replica.name, len(ranges))
+        return has_turn
+
+    def _take_ranges(self) -> list[Range]:
+        """Return the ranges to compact now. Warn once if others have to wait for free space."""
         free_bytes = self._free_bytes()
-        ranges, needed_bytes = store.engine.take_waste(free_bytes)
+        ranges, needed_bytes = self._replica.store.engine.take_waste(free_bytes, list(self._deleted))
+        for each in ranges:
+            self._deleted.pop(each, None)
+        self._deleted_s, self._is_due = asyncio.get_running_loop().time(), needed_bytes > 0
         is_stuck = needed_bytes > 0 and not ranges
         if is_stuck and not self._lacks_room:
             log.warning(
@@ -238,7 +277,7 @@ class Compaction:
                 free_bytes >> 20,
             )
         self._lacks_room = is_stuck
-        return ranges
+        return sorted(ranges)
 
     async def _until_calm(self) -> None:
         """Wait until no range was deleted for RECLAIM_CALM_S and no shard is leaving; at most RECLAIM_DELAY_S_MAX."""

@@ -193,7 +193,7 @@ class Replica:
 
     def start(self) -> None:
         """Start participating in the group, and reclaim the space of data that earlier processes deleted."""
-        self.compaction.deleted(self.machine.dead_ranges())
+        self.compaction.start()
         self._wake()
 
     def begin_close(self) -> None:

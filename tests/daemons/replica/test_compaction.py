@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from types import SimpleNamespace
 
 import pytest
@@ -10,7 +11,10 @@ import pytest
 from raftkv.daemons.replica import compaction
 from raftkv.daemons.replica.compaction import ENTRIES_PER_ITERATION, REST_BYTES_MIN, Compaction
 from raftkv.daemons.tasks import Tasks
+from raftkv.storage.disk import OsDisk
+from raftkv.storage.rocks import RocksEngine
 from tests.virtual import run_virtual
+from tests.waiting import HANG_S
 
 
 class Cut:
@@ -180,3 +184,85 @@ def test_import_that_slows_down_keeps_compactions_deferred() -> None:
         assert not replica.modes[-1]
 
     run_virtual(scenario())
+
+
+class OnRocks:
+    """A `Compaction` of a real engine with 3,000 rows of 1 kB, whose disk has `free_bytes`."""
+
+    def __init__(self, path, monkeypatch) -> None:
+        for name in ("RECLAIM_CALM_S", "SPACE_POLL_S", "TURN_POLL_S"):
+            monkeypatch.setattr(compaction, name, 0.001)
+        self.engine = engine = RocksEngine(str(path / "db"))
+        rng = random.Random(1)
+        engine.write({b"%04d" % number: rng.randbytes(1000) for number in range(3000)})
+        self.free_bytes, self.looks = 1 << 40, 0
+        self.lock_path = path / "node"
+        self.lock_path.touch()
+        replica = Cut(0)
+        replica.store.engine, replica.store.flush, replica.store.free_bytes = engine, engine.flush, self._free_bytes
+        replica.store.try_lock_disk = lambda: OsDisk().try_lock(str(self.lock_path))
+        replica.machine.dead_ranges = lambda: [(b"0", b"1")]
+        self.tasks = Tasks(lambda name, error: pytest.fail(f"{name}: {error!r}"))
+        self.compaction = Compaction(
+            replica, replica.machine, replica.snapshots, replica.catch_up, self.tasks, 1 << 30, 1 << 30
+        )
+
+    def _free_bytes(self) -> int:
+        self.looks += 1
+        return self.free_bytes
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(self.engine.tables().values())
+
+    async def until(self, holds) -> None:
+        async with asyncio.timeout(HANG_S):
+            while not holds():
+                await asyncio.sleep(0.001)
+
+    async def idle(self) -> None:
+        """Wait until the disk was examined several times, and no compaction is running."""
+        looks = self.looks + 10
+        await self.until(lambda: self.looks >= looks)
+        await self.engine.flush()
+        await self.engine.reclaim([])
+
+    async def close(self) -> None:
+        await self.tasks.cancel_all()
+        self.engine.close()
+
+
+def test_restart_compacts_only_with_room_and_in_its_turn(tmp_path, monkeypatch, caplog) -> None:
+    async def scenario() -> None:
+        rocks = OnRocks(tmp_path, monkeypatch)
+        await rocks.engine.flush()
+        rocks.engine.write({}, [(b"0", b"1")])
+        rocks.free_bytes = 1 << 20
+        rocks.compaction.start()
+        await rocks.idle()
+        assert rocks.size_bytes > 3_000_000 and caplog.text.count("needs about 5 MiB of free disk space") == 1
+        with OsDisk().try_lock(str(rocks.lock_path)) as is_locked:
+            rocks.free_bytes = 1 << 40
+            await rocks.idle()
+            assert is_locked and rocks.size_bytes > 3_000_000
+        await rocks.until(lambda: rocks.size_bytes < 2_200_000)
+        await rocks.close()
+
+    asyncio.run(scenario())
+
+
+def test_earlier_deletions_are_compacted_once_the_disk_is_short(tmp_path, monkeypatch) -> None:
+    async def scenario() -> None:
+        rocks = OnRocks(tmp_path, monkeypatch)
+        await rocks.engine.flush()
+        rocks.compaction.start()
+        await rocks.idle()
+        rocks.engine.write({key: None for number in range(0, 3000, 10) if rocks.engine.get(key := b"%04d" % number)})
+        rocks.engine.write({b"other%d" % number: b"" for number in range(1000)})  # or RocksDB compacts for tombstones
+        await rocks.idle()
+        assert rocks.size_bytes > 3_000_000
+        rocks.free_bytes = 100 << 20
+        await rocks.until(lambda: rocks.size_bytes < 2_850_000)
+        await rocks.close()
+
+    asyncio.run(scenario())
