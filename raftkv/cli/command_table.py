@@ -362,7 +362,7 @@ def parse(
             if following is None:
                 raise UsageError(f"{name} needs a value: {_instead(named, name) or option.usage}")
             text = following.data.decode("utf-8", "surrogateescape")
-            if not following.quoted and text.partition("=")[0] in known:
+            if not following.quoted and text.startswith("--") and text.partition("=")[0] in known:
                 swallowed = f"{name} needs a value before {text}; if that is the value, write {name}={text}"
         if given.get(option.key, (option, name, text)) != (option, name, text):
             repeated.append(option.key)

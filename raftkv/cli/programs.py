@@ -11,7 +11,7 @@ import os
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
-from itertools import pairwise
+from itertools import dropwhile, pairwise
 from typing import Any
 
 from raftkv.cli import config_file, interrupts, slips
@@ -240,13 +240,24 @@ def _resume(program: str, arguments: Sequence[str], sent_with: Mapping[str, Any]
     return interrupts.run(run_one(session, Printer(settings.output, sys.stdout.buffer), call), session.interrupt)
 
 
+def _check_help(command: Command, arguments: Sequence[str]) -> None:
+    """Raise UsageError if -h was probably meant as redis-cli's host, or as data. Help would look like success."""
+    names = (command.name.lower(), *command.aliases)
+    rest = list(dropwhile(lambda each: each.lower() not in names, arguments))
+    has_host = any(one == "-h" and after[:1] != "-" for one, after in pairwise(rest))
+    if has_host and (command.writes or command.pipelines):
+        raise UsageError("-h shows help and takes no host; specify the cluster with --controllers HOST:PORT")
+    if "-h" in rest and command.writes and (command.pipelines or command.is_destructive):
+        raise UsageError(f"-h is an option, so put -- before it if it is a key or value; or run `help {names[0]}`")
+
+
 def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str]) -> int:
     table = command_table(program)
     words = [Word(os.fsencode(argument)) for argument in arguments]
     parsed = parse(table, words, environment={})
     if parsed.options.get("help"):
-        if parsed.words and any(one == "-h" and after[:1] != "-" for one, after in pairwise(arguments)):
-            raise UsageError("-h shows help and takes no host; specify the cluster with --controllers HOST:PORT")
+        if parsed.command is not None and parsed.words:
+            _check_help(parsed.command, arguments)
         from raftkv.cli.help import help_text
 
         sys.stdout.buffer.write(help_text(table, parsed.command).encode() + b"\n")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import re
 
-_REMOTE = r"(?![^:]*(?:\d\d|(?<![a-z.])\d):[0-5]\d(?!\d))[\w.@\[-]*:"
-"""Matches `s3:`, `user@host:` and the like, unless the colon belongs to a time of day."""
+_REMOTE = r"(?:(?:\w+@)?\d+(?:\.\d+){3}|(?![^:]*(?:\d\d|(?<![a-z.])\d):[0-5]\d(?!\d))[\w.@\[-]*):"
+"""Matches `10.0.0.12:`, and also `s3:`, `user@host:` and the like, unless their colon belongs to a time of day."""
 
 
 def check_local(path: str) -> str:

@@ -85,6 +85,8 @@ def test_explicit_form_works_silently_on_a_protected_cluster(line, script, run, 
         ("kv", "--version delete a", "--if-version N"),
         ("kv", "lock a --version -- true", "has no option --version"),
         ("kv", "del a -h localhost", "--controllers"),
+        ("kv", "get -h localhost a", "--controllers"),
+        ("kv", "put a -h", "put -- before it"),
         ("kv", "import file --prefix --context=open", "needs a value before --context"),
         ("ctl", "upgrade --version", "has no option --version"),
         ("ctl", "restore kv --only a --into --check", "needs a value before --check"),
@@ -96,6 +98,11 @@ def test_usage_error_sends_nothing(program, line, message, run, fakes):
     code, err = run(line, program=program)
     assert code == 2 and message in err
     assert not fakes.timeouts_s
+
+
+@pytest.mark.parametrize("line", ["-h txn status", "help -h put", "put -h", "get a -h", "delete --prefix -o --yes"])
+def test_unusual_input_of_earlier_releases_still_succeeds(line, run):
+    assert run(line)[0] == 0
 
 
 def test_repeated_option_causes_a_warning(run):

@@ -59,7 +59,10 @@ def test_other_names_with_a_colon_are_local(path):
 
 @pytest.mark.parametrize(
     "path",
-    ["s3:backups/kv", "s3:20", "s3:", "b2:kv:a", "me@vault:kv", "vault:~/kv", "[::1]:kv", "10.0.0.1:9000/kv", ":s3:kv"],
+    [
+        *("s3:backups/kv", "s3:20", "s3:", "b2:kv:a", "me@vault:kv", "vault:~/kv", "[::1]:kv", "10.0.0.1:9000/kv"),
+        *(":s3:kv", "me@10.0.0.12:30days"),
+    ],
 )
 def test_backup_refuses_other_tools_remote_places_unless_the_directory_exists(path, tmp_path, capsys):
     assert main._run_click(["salvage", ".", "--to", path]) == 2

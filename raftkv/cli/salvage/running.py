@@ -23,6 +23,7 @@ from raftkv.cli.commands.admin.backup_files import path_text
 from raftkv.cli.commands.progress import byte_progress, progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import printable, ranges, shards_text
+from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import count, size_text
 from raftkv.cli.salvage import report
 from raftkv.protocol.transport.descriptors import raise_limit
@@ -124,6 +125,8 @@ async def _report_and_write(request: Request, findings: Findings, target: Path |
         fields |= {"manifest": manifest and path_text(manifest), "bytes": findings.manifest.size_bytes}
         lines, advice = ["", *_closing_lines(findings, manifest)], "the backup is complete"
     _say(request, [json.dumps({"ok": True, **fields})] if request.as_json else lines, advice)
+    if request.target is not None and findings.shards(Condition.OMITTED):
+        note("raftkv salvage: declare a group lost with `leave GID --lost --salvaged DIR`, which keeps its commits")
 
 
 def _say(request: Request, lines: list[str], advice: str) -> None:

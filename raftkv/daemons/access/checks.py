@@ -83,12 +83,13 @@ def begin_audit(
         )
     if login.users_num >= 0:  # the daemon that forwards the request audits it
         return request_id
-    fields = operation.audit()
     if kind in COMMITS:
         prefixes = emptied_prefixes(operation.parts) if isinstance(operation, (TxnCommit, CoordinateCommit)) else []
         if not prefixes:
             return request_id
-        fields = {"prefixes": prefixes}
+        fields: dict[str, object] = {"prefixes": prefixes}
+    else:
+        fields = operation.audit()
     details = {name: _plain(field) for name, field in fields.items()}
     return client.watch(request_id, partial(_audit, logins, login, kind.display_name(), details))
 

@@ -71,6 +71,8 @@ async def _joining_groups(session: Session, call: Call, words: Sequence[bytes]) 
         groups[gid] = addresses or list(await session.controllers(call.options)._former_addresses(gid))
         if not groups[gid]:
             raise UsageError(f"Join: {gid} is not GID:HOST:PORT,HOST:PORT,…, nor the gid of a group that has left")
+        if not addresses:  # its own addresses replace former ones that don't respond here, even published ports
+            note(f"{session.settings.program}: the addresses of group {gid} are {','.join(groups[gid])}")
     return groups
 
 
