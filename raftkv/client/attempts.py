@@ -26,7 +26,7 @@ from raftkv.client.rpc.calls import log
 from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.rpc.deadlines import task_deadline
 from raftkv.client.transactions import ReadAt, Transaction, TxnPhase
-from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
+from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import Aborted, Busy, Conflict, Denied, TooOld, Unavailable
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import TXN_KEYS_MAX
@@ -102,7 +102,7 @@ class Attempts:
         """Back off after a failed attempt. Raise `error` if the transaction is not to be retried."""
         if txn.phase is not TxnPhase.ABORTED:
             raise error  # it isn't about this transaction, which has ended otherwise
-        if isinstance(error, Aborted) and RESERVED_FOR_DELETIONS in error.reason:
+        if is_out_of_space(error):
             raise error  # a retry would fail too, and its locks would block the deletions
         self._age = txn.age
         if self._ran:  # else the attempt failed while taking its locks, and knows no more keys

@@ -13,7 +13,6 @@ import msgpack
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.last_words import fault_of
 from raftkv.daemons.replica.readiness import CONFIGURATION
-from raftkv.daemons.shardkv.disk_reserve import Screen
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.status import plan_waits_for
 from raftkv.protocol.node_messages import ChildMessage, LeaderView, ReplicaStatus
@@ -57,8 +56,7 @@ def _leader_view(daemon: Daemon, replica: Replica) -> LeaderView:
         view = view._replace(waits_for=f"it can't register yet: {daemon.role.registration.waits_for}")
     if not isinstance(daemon.role, ShardKvRole):
         return view
-    if isinstance(screen := replica.writes.screen, Screen):
-        view = view._replace(refusal=screen.text)
+    view = view._replace(refusal=daemon.role.reserve.refusal)
     machine = daemon.role.machine
     shards = machine.shards
     is_settled = shards.here.keys() == shards.serving.keys() == shards.ours and not machine.imports.releases

@@ -52,7 +52,7 @@ from raftkv.machines.group.range_reads import RangeReads
 from raftkv.machines.group.read_plans import ReadPlanner
 from raftkv.machines.group.receipts import Receipts
 from raftkv.machines.group.restores import Restores
-from raftkv.machines.group.shards import Shards
+from raftkv.machines.group.shards import Shard, Shards
 from raftkv.machines.group.watch_reads import WatchReads
 from raftkv.machines.leveled import on
 from raftkv.machines.machine import SessionedMachine
@@ -214,6 +214,10 @@ class KvMachine(SessionedMachine):
 
     def dead_ranges(self) -> list[tuple[bytes, bytes]]:
         return self.shards.dead_ranges()
+
+    def has_reply(self, engine: StorageEngine, shard: Shard, write: ShardWrite) -> bool:
+        """Whether the client's session has recorded the reply to this write."""
+        return write.seq in self._sessions.find(engine, shard.session_prefix + write.client_id).replies
 
     def is_loading(self) -> bool:
         return self.restores.closed_for != 0

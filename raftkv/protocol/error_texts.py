@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftkv.protocol.errors import Aborted, Busy
+
 IS_DAMAGED: Final = "the collection is damaged; delete the key, or restore it"
 """The reason of a `BadRequest`. A Redis gateway reports it as a permanent error, instead of asking for a retry."""
 
@@ -17,5 +19,10 @@ STALE_FORWARDER: Final = "the daemon that forwards this request has not received
 REQUIRES_CLUSTER_VERSION: Final = "requires cluster version"
 """Part of the `BadRequest` for a command above the group's version. A Redis gateway reports it as a transient error."""
 
-RESERVED_FOR_DELETIONS = "is reserved for deletions"
-"""In the Busy of a group whose disks are nearly full. A coordinator then aborts, and clients don't retry."""
+RESERVED_FOR_DELETIONS: Final = "is reserved for deletions"
+"""In the Busy of a group whose disks are nearly full. A coordinator then aborts, and gateways don't retry."""
+
+
+def is_out_of_space(result: object) -> bool:
+    """Whether `result` is the refusal of a nearly full disk, from a group or through a coordinator."""
+    return isinstance(result, (Busy, Aborted)) and RESERVED_FOR_DELETIONS in str(result)

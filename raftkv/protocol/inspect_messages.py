@@ -116,8 +116,8 @@ class ClientsReply(TypedDict):
 class Event(TypedDict):
     """Something that happened in the cluster. Replicas of one group that report the same event give it the same `id`.
 
-    `kind` is election, member, migration, transaction or repair. `text` is a sentence without keys. Only admins get a
-    `txid`. `key` is one of the transaction's keys, if it `has_key`.
+    `kind` is election, member, migration, transaction, repair or disk. `text` is a sentence without keys. Only admins
+    get a `txid`. `key` is one of the transaction's keys, if it `has_key`.
     """
 
     id: str

@@ -119,6 +119,9 @@ MORE_COORDINATORS_LEVEL: Final = 4
 DIAL_BACK_LEVEL: Final = 4
 """A daemon that supports this version dials its leader on request."""
 
+CONSUMERS_LEVEL: Final = 5
+"""From this cluster version on, gateways flag consumers' pushes, and a full group pauses the other groups' pops."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

@@ -166,6 +166,11 @@ CONFIRM_S = 1.0
 """How long the receipt of a blocking pop outlasts the reply if the client sends nothing. Celery records a popped job
 with a separate request, and drops the job if that fails. The price: a failure may repeat a job of this age."""
 
+SMALL_WRITE_BYTES = 16 * 1024
+LONG_QUEUE_ELEMENTS = 100
+LONG_QUEUE_BYTES = 4 * 1024 * 1024
+"""A group that is low on disk space first refuses larger writes of strings, and pushes onto such queues."""
+
 PEER_UNACKED_TIMEOUT_MS = 3_000
 """A link between Raft peers is given up, and dialled again, when the peer hasn't acknowledged data for so long
 (TCP_USER_TIMEOUT). Otherwise TCP may wait for minutes after a partition, before it tries again."""

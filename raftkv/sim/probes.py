@@ -126,6 +126,7 @@ NAMED = (
     "blocking pop from its first key",
     "blocking pop from a later key",
     "server lost before a pop was confirmed",
+    "pop refused on a low disk",
     "requeue after a timeout",
     "requeue after a disconnect",
     "collection with pages",

@@ -1,4 +1,4 @@
-"""The rules by which nodes and leaders judge hangs, unreachable replicas, foreign seeds and writes to a full disk."""
+"""The rules by which nodes and leaders judge hangs, unreachable replicas and foreign seeds."""
 
 from __future__ import annotations
 
@@ -13,11 +13,6 @@ from raftkv.daemons.node import seeds
 from raftkv.daemons.node.directory import NodeFile
 from raftkv.daemons.node.hangs import Activity, Silence, activity_of
 from raftkv.daemons.replica.reachability import _Finding, own_fault
-from raftkv.daemons.shardkv.disk_reserve import adds_data, fullest_needed
-from raftkv.machines.collections import operations as ops
-from raftkv.machines.commands.keys import Delete, Operate, Put
-from raftkv.machines.commands.transactions import TxnCommit
-from raftkv.protocol.parts import Part
 from tests.waiting import wait_until
 
 
@@ -95,20 +90,3 @@ def test_node_starts_unless_most_of_its_join_is_foreign(answers, is_refused):
     found = [seeds.Seed(*each) for each in answers.items()]
     problem = seeds.mismatch(found, ("a:1", "b:1", "c:1"), NodeFile(1, b"id", "a:1", b"own"), "data")
     assert (problem is not None) == is_refused
-
-
-def test_group_depends_on_the_fullest_disk_of_its_emptiest_majority():
-    assert fullest_needed([(1, 0), (5, 1), (9, 2)], 2) == (5, 1)
-    assert fullest_needed([(1, 0), (9, 2)], 2) == (1, 0)
-
-
-def test_reserve_admits_every_kind_of_deletion():
-    header = (0, bytes(16), 1, 1, 0, b"k")
-    pop, push = (ops.encode_operations([each]) for each in ([ops.LIST_POP, 0, 1], [ops.LIST_PUSH, 0, b"e"]))
-
-    def commit(*items):
-        return TxnCommit(bytes(16), [Part(0, [], [(b"k", item) for item in items])])
-
-    assert not any(map(adds_data, [Delete(*header), Operate(*header, pop), commit(None, [pop, b"digest"])]))
-    adding = [Put(*header, b"", None), Operate(*header, push), commit(None, b""), commit([b"v", 1, 1])]
-    assert all(map(adds_data, [*adding, commit([push, b"digest"])]))

@@ -78,6 +78,7 @@ SAMPLES = [
     (migration.ShardRelease(7, 2, 3), 7, [5, 7, 2, 3]),
     (migration.ShardPages(7, 2, 3, 4, 5, 6, b"c", 99, True), 7, [6, 7, 2, 3, 4, 5, 6, b"c", 99, True]),
     (migration.ShardRoom(0, 2, 1), 7, [7, 0, 2, 1]),
+    (migration.PausePops(2, "full"), 7, [8, 2, "full"]),
     (cluster.GetConfig(-1, 4, 500), 3, [-1, 4, 500]),
     (cluster.GetConfig(-1, 4, 500, ID), 3, [-1, 4, 500, ID]),
     (cluster.GetStatus(), 4, []),

@@ -22,7 +22,8 @@
                       reports, bad orders; hangs, crash loops, starved daemons, read-only and slow disks, wrong and late
                       names, taken ports, drains
     growth            in the scenario `nodes-growth`: more replicas, groups and coordinator groups while machines fail
-    forwarding        in the scenario `queues-nodes`: a node dies, stops or loses power right after a blocking pop
+    forwarding        in the scenario `queues-nodes`: a node dies, stops or loses power right after a blocking pop,
+                      and disks run low under producers and consumers
     authentication    power loss right after a revocation, groups that leave and rejoin with a stale user table,
                       replaced replicas that keep running, clients that pose as daemons
 

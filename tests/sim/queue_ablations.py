@@ -70,9 +70,10 @@ def on_nodes(action: str, *faults: str) -> Scenario:
     return replace(
         whole,
         name=f"queues-nodes: {', '.join((action, *faults))}",
+        virtual_seconds=20,
         faults_min=0,
         queues=replace(whole.queues, mix={"push": 1, action: 1}),
-        nemesis=replace(whole.nemesis, faults=dict.fromkeys(faults, 1)),
+        nemesis=replace(whole.nemesis, at_once=2, faults=dict.fromkeys(faults, 1)),
     )
 
 

@@ -28,6 +28,6 @@ def test_wrongtype_is_valid_only_after_the_users_own_psetex(is_late, is_same_key
         return name != b"SADD"
 
     user = User(cluster, Records(), rng, 1.0)
-    user._connection, user._helper, user.connect = MagicMock(ask=ask), user, AsyncMock()
+    user.connection, user._helper, user.connect = MagicMock(ask=ask), user, AsyncMock()
     run_virtual(user.watch())
     assert cluster.violate.call_count == (0 if is_late and is_same_key else 1)

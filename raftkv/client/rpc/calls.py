@@ -20,6 +20,7 @@ from raftkv.client.direct import FirstAttempt
 from raftkv.client.rpc.pool import Pool
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call, Step, brief
+from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import (
     Busy,
     ConnectFailed,
@@ -115,6 +116,8 @@ class Caller:
         self.pool = pool
         self.retries = 0
         """The total number of retries over all requests."""
+        self.waits_for_space = True
+        """Whether a write that a nearly full disk has refused is retried until its deadline."""
         self._rng = rng
         self._redials: set[asyncio.Task[None]] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -226,6 +229,8 @@ class Caller:
             except RaftKVError as error:
                 self._note_failure(replicas, address, error, loop.time(), relayed=relayed)
                 step = call.judge(error, address)
+                if not self.waits_for_space and not call.unknown and is_out_of_space(error):
+                    raise
                 if call.denial is not None and self._redirects_to_refusal(call, address, error):
                     call.refused.add(address)
                     _raise_if_all_refuse(call, replicas, call.denial)

@@ -21,7 +21,7 @@ from raftkv.machines.commands.transactions import TxnCommand, TxnDecide, TxnPrep
 from raftkv.machines.group.participants import FORGOTTEN, NOT_HERE, VOTED
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.txids import txid_ms
-from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
+from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import Aborted, Busy, Malformed, RaftKVError, Unavailable, WrongGroup
 from raftkv.protocol.parts import Part
 from raftkv.protocol.requests.base import Request
@@ -231,7 +231,7 @@ class VoteRequests(Broadcast):
     def _take(self, gid: int, shards: list[int], answer: Any) -> list[int]:
         if not isinstance(answer, RaftKVError):
             self._groups.failpoints.pass_by(self._failpoint, self._count, shards, decode_vote_reply(answer))
-        elif isinstance(answer, REFUSALS) or (isinstance(answer, Busy) and RESERVED_FOR_DELETIONS in answer.what):
+        elif isinstance(answer, REFUSALS) or is_out_of_space(answer):
             self._on_vote(answer)
         elif not isinstance(answer, WrongGroup):
             return shards

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("raftkv.daemons.events")
 
-Kind = Literal["election", "member", "migration", "transaction", "repair"]
+Kind = Literal["election", "member", "migration", "transaction", "repair", "disk"]
 RECORDS_MAX: Final = 128
 """The limit for each kind, so that a large migration doesn't displace the elections."""
 TEXT_CHARACTERS_MAX: Final = 400
@@ -46,13 +46,22 @@ class EventLog:
         self._records: defaultdict[Kind, deque[_Record]] = defaultdict(lambda: deque(maxlen=RECORDS_MAX))
         self._added = 0
 
-    def add(self, kind: Kind, text: str, *, txid: bytes = b"", key: bytes | None = None, shared_id: str = "") -> None:
+    def add(
+        self,
+        kind: Kind,
+        text: str,
+        *,
+        txid: bytes = b"",
+        key: bytes | None = None,
+        shared_id: str = "",
+        level: int = logging.INFO,
+    ) -> None:
         """Record an event. One that several replicas see needs a `shared_id`, which is unique within the group."""
         now_s = self._clock()
         self._added += 1
         event_id = shared_id or f"{self.own_place} {now_s} {self._added}"
         self._records[kind].append(_Record(self._added, event_id, now_s, kind, text[:TEXT_CHARACTERS_MAX], txid, key))
-        log.info("%s: %s", self._name, text)
+        log.log(level, "%s: %s", self._name, text)
 
     def listing(self, age_ms_max: int, may_see: Callable[[bytes], bool], sees_txids: bool) -> list[Event]:
         """Return the recent events, oldest first."""

@@ -34,6 +34,7 @@ def admit(session: Session, request: Request) -> Command:
     if spec.uses_view:
         for key in command.keys:
             check_key(key)
+    command.by_consumer = session.is_consumer
     login = session.login
     if login.user is not None:
         command.identity, command.lockable = session.identity, login.lockable

@@ -34,7 +34,7 @@ from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import Refusal, shown
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.levels import COLLECTIONS_LEVEL, DATABASES_PREFIX, GATEWAY_LEVEL
+from raftkv.protocol.levels import COLLECTIONS_LEVEL, CONSUMERS_LEVEL, DATABASES_PREFIX, GATEWAY_LEVEL
 from raftkv.protocol.limits import CONNECTIONS_MAX
 from raftkv.protocol.users import ADMIN
 
@@ -98,6 +98,7 @@ class Gateway:
             rng=rng,
             cluster_key=logins.forwarding_key,
         )
+        kv._cluster.caller.waits_for_space = False  # a waiting push would hold up the pops of its key
         kv._cluster.pool.address = options.address
         kv._cluster.router.more_controllers = lambda: role.machine.shards.addresses.controllers
         self.pool = Pool(launch_worker, tasks)
@@ -175,6 +176,10 @@ class Gateway:
     @property
     def has_collections(self) -> bool:
         return self._store.level.number >= COLLECTIONS_LEVEL
+
+    @property
+    def flags_consumers(self) -> bool:
+        return self._store.level.number >= CONSUMERS_LEVEL
 
     def databases_obstacle(self) -> str | None:
         return "in cluster mode" if self.is_cluster else None if self.is_upgraded else _TOO_EARLY

@@ -121,7 +121,7 @@ class Pipeline:
                 if not self._gateway.has_collections:
                     is_starting = self._gateway.role.machine.config_num <= 0
                     raise Refusal(STARTING) if is_starting else no_collections(command.spec.name)
-                session.uses_collections = True
+                self._note_collections(command)
             if self._is_paused(command):
                 self.is_busy = True
                 self._pause.waiting[session.id] = self._resume
@@ -148,6 +148,11 @@ class Pipeline:
                 self._gateway.tasks.start(self._hold(), "redis-hold")
             else:
                 self._finish(None, [transactions.note_refusal(session, request, refusal)])
+
+    def _note_collections(self, command: Command) -> None:
+        self._session.uses_collections = True
+        if command.spec.consumes and self._gateway.flags_consumers:
+            self._session.is_consumer = True
 
     def _block(self, command: Command) -> bool:
         """Start a blocking command. Return False if these arguments don't make it one."""
@@ -236,7 +241,7 @@ class Pipeline:
                 return False
             if route is Route.OPERATE and self._gateway.is_cluster and command.keys != first.keys:
                 return False
-            self._session.uses_collections = True
+            self._note_collections(command)
         return spec.is_plain and (route_of(self._executor, command) is route or route is Route.FORWARD)
 
     def _start_other(self, command: Command) -> None:

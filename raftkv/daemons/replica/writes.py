@@ -88,8 +88,8 @@ class WriteQueue:
         self.delay = QueueingDelay()
         self.background: frozenset[type[Command]] = frozenset()
         """The commands that don't count as clients' requests."""
-        self.screen: Callable[[Command], RaftKVError | None] | None = None
-        """While this is set, it returns the refusal of each command that must not be logged."""
+        self.screen: Callable[[Command, int], RaftKVError | None] | None = None
+        """While this is set, it gets each command and its size, and returns a refusal if that must not be logged."""
         self._client_queued_ms = 0
         self._times: dict[int, Batch] = {}
         """The times of each entry in `_logged` that came through this queue."""
@@ -104,7 +104,7 @@ class WriteQueue:
         if self._is_paced and self._exceeds_pace(len(encoded)) and self._is_clients(command):
             self.refuse(deliver, token, Busy("writes are slowed until the storage engine's compactions catch up"))
             return
-        if self.screen is not None and (error := self.screen(command)) is not None:
+        if self.screen is not None and (error := self.screen(command, len(encoded))) is not None:
             self.refuse(deliver, token, error)
             return
         if not self._client_queued_ms and self._is_clients(command):

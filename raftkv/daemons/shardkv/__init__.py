@@ -3,7 +3,8 @@
     role            assembles the request handlers, and runs the leader's background tasks
     serving         checks that the group has formed, this replica leads, and the shard is served here
     writes          submits clients' writes to the log
-    disk_reserve    refuses writes that add data before the disks are full
+    disk_reserve    refuses writes and pops before the disks are full
+    disk_demands    classifies commands for that
     slice_queue     paces the slices of prefix deletions
     reads           answers reads after a read barrier
     lookups         answers scans and other reads from the applied state

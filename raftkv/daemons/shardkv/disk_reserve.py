@@ -1,112 +1,271 @@
-"""Refuses writes that add data before they fill the disks of a group's majority. This runs on leaders under nodes.
+"""Refuses writes before they fill the disks of a group's majority. Leaders under nodes watch their group's disks.
 
 A daemon exits when its disk is full, and then nothing can be deleted either. Deletions need room for their log entries
-and for compactions, so they may use the reserve, which is that of migrations. A minority that lacks room must never
-stop the group.
+and for compactions, so only they may use the reserve. A minority that lacks room must never stop the group.
+
+A consumer that has popped a job must be able to record it, on any connection and in any group. So the refusals begin
+in the order of `Stage`, and pops stop in all groups. docs/decisions/0052-low-disks.md has the reasons.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
+from collections import Counter
 from contextlib import suppress
-from typing import Final
+from enum import IntEnum
+from typing import Final, NamedTuple
 
+from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.shardkv.disk_demands import Demand, Demands
 from raftkv.daemons.shardkv.move_room import disk_room
-from raftkv.machines.collections import operations as ops
-from raftkv.machines.commands import keys
+from raftkv.daemons.shardkv.serving import Serving
+from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.maintenance import RestoreFill, RestorePieces
-from raftkv.machines.commands.transactions import TxnCommit, TxnPrepare, TxnVote
-from raftkv.machines.nodes.facts import FREE_BYTES_MIN
+from raftkv.machines.kv import KvMachine
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import Busy, RaftKVError
+from raftkv.protocol.levels import CONSUMERS_LEVEL
 from raftkv.protocol.move_messages import DiskRoom, decode_room_reply
-from raftkv.protocol.parts import WireItem
-from raftkv.protocol.requests.migration import ShardRoom
+from raftkv.protocol.requests.migration import PausePops, ShardRoom
+from raftkv.storage.store import Store
 
 POLL_S_MIN: Final = 0.2
 POLL_S_MAX: Final = 10.0
 FILL_BYTES_PER_S: Final = 1 << 30
-"""The leader looks again before a disk could have reached the reserve at this rate."""
+"""The leader looks again before a disk could have reached the first threshold at this rate."""
 
-_ADDING_COMMANDS: Final = (
-    keys.Put, keys.PutExpiring, keys.Set, keys.Append, keys.AppendIf, keys.Cas, keys.Incr, keys.IncrExpiring,
-    keys.Overwrite, RestoreFill, RestorePieces,
-)  # fmt: skip
-_ADDING_OPERATIONS: Final = frozenset((
-    ops.HASH_PUT, ops.HASH_INCR, ops.HASH_INCR_FLOAT, ops.SET_ADD, ops.LIST_PUSH, ops.LIST_SET, ops.LIST_INSERT,
-    ops.SORTED_ADD, ops.STREAM_ADD, ops.STREAM_SET_ID,
-))  # fmt: skip
+RESERVE_BYTES_MIN: Final = 128 << 20
+POP_MARGIN_BYTES: Final = 32 << 20
+BULK_MARGIN_BYTES_MIN: Final = 128 << 20
+"""Pops and bulk writes need this much free space above the reserve."""
+RESUME_BYTES: Final = 8 << 20
+"""A stage ends only this far above its threshold, so that it doesn't change with every log segment."""
 
+ALLOWANCE_BYTES: Final = 16 << 20
+"""How much of the reserve consumers may use, in strings and again in elements. Another program or a compaction can
+take the space between two thresholds at once."""
+WRITE_OVERHEAD_BYTES: Final = 512
+GRACE_S: Final = 3.0
+"""The allowance lasts this long after pops have stopped. That for elements lasts longer, while FLOOR_BYTES are free."""
+FLOOR_BYTES: Final = 64 << 20
 
-async def keep_reserve(options: DaemonOptions, replica: Replica) -> None:
-    """Run until cancelled, which must happen when the replica stops leading."""
-    calls = GroupCalls(named_client(options, replica.store), ssl=options.client_ssl)
-
-    rooms: dict[int, DiskRoom] = {}
-
-    async def measure(member: int) -> None:
-        """A member that is heard but doesn't answer keeps its last figures."""
-        with suppress(RaftKVError, OSError):
-            if member == replica.raft.replica:
-                rooms[member] = disk_room(options, replica.store)
-            elif (address := replica.address_of(member)) is not None:
-                request = ShardRoom(shard=0, to_gid=options.gid, config_num=1)
-                rooms[member] = decode_room_reply(await calls.ask_replica(options.gid, address, request))
-
-    try:
-        while True:
-            membership, unheard = replica.raft.membership, replica.raft.node.plans.unheard(replica.now_ms())
-            heard = [voter for voter in membership.voters if voter not in unheard]
-            await asyncio.gather(*map(measure, heard))
-            rooms = {voter: rooms[voter] for voter in heard if voter in rooms}
-            known = [(room.free_bytes - max(room.reserve_bytes, FREE_BYTES_MIN), at) for at, room in rooms.items()]
-            spare_bytes, member = fullest_needed(known, membership.quorum) if known else (0, -1)
-            replica.writes.screen = None
-            if spare_bytes < 0:
-                replica.writes.screen = Screen(options.place(replica.place_of(member)), rooms[member].free_bytes)
-            await asyncio.sleep(min(max(POLL_S_MIN, spare_bytes / FILL_BYTES_PER_S), POLL_S_MAX))
-    finally:
-        replica.writes.screen = None
-        calls.close()
+ANNOUNCE_S: Final = 1.0
+PAUSE_S: Final = 5.0
+"""How long a `PausePops` lasts. It must outlast an election in the group that sends it."""
 
 
-def fullest_needed(known: list[tuple[int, int]], quorum: int) -> tuple[int, int]:
-    """Return the (spare bytes, member) with the least room that the group can't do without."""
-    return min(sorted(known)[-quorum:])
+class Stage(IntEnum):
+    """What a group refuses. Each stage also refuses what the earlier ones do."""
+
+    NOTHING = 0
+    BULK = 1
+    POPS = 2
+    WRITES = 3
 
 
-class Screen:
-    def __init__(self, replica: str, free_bytes: int) -> None:
-        self.text = (
-            f"the disk of replica {replica} is nearly full, and the rest, {free_bytes >> 20} MiB, "
-            f"{RESERVED_FOR_DELETIONS}; delete keys or other files"
+_REFUSED: Final = {
+    Stage.BULK: "large writes and pushes onto long queues",
+    Stage.POPS: "pops",
+    Stage.WRITES: "writes that add data",
+}
+
+
+class Space(NamedTuple):
+    """The disk space of one replica, such as "1/0"."""
+
+    replica: str
+    room: DiskRoom
+
+    def spare_bytes(self, stage: Stage) -> int:
+        """Return how far the free space is above the threshold at which `stage` begins."""
+        reserve_bytes = max(self.room.reserve_bytes, RESERVE_BYTES_MIN)
+        margins = {Stage.BULK: max(BULK_MARGIN_BYTES_MIN, reserve_bytes // 4), Stage.POPS: POP_MARGIN_BYTES}
+        return self.room.free_bytes - reserve_bytes - margins.get(stage, 0)
+
+    def stage_after(self, before: Stage) -> Stage:
+        reached = [each for each in _REFUSED if self.spare_bytes(each) < (RESUME_BYTES if each <= before else 0)]
+        return max(reached, default=Stage.NOTHING)
+
+    def refusal(self, stage: Stage) -> str:
+        missing_mib = math.ceil((RESUME_BYTES - self.spare_bytes(stage)) / (1 << 20))
+        return (
+            f"the disk of replica {self.replica} is nearly full: {_REFUSED[stage]} need {missing_mib} MiB more than "
+            f"the {self.room.free_bytes >> 20} MiB that are free; the rest {RESERVED_FOR_DELETIONS}, so delete keys "
+            "or other files"
         )
 
-    def __call__(self, command: Command) -> Busy | None:
-        return Busy(self.text) if adds_data(command) else None
+
+def fullest_needed(known: list[Space], quorum: int) -> Space:
+    """Return the replica with the least room that the group can't do without."""
+    return sorted(known, key=lambda space: space.spare_bytes(Stage.WRITES))[-quorum:][0]
 
 
-def adds_data(command: Command) -> bool:
-    if isinstance(command, (TxnCommit, TxnPrepare, TxnVote)):
-        return any(_item_adds(item) for part in command.parts for _, item in part.writes)
-    if isinstance(command, keys.Operate):
-        return _operations_add(command.operations)
-    return isinstance(command, _ADDING_COMMANDS)
+class DiskReserve:
+    """Screens a leader's commands while its own group or another one is short of disk space."""
 
+    def __init__(
+        self, options: DaemonOptions, store: Store, machine: KvMachine, serving: Serving, tasks: Tasks
+    ) -> None:
+        self._options = options
+        self._store = store
+        self._machine = machine
+        self._serving = serving
+        self._tasks = tasks
+        self._now_s = asyncio.get_running_loop().time
+        self._calls = GroupCalls(named_client(options, store), ssl=options.client_ssl)
+        self._demands = Demands(machine)
+        self._watching: asyncio.Task[None] | None = None
+        self._announcing: dict[int, asyncio.Task[None]] = {}
+        self._spaces: dict[int, Space] = {}
+        self._fullest = Space("", DiskRoom(0, 0))
+        self._stage = Stage.NOTHING
+        self._is_settled = False
+        """Whether this leader has asked all voters. Until then its stage may be that of a minority."""
+        self._grace_until_s = 0.0
+        self._allowed_bytes: Counter[bool] = Counter()
+        """How much of the allowance is used, by whether the writes add elements."""
+        self._pause: PausePops | None = None
+        """The latest announcement of another group, which arrived at `_pause_s`."""
+        self._pause_s = 0.0
 
-def _item_adds(item: WireItem) -> bool:
-    match item:
-        case [bytes(operations), bytes()]:
-            return _operations_add(operations)
-    return item is not None
+    @property
+    def refusal(self) -> str:
+        """Why this group's own disks make it refuse writes; empty if they don't."""
+        return self._fullest.refusal(self._stage) if self._stage and self._is_settled else ""
 
+    def start(self) -> None:
+        """Call this when the replica becomes the leader. Its own disk counts from the first command on."""
+        if self._options.supervision is not None:
+            self._measure_own()
+            self._watching = self._tasks.start(self._watch(), "disk-reserve")
 
-def _operations_add(encoded: bytes) -> bool:
-    try:
-        return any(operation[ops.NUMBER] in _ADDING_OPERATIONS for operation in ops.decode_operations(encoded))
-    except RaftKVError:
-        return False  # the state machine refuses it, with the right error
+    def stop(self) -> None:
+        for task in filter(None, (self._watching, *self._announcing.values())):
+            task.cancel()
+        self._watching, self._announcing, self._spaces = None, {}, {}
+        self._stage, self._is_settled, self._grace_until_s = Stage.NOTHING, False, 0.0
+        self._calls.close()
+
+    # ---- admission
+
+    def _screen(self, command: Command, size_bytes: int) -> Busy | None:
+        if self._pause is not None and self._now_s() >= self._pause_s + PAUSE_S:
+            self._pause = None
+        if not self._stage and self._pause is None:
+            self._serving.require_replica().writes.screen = None
+            return None
+        engine = self._store.engine
+        text = self._refusal_of(self._demands.of(engine, command, size_bytes), size_bytes)
+        return Busy(text) if text and not self._demands.is_repeated(engine, command) else None
+
+    def _refusal_of(self, demand: Demand, size_bytes: int) -> str:
+        if demand.is_bulk and self._stage >= Stage.BULK:
+            return self._fullest.refusal(Stage.BULK)
+        if demand.pops and self._stage >= Stage.POPS:
+            return self._fullest.refusal(Stage.POPS)
+        if demand.pops and self._pause is not None:
+            return self._pause.refusal
+        if (demand.adds_strings or demand.adds_elements) and self._stage >= Stage.WRITES:
+            is_allowed = self._take_allowance(demand.adds_elements, size_bytes)
+            return "" if is_allowed else self._fullest.refusal(Stage.WRITES)
+        return ""
+
+    def _take_allowance(self, adds_elements: bool, size_bytes: int) -> bool:
+        lasts = self._now_s() < self._grace_until_s or (adds_elements and self._fullest.room.free_bytes >= FLOOR_BYTES)
+        total_bytes = self._allowed_bytes[adds_elements] + size_bytes + WRITE_OVERHEAD_BYTES
+        if not lasts or total_bytes > ALLOWANCE_BYTES:
+            return False
+        self._allowed_bytes[adds_elements] = total_bytes
+        return True
+
+    # ---- this group's disks
+
+    async def _watch(self) -> None:
+        replica = self._serving.require_replica()
+        announced_s = -math.inf
+        while True:
+            unheard = replica.raft.node.plans.unheard(replica.now_ms()) if self._is_settled else []  # at first, all are
+            heard = [voter for voter in replica.raft.membership.voters if voter not in unheard]
+            self._spaces = {voter: space for voter, space in self._spaces.items() if voter in heard}
+            self._measure_own()
+            await asyncio.gather(*(self._measure(replica, each) for each in heard if each != replica.raft.replica))
+            self._settle(replica)
+            if self._stage >= Stage.POPS and self._now_s() >= announced_s + ANNOUNCE_S:
+                announced_s = self._now_s()
+                self._announce()
+            spare_bytes = min((space.spare_bytes(Stage.BULK) for space in self._spaces.values()), default=0)
+            await asyncio.sleep(min(max(POLL_S_MIN, spare_bytes / FILL_BYTES_PER_S), POLL_S_MAX))
+
+    def _measure_own(self) -> None:
+        with suppress(OSError):
+            self._note(self._serving.require_replica().raft.replica, disk_room(self._options, self._store))
+
+    async def _measure(self, replica: Replica, member: int) -> None:
+        """A member that is heard but doesn't answer keeps its last figures."""
+        if (address := replica.address_of(member)) is not None:
+            gid = self._options.gid
+            with suppress(RaftKVError):
+                answer = await self._calls.ask_replica(gid, address, ShardRoom(shard=0, to_gid=gid, config_num=1))
+                self._note(member, decode_room_reply(answer))
+
+    def _note(self, member: int, room: DiskRoom) -> None:
+        """A new leader acts on each answer, because a dead voter can delay the end of the round by seconds."""
+        replica = self._serving.require_replica()
+        self._spaces[member] = Space(self._options.place(replica.place_of(member)), room)
+        if not self._is_settled:
+            self._choose_stage(replica, Stage.NOTHING)
+
+    def _choose_stage(self, replica: Replica, before: Stage) -> None:
+        self._stage = Stage.NOTHING
+        if self._spaces:
+            self._fullest = fullest_needed(list(self._spaces.values()), replica.raft.membership.quorum)
+            self._stage = self._fullest.stage_after(before)
+        if self._stage:
+            replica.writes.screen = self._screen
+
+    def _settle(self, replica: Replica) -> None:
+        """Act on a whole round of answers."""
+        before = self._stage if self._is_settled else Stage.NOTHING
+        self._choose_stage(replica, before)
+        if self._stage < Stage.POPS:
+            self._allowed_bytes.clear()
+        elif before < Stage.POPS and self._is_settled:
+            self._grace_until_s = self._now_s() + GRACE_S
+        self._is_settled = True
+        events = replica.events
+        if self._stage and self._stage != before:
+            events.add("disk", f"{events.group} refuses requests, because {self.refusal}", level=logging.WARNING)
+        elif self._stage != before:
+            events.add("disk", f"{events.group} has enough disk space again")
+
+    # ---- other groups
+
+    def pause_pops(self, client: ClientConnection, request_id: int, request: PausePops) -> None:
+        replica = self._serving.require_leader()
+        if not self._hears_group_below(request.gid):
+            self._pause, self._pause_s = request, self._now_s()
+        replica.writes.screen = self._screen
+        client.reply(request_id, [])
+
+    def _announce(self) -> None:
+        """Pause the other groups' pops. Of several full groups, only the lowest keeps doing so."""
+        gid, shards = self._options.gid, self._machine.shards
+        if self._hears_group_below(gid) or not shards.serving or self._store.level.number < CONSUMERS_LEVEL:
+            return
+        request = PausePops(gid, self._fullest.refusal(Stage.POPS))
+        self._announcing = {other: task for other, task in self._announcing.items() if not task.done()}
+        for other, addresses in shards.groups.items():
+            if other != gid and other not in self._announcing:
+                self._announcing[other] = self._tasks.start(self._send(other, addresses, request), "pause-pops")
+
+    def _hears_group_below(self, gid: int) -> bool:
+        return self._pause is not None and self._pause.gid < gid and self._now_s() < self._pause_s + 2 * ANNOUNCE_S
+
+    async def _send(self, gid: int, addresses: tuple[str, ...], request: PausePops) -> None:
+        with suppress(RaftKVError):
+            await self._calls.ask(gid, addresses, request)

@@ -29,6 +29,8 @@ REPORT_S = 15.0
 """For how long the last answer of a silent replica counts. One that is down must not block migrations."""
 COPIES = 2
 """Copied bytes are on disk twice for a while: in the log and in the engine."""
+NODE_MARGIN_BYTES = 64 << 20
+"""What copies leave above the reserve under nodes, where pops would otherwise stop (`disk_reserve.py`)."""
 
 
 def disk_room(options: DaemonOptions, store: Store) -> DiskRoom:
@@ -69,10 +71,11 @@ class Room:
             self._poll_s = now + POLL_S
             self._poll(replica, now)
         for member, (room, copied_bytes, _) in self._reports.items():
-            if COPIES * (self._copied_bytes + size_bytes - copied_bytes) > room.free_bytes - room.reserve_bytes:
+            reserve_bytes = room.reserve_bytes + (0 if self._options.supervision is None else NODE_MARGIN_BYTES)
+            if COPIES * (self._copied_bytes + size_bytes - copied_bytes) > room.free_bytes - reserve_bytes:
                 raise Unavailable(
                     f"paused because the disk of replica {self._gid}/{replica.place_of(member)} is nearly full: "
-                    f"{room.free_bytes >> 20} MiB are free, and {room.reserve_bytes >> 20} MiB are reserved; "
+                    f"{room.free_bytes >> 20} MiB are free, and {reserve_bytes >> 20} MiB are reserved; "
                     "free some space there, or move the shard to another group"
                 )
         self._copied_bytes += size_bytes

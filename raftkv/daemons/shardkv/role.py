@@ -21,7 +21,7 @@ from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.decisions import Decisions
-from raftkv.daemons.shardkv.disk_reserve import keep_reserve
+from raftkv.daemons.shardkv.disk_reserve import DiskReserve
 from raftkv.daemons.shardkv.exports import ExportRequests
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.daemons.shardkv.lock_listing import LockListing
@@ -50,7 +50,7 @@ from raftkv.protocol.errors import show
 from raftkv.protocol.requests.cluster import CloseShards
 from raftkv.protocol.requests.commands import RestoreRequest, TxnRequest, WriteRequest
 from raftkv.protocol.requests.inspection import InspectHot, InspectSizes
-from raftkv.protocol.requests.migration import ShardRequest
+from raftkv.protocol.requests.migration import PausePops, ShardRequest
 from raftkv.protocol.requests.pins import PinRequest
 from raftkv.protocol.requests.watches import WatchRequest
 from raftkv.protocol.status import ShardKvStatus
@@ -100,8 +100,7 @@ class ShardKvRole:
         """Set while this replica leads."""
         self._in_doubt_task: asyncio.Task[None] | None = None
         self._reaper_task: asyncio.Task[None] | None = None
-        self._reserve_task: asyncio.Task[None] | None = None
-        self._options = options
+        self.reserve = DiskReserve(options, store, machine, serving, tasks)
         self.requeued: Counter[str] = Counter()
         """How many elements of blocking pops this replica has requeued or dropped as the leader, by cause."""
 
@@ -122,6 +121,7 @@ class ShardKvRole:
             WriteRequest: writes.handle,
             TxnRequest: self._transactions.handle,
             ShardRequest: ExportRequests(options, machine, store, serving, self._follower, throttle).handle,
+            PausePops: self.reserve.pause_pops,
             CloseShards: self._close_shards,
             RestoreRequest: self._restore,
             WatchRequest: self.watches.handle,
@@ -229,9 +229,7 @@ class ShardKvRole:
             if self._follower_task is None:
                 self._follower_task = self._tasks.start(self._follower.follow(), "map-follower")
                 self._in_doubt_task = self._tasks.start(self._in_doubt.watch(), "doubts")
-                if self._options.supervision is not None:
-                    reserve = keep_reserve(self._options, self._serving.require_replica())
-                    self._reserve_task = self._tasks.start(reserve, "disk-reserve")
+                self.reserve.start()
                 self._moves.start()
                 self.outgoing.start()
                 self._purges.start()
@@ -263,10 +261,11 @@ class ShardKvRole:
             log.log(logging.INFO if cause == "disconnected" else logging.WARNING, _REQUEUED[cause], count, show(key))
 
     def _stop_leading(self) -> None:
-        for task in (self._follower_task, self._in_doubt_task, self._reaper_task, self._reserve_task):
+        for task in (self._follower_task, self._in_doubt_task, self._reaper_task):
             if task is not None:
                 task.cancel()
-        self._follower_task = self._in_doubt_task = self._reaper_task = self._reserve_task = None
+        self._follower_task = self._in_doubt_task = self._reaper_task = None
+        self.reserve.stop()
         self._follower.stop()
         self._moves.stop()
         self.outgoing.stop()

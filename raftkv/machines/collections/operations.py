@@ -112,6 +112,8 @@ NEXT_SEQUENCE: Final = 256
 """Only the milliseconds of the ID are given."""
 NEXT_ID: Final = 512
 """The ID is raised above the stream's last one, if necessary."""
+BY_CONSUMER: Final = 1024
+"""The client also pops, so it may push while disks are low. Only leaders read this; the state machine ignores it."""
 
 BY_RANK: Final = 0
 BY_SCORE: Final = 1

@@ -1,4 +1,4 @@
-"""SHARD requests, which a migration's destination sends to the source's leader. `move_messages.py` has the replies."""
+"""SHARD requests, most of which a migration's destination sends to the source. `move_messages.py` has the replies."""
 
 from __future__ import annotations
 
@@ -78,3 +78,16 @@ class ShardRelease(ShardRequest, tag=5):
 
 class ShardRoom(ShardRequest, tag=7):
     """From the destination's leader to its own followers, which ignore the fields. Reply: a `DiskRoom`."""
+
+
+class PausePops(Request, tag=8):
+    """From the leader of group `gid`, whose disks are nearly full, to the other leaders. Reply: [].
+
+    For a few seconds they answer pops with `refusal`, because a consumer might have to record its job in that group.
+    """
+
+    verb = Verb.SHARD
+    label = "pause_pops"
+
+    gid: Gid
+    refusal: Annotated[str, Meta(max_length=400)]

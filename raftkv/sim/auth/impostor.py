@@ -27,6 +27,7 @@ from raftkv.protocol.requests.cluster import FetchUsers
 from raftkv.protocol.requests.commands import TxnRequest
 from raftkv.protocol.requests.coordinators import CoordinateDoubt, CoordinateRecover
 from raftkv.protocol.requests.migration import (
+    PausePops,
     ShardChanges,
     ShardFreeze,
     ShardList,
@@ -123,4 +124,5 @@ def _migration_requests(shard: int) -> list[Request]:
         ShardRelease(*move),
         ShardPages(*move, attempt=1, list_id=1, since=0, cursor=b"", size_bytes=1, throttle=False),
         ShardRoom(*move),
+        PausePops(1, ""),
     ]

@@ -69,7 +69,7 @@ def nothing() -> None:
 
 def check_faults(scenario: Scenario) -> None:
     """Raise ScenarioError if the scenario names a fault that isn't in the table."""
-    from raftkv.sim.nodes import ailments, ambushes, faults, maintenance  # noqa: F401 - this registers their scripts
+    from raftkv.sim.nodes import ailments, ambushes, faults, low_disks, maintenance  # noqa: F401 - registers scripts
 
     known = sorted(faults.SCRIPTS if scenario.has_nodes else FAULTS)
     unknown = sorted(set(scenario.nemesis.faults) - set(known))

@@ -10,6 +10,7 @@ nemesis      runs the faults, which are scripts
 faults       faults of machines, processes, disks and the network, and operators' commands
 ambushes     faults that wait for a rare moment, or that combine several failures
 ailments     partial failures of processes, disks, names and ports
+low_disks    disks that fill up under Redis clients' job queues
 maintenance  drains, new disks, and the replacement of every machine
 availability checks that new clients can write while every group has a healthy majority
 """

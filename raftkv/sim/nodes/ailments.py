@@ -14,6 +14,7 @@ from functools import partial
 from raftkv.client.admin import nodes
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
+from raftkv.daemons.shardkv.disk_reserve import GRACE_S, POLL_S_MAX
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import Aborted, Busy, Timeout
 from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, NodeState
@@ -165,12 +166,22 @@ def fill_disks(stage: Stage) -> Script:
     yield from stage.expect(attempt("put"), 8.0, "FullMinorityStopsNothing: a put has failed")
     for volume in volumes:
         volume.free_bytes = 100 << 20
-    yield 12.0
+    yield POLL_S_MAX + GRACE_S + 2.0
     has_put = attempt("put")
     yield from stage.expect(attempt("delete"), 8.0, "ReserveIsForDeletions: a delete has failed")
     yield 1.0
     yield from stage.expect(lambda: not has_put(), 0.0, "ReserveIsForDeletions: a put has used it")
     yield from stage.expect(attempt("transaction"), 8.0, "RefusalIsDefinite: a transaction's outcome is unknown")
+    groups = [each for each in stage.replicas if each.group.role == SHARDKV]
+    leaders = [each for each in groups if each.replica is not None and each.replica.is_leader]
+    if stage.is_directed and not stage.healed:
+        for leader in leaders:
+            leader.pause()  # its successor waits seconds for its answer
+        has_put = attempt("put")
+        yield 5.0
+        for leader in leaders:
+            leader.resume()
+        yield from stage.expect(lambda: not has_put(), 0.0, "NewLeaderKeepsTheReserve: a put has used it")
     for volume in volumes:
         volume.free_bytes = FREE_BYTES
 

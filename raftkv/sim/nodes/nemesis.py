@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 
 from raftkv.sim.nemesis.nemesis import Nemesis
-from raftkv.sim.nodes import ailments, ambushes, maintenance
+from raftkv.sim.nodes import ailments, ambushes, low_disks, maintenance
 from raftkv.sim.nodes.cluster import NodeCluster
 from raftkv.sim.nodes.faults import SCRIPTS, Script, Stage, Until
 from raftkv.sim.scenario import NemesisPlan
@@ -19,6 +19,7 @@ __all__ = [
     "MachineNemesis",
     "ailments",
     "ambushes",
+    "low_disks",
     "maintenance",
 ]  # importing these registers their scripts
 

@@ -80,7 +80,7 @@ class User:
         self._history = records.queues
         self._rng = rng
         self._timeout_s = timeout_s
-        self._connection = Connection()
+        self.connection = Connection()
         self._host = ""
         self._helper: User | None = None
         self._stream_position = 0
@@ -94,20 +94,20 @@ class User:
 
     async def connect(self) -> bool:
         """Mostly keep the present connection. Return whether there is one."""
-        if not self._connection.is_open or self._rng.random() < 0.05:
-            self._connection.close()
+        if not self.connection.is_open or self._rng.random() < 0.05:
+            self.connection.close()
             self._host, loop = self._rng.choice(self._cluster.gateways()), asyncio.get_running_loop()
             try:
                 async with asyncio.timeout(min(1.0, self._timeout_s)):
-                    _, self._connection = await loop.create_connection(Connection, self._host, REDIS_PORT)
+                    _, self.connection = await loop.create_connection(Connection, self._host, REDIS_PORT)
             except (OSError, TimeoutError):
                 return False
             if (login := self._cluster.workload.login) is not None:
                 replies: list[Any] = []
-                await self._connection.ask([[b"AUTH", login.user.encode(), login.secret]], replies.extend, 1.0)
+                await self.connection.ask([[b"AUTH", login.user.encode(), login.secret]], replies.extend, 1.0)
                 if replies != [b"OK"]:
-                    self._connection.close()
-        return self._connection.is_open
+                    self.connection.close()
+        return self.connection.is_open
 
     # ---- queues
 
@@ -136,20 +136,20 @@ class User:
             self._records.unconfirmed[operation] = self._host
             await asyncio.sleep(operation.returned_s + 0.8 * CONFIRM_S - scheduler.now)
             del self._records.unconfirmed[operation]
-            if self._connection.is_cut_off and scheduler.now < operation.returned_s + 0.9 * CONFIRM_S:
+            if self.connection.is_cut_off and scheduler.now < operation.returned_s + 0.9 * CONFIRM_S:
                 operation.is_interrupted = True
                 self._cluster.probes.hit("server lost before a pop was confirmed")
 
     async def last_pop(self) -> None:
         """End the connection after a pop: close it, reset it, or send QUIT in the same pipeline."""
         ending = self._rng.choice(("close", "reset", "quit"))
-        self._connection.quits = ending == "quit"
+        self.connection.quits = ending == "quit"
         operation = await self._block(FAMILIES, 0.3, self._timeout_s + 1)
         if operation is not None:
             operation.is_undisturbed = not self._cluster.scenario.nemesis.faults
         if ending == "reset":
-            self._connection.reset()
-        self._connection.close()
+            self.connection.reset()
+        self.connection.close()
 
     async def abandoned_pop(self) -> None:
         """Disconnect while blocked, or while the pop is in flight."""
@@ -186,7 +186,7 @@ class User:
                 self._cluster.probes.hit("blocking pop from " + ("its first key" if key == keys[0] else "a later key"))
 
         if not wait_s:
-            self._records.sleepers.append((operation, self._connection))
+            self._records.sleepers.append((operation, self.connection))
         is_answered = await self._run(operation, [[*command, b"%g" % wait_s]], note, timeout_s or float("inf"))
         return operation if is_answered and operation.has_receipt and operation.pops[-1][1] is not None else None
 
@@ -311,7 +311,7 @@ class User:
         key = self._name(b"{job%d}" % self._rng.randrange(8))
         marks_era = _marks_era(self._cluster, key)
         if not await self._run(Operation("WATCH"), [[b"WATCH", key]], uses_collections=False):
-            self._connection.close()
+            self.connection.close()
             return
         helper = self._helper = self._helper or User(self._cluster, self._records, self._rng, self._timeout_s)
         other = key if self._rng.random() < 0.4 else _neighbor(key)
@@ -384,7 +384,7 @@ class User:
         valid_errors: Sequence[str] = (),
     ) -> bool:
         """Record an operation, and return whether the client saw it succeed. `note` gets the last command's reply."""
-        if not self._connection.is_open:
+        if not self.connection.is_open:
             return False
         cluster = self._cluster
         operation.called_s, operation.status = cluster.world.scheduler.now, Status.UNKNOWN
@@ -409,7 +409,7 @@ class User:
                 cluster.violate(f"OnlyRetryableErrors: {operation} got {error}")
 
         limit_s = None if timeout_s == float("inf") else timeout_s or self._timeout_s
-        return await self._connection.ask(commands, written, limit_s) and operation.status is Status.OK
+        return await self.connection.ask(commands, written, limit_s) and operation.status is Status.OK
 
 
 def multi(commands: Sequence[Arguments]) -> list[Arguments]:

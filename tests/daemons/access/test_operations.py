@@ -61,6 +61,7 @@ CONTROL    | admin              | 77=restore_mark
 CONTROL    | backup audited     | 79=backed_up
 TRANSFER   | admin audited      | transfer
 SHARD      | node               | 1=migration 2=migration 3=migration 4=migration 5=migration 6=migration 7=migration
+SHARD      | node               | 8=pause_pops
 DRAIN      | admin audited      | stop_serving
 TXN        | user grant         | 48=txn_commit 50=txn_decide 53=txn_beat
 TXN        | node               | 49=txn_prepare 51=txn_resolve 57=txn_vote 58=txn_probe 59=txn_abort 60=txn_sweep

@@ -13,6 +13,7 @@ import pytest
 from msgspec import structs
 
 from raftkv.client.admin import drain, nodes
+from raftkv.client.rpc import calls
 from raftkv.daemons import controller
 from raftkv.daemons.coordinator import broadcasts
 from raftkv.daemons.node import children, directory, node
@@ -21,10 +22,14 @@ from raftkv.daemons.node.front import Front
 from raftkv.daemons.node.hangs import Activity, Silence
 from raftkv.daemons.node.redis_port import RedisPort
 from raftkv.daemons.reconciler import Reconciler
+from raftkv.daemons.redis.execution import executor, router
 from raftkv.daemons.replica import reachability
 from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers.bootstrap import Bootstrap
-from raftkv.daemons.shardkv import disk_reserve
+from raftkv.daemons.shardkv import disk_demands, disk_reserve
+from raftkv.daemons.shardkv.disk_demands import Demand, Demands
+from raftkv.daemons.shardkv.disk_reserve import DiskReserve, Stage
+from raftkv.machines.collections.operations import BY_CONSUMER, QUIET
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.nodes import (
     bookkeeping,
@@ -49,7 +54,7 @@ from raftkv.protocol.requests.nodes import NodeReport
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.peer_link import PeerLink
 from raftkv.sim.nodes.machine import ChildProcess
-from raftkv.sim.scenario import Scenario, parse
+from raftkv.sim.scenario import Scenario, load, parse
 from tests.sim.ablations import Patch
 
 
@@ -261,7 +266,25 @@ def any_failed_dial_moves_the_leader(patch: pytest.MonkeyPatch) -> None:
 
 
 def fullest_disk_stops_writes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(disk_reserve, "fullest_needed", lambda known, quorum: min(known))
+    patch.setattr(disk_reserve, "fullest_needed", lambda known, quorum: min(known, key=lambda each: each.room))
+
+
+def new_leader_awaits_all_voters(patch: pytest.MonkeyPatch) -> None:
+    note = DiskReserve._note
+
+    def note_only(self: DiskReserve, member: int, room: Any) -> None:
+        note(self, member, room)
+        self._stage = self._stage if self._is_settled else Stage.NOTHING
+
+    patch.setattr(DiskReserve, "_note", note_only)
+
+
+def demand_without(field: str) -> Patch:
+    def patch_of(patch: pytest.MonkeyPatch) -> None:
+        of = Demands.of
+        patch.setattr(Demands, "of", lambda *arguments: replace(of(*arguments), **{field: False}))
+
+    return patch_of
 
 
 def drain_waits_for_health_only(patch: pytest.MonkeyPatch) -> None:
@@ -347,7 +370,16 @@ OUTAGES = directed("power_loss", repair_after_s=8)
 
 WRONG_NAME = with_writes(directed("wrong_name", groups=2, seconds=70))
 NAME_SERVER = directed("break_name_server", seconds=35)
-FULL_DISKS = directed("fill_disks", machines=3, groups=2, seconds=50)
+FULL_DISKS = directed("fill_disks", machines=3, groups=2, seconds=60)
+LOW_DISKS = replace(
+    load("queues-nodes"),
+    name="jobs on low disks",
+    virtual_seconds=50,
+    faults_min=0,
+    operations_min=0,
+    queues=replace(load("queues-nodes").queues, mix={"push": 1}, think_s=(5, 5)),
+    nemesis=replace(load("queues-nodes").nemesis, at_once=1, faults={"shrink_disks": 1}),
+)
 DRAINS = replace(
     directed("drain_and_restart", machines=5, groups=2, seconds=45, repair_after_s=30), liveness_seconds=150
 )
@@ -429,12 +461,44 @@ ABLATIONS = {
     "decommission waits for a broken disk": Ablation(
         returning(bookkeeping, "cannot_clean_up", False), directed("read_only_disk", seconds=60), "DecommissionEnds"
     ),
-    "no disk reserve": Ablation(returning(disk_reserve, "adds_data", False), FULL_DISKS, "ReserveIsForDeletions"),
+    "no disk reserve": Ablation(demand_without("adds_strings"), FULL_DISKS, "ReserveIsForDeletions"),
     "deletions can't use the reserve": Ablation(
-        returning(disk_reserve, "adds_data", True), FULL_DISKS, "ReserveIsForDeletions"
+        returning(Demands, "of", Demand(adds_strings=True)), FULL_DISKS, "ReserveIsForDeletions"
     ),
     "coordinator repeats a request that the reserve refuses": Ablation(
-        setting(broadcasts, "RESERVED_FOR_DELETIONS", "never"), FULL_DISKS, "RefusalIsDefinite"
+        returning(broadcasts, "is_out_of_space", False), FULL_DISKS, "RefusalIsDefinite"
+    ),
+    "new leader awaits all voters before it keeps the reserve": Ablation(
+        new_leader_awaits_all_voters, FULL_DISKS, "NewLeaderKeepsTheReserve"
+    ),
+    "large strings stop last": Ablation(
+        setting(disk_demands, "SMALL_WRITE_BYTES", 1 << 30), LOW_DISKS, "ProducersStopFirst"
+    ),
+    "producers stop last": Ablation(returning(Demands, "_length", 0), LOW_DISKS, "ProducersStopFirst"),
+    "sorted sets are no queues": Ablation(setting(disk_demands, "POPPED_KEYS_MAX", 0), LOW_DISKS, "ProducersStopFirst"),
+    "refused push fails its batch": Ablation(returning(executor, "is_out_of_space", False), LOW_DISKS, "BacklogDrains"),
+    "refused write fails its pipeline": Ablation(
+        returning(router, "is_out_of_space", False), LOW_DISKS, "BacklogDrains"
+    ),
+    "gateway waits for space": Ablation(returning(calls, "is_out_of_space", False), LOW_DISKS, "BacklogDrains"),
+    "LMOVE counts as a producer": Ablation(
+        setting(disk_demands, "EXEMPT_FLAGS", BY_CONSUMER), LOW_DISKS, "BacklogDrains"
+    ),
+    "consumers count as producers": Ablation(
+        setting(disk_demands, "EXEMPT_FLAGS", QUIET), LOW_DISKS, "PoppedJobIsRecorded"
+    ),
+    "pops never stop": Ablation(demand_without("pops"), LOW_DISKS, "PoppedJobIsRecorded"),
+    "schedulers never stop": Ablation(setting(disk_demands, "RANGE_REMOVALS", ()), LOW_DISKS, "PoppedJobIsRecorded"),
+    "pops stop only in the full group": Ablation(
+        returning(DiskReserve, "_announce", None), LOW_DISKS, "PoppedJobIsRecorded"
+    ),
+    "no grace after pops stop": Ablation(setting(disk_reserve, "GRACE_S", 0), LOW_DISKS, "PoppedJobIsRecorded"),
+    "elements have only the grace": Ablation(
+        setting(disk_reserve, "FLOOR_BYTES", 1 << 40), LOW_DISKS, "PoppedJobIsRecorded"
+    ),
+    "allowance has no floor": Ablation(setting(disk_reserve, "FLOOR_BYTES", 0), LOW_DISKS, "ReserveHasAFloor"),
+    "reserve refuses an applied pop": Ablation(
+        returning(Demands, "is_repeated", False), LOW_DISKS, "RetryGetsItsReply"
     ),
     "one full disk stops its group": Ablation(fullest_disk_stops_writes, FULL_DISKS, "FullMinorityStopsNothing"),
     "taken Redis port is ignored": Ablation(

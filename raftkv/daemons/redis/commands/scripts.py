@@ -86,15 +86,15 @@ def job_of(
     """Return the job that runs the steps as one transaction. Its result is a list of their `Effect`s."""
     user = session.login.user  # checked even while authentication is off, in case it is turned on during the run
     grants = dict(user.grants) if user is not None else {} if session.login.is_checked else None
-    job = WorkerJob(
-        Program(steps, session.resp3, grants, user is not None), commands, watched, session.timeout, deliver
-    )
+    program = Program(steps, session.resp3, grants, user is not None, session.is_consumer)
+    job = WorkerJob(program, commands, watched, session.timeout, deliver)
     job.owner = session
     return job
 
 
 def take_effect(gateway: Gateway, session: Session, command: Command, step: Step, effect: Effect) -> Any:
     """Do what has waited for a step's commit. Return its reply, which may be an awaitable."""
+    session.is_consumer |= effect.is_consumer
     if session.is_revoked or (isinstance(effect.reply, Refusal) and not effect.publishes):
         return effect.reply
     if command.loads_script:

@@ -11,6 +11,7 @@ from raftkv.daemons.redis.execution.plans import Plan
 from raftkv.daemons.redis.execution.view import View, Write
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import Refusal
+from raftkv.machines.collections.operations import BY_CONSUMER, FLAGS, LIST_PUSH, NUMBER, SORTED_ADD
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.users import EVERYTHING, NODE
 
@@ -126,6 +127,8 @@ class Spec:
         self.is_costly = is_costly
         self.may_write = "write" in self.flags or "may_replicate" in self.flags
         self.is_get = name == "get"
+        self.consumes = "pop" in name or name in ("lmove", "blmove", "zremrangebyscore", "zremrangebyrank")
+        """Whether consumers and schedulers take jobs with this command."""
         self.uses_view = kind <= Kind.SLOW
         self.is_plain = kind <= Kind.TRANSACTION
         """Whether the command is about keys only, and runs in the daemon's event loop."""
@@ -161,7 +164,8 @@ class Command:
     """A `request` as the client sent it. In `args` and `keys` each key has the prefix of its `database`."""
 
     __slots__ = (
-        "args", "database", "follower_ok", "identity", "keys", "kind", "lockable", "request", "shard", "spec", "write",
+        "args", "by_consumer", "database", "follower_ok", "identity", "keys", "kind", "lockable", "request", "shard",
+        "spec", "write",
     )  # fmt: skip
 
     def __init__(self, spec: Spec, request: Request, database: int, follower_ok: bool) -> None:
@@ -182,6 +186,8 @@ class Command:
         """The `Session.identity` of its client; empty if that isn't logged in."""
         self.lockable = EVERYTHING.write
         """The `Login.lockable` of its client."""
+        self.by_consumer = False
+        """The `Session.is_consumer` of its client."""
         self.shard = -1
         """The shard of the last key, once the router has found that this group serves all keys."""
 
@@ -213,6 +219,14 @@ class Command:
             return self.spec.blind(self.args)
         return write
 
+    def plan(self) -> Plan:
+        """Return the plan of a command on one collection. Raise Refusal."""
+        assert self.spec.plan is not None
+        plan = self.spec.plan(self.args)
+        if self.by_consumer and plan.operation[NUMBER] in (LIST_PUSH, SORTED_ADD):
+            plan.operation[FLAGS] |= BY_CONSUMER
+        return plan
+
     def run(self, view: View) -> Any:
         """Execute the command on a view of its keys. Return its reply, which may be a Refusal."""
         try:
@@ -224,7 +238,7 @@ class Command:
         """Like `run`, but raise the Refusal."""
         spec = self.spec
         if spec.plan is not None:
-            plan = spec.plan(self.args)
+            plan = self.plan()
             return plan.reply_to(view.apply(self.keys[0], plan.operation))
         if not spec.is_collection:
             view.inspected += self.keys

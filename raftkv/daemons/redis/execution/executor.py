@@ -4,7 +4,7 @@ A store loads the batch's keys, runs the batch, and commits only if no loaded ke
 
     conflict                        retried after a short pause; after OPTIMISTIC_S with the SDK's locks
     local error without effect      forwarded to the remote store; in cluster mode a command is redirected instead
-    caused by the batch's size      each job is retried separately
+    too large, or a low disk        each job is retried separately
     any other                       returned to the client. A write whose outcome is unknown is never retried.
 """
 
@@ -24,6 +24,7 @@ from raftkv.daemons.redis.wire.errors import can_forward, timed_out
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.machines.slots import slot_of
+from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import Aborted, Conflict, RaftKVError, TooLarge
 
 RETRY_PAUSE_S = 0.004
@@ -96,7 +97,7 @@ class Executor:
         pause_s = 0.0
         if error is not None:
             batch.results.clear()
-            if batch.is_optimistic and isinstance(error, (Conflict, Aborted)):
+            if batch.is_optimistic and isinstance(error, (Conflict, Aborted)) and not is_out_of_space(error):
                 batch.first.first_conflict_s = min(batch.first.first_conflict_s, self._loop.time())
                 batch.first.collection_conflicts += batch.uses_collections
                 pause_s = RETRY_PAUSE_S * self._rng.random()
@@ -163,4 +164,6 @@ def _may_be_due_to_one_job(batch: Batch, error: Exception) -> bool:
     """Whether the error had no effect, and may be caused by one job or by their sum. A worker's jobs differ in keys."""
     if not isinstance(error, RaftKVError):
         return True
-    return error.definite and (isinstance(error, TooLarge) or isinstance(batch.first, WorkerJob))
+    return error.definite and (
+        isinstance(error, TooLarge) or is_out_of_space(error) or isinstance(batch.first, WorkerJob)
+    )

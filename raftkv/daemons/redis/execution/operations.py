@@ -19,7 +19,7 @@ from raftkv.daemons.redis.wire.errors import timed_out
 from raftkv.machines.collections.operations import ACKNOWLEDGE, NUMBER, REQUEUE
 from raftkv.machines.commands.keys import Operate
 from raftkv.machines.results import RETURNED
-from raftkv.protocol.error_texts import REQUIRES_CLUSTER_VERSION
+from raftkv.protocol.error_texts import REQUIRES_CLUSTER_VERSION, is_out_of_space
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, TooLarge
 
 
@@ -70,7 +70,7 @@ class OperationStore:
         self._collections.end(command)
         if error is None:
             self._finish((batch, jobs), decode_replies(result[RETURNED], len(jobs)))
-        elif isinstance(error, TooLarge):
+        elif isinstance(error, TooLarge) or is_out_of_space(error):
             batch.done(batch, error)
         else:
             self._forward(batch, jobs)

@@ -21,11 +21,14 @@ from raftkv.daemons.redis.wire.errors import can_forward, refusal_of
 from raftkv.daemons.redis.wire.replies import OK, WRONG_TYPE, Refusal
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.machines.results import RETURNED
+from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, TooLarge, WrongType
 from raftkv.protocol.limits import TXN_KEYS_MAX, WRITE_HIGH_WATER_BYTES
 
 BULK_COMMANDS_MIN: Final = 16
 """A pipeline with so many writes to different collections is one transaction. Fewer run one after the other."""
+SINGLE_COMMANDS_MAX: Final = 32
+"""If a low disk refuses a pipeline's transaction, so many of its commands are forwarded one by one."""
 
 _NO_REPLIES: Final[list[Any]] = []
 
@@ -257,9 +260,8 @@ class Runs:
         jobs: list[Job] = []
         for position in range(count):
             command = commands[position]
-            assert command.spec.plan is not None
             try:
-                job = OperationJob(key, command.spec.plan(command.args), self._timeout, self._on_result, position)
+                job = OperationJob(key, command.plan(), self._timeout, self._on_result, position)
             except Refusal as refusal:
                 self._result(position, refusal.with_traceback(None))
             else:
@@ -283,8 +285,13 @@ class Runs:
         if isinstance(result, TooLarge):
             self._commands = self._commands[: len(self._commands) // 2]
             self._forward(self._commands)
-            return
-        self._finish(result if isinstance(result, list) else [result] * len(self._commands))
+        elif is_out_of_space(result):  # the reads, pops and deletions among the commands must still succeed
+            self._commands = self._commands[:SINGLE_COMMANDS_MAX]
+            self._expect(len(self._commands))
+            self._pending, self._to_forward = 1, list(range(len(self._commands) - 1, 0, -1))
+            self._forward_one(0)
+        else:
+            self._finish(result if isinstance(result, list) else [result] * len(self._commands))
 
     def _forward_one(self, position: int) -> None:
         command, executor = self._commands[position], self._executor

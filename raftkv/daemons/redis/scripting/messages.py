@@ -45,6 +45,7 @@ class Program(NamedTuple):
     resp3: bool
     grants: dict[bytes, int] | None
     is_logged_in: bool
+    is_consumer: bool = False
 
 
 class Assignment(NamedTuple):
@@ -121,10 +122,14 @@ class Guessed(NamedTuple):
 
 
 class Effect(NamedTuple):
-    """The reply to a step, and the PUBLISH commands that are executed after the commit."""
+    """The reply to a step, and the PUBLISH commands that are executed after the commit.
+
+    `is_consumer` says that the client now counts as one (`Session.is_consumer`).
+    """
 
     reply: Any
     publishes: list[Request]
+    is_consumer: bool = False
 
 
 class Done(NamedTuple):

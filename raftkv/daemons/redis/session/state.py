@@ -96,6 +96,8 @@ class Session:
         self.last_command = "NULL"
         self.uses_collections = False
         """Whether the client has sent a command on a collection. Failures then look `like_a_restart`."""
+        self.is_consumer = False
+        """Whether the client has tried to pop. Its pushes may pass a job on, so a low disk refuses them last."""
         self.is_blocked = False
         self.unblocked_with: Any = None
         """The reply that ends the blocking command in progress, unless an attempt in flight succeeds."""

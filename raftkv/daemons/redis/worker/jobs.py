@@ -46,7 +46,7 @@ from raftkv.machines.collections.pages import WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found
 from raftkv.machines.slots import slot_of
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import COLLECTIONS_LEVEL, REBUILD_LEVEL
+from raftkv.protocol.levels import COLLECTIONS_LEVEL, CONSUMERS_LEVEL, REBUILD_LEVEL
 from raftkv.protocol.limits import TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.users import NOTHING, Permissions
 
@@ -169,7 +169,8 @@ class Execution:
             try:
                 reply = Encoded(self._reply_to(step, job))
                 self.reply_bytes += len(reply)
-                effects.append(Effect(reply if self.reply_bytes <= end_bytes else reply_too_large(), self._publishes))
+                sent = reply if self.reply_bytes <= end_bytes else reply_too_large()
+                effects.append(Effect(sent, self._publishes, self._session.is_consumer))
             except Refusal as refusal:
                 effects.append(Effect(refusal.with_traceback(None), []))
         self._effects.append(effects)
@@ -202,6 +203,7 @@ class Execution:
         resp3 = job.resp3
         self._session = session = Session(0, self._session.databases_obstacle)
         session.database, session.login.is_checked = step.database, False
+        session.is_consumer = job.is_consumer
         command = admit(session, step.args)
         keys = command.spec.keys(step.args)
         self._slots = set(map(slot_of, keys[:1]))
@@ -266,6 +268,8 @@ class Execution:
             raise Refusal(f"ERR {spec.name} command is not allowed with BLOCK option from scripts")
         if len(keys) > 1:
             self._read_set.fetch([key for key in command.reads if key not in self._view.written])
+        if spec.consumes and self._batch.level >= CONSUMERS_LEVEL:
+            self._session.is_consumer = True
         self._view.sent_bytes = 0
         return command.execute(self._view)
 

@@ -1,0 +1,138 @@
+"""Classifies clients' commands by what they would do to a nearly full disk. `disk_reserve.py` admits or refuses them.
+
+This runs only on a leader, before a command is logged, so it never affects the result of a logged command.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from raftkv.machines.collections import operations as ops
+from raftkv.machines.collections.operations import Operation
+from raftkv.machines.commands import keys
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.maintenance import RestoreFill, RestorePieces
+from raftkv.machines.commands.transactions import TxnCommit, WithParts
+from raftkv.machines.kv import KvMachine
+from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.limits import LONG_QUEUE_BYTES, LONG_QUEUE_ELEMENTS, SMALL_WRITE_BYTES
+from raftkv.storage.engine import StorageEngine
+
+POPPED_KEYS_MAX: Final = 1_024
+
+_STRING_WRITES: Final = (
+    keys.Put, keys.PutExpiring, keys.Set, keys.Append, keys.AppendIf, keys.Cas, keys.Incr, keys.IncrExpiring,
+    keys.Overwrite,
+)  # fmt: skip
+_ADDING: Final = frozenset((
+    ops.HASH_PUT, ops.HASH_INCR, ops.HASH_INCR_FLOAT, ops.SET_ADD, ops.LIST_PUSH, ops.LIST_SET, ops.LIST_INSERT,
+    ops.SORTED_ADD, ops.STREAM_ADD, ops.STREAM_SET_ID,
+))  # fmt: skip
+POPS: Final = frozenset((ops.LIST_POP, ops.LIST_TAKE, ops.SET_POP, ops.SORTED_POP, ops.SORTED_TAKE))
+RANGE_REMOVALS: Final = frozenset((ops.LIST_TRIM, ops.SORTED_REMOVE_RANGE))
+"""These count as pops in a transaction that has read the collection. That is how schedulers take the due jobs."""
+EXEMPT_FLAGS: Final = ops.BY_CONSUMER | ops.QUIET
+"""A push with one of these flags passes a job on, and is no new work. LMOVE's push is QUIET."""
+
+
+@dataclass(slots=True)
+class Demand:
+    """What a command does. All fields are false for a deletion."""
+
+    is_bulk: bool = False
+    """It writes large strings, restores data, or is a producer's push onto a long queue."""
+    pops: bool = False
+    adds_strings: bool = False
+    adds_elements: bool = False
+
+
+class _Edit(NamedTuple):
+    shard: int
+    key: bytes
+    encoded: bytes
+    is_read: bool
+
+
+class Demands:
+    """Classifies the commands for one state machine."""
+
+    def __init__(self, machine: KvMachine) -> None:
+        self._machine = machine
+        self._popped: dict[bytes, None] = {}
+        """The sorted sets that were popped recently. Only those are queues: others may index the jobs in progress."""
+
+    def of(self, engine: StorageEngine, command: Command, size_bytes: int) -> Demand:
+        """Classify a command whose encoding has `size_bytes`."""
+        demand = Demand(is_bulk=isinstance(command, (RestoreFill, RestorePieces)))
+        demand.adds_strings = isinstance(command, _STRING_WRITES) or (
+            isinstance(command, WithParts)
+            and any(item is not None and not _encoded(item) for part in command.parts for _, item in part.writes)
+        )
+        for edit in _edits(command):
+            size_bytes -= len(edit.encoded)
+            for operation in _decoded(edit.encoded):
+                self._add(demand, engine, edit, operation)
+        demand.is_bulk |= demand.adds_strings and size_bytes > SMALL_WRITE_BYTES
+        return demand
+
+    def is_repeated(self, engine: StorageEngine, command: Command) -> bool:
+        """Whether a command is a retry whose result is recorded. Refusing it would lose the reply to a pop."""
+        serving = self._machine.shards.serving
+        if isinstance(command, keys.KeyWrite) and command.shard in serving:
+            return self._machine.has_reply(engine, serving[command.shard], command)
+        if isinstance(command, TxnCommit) and (shard := serving.get(command.parts[0].shard)) is not None:
+            return self._machine.participants.outcome(engine, shard, command.txid) is not None
+        return False
+
+    def _add(self, demand: Demand, engine: StorageEngine, edit: _Edit, operation: Operation) -> None:
+        number = operation[ops.NUMBER]
+        demand.adds_elements |= number in _ADDING
+        demand.pops |= number in POPS or (edit.is_read and number in RANGE_REMOVALS)
+        if number in (ops.SORTED_POP, ops.SORTED_TAKE):
+            self._popped[edit.key] = None
+            if len(self._popped) > POPPED_KEYS_MAX:
+                del self._popped[next(iter(self._popped))]
+        is_push = number == ops.LIST_PUSH or (number == ops.SORTED_ADD and edit.key in self._popped)
+        if is_push and not demand.is_bulk and not operation[ops.FLAGS] & EXEMPT_FLAGS:
+            length = self._length(engine, edit, ops.OPERATIONS[number].kind)
+            demand.is_bulk = length >= LONG_QUEUE_ELEMENTS or length * len(operation[-1]) >= LONG_QUEUE_BYTES
+
+    def _length(self, engine: StorageEngine, edit: _Edit, kind: int) -> int:
+        """Return 0 if the state machine is going to refuse the command anyway."""
+        machine = self._machine
+        if (shard := machine.shards.serving.get(edit.shard)) is None:
+            return 0
+        found = machine.keyspace.unpurged(engine, shard, edit.key)
+        try:
+            (length,) = machine.collections.query(engine, shard, edit.key, found, [[ops.LENGTH, kind]])
+        except RaftKVError:
+            return 0
+        return length if type(length) is int else 0
+
+
+def _edits(command: Command) -> Iterator[_Edit]:
+    if isinstance(command, keys.Operate):
+        yield _Edit(command.shard, command.key, command.operations, False)
+    elif isinstance(command, WithParts):
+        for part in command.parts:
+            read = {key for key, _ in part.reads}
+            for key, item in part.writes:
+                if encoded := _encoded(item):
+                    yield _Edit(part.shard, key, encoded, key in read)
+
+
+def _encoded(item: object) -> bytes:
+    """Return the operations in a transaction's `WireItem`; empty if it stores a string or deletes."""
+    match item:
+        case [bytes(operations), bytes()]:
+            return operations
+    return b""
+
+
+def _decoded(encoded: bytes) -> list[Operation]:
+    try:
+        return ops.decode_operations(encoded)
+    except RaftKVError:
+        return []  # the state machine refuses it, with the right error

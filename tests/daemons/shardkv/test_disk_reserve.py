@@ -1,0 +1,175 @@
+"""What a leader refuses on a low disk: a real replica in virtual time."""
+
+import asyncio
+from itertools import count
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.shardkv import disk_reserve
+from raftkv.daemons.shardkv.disk_reserve import GRACE_S, PAUSE_S, DiskReserve, Space, Stage, fullest_needed
+from raftkv.daemons.shardkv.serving import Serving
+from raftkv.daemons.tasks import Tasks
+from raftkv.machines.collections import operations as op
+from raftkv.machines.commands.keys import Delete, Operate, Put
+from raftkv.machines.commands.transactions import TxnCommit
+from raftkv.protocol.error_texts import is_out_of_space
+from raftkv.protocol.move_messages import DiskRoom
+from raftkv.protocol.parts import Part
+from raftkv.protocol.requests.migration import PausePops
+from tests.daemons.rig import CLIENT, Rig
+from tests.virtual import run_virtual
+
+MIB = 1 << 20
+POP, PUSH, RECORD = [op.LIST_POP, 0, 1], [op.LIST_PUSH, 0, b"job"], [op.HASH_PUT, 0, b"job", bytes(100_000)]
+TRIM = [op.LIST_TRIM, 1, -1]
+SEQS = count(1)
+
+
+def write(kind, key, *fields):
+    seq = next(SEQS)
+    return kind(0, CLIENT, seq, seq, 1 << 50, key, *fields)
+
+
+def operate(key, *operations):
+    return write(Operate, key, op.encode_operations(list(operations)))
+
+
+def commit(*items, reads=()):
+    writes = [(b"long", item) for item in items]
+    return TxnCommit(next(SEQS).to_bytes(16), [Part(0, [(key, 1) for key in reads], writes)])
+
+
+def edit(operation):
+    return [op.encode_operations([operation]), bytes(16)]
+
+
+class Leader:
+    async def start(self, free_mib):
+        self.rig = rig = await (await Rig(snapshot_bytes=1 << 30).start()).lead()
+        machine = rig.replica.machine
+        machine.set_level(5)
+        rig.replica.applier.too_early = frozenset()
+        await self.run(operate(b"long", [op.LIST_PUSH, 0, *[b"job"] * 150]))
+        await self.run(operate(b"heavy", [op.LIST_PUSH, 0, *[b"job"] * 50]))
+        serving = Serving(machine)
+        serving.replica = rig.replica
+        self.free_mib = free_mib
+        rig.store.free_bytes = lambda: self.free_mib * MIB
+        options = DaemonOptions(
+            "shardkv", 0, "rig:1", {0: "rig:1"}, "data", gid=1, controllers=("c:1",), supervision=SimpleNamespace()
+        )
+        self.reserve = DiskReserve(options, rig.store, machine, serving, Tasks(lambda name, error: pytest.fail(name)))
+        self.reserve.start()
+        return self
+
+    async def run(self, command):
+        done = asyncio.get_running_loop().create_future()
+        self.rig.replica.submit(command.encode(), lambda _, result: done.set_result(result), None)
+        return await done
+
+    async def refuses(self, command):
+        return is_out_of_space(await self.run(command))
+
+    async def leave_free(self, free_mib, wait_s=1.0):
+        self.free_mib = free_mib
+        await asyncio.sleep(wait_s)
+
+
+@pytest.mark.parametrize(
+    ("make", "refused_below_mib"),
+    [
+        (lambda: write(Put, b"k", bytes(20_000), None), 256),
+        (lambda: commit(bytes(20_000)), 256),
+        (lambda: operate(b"long", PUSH), 256),
+        (lambda: commit(edit(PUSH)), 256),
+        (lambda: operate(b"heavy", [op.LIST_PUSH, 0, bytes(100_000)]), 256),
+        (lambda: operate(b"long", POP), 160),
+        (lambda: commit(edit(TRIM), reads=[b"long"]), 160),
+        (lambda: write(Put, b"k", b"v", None), 128),
+        (lambda: commit([b"v", 1, 0]), 128),
+        (lambda: operate(b"short", PUSH), 64),
+        (lambda: operate(b"long", [op.LIST_PUSH, op.BY_CONSUMER, b"job"]), 64),
+        (lambda: operate(b"taken", RECORD), 64),
+        (lambda: write(Delete, b"k"), 0),
+        (lambda: operate(b"long", TRIM), 0),
+        (lambda: operate(b"long", [op.ACKNOWLEDGE, bytes(16)], [op.REQUEUE, bytes(16)]), 0),
+        (lambda: commit(None), 0),
+        (lambda: commit(edit(TRIM)), 0),
+    ],
+)
+def test_each_kind_of_command_has_its_threshold(make, refused_below_mib):
+    async def scenario():
+        leader = await Leader().start(500)
+        levels = [257, 250, 161, 155, 130, 120, 65, 60, 1]
+        refused = []
+        for free_mib in levels:
+            await leader.leave_free(free_mib, GRACE_S + 1)
+            refused += [free_mib] * await leader.refuses(make())
+        assert refused == [free_mib for free_mib in levels if free_mib < refused_below_mib]
+
+    run_virtual(scenario())
+
+
+def test_new_leader_keeps_the_reserve_from_its_first_command():
+    async def scenario():
+        leader = await Leader().start(100)
+        assert await leader.refuses(write(Put, b"k", b"v", None))
+        await asyncio.sleep(1)
+        assert await leader.refuses(write(Put, b"k", b"v", None)), "it grants no grace"
+
+    run_virtual(scenario())
+
+
+def test_allowance_is_bounded_and_strings_cannot_use_that_of_elements(monkeypatch):
+    monkeypatch.setattr(disk_reserve, "ALLOWANCE_BYTES", 250_000)
+
+    async def scenario():
+        leader = await Leader().start(500)
+        for _ in range(2):
+            await leader.leave_free(200)
+            await leader.leave_free(100, 0.5)
+            puts = [await leader.refuses(write(Put, b"k", bytes(10_000), None)) for _ in range(30)]
+            assert puts == [False] * 23 + [True] * 7
+            assert [await leader.refuses(operate(b"taken", RECORD)) for _ in range(3)] == [False, False, True]
+
+    run_virtual(scenario())
+
+
+def test_error_names_the_missing_space_and_each_change_is_reported(caplog):
+    async def scenario():
+        leader = await Leader().start(200)
+        await asyncio.sleep(1)
+        assert "long queues need 64 MiB more than the 200 MiB that are free" in str(
+            await leader.run(operate(b"long", PUSH))
+        )
+        for free_mib in (263, 255, 263, 264):
+            await leader.leave_free(free_mib)
+            assert await leader.refuses(operate(b"long", PUSH)) == bool(leader.reserve.refusal) == (free_mib < 264)
+        events = leader.rig.replica.events.listing(60_000, bool, False)
+        began, ended = (each["text"] for each in events if each["kind"] == "disk")
+        assert "nearly full" in began and ended.endswith("has enough disk space again")
+        assert [record.levelname for record in caplog.records if "nearly full" in record.message] == ["WARNING"]
+
+    run_virtual(scenario())
+
+
+def test_pause_from_another_group_stops_only_pops_and_expires():
+    async def scenario():
+        leader = await Leader().start(500)
+        text = Space("2/0", DiskRoom(0, 0)).refusal(Stage.POPS)
+        leader.reserve.pause_pops(SimpleNamespace(reply=lambda *_: None), 1, PausePops(2, text))
+        assert "replica 2/0" in str(await leader.run(operate(b"long", POP)))
+        assert not await leader.refuses(operate(b"long", PUSH))
+        await asyncio.sleep(PAUSE_S)
+        assert not await leader.refuses(operate(b"long", POP))
+        assert leader.rig.replica.writes.screen is None
+
+    run_virtual(scenario())
+
+
+def test_group_depends_on_the_fullest_disk_of_its_emptiest_majority():
+    full, middle, empty = (Space(str(size), DiskRoom(size, 0)) for size in (1, 5, 9))
+    assert fullest_needed([empty, full, middle], 2) == middle
+    assert fullest_needed([full, empty], 2) == full
