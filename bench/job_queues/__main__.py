@@ -4,6 +4,7 @@
 
 RaftKV suffers seven SIGKILLs, of group leaders and of the daemons that the clients use, and one of its two groups
 leaves. Redis suffers eight failovers. The first run installs the libraries from PyPI. Requires redis-server.
+The server raftkv-disks has three nodes whose disks cross the reserve five times, and needs root.
 The exit status is 1 if RaftKV has lost an acknowledged job, or a functional check fails.
 """
 
@@ -17,7 +18,7 @@ from pathlib import Path
 
 from bench.common import parser_of
 from bench.job_queues.libraries import OTHERS, QUEUES
-from bench.job_queues.servers import Server, raftkv, redis_with_replica
+from bench.job_queues.servers import Server, raftkv, raftkv_on_low_disks, redis_with_replica
 from bench.job_queues.trial import STALL_S, Outcome, Trial
 
 LIBRARIES = {library.name: library for library in (*QUEUES, OTHERS)}
@@ -25,6 +26,8 @@ REDIS_OPTIONS = {"redis": (), "redis-fsync": ("--appendonly", "yes", "--appendfs
 
 
 def server_of(name: str, folder: Path, nodes: int) -> AbstractContextManager[Server]:
+    if name == "raftkv-disks":
+        return raftkv_on_low_disks(folder)
     return raftkv(folder, nodes) if name == "raftkv" else redis_with_replica(folder, *REDIS_OPTIONS[name])
 
 
@@ -72,7 +75,7 @@ def main() -> int:
                     trial = Trial(library, arguments.packages, server, folder)
                     outcome = trial.run(arguments.rate_jobs, arguments.jobs)
                 print(f"  {name:11} {describe(outcome)}; {time.monotonic() - began_s:.0f} s", flush=True)
-                has_failed |= name == "raftkv" and bool(outcome.lost)
+                has_failed |= name.startswith("raftkv") and bool(outcome.lost)
     return int(has_failed)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -29,12 +30,14 @@ class Library:
             partial.rename(target)
         return target
 
-    def start(self, packages: Path, arguments: str, port: int, is_recovery: bool = False, **options: Any) -> Any:
-        """Start a Python module in a process group of its own, with only the apps and this library on its path."""
+    def start(self, packages: Path, arguments: str, port: int, modes: Sequence[str] = (), **options: Any) -> Any:
+        """Start a Python module in a process group of its own, with only the apps and this library on its path.
+
+        `modes` are variables that `apps/ledger.py` reads.
+        """
         path = f"{APPS.resolve()}{os.pathsep}{self.install(packages).resolve()}"
         environment = {**os.environ, "PYTHONPATH": path, "JOBS_PORT": str(port)}
-        if is_recovery:
-            environment["JOBS_RECOVERY"] = "1"
+        environment |= dict.fromkeys(modes, "1")
         command = [sys.executable, "-S", "-m", *arguments.format(port=port).split()]
         return subprocess.Popen(command, env=environment, start_new_session=True, text=True, **options)
 

@@ -1,19 +1,22 @@
-"""The servers. Each has `ports`, for the producer and the two workers, and FAULTS `faults`.
+"""The servers. Each has `ports`, for the producer and the two workers, and `faults`.
 
 A fault returns when the server has all its replicas again. Clients always reconnect to the same port.
 """
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import redis
 
+from tests.nodes.cluster import Node, NodeCluster, loopback_addresses, start, supervised
 from tests.ports import free_port
 from tests.system.cluster import Cluster, Process, running
 from tests.waiting import HANG_S
@@ -21,12 +24,22 @@ from tests.waiting import HANG_S
 FAULTS = 8
 REDIS_OUTAGE_S = 1.0
 """The time until the replica is promoted: about that of an election. Sentinel's default is 30 s."""
+CROSSINGS = (
+    [(220, 8.0), (150, 8.0), (110, 8.0)],
+    [(110, 15.0)],
+    [(220, 8.0), (45, 10.0), (220, 8.0)],
+    [(45, 15.0)],
+    [(220, 3.0), (110, 3.0)] * 4,
+)
+"""The free MiB on every disk, and for how many seconds: in steps, at once, and back and forth."""
 
 
 @dataclass(frozen=True)
 class Server:
     ports: list[int]
     faults: list[Callable[[], None]]
+    has_backlog: bool = False
+    """Whether the workers are to be slower than the producer."""
 
 
 @contextmanager
@@ -62,12 +75,44 @@ def raftkv(folder: Path, nodes: int) -> Iterator[Server]:
 
 
 @contextmanager
+def raftkv_on_low_disks(folder: Path) -> Iterator[Server]:
+    """Run three nodes with two groups, each on a tmpfs of its own, which needs root. Each fault crosses the reserve."""
+    cluster = NodeCluster(folder, loopback_addresses(3), ["--redis-errors", "reconnect"])
+
+    def mount(node: Node, *arguments: str) -> None:
+        subprocess.run(["mount", *arguments, node.data_dir], check=True)
+
+    def cross(levels: list[tuple[int, float]]) -> None:
+        for free_mib, duration_s in [*levels, (1000, 8.0)]:
+            for node in cluster.nodes:
+                mount(node, "-o", f"remount,size={shutil.disk_usage(node.data_dir).used + (free_mib << 20)}")
+            time.sleep(duration_s)
+
+    with ExitStack() as stack:
+        for node in cluster.nodes:
+            node.data_dir.mkdir()
+            mount(node, "-t", "tmpfs", "-o", "size=1200m", "tmpfs")
+            stack.callback(subprocess.run, ["umount", "--lazy", node.data_dir], check=True)
+            node.redis_port = free_port()
+            node.arguments += ["--redis-listen", f"127.0.0.1:{node.redis_port}"]
+        stack.enter_context(supervised(cluster))
+        start(*cluster.nodes)
+        cluster.ctl("init", "--groups", "2")
+        cluster.wait_balanced()
+        daemons = [node.daemons() for node in cluster.nodes]
+        ports = [node.redis_port for node in cluster.nodes]
+        yield Server(ports, [partial(cross, levels) for levels in CROSSINGS], has_backlog=True)
+        assert daemons == [node.daemons() for node in cluster.nodes], "a daemon has exited"
+        assert sum(node.log().count("has enough disk space again") for node in cluster.nodes) >= len(CROSSINGS)
+
+
+@contextmanager
 def redis_with_replica(folder: Path, *options: str) -> Iterator[Server]:
     """Run a master and a replica. In a failover the replica takes the master's port, and gets a new replica."""
     port, replica_port = free_port(), free_port()
     processes: list[subprocess.Popen[bytes]] = []
 
-    def start(own_port: int, *role: str) -> None:
+    def launch(own_port: int, *role: str) -> None:
         directory = folder / f"redis-{len(processes)}"
         directory.mkdir()
         settings = ["--bind", "127.0.0.1", "--port", str(own_port), "--repl-diskless-sync-delay", "0"]
@@ -75,7 +120,7 @@ def redis_with_replica(folder: Path, *options: str) -> Iterator[Server]:
         processes.append(subprocess.Popen(command, cwd=directory))
 
     def add_replica() -> None:
-        start(replica_port, "--replicaof", "127.0.0.1", str(port))
+        launch(replica_port, "--replicaof", "127.0.0.1", str(port))
         deadline_s = time.monotonic() + HANG_S
         while time.monotonic() < deadline_s:
             with suppress(redis.ConnectionError), redis.Redis("127.0.0.1", port) as master:
@@ -95,7 +140,7 @@ def redis_with_replica(folder: Path, *options: str) -> Iterator[Server]:
         add_replica()
 
     try:
-        start(port)
+        launch(port)
         add_replica()
         yield Server([port] * 3, [fail_over] * FAULTS)
     finally:

@@ -25,6 +25,7 @@ from bench.job_queues.libraries import Library
 from bench.job_queues.servers import Server
 
 RECORD_BYTES = 32
+BACKLOG = 300
 STALL_S = 120.0
 QUIET_S = 16.0
 """No job is expected after so long without one. A receipt is requeued after 10 s, and arq's claim ends after 15 s."""
@@ -57,7 +58,7 @@ class Trial:
         self._folder = folder
         self._processes: dict[str, subprocess.Popen[str]] = {}
         self._workers: dict[int, subprocess.Popen[str]] = {}
-        self._is_recovery = False
+        self._modes = ["JOBS_BACKLOG"] if server.has_backlog else []
         self._exits = 0
         for name in ("acknowledged", "refused", "runs"):
             (folder / name).touch()
@@ -66,10 +67,13 @@ class Trial:
         try:
             self._producer = self._client("produce", stdin=subprocess.PIPE)
             enqueued_per_s, run_per_s = self._rates(rate_jobs)
-            self._faults(rate_jobs, jobs)
+            if self._server.has_backlog:
+                self._faults_with_backlog()
+            else:
+                self._faults(rate_jobs, jobs)
             late = self._drain()
             if late:
-                self._is_recovery = True
+                self._modes.append("JOBS_RECOVERY")
                 for number in self._workers:
                     self._start_worker(number)
             missing = self._drain()
@@ -115,6 +119,20 @@ class Trial:
                 injected.result()
                 self._wait_for("acknowledged", total)
 
+    def _faults_with_backlog(self) -> None:
+        """Keep the producer BACKLOG jobs ahead of the workers, also during each fault, so that it is refused."""
+        with ThreadPoolExecutor(1) as pool:
+            for fault in self._server.faults:
+                total = self._count("runs") + BACKLOG
+                self._produce(total, BACKLOG)
+                self._wait_for("acknowledged", total)
+                injected = pool.submit(fault)
+                while not self._supervise(injected.done, 0.2):
+                    total = self._count("runs") + BACKLOG
+                    self._produce(total, BACKLOG)
+                injected.result()
+        self._wait_for("acknowledged", total)
+
     def _drain(self) -> set[int]:
         """Wait until jobs stop running, and return the acknowledged ones that have not run."""
         acknowledged = set(self._numbers("acknowledged"))
@@ -135,7 +153,7 @@ class Trial:
             _kill(self._processes[name])
         with (self._folder / f"{name}.log").open("a") as log:
             options = {"cwd": self._folder, "stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, **options}
-            self._processes[name] = self._library.start(self._packages, arguments, port, self._is_recovery, **options)
+            self._processes[name] = self._library.start(self._packages, arguments, port, self._modes, **options)
         return self._processes[name]
 
     def _client(self, action: str, **options: Any) -> subprocess.Popen[str]:

@@ -23,6 +23,7 @@ from tests.waiting import HANG_S, wait_until
 
 POLL_S = 0.5
 LOOPBACK = "127.0.4"
+ROLES = {"controller", "coordinator", "shardkv"}
 
 
 class Node(Process):
@@ -62,6 +63,10 @@ class Node(Process):
                 if os.getsid(int(path.name)) == self.pid and (command := (path / "cmdline").read_text()):
                     found[int(path.name)] = command.split("\0")
         return found
+
+    def daemons(self) -> set[int]:
+        """Return the PIDs of the node's daemons, without their workers."""
+        return {pid for pid, command in self.processes().items() if ROLES.intersection(command)}
 
     def kill_all(self) -> None:
         """Kill the node and its daemons at once, as a power failure does."""

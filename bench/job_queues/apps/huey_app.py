@@ -12,8 +12,11 @@ def job(number):
 
 
 def enqueue(number):
-    job(number)
+    if ledger.HAS_BACKLOG and number % 4 == 0:
+        job.schedule((number,), delay=2)
+    else:
+        job(number)
 
 
 def held():
-    return {"queue": [task.args[0] for task in huey.pending()]}
+    return {"queue": [task.args[0] for task in huey.pending()], "schedule": [task.args[0] for task in huey.scheduled()]}
