@@ -136,7 +136,7 @@ def test_a_blocked_client_that_is_never_served(stage, problems, monkeypatch):
 
 def test_a_reply_that_follows_the_timeout_is_checked(stage, problems):
     user, transport = RealUser(stage, Records(), 0.001), Mock()
-    user._connection = connection = Connection()
+    user.connection = connection = Connection()
     connection.connection_made(transport)
     assert not asyncio.run(user.audit())
     transport.write_eof.assert_called_once()

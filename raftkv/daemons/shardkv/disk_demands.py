@@ -97,7 +97,8 @@ class Demands:
         is_push = number == ops.LIST_PUSH or (number == ops.SORTED_ADD and edit.key in self._popped)
         if is_push and not demand.is_bulk and not operation[ops.FLAGS] & EXEMPT_FLAGS:
             length = self._length(engine, edit, ops.OPERATIONS[number].kind)
-            demand.is_bulk = length >= LONG_QUEUE_ELEMENTS or length * len(operation[-1]) >= LONG_QUEUE_BYTES
+            *_, element = operation
+            demand.is_bulk = length >= LONG_QUEUE_ELEMENTS or length * len(element) >= LONG_QUEUE_BYTES
 
     def _length(self, engine: StorageEngine, edit: _Edit, kind: int) -> int:
         """Return 0 if the state machine is going to refuse the command anyway."""

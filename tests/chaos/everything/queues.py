@@ -48,11 +48,11 @@ class RealUser(User):
             await getattr(self, name)()
 
     async def connect(self):
-        if not self._connection.is_open or self._rng.random() < 0.05:
-            self._connection.close()
+        if not self.connection.is_open or self._rng.random() < 0.05:
+            self.connection.close()
             daemon = self._rng.choice(self._stage.cluster.data_daemons)
-            self._connection = await Connection.open(daemon, **self._stage.login)
-        return self._connection.is_open
+            self.connection = await Connection.open(daemon, **self._stage.login)
+        return self.connection.is_open
 
     async def _run(self, operation, *arguments, **options):
         hit = self._stage.probes.hit
