@@ -185,6 +185,7 @@ class CollectionRows:
             if count == REAPED_PAGES_MAX or size_bytes > REAPED_BYTES_MAX:
                 view.put(shard.prefix + KIND_OWNER + owner, row_key[len(prefix) :] + row[_CURSOR:])
                 return [OK, True]
+            view.head(row_key)  # the engine reclaims only the space of rows whose size it has seen
             view.delete(row_key)
             size_bytes += len(page)
         view.delete(shard.prefix + KIND_OWNER + owner)

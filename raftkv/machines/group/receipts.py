@@ -122,6 +122,7 @@ class Receipts:
         """The latest receipt is requeued first, so that the elements return to the head of a list in their order."""
         for suffix in reversed(suffixes):
             if not suffix.startswith(KIND_RECEIPT):
+                view.head(shard.prefix + suffix)  # the engine reclaims only the space of rows whose size it has seen
                 view.delete(shard.prefix + suffix)
             elif not self._requeue_overdue(view, shard, suffix):
                 self._keyspace.expiry.schedule_row(view, shard, self._shards.clock_ms(shard) + HELD_MS, suffix)

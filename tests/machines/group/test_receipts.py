@@ -9,7 +9,7 @@ import pytest
 from raftkv.machines.collections import operations as op
 from raftkv.machines.group.expiry import HELD_MS
 from raftkv.machines.group.last_leave import holds_data
-from raftkv.machines.group.receipts import RECEIPT_MS, Requeued
+from raftkv.machines.group.receipts import RECEIPT_MS, REPLY_MS, Requeued
 from raftkv.machines.results import LOCKED
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 from raftkv.storage.engine import Overlay
@@ -116,3 +116,16 @@ def test_one_entry_requeues_a_bounded_amount_and_the_rest_follows() -> None:
         lengths.append(kv.query(KEY, [op.LENGTH, op.LIST]))
     assert lengths[-1] == 80 and not kv.rows(b"q")
     assert max(after - before for before, after in pairwise(lengths)) <= 32
+
+
+def test_large_rows_are_read_before_their_deletion_so_that_the_engine_reclaims_them(monkeypatch) -> None:
+    kv = Kv()
+    kv.operate(KEY, [op.LIST_PUSH, 0, *[bytes(20_000)] * 10])
+    kv.operate(KEY, [op.LIST_POP, 0, 1])
+    engine, read = kv.group.engine, set()
+    large, get = {key for key, row in engine.rows.items() if len(row) > 10_000}, engine.get
+    monkeypatch.setattr(engine, "get", lambda key: read.add(key) or get(key))
+    kv.operate(KEY, [op.DELETE])
+    kv.reap_all()
+    kv.pass_time(REPLY_MS + 1)
+    assert len(large) == 10 and large.isdisjoint(engine.rows) and large <= read
