@@ -35,6 +35,7 @@ from raftkv.daemons.redis.wire.errors import (
     outcome_of,
     refusal_of,
     suits_a_worker,
+    within_a_pipeline,
     without_txids,
 )
 from raftkv.daemons.redis.wire.parser import Request
@@ -89,6 +90,8 @@ class Pipeline:
         """In trial mode, the look-ahead has audited the requests before this position in the queue."""
         self._overdue = 0
         """The requests before this position have waited for HOLD_S."""
+        self._pipelined_until = 0
+        """The client has sent its requests up to this number without waiting for replies."""
         self._large_read: Command | None = None
         """The command in flight, if a worker is to run it in case it reads too much for the event loop."""
         self._slow_log: SlowLog = gateway.slow_log
@@ -108,6 +111,8 @@ class Pipeline:
         """Answer the first request of the queue, or start a run with it."""
         session, request = self._session, self.queue[0]
         session.active_s = self._now_s()
+        if len(self.queue) > 1:
+            self._pipelined_until = session.requests + len(self.queue)
         if session.confirm_reply is not None:
             session.confirm()
         try:
@@ -338,7 +343,7 @@ class Pipeline:
             session.close()
         if session.client is None:
             return
-        self.queue.popleft()
+        request = self.queue.popleft()
         session.requests += 1
         if self._audited or self._overdue:
             self._audited, self._overdue = max(0, self._audited - 1), max(0, self._overdue - 1)
@@ -354,6 +359,8 @@ class Pipeline:
             self.send(b":%d\r\n" % result)
         else:
             reply: Any = refusal_of(result) if isinstance(result, RaftKVError) else result
+            if session.requests <= self._pipelined_until and isinstance(reply, Refusal):
+                reply = reply if request[0].lower() == b"exec" else within_a_pipeline(reply)
             if session.login.is_checked and isinstance(reply, Refusal) and not session.login.permissions.allows(ADMIN):
                 reply = without_txids(reply)
             self.send(encode(reply, session.resp3))

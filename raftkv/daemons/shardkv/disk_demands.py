@@ -21,6 +21,8 @@ from raftkv.protocol.limits import LONG_QUEUE_BYTES, LONG_QUEUE_ELEMENTS, SMALL_
 from raftkv.storage.engine import StorageEngine
 
 POPPED_KEYS_MAX: Final = 1_024
+HUGE_SET_MEMBERS: Final = 10_000
+"""A single ZADD onto so many members counts as a push even if none was popped, because the consumers may be down."""
 
 _STRING_WRITES: Final = (
     keys.Put, keys.PutExpiring, keys.Set, keys.Append, keys.AppendIf, keys.Cas, keys.Incr, keys.IncrExpiring,
@@ -31,8 +33,9 @@ _ADDING: Final = frozenset((
     ops.SORTED_ADD, ops.STREAM_ADD, ops.STREAM_SET_ID,
 ))  # fmt: skip
 POPS: Final = frozenset((ops.LIST_POP, ops.LIST_TAKE, ops.SET_POP, ops.SORTED_POP, ops.SORTED_TAKE))
-RANGE_REMOVALS: Final = frozenset((ops.LIST_TRIM, ops.SORTED_REMOVE_RANGE))
-"""These count as pops in a transaction that has read the collection. That is how schedulers take the due jobs."""
+REMOVALS: Final = frozenset((ops.LIST_TRIM, ops.SORTED_REMOVE, ops.SORTED_REMOVE_RANGE))
+"""These count as pops in a transaction that has read the collection, which is how schedulers take the due jobs. A rate
+limiter also adds to it, and so doesn't count."""
 EXEMPT_FLAGS: Final = ops.BY_CONSUMER | ops.QUIET
 """A push with one of these flags passes a job on, and is no new work. LMOVE's push is QUIET."""
 
@@ -53,6 +56,7 @@ class _Edit(NamedTuple):
     key: bytes
     encoded: bytes
     is_read: bool
+    is_in_transaction: bool = True
 
 
 class Demands:
@@ -61,7 +65,7 @@ class Demands:
     def __init__(self, machine: KvMachine) -> None:
         self._machine = machine
         self._popped: dict[bytes, None] = {}
-        """The sorted sets that were popped recently. Only those are queues: others may index the jobs in progress."""
+        """The sorted sets that were popped recently, and so are queues. Others may index the jobs in progress."""
 
     def of(self, engine: StorageEngine, command: Command, size_bytes: int) -> Demand:
         """Classify a command whose encoding has `size_bytes`."""
@@ -72,8 +76,14 @@ class Demands:
         )
         for edit in _edits(command):
             size_bytes -= len(edit.encoded)
-            for operation in _decoded(edit.encoded):
-                self._add(demand, engine, edit, operation)
+            operations = _decoded(edit.encoded)
+            numbers = {operation[ops.NUMBER] for operation in operations}
+            adds = bool(numbers & _ADDING)
+            demand.adds_elements |= adds
+            demand.pops |= bool(numbers & POPS) or (edit.is_read and not adds and not numbers.isdisjoint(REMOVALS))
+            if ops.SORTED_POP in numbers or ops.SORTED_TAKE in numbers:
+                self._note_popped(edit.key)
+            demand.is_bulk = demand.is_bulk or any(self._feeds_backlog(engine, edit, each) for each in operations)
         demand.is_bulk |= demand.adds_strings and size_bytes > SMALL_WRITE_BYTES
         return demand
 
@@ -86,19 +96,21 @@ class Demands:
             return self._machine.participants.outcome(engine, shard, command.txid) is not None
         return False
 
-    def _add(self, demand: Demand, engine: StorageEngine, edit: _Edit, operation: Operation) -> None:
+    def _note_popped(self, key: bytes) -> None:
+        self._popped.pop(key, None)
+        self._popped[key] = None
+        if len(self._popped) > POPPED_KEYS_MAX:
+            del self._popped[next(iter(self._popped))]
+
+    def _feeds_backlog(self, engine: StorageEngine, edit: _Edit, operation: Operation) -> bool:
         number = operation[ops.NUMBER]
-        demand.adds_elements |= number in _ADDING
-        demand.pops |= number in POPS or (edit.is_read and number in RANGE_REMOVALS)
-        if number in (ops.SORTED_POP, ops.SORTED_TAKE):
-            self._popped[edit.key] = None
-            if len(self._popped) > POPPED_KEYS_MAX:
-                del self._popped[next(iter(self._popped))]
-        is_push = number == ops.LIST_PUSH or (number == ops.SORTED_ADD and edit.key in self._popped)
-        if is_push and not demand.is_bulk and not operation[ops.FLAGS] & EXEMPT_FLAGS:
-            length = self._length(engine, edit, ops.OPERATIONS[number].kind)
-            *_, element = operation
-            demand.is_bulk = length >= LONG_QUEUE_ELEMENTS or length * len(element) >= LONG_QUEUE_BYTES
+        if number not in (ops.LIST_PUSH, ops.SORTED_ADD) or operation[ops.FLAGS] & EXEMPT_FLAGS:
+            return False
+        length = self._length(engine, edit, ops.OPERATIONS[number].kind)
+        if number == ops.SORTED_ADD and edit.key not in self._popped:
+            return length >= HUGE_SET_MEMBERS and not edit.is_in_transaction
+        *_, element = operation
+        return length >= LONG_QUEUE_ELEMENTS or length * len(element) >= LONG_QUEUE_BYTES
 
     def _length(self, engine: StorageEngine, edit: _Edit, kind: int) -> int:
         """Return 0 if the state machine is going to refuse the command anyway."""
@@ -115,7 +127,7 @@ class Demands:
 
 def _edits(command: Command) -> Iterator[_Edit]:
     if isinstance(command, keys.Operate):
-        yield _Edit(command.shard, command.key, command.operations, False)
+        yield _Edit(command.shard, command.key, command.operations, is_read=False, is_in_transaction=False)
     elif isinstance(command, WithParts):
         for part in command.parts:
             read = {key for key, _ in part.reads}

@@ -28,7 +28,7 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import Command
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
-from raftkv.protocol.errors import Busy, RaftKVError
+from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import CONSUMERS_LEVEL
 from raftkv.protocol.move_messages import DiskRoom, decode_room_reply
 from raftkv.protocol.requests.migration import PausePops, ShardRoom
@@ -55,8 +55,10 @@ GRACE_S: Final = 3.0
 FLOOR_BYTES: Final = 64 << 20
 
 ANNOUNCE_S: Final = 1.0
-PAUSE_S: Final = 5.0
+PAUSE_S: Final = 7.0
 """How long a `PausePops` lasts. It must outlast an election in the group that sends it."""
+CALM_S: Final = 10.0
+"""A lower stage is reported only once it has lasted this long, because each compaction takes space for a moment."""
 
 
 class Stage(IntEnum):
@@ -119,8 +121,8 @@ class DiskReserve:
         self._now_s = asyncio.get_running_loop().time
         self._calls = GroupCalls(named_client(options, store), ssl=options.client_ssl)
         self._demands = Demands(machine)
-        self._watching: asyncio.Task[None] | None = None
-        self._announcing: dict[int, asyncio.Task[None]] = {}
+        self._leading: list[asyncio.Task[None]] = []
+        self._announcing: dict[str, asyncio.Task[None]] = {}
         self._spaces: dict[int, Space] = {}
         self._fullest = Space("", DiskRoom(0, 0))
         self._stage = Stage.NOTHING
@@ -130,38 +132,55 @@ class DiskReserve:
         self._allowed_bytes: Counter[bool] = Counter()
         """How much of the allowance is used, by whether the writes add elements."""
         self._pause: PausePops | None = None
-        """The latest announcement of another group, which arrived at `_pause_s`."""
+        """The latest announcement, which was made at `_pause_s`. Followers keep it too, for their election."""
         self._pause_s = 0.0
+        self._informed_s = 0.0
+        """When a daemon that has just started can be sure to have heard of any pause."""
+        self._reported = Stage.NOTHING
+        self._reported_until_s = 0.0
 
     @property
     def refusal(self) -> str:
         """Why this group's own disks make it refuse writes; empty if they don't."""
         return self._fullest.refusal(self._stage) if self._stage and self._is_settled else ""
 
+    def attach(self, replica: Replica) -> None:
+        if self._options.supervision is not None and len(self._machine.shards.groups) > 1:
+            self._informed_s = self._now_s() + 2 * ANNOUNCE_S
+            replica.writes.screen = self._screen
+
     def start(self) -> None:
         """Call this when the replica becomes the leader. Its own disk counts from the first command on."""
         if self._options.supervision is not None:
             self._measure_own()
-            self._watching = self._tasks.start(self._watch(), "disk-reserve")
+            self._leading = [
+                self._tasks.start(self._watch(), "disk-reserve"),
+                self._tasks.start(self._keep_announcing(), "disk-announcements"),
+            ]
 
     def stop(self) -> None:
-        for task in filter(None, (self._watching, *self._announcing.values())):
+        for task in (*self._leading, *self._announcing.values()):
             task.cancel()
-        self._watching, self._announcing, self._spaces = None, {}, {}
-        self._stage, self._is_settled, self._grace_until_s = Stage.NOTHING, False, 0.0
+        self._leading, self._announcing, self._spaces = [], {}, {}
+        self._stage = self._reported = Stage.NOTHING
+        self._is_settled, self._grace_until_s = False, 0.0
         self._calls.close()
 
     # ---- admission
 
-    def _screen(self, command: Command, size_bytes: int) -> Busy | None:
-        if self._pause is not None and self._now_s() >= self._pause_s + PAUSE_S:
+    def _screen(self, command: Command, size_bytes: int) -> RaftKVError | None:
+        now_s, engine = self._now_s(), self._store.engine
+        if now_s >= self._pause_s + PAUSE_S:
             self._pause = None
-        if not self._stage and self._pause is None:
+        if not self._stage and self._pause is None and now_s >= self._informed_s:
             self._serving.require_replica().writes.screen = None
             return None
-        engine = self._store.engine
-        text = self._refusal_of(self._demands.of(engine, command, size_bytes), size_bytes)
-        return Busy(text) if text and not self._demands.is_repeated(engine, command) else None
+        demand = self._demands.of(engine, command, size_bytes)
+        if text := self._refusal_of(demand, size_bytes):
+            return None if self._demands.is_repeated(engine, command) else Busy(text)
+        if demand.pops and now_s < self._informed_s:  # gateways and coordinators retry this error
+            return Unavailable("this replica has just started, and doesn't know yet whether other groups have space")
+        return None
 
     def _refusal_of(self, demand: Demand, size_bytes: int) -> str:
         if demand.is_bulk and self._stage >= Stage.BULK:
@@ -187,7 +206,6 @@ class DiskReserve:
 
     async def _watch(self) -> None:
         replica = self._serving.require_replica()
-        announced_s = -math.inf
         while True:
             unheard = replica.raft.node.plans.unheard(replica.now_ms()) if self._is_settled else []  # at first, all are
             heard = [voter for voter in replica.raft.membership.voters if voter not in unheard]
@@ -195,9 +213,6 @@ class DiskReserve:
             self._measure_own()
             await asyncio.gather(*(self._measure(replica, each) for each in heard if each != replica.raft.replica))
             self._settle(replica)
-            if self._stage >= Stage.POPS and self._now_s() >= announced_s + ANNOUNCE_S:
-                announced_s = self._now_s()
-                self._announce()
             spare_bytes = min((space.spare_bytes(Stage.BULK) for space in self._spaces.values()), default=0)
             await asyncio.sleep(min(max(POLL_S_MIN, spare_bytes / FILL_BYTES_PER_S), POLL_S_MAX))
 
@@ -237,35 +252,56 @@ class DiskReserve:
         elif before < Stage.POPS and self._is_settled:
             self._grace_until_s = self._now_s() + GRACE_S
         self._is_settled = True
-        events = replica.events
-        if self._stage and self._stage != before:
+        if before < Stage.POPS:
+            self._announce()
+        self._report(replica)
+
+    def _report(self, replica: Replica) -> None:
+        if self._stage >= self._reported:
+            self._reported_until_s = self._now_s() + CALM_S
+        if self._stage == self._reported or (self._stage < self._reported and self._now_s() < self._reported_until_s):
+            return
+        self._reported, events = self._stage, replica.events
+        if self._stage:
             events.add("disk", f"{events.group} refuses requests, because {self.refusal}", level=logging.WARNING)
-        elif self._stage != before:
+        else:
             events.add("disk", f"{events.group} has enough disk space again")
 
     # ---- other groups
 
     def pause_pops(self, client: ClientConnection, request_id: int, request: PausePops) -> None:
-        replica = self._serving.require_leader()
         if not self._hears_group_below(request.gid):
             self._pause, self._pause_s = request, self._now_s()
-        replica.writes.screen = self._screen
+        self._serving.require_replica().writes.screen = self._screen
         client.reply(request_id, [])
 
+    async def _keep_announcing(self) -> None:
+        """This is a task of its own, because a voter that hangs delays each round by seconds."""
+        while True:
+            await asyncio.sleep(ANNOUNCE_S)
+            self._announce()
+
     def _announce(self) -> None:
-        """Pause the other groups' pops. Of several full groups, only the lowest keeps doing so."""
+        """Pause the pops of all groups, if this one has stopped its own.
+
+        Of several full groups, only the lowest keeps announcing. It gets its own pause too, which outlasts the silence
+        until the next one takes over.
+        """
         gid, shards = self._options.gid, self._machine.shards
-        if self._hears_group_below(gid) or not shards.serving or self._store.level.number < CONSUMERS_LEVEL:
+        if self._stage < Stage.POPS or self._hears_group_below(gid) or self._store.level.number < CONSUMERS_LEVEL:
+            return
+        if not shards.serving or len(shards.groups) < 2:
             return
         request = PausePops(gid, self._fullest.refusal(Stage.POPS))
-        self._announcing = {other: task for other, task in self._announcing.items() if not task.done()}
+        self._announcing = {address: task for address, task in self._announcing.items() if not task.done()}
         for other, addresses in shards.groups.items():
-            if other != gid and other not in self._announcing:
-                self._announcing[other] = self._tasks.start(self._send(other, addresses, request), "pause-pops")
+            for address in addresses:
+                if address not in self._announcing:
+                    self._announcing[address] = self._tasks.start(self._send(other, address, request), "pause-pops")
 
     def _hears_group_below(self, gid: int) -> bool:
         return self._pause is not None and self._pause.gid < gid and self._now_s() < self._pause_s + 2 * ANNOUNCE_S
 
-    async def _send(self, gid: int, addresses: tuple[str, ...], request: PausePops) -> None:
+    async def _send(self, gid: int, address: str, request: PausePops) -> None:
         with suppress(RaftKVError):
-            await self._calls.ask(gid, addresses, request)
+            await self._calls.ask_replica(gid, address, request)

@@ -143,6 +143,7 @@ class ShardKvRole:
         self._in_doubt.replica = replica
         self._purges.replica = replica
         self._transactions.replica = replica
+        self.reserve.attach(replica)
         self.watches.applied()
 
     def stop(self) -> None:

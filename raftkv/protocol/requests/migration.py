@@ -81,7 +81,7 @@ class ShardRoom(ShardRequest, tag=7):
 
 
 class PausePops(Request, tag=8):
-    """From the leader of group `gid`, whose disks are nearly full, to the other leaders. Reply: [].
+    """From the leader of group `gid`, whose disks are nearly full, to the replicas of all groups. Reply: [].
 
     For a few seconds they answer pops with `refusal`, because a consumer might have to record its job in that group.
     """

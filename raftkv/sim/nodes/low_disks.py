@@ -4,6 +4,7 @@ ProducersStopFirst   large strings and producers' pushes onto long queues are re
 BacklogDrains        pops and deletions then still succeed, also in a pipeline with refused writes
 PoppedJobIsRecorded  no write with which a consumer records or passes on its job is refused for lack of space
 RetryGetsItsReply    a pop that was applied before pops stopped returns its element when it is sent again
+PipelineIsNotResent  a refusal in a pipeline isn't LOADING, after which clients repeat the commands that succeeded
 ReserveHasAFloor     in the end, consumers' writes are refused too
 
 Other faults can fail any request, and a new leader grants no grace. So some checks need a directed scenario.
@@ -93,9 +94,15 @@ class _Jobs:
         await asyncio.sleep(PAUSE_S + 1)
         await asyncio.gather(self._consume(2 * GRACE_S), self._fall(hosts[:1]))
         self.leave_free(cluster.machines, NO_WRITES_MIB)
-        await asyncio.sleep(GRACE_S + 1)
+        await asyncio.sleep(PAUSE_S + 1)
         (reply,) = await self._ask([b"HSET", self._key("taken", 0), b"late", b""])
         self._require(_is_refused(reply), f"ReserveHasAFloor: HSET got {reply!r}")
+        lowest = min((child for child in stage.replicas if child.group.role == SHARDKV), key=lambda child: child.group)
+        self.leave_free([lowest.machine], 1000)  # it was the one that announced the pause
+        await self._consume(PAUSE_S)
+        cluster.say(f"{lowest.directory} is killed")
+        lowest.kill()
+        await self._consume(PAUSE_S)
 
     async def _fill(self, command: Arguments) -> None:
         while not self.is_over and type((await self._ask(command))[0]) is not int:  # noqa: ASYNC110 - a retry
@@ -113,6 +120,7 @@ class _Jobs:
         is_admitted = stored == b"OK" or (type(pushed) is int and pushed > LONG_QUEUE_ELEMENTS)
         self._require(not is_admitted, f"ProducersStopFirst: RPUSH got {pushed!r}, and a large SET {stored!r}")
         if is_directed:
+            self._require(not str(pushed).startswith("LOADING"), f"PipelineIsNotResent: RPUSH got {pushed}")
             self._require(type(popped) is bytes and deleted == 0, f"BacklogDrains: got {popped!r} and {deleted!r}")
             await self._ask([b"ZPOPMIN", due])
             (added,) = await self._ask([b"ZADD", due, b"1", b"new"])

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.shardkv import disk_reserve
+from raftkv.daemons.shardkv import disk_demands, disk_reserve
 from raftkv.daemons.shardkv.disk_reserve import GRACE_S, PAUSE_S, DiskReserve, Space, Stage, fullest_needed
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.tasks import Tasks
@@ -23,7 +23,7 @@ from tests.virtual import run_virtual
 
 MIB = 1 << 20
 POP, PUSH, RECORD = [op.LIST_POP, 0, 1], [op.LIST_PUSH, 0, b"job"], [op.HASH_PUT, 0, b"job", bytes(100_000)]
-TRIM = [op.LIST_TRIM, 1, -1]
+TRIM, ZADD = [op.LIST_TRIM, 1, -1], [op.SORTED_ADD, 0, 1.0, b"job"]
 SEQS = count(1)
 
 
@@ -36,13 +36,13 @@ def operate(key, *operations):
     return write(Operate, key, op.encode_operations(list(operations)))
 
 
-def commit(*items, reads=()):
-    writes = [(b"long", item) for item in items]
-    return TxnCommit(next(SEQS).to_bytes(16), [Part(0, [(key, 1) for key in reads], writes)])
+def commit(*items, reads=(), key=b"long"):
+    writes = [(key, item) for item in items]
+    return TxnCommit(next(SEQS).to_bytes(16), [Part(0, [(each, 1) for each in reads], writes)])
 
 
-def edit(operation):
-    return [op.encode_operations([operation]), bytes(16)]
+def edit(*operations):
+    return [op.encode_operations(list(operations)), bytes(16)]
 
 
 class Leader:
@@ -53,6 +53,7 @@ class Leader:
         rig.replica.applier.too_early = frozenset()
         await self.run(operate(b"long", [op.LIST_PUSH, 0, *[b"job"] * 150]))
         await self.run(operate(b"heavy", [op.LIST_PUSH, 0, *[b"job"] * 50]))
+        await self.run(operate(b"huge", [op.SORTED_ADD, 0, *(each for n in range(200) for each in (1.0, b"%d" % n))]))
         serving = Serving(machine)
         serving.replica = rig.replica
         self.free_mib = free_mib
@@ -87,6 +88,9 @@ class Leader:
         (lambda: operate(b"heavy", [op.LIST_PUSH, 0, bytes(100_000)]), 256),
         (lambda: operate(b"long", POP), 160),
         (lambda: commit(edit(TRIM), reads=[b"long"]), 160),
+        (lambda: operate(b"huge", ZADD), 256),
+        (lambda: commit(edit(ZADD), key=b"huge"), 64),
+        (lambda: commit(edit(TRIM, [op.SET_ADD, b"m"]), reads=[b"long"]), 64),
         (lambda: write(Put, b"k", b"v", None), 128),
         (lambda: commit([b"v", 1, 0]), 128),
         (lambda: operate(b"short", PUSH), 64),
@@ -99,7 +103,9 @@ class Leader:
         (lambda: commit(edit(TRIM)), 0),
     ],
 )
-def test_each_kind_of_command_has_its_threshold(make, refused_below_mib):
+def test_each_kind_of_command_has_its_threshold(make, refused_below_mib, monkeypatch):
+    monkeypatch.setattr(disk_demands, "HUGE_SET_MEMBERS", 200)
+
     async def scenario():
         leader = await Leader().start(500)
         levels = [257, 250, 161, 155, 130, 120, 65, 60, 1]
@@ -144,9 +150,10 @@ def test_error_names_the_missing_space_and_each_change_is_reported(caplog):
         assert "long queues need 64 MiB more than the 200 MiB that are free" in str(
             await leader.run(operate(b"long", PUSH))
         )
-        for free_mib in (263, 255, 263, 264):
+        for free_mib in (263, 255, 263, 265, 255, 265):
             await leader.leave_free(free_mib)
             assert await leader.refuses(operate(b"long", PUSH)) == bool(leader.reserve.refusal) == (free_mib < 264)
+        await asyncio.sleep(disk_reserve.CALM_S)
         events = leader.rig.replica.events.listing(60_000, bool, False)
         began, ended = (each["text"] for each in events if each["kind"] == "disk")
         assert "nearly full" in began and ended.endswith("has enough disk space again")

@@ -22,6 +22,7 @@ from raftkv.daemons.node.front import Front
 from raftkv.daemons.node.hangs import Activity, Silence
 from raftkv.daemons.node.redis_port import RedisPort
 from raftkv.daemons.reconciler import Reconciler
+from raftkv.daemons.redis import pipeline
 from raftkv.daemons.redis.execution import executor, router
 from raftkv.daemons.replica import reachability
 from raftkv.daemons.replica.members import Members
@@ -279,6 +280,16 @@ def new_leader_awaits_all_voters(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(DiskReserve, "_note", note_only)
 
 
+def ignores_own_pause(patch: pytest.MonkeyPatch) -> None:
+    send = DiskReserve._send
+
+    async def send_to_others(self: DiskReserve, gid: int, address: str, request: Any) -> None:
+        if gid != request.gid:
+            await send(self, gid, address, request)
+
+    patch.setattr(DiskReserve, "_send", send_to_others)
+
+
 def demand_without(field: str) -> Patch:
     def patch_of(patch: pytest.MonkeyPatch) -> None:
         of = Demands.of
@@ -374,9 +385,10 @@ FULL_DISKS = directed("fill_disks", machines=3, groups=2, seconds=60)
 LOW_DISKS = replace(
     load("queues-nodes"),
     name="jobs on low disks",
-    virtual_seconds=50,
+    virtual_seconds=70,
     faults_min=0,
     operations_min=0,
+    cluster=replace(load("queues-nodes").cluster, election_timeout_ms=(200, 300)),  # shorter than an announcement's gap
     queues=replace(load("queues-nodes").queues, mix={"push": 1}, think_s=(5, 5)),
     nemesis=replace(load("queues-nodes").nemesis, at_once=1, faults={"shrink_disks": 1}),
 )
@@ -488,11 +500,18 @@ ABLATIONS = {
         setting(disk_demands, "EXEMPT_FLAGS", QUIET), LOW_DISKS, "PoppedJobIsRecorded"
     ),
     "pops never stop": Ablation(demand_without("pops"), LOW_DISKS, "PoppedJobIsRecorded"),
-    "schedulers never stop": Ablation(setting(disk_demands, "RANGE_REMOVALS", ()), LOW_DISKS, "PoppedJobIsRecorded"),
+    "schedulers never stop": Ablation(setting(disk_demands, "REMOVALS", ()), LOW_DISKS, "PoppedJobIsRecorded"),
     "pops stop only in the full group": Ablation(
         returning(DiskReserve, "_announce", None), LOW_DISKS, "PoppedJobIsRecorded"
     ),
-    "no grace after pops stop": Ablation(setting(disk_reserve, "GRACE_S", 0), LOW_DISKS, "PoppedJobIsRecorded"),
+    "recovered group ignores its own pause": Ablation(ignores_own_pause, LOW_DISKS, "PoppedJobIsRecorded"),
+    "restarted leader pops at once": Ablation(
+        returning(DiskReserve, "attach", None), LOW_DISKS, "PoppedJobIsRecorded", 2
+    ),
+    "pipeline is told to retry": Ablation(
+        setting(pipeline, "within_a_pipeline", lambda refusal: refusal), LOW_DISKS, "PipelineIsNotResent"
+    ),
+    "no grace after pops stop": Ablation(setting(disk_reserve, "GRACE_S", 0), LOW_DISKS, "PoppedJobIsRecorded", 4),
     "elements have only the grace": Ablation(
         setting(disk_reserve, "FLOOR_BYTES", 1 << 40), LOW_DISKS, "PoppedJobIsRecorded"
     ),

@@ -127,7 +127,7 @@ class Spec:
         self.is_costly = is_costly
         self.may_write = "write" in self.flags or "may_replicate" in self.flags
         self.is_get = name == "get"
-        self.consumes = "pop" in name or name in ("lmove", "blmove", "zremrangebyscore", "zremrangebyrank")
+        self.consumes = "pop" in name or name.startswith("zrem") or name in ("lmove", "blmove", "ltrim")
         """Whether consumers and schedulers take jobs with this command."""
         self.uses_view = kind <= Kind.SLOW
         self.is_plain = kind <= Kind.TRANSACTION

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from raftkv.daemons.redis.wire.replies import WRONG_TYPE, Refusal
 from raftkv.protocol import errors
-from raftkv.protocol.error_texts import IS_DAMAGED
+from raftkv.protocol.error_texts import IS_DAMAGED, RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import DATABASES_PREFIX
 
@@ -18,6 +18,7 @@ DISCONNECT: Final = object()
 _DATABASE_PREFIX: Final = re.compile(re.escape(DATABASES_PREFIX.decode(errors="backslashreplace")) + r"\d+:")
 _TXID: Final = re.compile(r"\b(transaction|resolve) [0-9a-f]{8,}")
 _RERUNS: Final = "the work of finding the pages that the command reads"
+_RETRY_IT: Final = "LOADING nothing was applied; try again"
 
 SPLIT_IT: Final = "split the work into smaller batches"
 _WAYS_OUT: Final = {
@@ -102,7 +103,15 @@ def like_a_restart(error: RaftKVError | Transient) -> Any:
         refusal = refusal_of(error)  # a BadRequest may come from a group that is being upgraded
     else:
         return refusal_of(error) if error.definite else DISCONNECT
-    return Refusal(f"LOADING nothing was applied; try again ({refusal})")
+    return Refusal(f"{_RETRY_IT} ({refusal})")
+
+
+def within_a_pipeline(refusal: Refusal) -> Refusal:
+    """Keep a client from resending a whole pipeline, whose other commands succeed each time, while a disk is low."""
+    text = str(refusal)
+    if text.startswith(_RETRY_IT) and RESERVED_FOR_DELETIONS in text:
+        return Refusal(f"OOM this command was not applied{text.removeprefix(_RETRY_IT)}")
+    return refusal
 
 
 async def outcome_of(reply: Any) -> Any:
