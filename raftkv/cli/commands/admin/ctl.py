@@ -72,7 +72,7 @@ async def _joining_groups(session: Session, call: Call, words: Sequence[bytes]) 
         if not groups[gid]:
             raise UsageError(f"Join: {gid} is not GID:HOST:PORT,HOST:PORT,…, nor the gid of a group that has left")
         if not addresses:  # its own addresses replace former ones that don't respond here, even published ports
-            note(f"{session.settings.program}: the addresses of group {gid} are {','.join(groups[gid])}")
+            note(f"{session.settings.program}: group {gid} is at {','.join(groups[gid])}")
     return groups
 
 
