@@ -1,6 +1,6 @@
 """The Redis clients of the scenario `queues`. They record their operations, and check what needs no history.
 
-OnlyRetryableErrors  a collection command fails only with LOADING, or by a closed connection
+OnlyRetryableErrors  a collection command fails only with LOADING, by a closed connection, or with OOM in a pipeline
 WatchIsExact         EXEC aborts if the watched key was created and deleted, and from cluster version 2 on only then
 BankKeepsItsMoney    a transaction sees all or nothing of a transfer between hashes and a string
 ListKeepsItsPages    a list with pages reads back as it was written, also after its key was deleted and reused
@@ -23,6 +23,7 @@ from raftkv.machines.collections.trimming import REBUILD_WORK_BYTES
 from raftkv.machines.commands.keys import Operate
 from raftkv.machines.group.keyspace import TRACE_BUCKETS
 from raftkv.machines.kv import KvMachine
+from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from raftkv.protocol.limits import CONFIRM_S
 from raftkv.sim.check.history import Status
 from raftkv.sim.queues.checker import PADDING, Operation, QueueHistory, StreamRead
@@ -386,7 +387,7 @@ class User:
         """Record an operation, and return whether the client saw it succeed. `note` gets the last command's reply."""
         if not self.connection.is_open:
             return False
-        cluster = self._cluster
+        cluster, is_pipelined = self._cluster, self.connection.quits
         operation.called_s, operation.status = cluster.world.scheduler.now, Status.UNKNOWN
         self._history.operations.append(operation)
         cluster.recorder.unknown += 1
@@ -405,6 +406,8 @@ class User:
                 note(replies[-1])
             elif "below cluster version" in error and (operation.name == "EVAL" or _has_old_group(cluster)):
                 cluster.probes.hit("gateway without the cluster version")
+            elif is_pipelined and error.startswith("OOM") and RESERVED_FOR_DELETIONS in error:
+                cluster.probes.hit("pop refused on a low disk")
             elif not error.startswith("LOADING" if uses_collections else (*TRANSIENT, *valid_errors)):
                 cluster.violate(f"OnlyRetryableErrors: {operation} got {error}")
 

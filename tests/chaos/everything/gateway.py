@@ -17,7 +17,7 @@ class Connection(asyncio.Protocol):
     """Sends one pipeline at a time."""
 
     def __init__(self):
-        self.is_open = False
+        self.is_open = self.quits = False
         self._reader = hiredis.Reader()
         self._ended = asyncio.Event()
 
