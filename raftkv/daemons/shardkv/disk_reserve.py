@@ -57,6 +57,8 @@ FLOOR_BYTES: Final = 64 << 20
 ANNOUNCE_S: Final = 1.0
 PAUSE_S: Final = 7.0
 """How long a `PausePops` lasts. It must outlast an election in the group that sends it."""
+HANDOVER_S: Final = 2.0
+"""How long it lasts once its group has space again. Another full group announces its own pause meanwhile."""
 CALM_S: Final = 10.0
 """A lower stage is reported only once it has lasted this long, because each compaction takes space for a moment."""
 
@@ -252,7 +254,7 @@ class DiskReserve:
         elif before < Stage.POPS and self._is_settled:
             self._grace_until_s = self._now_s() + GRACE_S
         self._is_settled = True
-        if before < Stage.POPS:
+        if (before < Stage.POPS) != (self._stage < Stage.POPS):
             self._announce()
         self._report(replica)
 
@@ -270,7 +272,10 @@ class DiskReserve:
     # ---- other groups
 
     def pause_pops(self, client: ClientConnection, request_id: int, request: PausePops) -> None:
-        if not self._hears_group_below(request.gid):
+        if not request.refusal:
+            if self._pause is not None and self._pause.gid == request.gid:
+                self._pause_s = min(self._pause_s, self._now_s() - PAUSE_S + HANDOVER_S)
+        elif not self._hears_group_below(request.gid):
             self._pause, self._pause_s = request, self._now_s()
         self._serving.require_replica().writes.screen = self._screen
         client.reply(request_id, [])
@@ -282,17 +287,19 @@ class DiskReserve:
             self._announce()
 
     def _announce(self) -> None:
-        """Pause the pops of all groups, if this one has stopped its own.
+        """Pause the pops of all groups if this one has stopped its own, or else end the pause that it has announced.
 
-        Of several full groups, only the lowest keeps announcing. It gets its own pause too, which outlasts the silence
-        until the next one takes over.
+        Of several full groups, only the lowest keeps announcing. It gets its own pause too, for the handover.
         """
         gid, shards = self._options.gid, self._machine.shards
-        if self._stage < Stage.POPS or self._hears_group_below(gid) or self._store.level.number < CONSUMERS_LEVEL:
+        if self._store.level.number < CONSUMERS_LEVEL or len(shards.groups) < 2 or self._hears_group_below(gid):
             return
-        if not shards.serving or len(shards.groups) < 2:
+        if self._stage >= Stage.POPS and shards.serving:
+            request = PausePops(gid, self._fullest.refusal(Stage.POPS))
+        elif self._is_settled and self._hears_group_below(gid + 1):
+            request = PausePops(gid, "")
+        else:
             return
-        request = PausePops(gid, self._fullest.refusal(Stage.POPS))
         self._announcing = {address: task for address, task in self._announcing.items() if not task.done()}
         for other, addresses in shards.groups.items():
             for address in addresses:

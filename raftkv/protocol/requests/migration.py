@@ -84,6 +84,7 @@ class PausePops(Request, tag=8):
     """From the leader of group `gid`, whose disks are nearly full, to the replicas of all groups. Reply: [].
 
     For a few seconds they answer pops with `refusal`, because a consumer might have to record its job in that group.
+    An empty one says that the group has space again.
     """
 
     verb = Verb.SHARD

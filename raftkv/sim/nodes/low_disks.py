@@ -21,7 +21,7 @@ import hiredis
 
 from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
-from raftkv.daemons.shardkv.disk_reserve import GRACE_S, PAUSE_S, POLL_S_MAX
+from raftkv.daemons.shardkv.disk_reserve import GRACE_S, HANDOVER_S, PAUSE_S, POLL_S_MAX
 from raftkv.machines.collections import operations as ops
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
@@ -81,8 +81,9 @@ class _Jobs:
             await self._fill([b"ZADD", self._key("due", shard), *(field for each in BACKLOG for field in (each, each))])
         self.leave_free(cluster.machines, NO_BULK_MIB)
         await asyncio.sleep(POLL_S_MAX + 1)
-        for shard in self._shards:
-            await self._beside_producers(shard)
+        pushes = [str(await self._beside_producers(shard)) for shard in self._shards]
+        if stage.is_directed:  # the gateway can't recognize a pipeline that the network has split
+            self._require(any(each.startswith("OOM") for each in pushes), f"PipelineIsNotResent: RPUSH got {pushes}")
         hosts = [child.machine for child in stage.replicas if child.group.role == SHARDKV]
         if not stage.is_directed:
             self.leave_free(stage.rng.choice((hosts[:1], hosts)), stage.rng.choice((NO_POPS_MIB, NO_STRINGS_MIB)))
@@ -91,7 +92,9 @@ class _Jobs:
         async with RaftKV(cluster.present_controllers(), timeout_s=3.0, rng=stage.rng, cluster_key=cluster.key) as kv:
             await self._repeat_pop(kv)
         self.leave_free(cluster.machines, NO_BULK_MIB)
-        await asyncio.sleep(PAUSE_S + 1)
+        await asyncio.sleep(HANDOVER_S + 1)
+        (reply,) = await self._ask([b"LPOP", self._key("jobs", 0)])
+        self._require(not _is_refused(reply), f"BacklogDrains: after space was freed, LPOP got {reply}")
         await asyncio.gather(self._consume(2 * GRACE_S), self._fall(hosts[:1]))
         self.leave_free(cluster.machines, NO_WRITES_MIB)
         await asyncio.sleep(PAUSE_S + 1)
@@ -113,14 +116,14 @@ class _Jobs:
         await asyncio.sleep(self._stage.rng.uniform(0.5, 1.0))
         self.leave_free(machines, NO_WRITES_MIB)
 
-    async def _beside_producers(self, shard: int) -> None:
+    async def _beside_producers(self, shard: int) -> object:
+        """Return the reply to a producer's push that was pipelined with a pop."""
         jobs, due, is_directed = self._key("jobs", shard), self._key("due", shard), self._stage.is_directed
         pushed, popped = await self._ask([b"RPUSH", jobs, b"new"], [b"LPOP", jobs])
         stored, deleted = await self._ask([b"SET", self._key("large", shard), LARGE], [b"DEL", self._key("x", shard)])
         is_admitted = stored == b"OK" or (type(pushed) is int and pushed > LONG_QUEUE_ELEMENTS)
         self._require(not is_admitted, f"ProducersStopFirst: RPUSH got {pushed!r}, and a large SET {stored!r}")
         if is_directed:
-            self._require(not str(pushed).startswith("LOADING"), f"PipelineIsNotResent: RPUSH got {pushed}")
             self._require(type(popped) is bytes and deleted == 0, f"BacklogDrains: got {popped!r} and {deleted!r}")
             await self._ask([b"ZPOPMIN", due])
             (added,) = await self._ask([b"ZADD", due, b"1", b"new"])
@@ -133,6 +136,7 @@ class _Jobs:
             scheduler.connection.close()
         (moved,) = await self._ask([b"LMOVE", jobs, self._key("jobs", self._shards[shard - 1]), b"LEFT", b"RIGHT"])
         self._require(not _is_refused(moved), f"BacklogDrains: LMOVE got {moved}")
+        return pushed
 
     async def _repeat_pop(self, kv: RaftKV) -> None:
         """Pop, and once only collections may grow, send the pop again and record its job."""

@@ -176,6 +176,20 @@ def test_pause_from_another_group_stops_only_pops_and_expires():
     run_virtual(scenario())
 
 
+@pytest.mark.parametrize(("gid", "ends"), [(2, True), (3, False)])
+def test_only_its_sender_ends_a_pause_early_and_leaves_time_for_a_handover(gid, ends):
+    async def scenario():
+        leader, client = await Leader().start(500), SimpleNamespace(reply=lambda *_: None)
+        leader.reserve.pause_pops(client, 1, PausePops(2, Space("2/0", DiskRoom(0, 0)).refusal(Stage.POPS)))
+        leader.reserve.pause_pops(client, 2, PausePops(gid, ""))
+        await asyncio.sleep(disk_reserve.ANNOUNCE_S + 0.5)
+        assert await leader.refuses(operate(b"long", POP))
+        await asyncio.sleep(1)
+        assert await leader.refuses(operate(b"long", POP)) != ends
+
+    run_virtual(scenario())
+
+
 def test_group_depends_on_the_fullest_disk_of_its_emptiest_majority():
     full, middle, empty = (Space(str(size), DiskRoom(size, 0)) for size in (1, 5, 9))
     assert fullest_needed([empty, full, middle], 2) == middle

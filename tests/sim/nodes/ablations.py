@@ -280,16 +280,6 @@ def new_leader_awaits_all_voters(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(DiskReserve, "_note", note_only)
 
 
-def ignores_own_pause(patch: pytest.MonkeyPatch) -> None:
-    send = DiskReserve._send
-
-    async def send_to_others(self: DiskReserve, gid: int, address: str, request: Any) -> None:
-        if gid != request.gid:
-            await send(self, gid, address, request)
-
-    patch.setattr(DiskReserve, "_send", send_to_others)
-
-
 def demand_without(field: str) -> Patch:
     def patch_of(patch: pytest.MonkeyPatch) -> None:
         of = Demands.of
@@ -504,14 +494,17 @@ ABLATIONS = {
     "pops stop only in the full group": Ablation(
         returning(DiskReserve, "_announce", None), LOW_DISKS, "PoppedJobIsRecorded"
     ),
-    "recovered group ignores its own pause": Ablation(ignores_own_pause, LOW_DISKS, "PoppedJobIsRecorded"),
     "restarted leader pops at once": Ablation(
         returning(DiskReserve, "attach", None), LOW_DISKS, "PoppedJobIsRecorded", 2
+    ),
+    "pause only expires": Ablation(setting(disk_reserve, "HANDOVER_S", 60), LOW_DISKS, "BacklogDrains"),
+    "pause ends without a handover": Ablation(
+        setting(disk_reserve, "HANDOVER_S", 0), LOW_DISKS, "PoppedJobIsRecorded", 4
     ),
     "pipeline is told to retry": Ablation(
         setting(pipeline, "within_a_pipeline", lambda refusal: refusal), LOW_DISKS, "PipelineIsNotResent"
     ),
-    "no grace after pops stop": Ablation(setting(disk_reserve, "GRACE_S", 0), LOW_DISKS, "PoppedJobIsRecorded", 4),
+    "no grace after pops stop": Ablation(setting(disk_reserve, "GRACE_S", 0), LOW_DISKS, "PoppedJobIsRecorded", 2),
     "elements have only the grace": Ablation(
         setting(disk_reserve, "FLOOR_BYTES", 1 << 40), LOW_DISKS, "PoppedJobIsRecorded"
     ),
