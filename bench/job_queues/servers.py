@@ -16,6 +16,7 @@ from pathlib import Path
 
 import redis
 
+from raftkv.daemons.shardkv.disk_reserve import CALM_S
 from tests.nodes.cluster import Node, NodeCluster, loopback_addresses, start, supervised
 from tests.ports import free_port
 from tests.system.cluster import Cluster, Process, running
@@ -83,7 +84,7 @@ def raftkv_on_low_disks(folder: Path) -> Iterator[Server]:
         subprocess.run(["mount", *arguments, node.data_dir], check=True)
 
     def cross(levels: list[tuple[int, float]]) -> None:
-        for free_mib, duration_s in [*levels, (1000, 8.0)]:
+        for free_mib, duration_s in [*levels, (1000, CALM_S + 4)]:
             for node in cluster.nodes:
                 mount(node, "-o", f"remount,size={shutil.disk_usage(node.data_dir).used + (free_mib << 20)}")
             time.sleep(duration_s)
