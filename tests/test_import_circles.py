@@ -31,7 +31,7 @@ KNOW_EACH_OTHER = {
     ),
     "a simulated cluster of nodes has its machines, operator and checkers, which inspect it": (
         "sim.nodes.census", "sim.nodes.cluster", "sim.nodes.convergence", "sim.nodes.invariants", "sim.nodes.machine",
-        "sim.nodes.operator", "sim.nodes.availability",
+        "sim.nodes.operator",
     ),
     "the nemesis picks faults from the table, and each acts on the nemesis": (
         "sim.nemesis.nemesis", "sim.nemesis.table",

@@ -3,6 +3,8 @@
 No group changes between the last HALT response and the first GO_ON, so the checkpoints are consistent without relying
 on clocks. The snapshot is valid only if every GO_ON finds its barrier still in place; otherwise it is retried after a
 backoff that lets applications run. The controllers get a barrier too, so that no group joins, but aren't copied.
+
+A coordinator group that is down is left out, unless its log decides a transaction that a copy has prepared.
 """
 
 from __future__ import annotations
@@ -23,8 +25,9 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import BadRequest, Denied, Expired, NotAuthenticated, RaftKVError, Unavailable
-from raftkv.protocol.levels import BACKUP_LEVEL, PRESENT
+from raftkv.protocol.levels import BACKUP_LEVEL, MORE_COORDINATORS_LEVEL, PRESENT
 from raftkv.protocol.messages import ConfigReply
+from raftkv.protocol.node_records import COORDINATOR, GroupId
 from raftkv.protocol.requests.backups import IDLE_S, BackupDescribe, BackupDrop, BackupGoOn, BackupHalt, BackupPrepare
 from raftkv.protocol.restores import CLOSED
 
@@ -42,13 +45,15 @@ class Copy(NamedTuple):
     """The copy of a group's state that the replica at `address` has. Its files begin at `offset` of its stream.
 
     `held` has the state and the partner of each shard there, by its number. The partner is the gid of the group at the
-    other end, if the shard is on its way.
+    other end, if the shard is on its way. `deciders` are the coordinator groups whose logs decide its prepared
+    transactions; None if the replica's release doesn't report them.
     """
 
     files: GroupFiles
     address: str
     offset: int
     held: dict[int, tuple[int, int]]
+    deciders: frozenset[int] | None = None
 
 
 class Instant(NamedTuple):
@@ -142,6 +147,7 @@ class _Attempt:
         if not were_halted:
             raise Unavailable("a group lost its leader, or released its write barrier before all groups were paused")
         copies = tuple(await gather_ordered([self._described(group, views[group]) for group in others], len(views)))
+        _check_coordinators(standing, copies)
         places = await self._places(ShardMap.decode(standing.encoded_map), copies)
         cluster_id = views[controllers].answers[self._leaders[controllers]]["cluster_id"]
         files = tuple(copy.files for copy in copies)
@@ -173,7 +179,7 @@ class _Attempt:
         for group, view in zip(groups, seen, strict=True):
             if view.leader_address is not None:
                 views[group], self._leaders[group] = view, view.leader_address
-            elif group in needed:
+            elif group in needed and group.role != "coordinator":
                 raise Unavailable(f"no leader of {group} responds")
         return views
 
@@ -189,9 +195,8 @@ class _Attempt:
         if standing.restore.is_on:
             raise BackupError(f"{CLOSED}: back it up after the restore completes")
         present = {group.gid for group in others if group.role == "shardkv"}
-        deciding = {group.gid for group in others if group.role == "coordinator"}
         joined = ShardMap.decode(standing.encoded_map).groups
-        if not present >= joined.keys() or not deciding >= standing.coordinators.keys():
+        if not present >= joined.keys():
             raise Unavailable("groups joined while the backup was starting")
         return standing
 
@@ -230,12 +235,13 @@ class _Attempt:
                     raise Unavailable(f"the checkpoint of {group} at {address} is not ready after {MAKING_S_MAX:g} s")
                 deadline_s += MAKING_S_MAX
         try:
-            held, store_id, total_bytes, rows, *_ = answer
+            held, store_id, total_bytes, rows, *more = answer
             files = GroupFiles(
                 group.role, group.gid, view.answers[address]["replica"], bytes(store_id).hex(), parts_of(rows)
             )
             offset = total_bytes - sum(part.size_bytes for part in files.parts)
-            return Copy(files, address, offset, {shard: (state, gid) for shard, state, gid, _ in held})
+            states = {shard: (state, gid) for shard, state, gid, _ in held}
+            return Copy(files, address, offset, states, frozenset(more[0]) if more else None)
         except (ValueError, TypeError):
             raise bad_reply("a checkpoint status request") from None
 
@@ -247,6 +253,15 @@ class _Attempt:
             self._left |= await self._client.moved_away()
             raise Unavailable(f"none of the responding groups holds shard {missing[0]}")
         return tuple(places.get(shard, NO_GROUP) for shard in range(latest.shards))
+
+
+def _check_coordinators(standing: ConfigReply, copies: Sequence[Copy]) -> None:
+    """Raise Unavailable if the backup needs a coordinator group that it has no copy of."""
+    copied = {copy.files.gid for copy in copies if copy.files.role == "coordinator"}
+    deciders = [copy.deciders for copy in copies if copy.files.role == "shardkv"]
+    for gid in sorted(standing.coordinators.keys() - copied):
+        if standing.level.number < MORE_COORDINATORS_LEVEL or any(each is None or gid in each for each in deciders):
+            raise Unavailable(f"no leader of {GroupId(COORDINATOR, gid).title} responds")
 
 
 async def look_at(client: BackupClient, group: Group, polls: int = 1) -> View:

@@ -11,7 +11,7 @@ from typing import Any
 
 from raftkv.client.rpc.cluster import Cluster, ReadAt, bad_reply
 from raftkv.client.tasks import gather_ordered
-from raftkv.client.txn.coordinators import coordinators_of, resolve_at, status_at
+from raftkv.client.txn.coordinators import Driver, coordinators_of, status_at
 from raftkv.machines.txids import is_txid, txid_ms
 from raftkv.protocol.errors import BadRequest, OutcomeUnknown, RaftKVError, Timeout, Unavailable
 from raftkv.protocol.frames import first_fields
@@ -95,7 +95,7 @@ async def resolve_txn(cluster: Cluster, txid: bytes) -> TxnStatus:
         )
     shards = (await cluster.router.shard_map(call)).shards
     try:
-        state = await resolve_at(cluster, call, coordinators_of(txid, gids), txid, range(shards))
+        state = await Driver(cluster, txid, coordinators_of(txid, gids)).resolve(call, range(shards))
     except OutcomeUnknown as error:  # it is the outcome of the question that is unknown
         problem = f"{error.details.problem}; it is safe to retry"
         raise Timeout(f"{call.what}: {problem}", details=error.details._replace(problem=problem)) from None

@@ -114,7 +114,8 @@ PERMITS_LEVEL: Final = 4
 """From this cluster version on, the node table has the permits of `drain`."""
 
 MORE_COORDINATORS_LEVEL: Final = 4
-"""From this cluster version on, nodes run several coordinator groups. Release 0.4.0 could register one too early."""
+"""From this cluster version on, nodes run several coordinator groups, and each does the work of one that is down.
+Release 0.4.0 could register one too early."""
 
 DIAL_BACK_LEVEL: Final = 4
 """A daemon that supports this version dials its leader on request."""

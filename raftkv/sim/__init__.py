@@ -17,6 +17,8 @@
     recorder    records the history of client operations
     nemesis/    fault injection
     invariants  safety invariants, checked after every event-loop iteration (also txn_invariants)
+    availability
+                checks that the cluster serves every request that it can; outages has the faults for that
     integrity   invariants about damaged replicas, and a client that runs `verify`
     damaged_files
                 edits the log and the tables on a simulated disk

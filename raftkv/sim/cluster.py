@@ -313,6 +313,9 @@ class Cluster:
         """Return a new client of the controllers. It has the cluster key, if there is one."""
         return Controllers(self.present_controllers(), timeout_s=timeout_s, rng=rng, cluster_key=self.key)
 
+    def note_fault(self) -> None:
+        self._cuts.has_seen_fault = True
+
     def can_find(self, group: Group) -> bool:
         """Whether the controllers know the group's addresses. A coordinator group may have to wait for that."""
         return self.joined and (group not in self.coordinator_groups or group.key[1] in self._cuts.registered)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import math
 import sys
 import time
 import warnings
@@ -14,14 +15,17 @@ from functools import partial
 
 from raftkv.client.kv import RaftKV
 from raftkv.raft.invariants import InvariantViolation
+from raftkv.sim.availability import Availability
 from raftkv.sim.check.history import History, Kind
 from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.check.transactions import check_transactions
 from raftkv.sim.check.verdict import Verdict
 from raftkv.sim.cluster import Cluster
 from raftkv.sim.nemesis import Nemesis
+from raftkv.sim.nodes.availability import working_groups
 from raftkv.sim.nodes.cluster import NodeCluster
 from raftkv.sim.nodes.nemesis import MachineNemesis
+from raftkv.sim.outages import Outage
 from raftkv.sim.probes import Probes, listening
 from raftkv.sim.process import ClientProcess
 from raftkv.sim.salvage.workload import SalvageWorkload
@@ -31,6 +35,8 @@ from raftkv.sim.workloads.prefix_workload import run_prefix_users
 from raftkv.sim.workloads.workload import read_all_transactions, read_everything
 
 SLICE_S = 0.25
+OUTAGE_MARGIN_S = 4.0
+"""Requests that begin within this time of an outage can exceed their bound before it ends."""
 QUIET_TIMEOUT_S = 40.0
 FINAL_READS_TIMEOUT_S = 60.0
 
@@ -133,14 +139,22 @@ class _Run:
             cluster.workload.more_users.append(partial(run_prefix_users, cluster))
         cluster.start()
         self.nemesis.start()
+        outage = Outage(cluster)
+        if isinstance(cluster, NodeCluster):
+            probes = Availability(cluster, partial(working_groups, cluster), scenario.nodes.writable_within_s)
+        else:
+            probes = Availability(cluster, outage.working, scenario.served_within_s)
+        probes.start()
         salvage = SalvageWorkload(cluster, check)
         if scenario.backups.salvage_every_s[1]:
             cluster.stranger(salvage.main)
         self._until(scenario.virtual_seconds)
         self._wait(self._enough, 2 * scenario.virtual_seconds)
+        if scenario.served_within_s and not scenario.has_nodes and not cluster.violations:
+            self._endure(outage)
         if cluster.violations:
             return
-        cluster.workload.stopping = True
+        cluster.workload.stopping = probes.is_stopped = True
         self.nemesis.heal()
         healed_at = self.scheduler.now
         for number, process in enumerate(cluster.workload.processes):
@@ -184,6 +198,15 @@ class _Run:
             cluster.auth.revocations.check_final_data()
         if cluster.watch is not None:
             cluster.watch.check_final_data()
+
+    def _endure(self, outage: Outage) -> None:
+        self.nemesis.heal()
+        self.cluster.stranger(outage.run)
+        self._wait(lambda: outage.has_struck, math.inf)
+        self._until(self.scheduler.now + OUTAGE_MARGIN_S)
+        self.cluster.workload.stopping = True  # the rest of the outage then costs little
+        self._until(self.scheduler.now + self.cluster.scenario.served_within_s)
+        outage.end()
 
     def _enough(self) -> bool:
         """Whether the run has had as many operations, faults and revocations as its scenario asks for."""

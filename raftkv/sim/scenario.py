@@ -246,8 +246,8 @@ class NodesPlan:
     `nodes/faults.py`, and `cluster.groups` is the initial scale.
 
     `zoned`, `keyed` and `interrupted_init` are the shares of the seeds with three zones, with a cluster key, and with
-    an `init` that is interrupted. The operator scales to at most `groups_max`. Unless `writable_within_s` is 0, a new
-    client must be able to write every shard within that time, while every group has a majority on healthy machines.
+    an `init` that is interrupted. The operator scales to at most `groups_max`. Unless `writable_within_s` is 0, it
+    is the bound of `availability.py`, for the groups that have a majority on healthy machines.
     `replicas_max` is the nodes' option.
     """
 
@@ -300,6 +300,7 @@ class Scenario:
 
     The safety phase lasts `virtual_seconds`, and up to twice as long if there weren't `operations_min` operations and
     `faults_min` faults by then. Then all faults end, and the cluster must be well again within `liveness_seconds`.
+    With `served_within_s`, the bound of `availability.py`, a lasting outage comes between the two (`outages.py`).
 
     A file may name an `alternate` scenario, which runs instead for the seeds 3, 7, 11 and so on.
     """
@@ -309,6 +310,7 @@ class Scenario:
     operations_min: int = 0
     faults_min: int = 0
     liveness_seconds: float = 30.0
+    served_within_s: float = 0.0
     cluster: ClusterPlan = field(default_factory=ClusterPlan)
     workload: WorkPlan = field(default_factory=WorkPlan)
     transactions: TxnPlan = field(default_factory=TxnPlan)

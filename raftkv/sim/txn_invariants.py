@@ -64,11 +64,13 @@ class EndInvariant:
 class CutInvariant:
     """Checks that no coordinator group makes snapshots if one with a lower gid had registered before it.
 
-    Each group spaces only its own cuts, so several would pause the writes for too long.
+    Each group spaces only its own cuts, so several would pause the writes for too long. After a fault that is allowed,
+    because a client may have found the lower group down.
     """
 
     def __init__(self) -> None:
         self.registered: dict[int, None] = {}
+        self.has_seen_fault = False
 
     def check(self, process: DaemonProcess) -> None:
         role = None if process.daemon is None else process.daemon.role
@@ -76,7 +78,7 @@ class CutInvariant:
             self.registered |= dict.fromkeys(role.machine.coordinators)
         elif isinstance(role, CoordinatorRole) and role._cuts is not None and role._cuts._is_running:
             gid = process.options.gid
-            if min(takewhile(gid.__ne__, self.registered), default=gid) < gid:
+            if min(takewhile(gid.__ne__, self.registered), default=gid) < gid and not self.has_seen_fault:
                 violated("OneGroupMakesCuts", f"coordinator group {gid} makes one")
 
 

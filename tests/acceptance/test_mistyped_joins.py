@@ -352,7 +352,7 @@ ABLATIONS = {
         "g2r0:7001",
     ),
     "no earlier owner is tried": (
-        replacing(routing.Router, "_try_earlier_owner", do_nothing),
+        replacing(routing.Router, "_locate_shards", do_nothing),
         lambda _: test_wrong_gid_is_refused_or_can_be_cancelled(OWN),
         "not a replica of group 3",
     ),

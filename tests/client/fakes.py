@@ -18,6 +18,7 @@ import msgpack
 
 from raftkv.client import direct
 from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.shard_states import ShardState
 from raftkv.protocol import errors
 from raftkv.protocol.messages import (
     KIND_HELLO,
@@ -30,7 +31,7 @@ from raftkv.protocol.messages import (
     encode_reply,
     request_in,
 )
-from raftkv.protocol.requests.reads import Exists, Get, Scan, ScanShards
+from raftkv.protocol.requests.reads import Exists, Get, ReadOutcome, ReadShards, Scan, ScanShards
 from raftkv.protocol.transport.connection import Connection, Server
 from raftkv.protocol.txn_messages import State
 from tests.protocol.request_samples import decoded
@@ -187,6 +188,8 @@ class FakeCluster:
     acknowledged: dict[tuple[int, bytes], int] = field(default_factory=dict)
     data: dict[bytes, tuple[bytes, int]] = field(default_factory=dict)
     revision: int = 0
+    holders: dict[int, int] = field(default_factory=dict)
+    """The groups that say they serve shards which the map gives to others."""
     applied: list[list[Any]] = field(default_factory=list)
 
     async def start(self) -> None:
@@ -256,7 +259,12 @@ class FakeCluster:
         from raftkv.machines.slots import shard_of
 
         read = decoded(Verb.READ, body)
-        if self.shard_map.owner(read.shard) != gid:
+        served = [shard for shard in range(self.shards) if self.holders.get(shard, self.shard_map.owner(shard)) == gid]
+        if isinstance(read, ReadShards):
+            return [self.shard_map.num, [[shard, int(ShardState.SERVING), 0, 0] for shard in served]]
+        if isinstance(read, ReadOutcome) and read.shard in served:
+            return None
+        if read.shard not in served:
             raise errors.WrongGroup(self.shard_map.num, -1)
         if isinstance(read, Get):
             value, version = self.data.get(read.key, (None, 0))

@@ -27,7 +27,7 @@ from raftkv.sim.scenario import load
 from raftkv.storage.store import EngineCopy
 from tests.sim.ablations import Ablation
 
-BACKUPS = load("backups")
+BACKUPS = replace(load("backups"), served_within_s=0)
 RESTORES = replace(load("restores"), virtual_seconds=8, operations_min=0, faults_min=0)
 BUSY = replace(
     BACKUPS,

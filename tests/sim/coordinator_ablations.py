@@ -83,7 +83,9 @@ FAILOVERS = transacting(
     nemesis={"every_s": [0.1, 0.3], "at_once": 6},
     virtual_seconds=45,
 )
-SNAPSHOTS = replace(RANGES, name="snapshots with several coordinator groups")
+SNAPSHOTS = replace(
+    RANGES, name="snapshots with several coordinator groups", nemesis=replace(RANGES.nemesis, faults={"move": 1.0})
+)
 
 COORDINATOR_ABLATIONS = {
     "coordinator group registers below its version": Ablation(registers_below_its_version, OUTAGES, WRONG),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -15,7 +16,7 @@ from raftkv.raft.level import Level
 from raftkv.sim.scenario import load
 from tests.sim.ablations import Ablation
 
-RELEASES = load("releases")
+RELEASES = replace(load("releases"), served_within_s=0)
 
 
 def level_checked_at_apply_only(patch: pytest.MonkeyPatch) -> None:

@@ -26,6 +26,7 @@ _WHOLE = load("ranges")
 RANGES = replace(
     _WHOLE,
     virtual_seconds=7,
+    served_within_s=0,
     operations_min=0,
     faults_min=0,
     backups=BackupPlan(),

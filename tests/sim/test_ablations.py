@@ -36,6 +36,7 @@ from tests.sim.range_ablations import RANGE_ABLATIONS
 from tests.sim.readiness_ablations import READINESS_ABLATIONS
 from tests.sim.redis_ablations import REDIS_ABLATIONS
 from tests.sim.salvage_ablations import SALVAGE_ABLATIONS
+from tests.sim.serving_ablations import SERVING_ABLATIONS
 from tests.sim.txn_ablations import TXN_ABLATIONS
 from tests.sim.watch_ablations import WATCH_ABLATIONS
 
@@ -59,6 +60,7 @@ ABLATIONS = (
     | INTEGRITY_ABLATIONS
     | COLD_ABLATIONS
     | COORDINATOR_ABLATIONS
+    | SERVING_ABLATIONS
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")

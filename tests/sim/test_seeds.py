@@ -27,7 +27,7 @@ def check(name: str, seed: int) -> Report:
 
 
 def test_a_few_seconds_of_transactions_under_faults_pass():
-    report = run_seed(0, load("transactions").with_seconds(4))
+    report = run_seed(0, replace(load("transactions"), served_within_s=0).with_seconds(4))
     assert report.passed, explanation(report, "transactions", 4)
     assert report.operations > 0 and report.faults > 0
 

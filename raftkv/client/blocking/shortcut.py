@@ -203,8 +203,11 @@ class Shortcut:
                 link = Link(address, group.role, group.gid, pool.cluster_id, pool.ssl, self._cluster.timeout_s, login)
                 self._busy[first] = link
                 keep_alive(link.sock)
-            except (OSError, ValueError) as error:
-                if is_from_signal_handler(error):
+            except BaseException as error:
+                is_interrupted = not isinstance(error, (OSError, ValueError)) or is_from_signal_handler(error)
+                if is_interrupted or not self._has_short_timeout():
+                    group.move_on(address)  # a caller's deadline may interrupt every dial of a silent leader
+                if is_interrupted:
                     raise
                 if not self._has_short_timeout():
                     self._redial_at[address] = now + REDIAL_S

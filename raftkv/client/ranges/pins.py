@@ -191,14 +191,17 @@ async def _open(cluster: Cluster, call: Call) -> bytes | None:
 
 
 async def _ask_coordinators(cluster: Cluster, call: Call, gid: int) -> Cut:
-    """If the deadline interrupts a cut, raise the reason for which the previous one failed."""
+    """Ask group `gid` for a cut, or the next one while it is down.
+
+    If the deadline interrupts a cut, raise the reason for which the previous one failed.
+    """
     refusal: Busy | None = None
 
     async def route_of(call: Call) -> Route:
         nonlocal refusal
         if not isinstance(call.last_error, NoAnswer):
             refusal = call.last_error if isinstance(call.last_error, Busy) else None
-        return await cluster.router.coordinators_route(call, gid)
+        return await cluster.router.coordinators_route(call, cluster.router.live_coordinators(gid))
 
     call.wait_s = CUT_WAIT_S
     try:

@@ -5,6 +5,7 @@ calls       the retry loop that executes a request
 retry       the retry policy
 routing     the cached shard map
 replicas    each group's leader, and the replica to try next
+searches    background searches for a way around a group that is down
 reachability
             chooses between a group's joined addresses and its own
 sessions    sequence numbers, which let servers deduplicate retried writes

@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, TypeVar, final
+from typing import Any, NamedTuple, TypeVar, final
 
 from raftkv.client.direct import FirstAttempt
 from raftkv.client.rpc.pool import Pool
@@ -44,6 +44,9 @@ from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.dialing import os_reason
 
 T = TypeVar("T")
+
+LOOK_AROUND_S = 0.5
+"""If a server stays silent for this long after a cancelled attempt, the next request asks another replica who leads."""
 
 _logger = logging.getLogger("raftkv.client")
 _logger.addHandler(logging.NullHandler())  # or Python would print warnings if the program has no handlers
@@ -107,6 +110,22 @@ class Route:
 async def fixed_route(route: Route, call: Call) -> Route:
     """With `route` bound, this is the `route_of` of a request whose attempts all take that route."""
     return route
+
+
+class _Attempt(NamedTuple):
+    """An attempt whose caller no longer waits. `replies_before` is the channel's count when it was sent."""
+
+    replicas: Replicas
+    channel: Channel
+    replies_before: int
+
+    def look_around(self) -> None:
+        if not self.channel.closed and self.channel.replies_received == self.replies_before:
+            self.replicas.move_on(self.channel.address)
+
+    def time_out(self) -> None:
+        if not self.channel.closed and _abort_if_silent(self.channel, self.replies_before):
+            self.replicas.failed(self.channel.address, asyncio.get_running_loop().time(), silent=True)
 
 
 class Caller:
@@ -205,6 +224,9 @@ class Caller:
                     except Busy:  # unlike the refusal of a request, this may come from a follower
                         replicas.failed(address, loop.time(), silent=False)
                         raise
+                    except asyncio.CancelledError:
+                        loop.call_at(now + dial_s, self._check_dial, replicas, address)
+                        raise
                     now = loop.time()
                     if call.task_deadline is not None and now >= call.task_deadline.deadline_s:
                         continue  # cancelled while dialling: the caller's permission may have been revoked
@@ -222,6 +244,9 @@ class Caller:
                     elif _abort_if_silent(channel, replies_before):
                         call.dead_connection_s = loop.time()
                     raise
+                except asyncio.CancelledError:
+                    self._await_late_reply(call, _Attempt(replicas, channel, replies_before), now, timeout_s)
+                    raise
                 decoded = decode(reply)
             except HandshakeRefused as refusal:
                 self._note_refusal(call, replicas, address, refusal, loop.time())
@@ -237,7 +262,9 @@ class Caller:
                 elif call.denial is not None and address in call.unreached:
                     _raise_if_all_refuse(call, replicas, call.denial)
             else:
-                call.in_flight = replicas.is_failing = False
+                call.in_flight = False
+                if replicas.failing_since is not None:
+                    replicas.works()
                 if not any_replica and not relayed:
                     replicas.answered(address)
                 return decoded
@@ -251,6 +278,23 @@ class Caller:
         if isinstance(error, NoAnswer):
             call.dead_connection_s = now
         return step
+
+    def _await_late_reply(self, call: Call, attempt: _Attempt, sent_s: float, timeout_s: float) -> None:
+        """Judge the server of a cancelled attempt as if the caller had waited. Any reply on the connection clears it.
+
+        A caller that always cancels before an attempt times out would otherwise never leave a silent leader.
+        """
+        look_s = sent_s + call.wait_s + LOOK_AROUND_S
+        if look_s <= self.loop.time():  # a timer would come after the caller's next request
+            attempt.look_around()
+        else:
+            self.loop.call_at(look_s, attempt.look_around)
+        self.loop.call_at(sent_s + max(timeout_s, call.silence_s), attempt.time_out)
+
+    def _check_dial(self, replicas: Replicas, address: str) -> None:
+        """Judge a dial whose request was cancelled, at the time when that request would have moved on."""
+        if self.pool.ready(address) is None:
+            replicas.failed(address, self.loop.time(), silent=False)
 
     def _redial_leader(self, replicas: Replicas, now: float) -> None:
         """Periodically redial an unreachable leader, while another replica relays requests to it.
@@ -277,8 +321,10 @@ class Caller:
             replicas.failed(address, now, silent=isinstance(error, NoAnswer))
         elif error.retry == "redirect":
             replicas.not_leader(address, None, now)
-        elif error.final and not relayed:
-            replicas.answered(address)
+        else:
+            replicas.works()
+            if error.final and not relayed:
+                replicas.answered(address)
 
     def _redirects_to_refusal(self, call: Call, address: str, error: RaftKVError) -> bool:
         """Whether a node without a controller, which can't check logins, names a leader that has refused the client."""
@@ -307,7 +353,6 @@ class Caller:
         """
         loop = asyncio.get_running_loop()
         self.retries += 1
-        replicas.is_failing = True
         if call.last_error is not None and _logger.getEffectiveLevel() <= logging.DEBUG:
             _log_retry(call.what, address, call.last_error)
         call.visited.add(address)

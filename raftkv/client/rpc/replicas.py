@@ -14,6 +14,9 @@ SUSPECT_S = 0.5
 SILENT_S = 1.0
 """How long a replica is skipped after an attempt timed out, unless there is no other."""
 
+DOWN_AFTER_S = 1.0
+"""A group is down once all attempts of this period have found no leader. Most elections are shorter."""
+
 REDIAL_S = 2.0
 """The interval between dials of an unreachable leader, while another replica relays requests to it."""
 
@@ -31,9 +34,11 @@ class Replicas:
         "_redial_at",
         "_rng",
         "_suspect_until",
+        "_unreached",
         "addresses",
+        "failing_since",
         "gid",
-        "is_failing",
+        "is_down",
         "leader",
         "relay",
         "role",
@@ -45,8 +50,11 @@ class Replicas:
         self.role = role
         self.gid = gid
         self.addresses = addresses
-        self.is_failing = False
-        """Whether the latest attempt at any replica had to be retried."""
+        self.failing_since: float | None = None
+        """The time of the first attempt that found no leader, unless a later one has found it."""
+        self.is_down = False
+        """Whether that has lasted DOWN_AFTER_S, or no replica can be reached."""
+        self._unreached: set[str] = set()
         self.leader: str | None = None
         self.relay: str | None = None
         self.unreachable: str | None = None
@@ -70,6 +78,11 @@ class Replicas:
             return "no coordinator leader answered, or a group did not answer the coordinators"
         return f"no leader of {f'group {self.gid}' if self.role == 'shardkv' else f'the {self.role}s'} answered"
 
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether no replica has responded to its latest attempt."""
+        return self.is_down and self._unreached.issuperset(self.addresses)
+
     def pick(self, now: float) -> str:
         """Return the replica to ask next: the leader if it is known, or the relay.
 
@@ -87,25 +100,32 @@ class Replicas:
 
     def answered(self, address: str) -> None:
         """Record that the replica at `address` answered as the leader."""
-        self.leader, self.is_failing = address, False
+        self.leader = address
         self.relay = self.unreachable = None
         if self._suspect_until:
             self._suspect_until.pop(address, None)
+
+    def works(self) -> None:
+        """Record that the group has answered a request, if only with a refusal."""
+        self.failing_since, self.is_down = None, False
+        self._unreached.clear()
 
     def not_leader(self, address: str, hint: str | None, now: float, *, can_relay: bool = False) -> None:
         """Record that the replica at `address` is not the leader. `hint` is the leader's address, if it knows that.
 
         `can_relay` says that the replica can relay this client's requests to the leader.
         """
+        self._unreached.discard(address)
+        self._note_no_leader(now)
         if hint is None or hint == address:
-            self._move_on(address)
+            self.move_on(address)
         elif self._suspect_until.get(hint, 0.0) <= now and hint != self.unreachable:
             self.leader = hint
             self.relay = None
         elif can_relay:
             self.leader, self.relay, self.unreachable = None, address, hint
         else:
-            self._move_on(address)
+            self.move_on(address)
 
     def leader_to_redial(self, now: float) -> str | None:
         """Return the address of the unreachable leader, if it is time to dial it again; else None."""
@@ -123,12 +143,14 @@ class Replicas:
     def failed(self, address: str, now: float, *, silent: bool) -> None:
         """Record that `address` couldn't be reached or, if `silent`, didn't answer in time."""
         self._suspect_until[address] = now + (SILENT_S if silent else SUSPECT_S)
-        self._move_on(address)
+        self._unreached.add(address)
+        self._note_no_leader(now)
+        self.move_on(address)
 
-    def _move_on(self, address: str) -> None:
-        """Direct the next request to a replica other than `address`.
+    def move_on(self, address: str) -> None:
+        """Direct the next request to a replica other than `address`, which may redirect it back.
 
-        Repeated calls by concurrent requests are harmless.
+        Repeated calls by concurrent requests are harmless. Any thread may call this.
         """
         if self.leader == address:
             self.leader = None
@@ -136,6 +158,11 @@ class Replicas:
             self.relay = self.unreachable = None
         if self.leader is None and self.addresses[self._cursor] == address:
             self._cursor = (self._cursor + 1) % len(self.addresses)
+
+    def _note_no_leader(self, now: float) -> None:
+        if self.failing_since is None:
+            self.failing_since = now
+        self.is_down = now - self.failing_since >= DOWN_AFTER_S or self._unreached.issuperset(self.addresses)
 
     def _least_suspect(self, now: float, start: int) -> str:
         count = len(self.addresses)

@@ -105,7 +105,7 @@ class Call:
     Groups, 0 for none:
 
         asked_gid          the target of the last attempt
-        silent_gid         the group with no reachable replica; the error names it even if others were asked later
+        silent_gid         the same, if none of its replicas could be reached
 
     The request ends at `deadline`, in loop time, or earlier at its caller's `task_deadline`.
     """
@@ -224,8 +224,7 @@ class Call:
             self.unreached.add(address)
         else:
             self.unreached.discard(address)
-            if self.asked_gid == self.silent_gid:
-                self.silent_gid = 0
+            self.silent_gid = 0
         verdict = judge(error, is_write=self.is_write, unknown=self.unknown, what=self.what)
         self.unknown = verdict.unknown
         self.in_flight = False
@@ -279,7 +278,7 @@ class Call:
 
         `problem` says why there is no result, for instance 'no leader of group 2 answered'. `sought` says who didn't
         answer: the controllers, or the replicas of a group. If no replica of the shard's own group could be reached,
-        the error names that group instead: the shard was looked for elsewhere too, with no better result.
+        the error names that group instead.
         """
         if self.revocation is not None and not self.in_flight:
             return self.judge_final(self.revocation)

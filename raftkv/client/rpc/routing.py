@@ -3,14 +3,19 @@
 The cache may be stale. Servers reject misrouted requests, and the caller then refreshes the shard map or tries another
 replica. The first request that needs the shard map fetches it, and the others wait for that fetch. A client that is in
 use also refreshes the cache in the background, and so learns of new controllers before the last known one is gone.
+
+A group that is down can't redirect anybody. A background search then asks the other groups who serves its shards, and
+only their answers change a route.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.rpc.calls import Caller, Route
@@ -18,6 +23,8 @@ from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.reachability import with_reachable_addresses
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call
+from raftkv.client.rpc.searches import ANSWER_S, Searches, probe_coordinators, served_shards
+from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import (
@@ -31,7 +38,9 @@ from raftkv.protocol.errors import (
     WrongGroup,
 )
 from raftkv.protocol.frames import first_fields
+from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL
 from raftkv.protocol.messages import decode_locations
+from raftkv.protocol.node_records import COORDINATOR, SHARDKV, GroupId
 from raftkv.protocol.requests.cluster import GetConfig
 
 T = TypeVar("T")
@@ -57,9 +66,8 @@ EARLIER_MAPS_MAX = 16
 EARLIER_MAP_WAIT_S = 1.0
 """How long a search in earlier maps may wait for each of them. By then the unresponsive group may have recovered."""
 
-HOLDERS_CHECK_S = 20.0
-"""At most this often, a fetch of the map drops the holders that are failing. A holder may be gone although no request
-finds all its replicas unreachable: the timeout may be too short, or one replica may still run."""
+SEARCH_WAIT_S = 0.25
+"""How long a request that has reached no replica waits for the search, before it tries them again."""
 
 MAP_TIME_OLD_S = 30.0
 """At this age any request starts a refresh in the background, while writes continue with the old cluster time. That
@@ -92,6 +100,10 @@ class Fetched(NamedTuple):
     """The members' addresses, by gid, of groups that the controller hasn't reached where they joined."""
 
 
+class _AllFound(Exception):
+    """Ends a search before the remaining groups, which may be gone, have answered."""
+
+
 class Router:
     """The shard map and the leaders, as one client knows them."""
 
@@ -113,9 +125,8 @@ class Router:
         self._earlier: dict[int, ShardMap] = {}
         self._map: ShardMap | None = None
         self._holders: dict[int, Replicas] = {}
-        self._second_tries: set[int] = set()
-        """The shards whose holder was chosen because another holder was unreachable."""
-        self._holders_checked_at = 0.0
+        """The groups that serve shards which the map gives to others, by shard."""
+        self._searches = Searches()
         self.level = 0
         """The highest cluster version that the controllers have reported."""
         self._map_time_ms = 0
@@ -163,13 +174,15 @@ class Router:
                 call.last_error = None  # handled here
                 await self._after_wrong_group(call, shard_map, shard, refusal)
             elif refusal is not None and isinstance(refusal, (ConnectFailed, NoAnswer, HandshakeRefused)):
-                await self._after_unreachable(call, shard_map, shard)
+                await self._after_unreachable(call, shard)
             shard_map = self._map or shard_map  # others may have fetched a newer one, and its groups, meanwhile
             gid = shard_map.owner(shard)
             group = self._holders.get(shard) or (self._groups[gid] if gid != NO_GROUP else None)
             if group is not None:
+                if group.is_down:
+                    self._search(group.gid)
                 if group.gid != call.asked_gid:
-                    call.asked_gid, call.all_refused = group.gid, False
+                    call.asked_gid, call.silent_gid, call.all_refused = group.gid, 0, False
                 return Route(shard_map.num, group)
             try:
                 await self._refresh(call, beyond=shard_map.num, wait_ms=OWNERLESS_POLL_MS)
@@ -196,6 +209,8 @@ class Router:
             group = self._groups.get(gid) or self._departed.get(gid) or await self._find(call, gid)
         if group is None:
             raise call.unavailable(f"group {gid} is not in any recent configuration")
+        if group.is_down:
+            self._search(gid)
         return Route(shard_map.num, group)
 
     def cached_route(self, key: bytes) -> tuple[ShardMap, int, Replicas] | None:
@@ -212,14 +227,18 @@ class Router:
         return now < self._freshen_due
 
     def span_groups(self, shards: Sequence[int]) -> bool:
-        """Whether the cached map has these shards at several groups, and none is known to be migrating."""
-        return self._map is not None and not self._holders and len({self._map.owners[shard] for shard in shards}) > 1
+        """Whether these shards need the known coordinators: they are at several groups, and none is migrating."""
+        shard_map = self._map
+        if shard_map is None or self._holders or not self._coordinators:
+            return False
+        return len({shard_map.owners[shard] for shard in shards}) > 1
 
     async def common_route(self, call: Call, shards: Sequence[int]) -> Route | None:
         """Return the best known route to the group that serves all these shards; None if they span several groups.
 
         A WrongGroup doesn't say which of several shards it is about. So after one, this only looks for a newer map, and
-        not for a group that still serves a migrating shard.
+        not for a group that still serves a migrating shard. Without coordinators, None fails the request, so the groups
+        are asked first.
         """
         if len(shards) == 1:
             return await self.route(call, shards[0])
@@ -232,12 +251,13 @@ class Router:
             elif asyncio.get_running_loop().time() - self._refreshed_at >= REFRESH_S_MIN:
                 await self._fetch(call, NO_WAIT, 0)
         first = await self.route(call, shards[0])  # waits for a map that has groups
-        assert self._map is not None
-        for shard in shards[1:]:
-            group = self._holders.get(shard) or self._groups.get(self._map.owner(shard))
-            if group is None or group.gid != first.replicas.gid:
-                return None
-        return first
+        if self._serves_all(first, shards):
+            return first
+        if self._coordinators:
+            return None
+        await _wait_for(self._search(NO_GROUP, is_urgent=True), call, (call.deadline - self._caller.loop.time()) / 2)
+        first = await self.route(call, shards[0])
+        return first if self._serves_all(first, shards) else None
 
     # ---- the coordinators
 
@@ -256,6 +276,17 @@ class Router:
             await self._fetch(call, NO_WAIT, 0)
         return self.coordinator_gids
 
+    def live_coordinators(self, gid: int) -> int:
+        """Return `gid` or, while that coordinator group is down, the next one that isn't."""
+        group = self._coordinators.get(gid)
+        if self.level < MORE_COORDINATORS_LEVEL or (group is not None and not group.is_down):
+            return gid
+        for other in sorted(self._coordinators, key=lambda other: (other < gid, other)):
+            if not self._coordinators[other].is_down:
+                return other
+            self._probe_coordinators(other)
+        return gid
+
     async def coordinators_route(self, call: Call, gid: int) -> Route:
         """Return the route to a group of coordinators.
 
@@ -268,6 +299,8 @@ class Router:
             group = self._coordinators.get(gid)
         if group is None:
             raise call.judge_final(call.unavailable(f"coordinator group {gid} is no longer registered"))
+        if group.is_down:
+            self._probe_coordinators(gid)
         assert self._map is not None
         return Route(self._map.num, group)
 
@@ -305,7 +338,8 @@ class Router:
 
         The given ones may be published ports, and then the others can't be reached from here.
         """
-        if _is_unreachable(call, self._controllers.replicas):
+        replicas = self._controllers.replicas
+        if replicas.is_unreachable or _is_unreachable(call, replicas):
             self._add_current_controllers()
         return self._controllers
 
@@ -325,6 +359,7 @@ class Router:
         return await self._ask(call, GetConfig(LATEST, num, max(0, wait_ms)))
 
     async def close(self) -> None:
+        await self._searches.close()
         if self._freshening is not None:
             self._freshening.cancel()
             await asyncio.gather(self._freshening, return_exceptions=True)
@@ -385,44 +420,79 @@ class Router:
             if holder is not None and shard_map is self._map:
                 self._holders[shard] = holder
 
-    async def _after_unreachable(self, call: Call, shard_map: ShardMap, shard: int) -> None:
-        """If no replica of the target group is reachable, ask the controllers whether the group has moved.
+    async def _after_unreachable(self, call: Call, shard: int) -> None:
+        """If the request has reached no replica of the shard's group, give the search a moment to find another route.
 
-        If it hasn't, route to an earlier owner of the shard, which still serves it if the unreachable group never
-        requested the handoff. Earlier owners may be gone, so after two unreachable ones the owner is asked again.
+        If all have refused it, the next refusal is final, so the request waits for a whole search.
         """
-        holder = self._holders.get(shard)
-        group = holder or self._groups.get(shard_map.owner(shard))
+        group = self._group_of(shard)
         if group is None or not _is_unreachable(call, group):
             return
         call.unreached.clear()
         call.last_error = None  # handled here
-        is_last_round = call.all_refused and (holder is None or call.denial is not None)
-        if is_last_round or asyncio.get_running_loop().time() - self._refreshed_at >= REFRESH_S_MIN:
+        if call.all_refused:
             await self.refresh_addresses(call)
-        present = self._holders.get(shard) or self._groups.get((self._map or shard_map).owner(shard))
-        if (is_last_round and call.denial is not None) or present is not group:
-            return
-        if holder is None or not call.silent_gid:  # the error names the owner rather than an earlier one
+        if call.denial is None:
             call.silent_gid = group.gid
-        if self._holders.pop(shard, None) is not None:
-            if shard in self._second_tries:
-                self._second_tries.remove(shard)
-                return
-            self._second_tries.add(shard)
-        await self._try_earlier_owner(call, shard, group.gid)
+            search = self._search(group.gid, is_urgent=call.all_refused)
+            await _wait_for(search, call, math.inf if call.all_refused else SEARCH_WAIT_S)
 
-    async def _try_earlier_owner(self, call: Call, shard: int, silent_gid: int) -> None:
-        """Find the latest other owner of the shard in earlier maps, and route the shard's requests to it.
-
-        That group still serves the shard if the unreachable one never requested the handoff.
-        """
+    def _group_of(self, shard: int) -> Replicas | None:
         assert self._map is not None
-        newest = self._map
-        tried = (NO_GROUP, newest.owner(shard), silent_gid)
-        earlier = await self._earlier_map(call, lambda shard_map: shard_map.owner(shard) not in tried)
-        if earlier is not None and self.cached_map is newest:
-            self._holders[shard] = self.replicas(earlier, earlier.owner(shard))
+        return self._holders.get(shard) or self._groups.get(self._map.owner(shard))
+
+    def _serves_all(self, route: Route, shards: Sequence[int]) -> bool:
+        for shard in shards:
+            group = self._group_of(shard)
+            if group is None or group.gid != route.replicas.gid:
+                return False
+        return True
+
+    def _search(self, gid: int, *, is_urgent: bool = False) -> asyncio.Task[None] | None:
+        """Start a search for the shards that are routed to `gid`; for all shards with NO_GROUP."""
+        return self._searches.start(GroupId(SHARDKV, gid), partial(self._locate_shards, gid), is_urgent=is_urgent)
+
+    async def _locate_shards(self, gid: int) -> None:
+        """Ask the other present and past owners of a group's shards which of them they serve.
+
+        A past owner still does if the new one never requested the handoff.
+        """
+        call = self._caller.call("a search for shards", None, is_write=False, timeout_s=2 * ANSWER_S)
+        if gid == NO_GROUP or self._caller.loop.time() - self._refreshed_at >= REFRESH_S_MIN:
+            await self.refresh_addresses(call)
+        await self._earlier_map(call, lambda _: False)  # fills the cache
+        latest = self._map
+        assert latest is not None
+        routed = {shard: self._group_of(shard) for shard in range(latest.shards)}
+        missing = {shard for shard, group in routed.items() if group is not None and gid in (group.gid, NO_GROUP)}
+        maps = [*(self._earlier[num] for num in sorted(self._earlier)), latest]
+        owners = {each.owner(shard): each for each in maps for shard in sorted(missing)}
+
+        async def ask(group: Replicas) -> None:
+            served = await served_shards(self._caller, Route(latest.num, group), missing, self.level)
+            assert self._map is not None
+            for shard in served if self._map.num == latest.num else ():
+                if latest.owner(shard) == group.gid:
+                    self._holders.pop(shard, None)
+                else:
+                    self._holders[shard] = self.replicas(owners[group.gid], group.gid)
+            missing.difference_update(served)
+            if not missing:
+                raise _AllFound
+
+        others = [self.replicas(each, other) for other, each in owners.items() if other not in (gid, NO_GROUP)]
+        with contextlib.suppress(_AllFound):
+            await gather_ordered(map(ask, others), len(others))
+
+    def _probe_coordinators(self, gid: int) -> None:
+        """Check in the background whether a coordinator group has recovered or moved."""
+
+        async def probe() -> None:
+            await self.refresh_addresses(self._caller.call("a probe", None, is_write=False, timeout_s=ANSWER_S))
+            if gid in self._coordinators:
+                await probe_coordinators(self._caller, Route(LATEST, self._coordinators[gid]))
+
+        self._searches.start(GroupId(COORDINATOR, gid), probe)
 
     async def _find(self, call: Call, gid: int) -> Replicas | None:
         """Return the replicas of a group, or None if neither the latest map nor one of those before it has the group.
@@ -496,9 +566,6 @@ class Router:
     def _update(self, fetched: Fetched, asked_at: float) -> None:
         self._refreshed_at = asked_at
         self.level = max(self.level, fetched.level)
-        if asked_at >= self._holders_checked_at + HOLDERS_CHECK_S:
-            self._holders_checked_at = asked_at
-            self._holders = {shard: holder for shard, holder in self._holders.items() if not holder.is_failing}
         if fetched.map_time_ms >= self._map_time_ms:
             self._map_time_ms = fetched.map_time_ms
             self._fetched_at = asked_at
@@ -511,7 +578,7 @@ class Router:
             del self._coordinators[gid]
         if latest is None or shard_map.num > latest.num:
             self._holders.clear()
-            self._second_tries.clear()
+            self._searches.end_pauses()
             self._departed = {gid: group for gid, group in self._groups.items() if gid not in shard_map.groups}
             for gid in self._departed:
                 del self._groups[gid]
@@ -564,6 +631,11 @@ def split_by_group(items: Iterable[T], gid_of: Callable[[T], int], most: int) ->
     for item in items:
         by_group.setdefault(gid_of(item), []).append(item)
     return [(gid, own[at : at + most]) for gid, own in sorted(by_group.items()) for at in range(0, len(own), most)]
+
+
+async def _wait_for(search: asyncio.Task[None] | None, call: Call, timeout_s: float) -> None:
+    if search is not None:
+        await asyncio.wait([search], timeout=min(timeout_s, call.deadline - asyncio.get_running_loop().time()))
 
 
 def _was_suspended(call: Call, now: float) -> bool:

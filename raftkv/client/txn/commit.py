@@ -17,7 +17,7 @@ from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import Cluster, result_of
 from raftkv.client.rpc.deadlines import bounded_s
 from raftkv.client.rpc.retry import Call
-from raftkv.client.txn.coordinators import commit_at, coordinators_of, resolve_at
+from raftkv.client.txn.coordinators import Driver, coordinators_of
 from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.protocol.error_details import Details
 from raftkv.protocol.errors import (
@@ -59,7 +59,7 @@ class Commit:
         commit_s = timeout_s * (1 - RESOLVE_SHARE) if cluster.router.coordinator_gids else timeout_s
         name = f"commit of transaction {txid.hex()}"
         self._call = cluster.call(name, None, is_write=True, timeout_s=commit_s, command="commit")
-        self._coordinators: int | None = None  # the gid, once the commit is sent to them
+        self._driver: Driver | None = None  # once the commit is sent to the coordinators
         self._is_resolved = False
 
     @property
@@ -78,8 +78,8 @@ class Commit:
                 if was_sent or not self._cluster.router.span_groups(self._shards):
                     with suppress(_SeveralGroups):
                         return await self._at_one_group()
-                self._coordinators = await self._find_coordinators()
-                await self._at_coordinators()
+                self._driver = await self._find_driver()
+                await self._driver.commit(self._call, self._parts)
             except Expired as expired:  # nothing has applied: else the error would be OutcomeUnknown
                 raise TooOld(expired.reason) from None
             except OutcomeUnknown as error:
@@ -106,7 +106,7 @@ class Commit:
 
     # ---- the coordinators
 
-    async def _find_coordinators(self) -> int:
+    async def _find_driver(self) -> Driver:
         router = self._cluster.router
         gids = router.coordinator_gids or await router.find_coordinators(self._call)
         if not gids:
@@ -114,11 +114,7 @@ class Commit:
                 "the keys span several groups, and no coordinator is registered; nothing was written; start "
                 "coordinators with `raftkv coordinator`"
             )
-        return coordinators_of(self._txid, gids)
-
-    async def _at_coordinators(self) -> None:
-        assert self._coordinators is not None
-        await commit_at(self._cluster, self._call, self._coordinators, self._txid, self._parts)
+        return Driver(self._cluster, self._txid, coordinators_of(self._txid, gids))
 
     # ---- a reply was lost
 
@@ -136,13 +132,13 @@ class Commit:
             timeout_s=max(left_s, self._timeout_s * RESOLVE_SHARE),
         )
         try:
-            if self._coordinators is None:
+            if self._driver is None:
                 gids = await self._cluster.router.find_coordinators(call)
                 if not gids:
                     problem = f"{lost.problem}; no coordinator is registered to resolve the outcome"
                     raise CommitUnknown(self._txid, problem, details=lost)
-                self._coordinators = coordinators_of(self._txid, gids)
-            state = await resolve_at(self._cluster, call, self._coordinators, self._txid, self._shards)
+                self._driver = Driver(self._cluster, self._txid, coordinators_of(self._txid, gids))
+            state = await self._driver.resolve(call, self._shards)
         except CommitUnknown:
             raise
         except RaftKVError as error:

@@ -1,27 +1,22 @@
 """Requests to the coordinators: commit a transaction, get its status, or resolve an unknown outcome.
 
-A commit and its retries go to one coordinator group, because only the leader that requested a vote can withdraw it.
-From cluster version 2, a client with another list of groups may resolve it at another one.
+Once a commit may have reached a coordinator group, its retries go to the same one, because only the leader that
+requested a vote can withdraw it. Until then it avoids groups that are down. Any group can resolve it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Sequence
+from functools import partial
+from typing import Any
 
+from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.retry import Call
 from raftkv.protocol.errors import Aborted, Expired, Malformed
 from raftkv.protocol.parts import Part
-from raftkv.protocol.requests.coordinators import (
-    CoordinateCommit,
-    CoordinateRequest,
-    CoordinateResolve,
-    CoordinateStatus,
-)
+from raftkv.protocol.requests.coordinators import CoordinateCommit, CoordinateResolve, CoordinateStatus
 from raftkv.protocol.txn_messages import State, decode_state_reply
-
-T = TypeVar("T")
 
 
 def coordinators_of(txid: bytes, gids: Sequence[int]) -> int:
@@ -29,30 +24,42 @@ def coordinators_of(txid: bytes, gids: Sequence[int]) -> int:
     return gids[txid[-1] % len(gids)]
 
 
-async def commit_at(cluster: Cluster, call: Call, gid: int, txid: bytes, parts: list[Part]) -> None:
-    """Commit the transaction through the coordinators.
+class Driver:
+    """The coordinator group that gets a transaction's requests. `gid` changes if that group is down."""
 
-    Raise Conflict or Aborted if it does not commit, or the error of a request that failed.
-    """
-    await _ask(cluster, call, gid, CoordinateCommit(txid, parts), _committed)
+    def __init__(self, cluster: Cluster, txid: bytes, gid: int) -> None:
+        self._cluster = cluster
+        self._txid = txid
+        self.gid = gid
 
+    async def commit(self, call: Call, parts: list[Part]) -> None:
+        """Commit the transaction.
 
-async def resolve_at(cluster: Cluster, call: Call, gid: int, txid: bytes, shards: Sequence[int]) -> State:
-    """Ask the coordinators to resolve the outcome. Return COMMITTED or ABORTED, which is final.
+        Raise Conflict or Aborted if it does not commit, or the error of a request that failed.
+        """
+        await self._cluster.caller.ask(call, self._commit_route, CoordinateCommit(self._txid, parts), _committed)
 
-    They abort a transaction that isn't committed yet. Raise Expired if it is so old that its outcome is no longer
-    recorded.
-    """
-    return await _ask(cluster, call, gid, CoordinateResolve(txid, list(shards)), _resolved)
+    async def resolve(self, call: Call, shards: Sequence[int]) -> State:
+        """Ask the coordinators to resolve the outcome. Return COMMITTED or ABORTED, which is final.
+
+        They abort a transaction that isn't committed yet. Raise Expired if it is so old that its outcome is no longer
+        recorded.
+        """
+        request = CoordinateResolve(self._txid, list(shards))
+        return await self._cluster.caller.ask(call, self._live_route, request, _resolved)
+
+    def _commit_route(self, call: Call) -> Awaitable[Route]:
+        return self._cluster.router.coordinators_route(call, self.gid) if call.unknown else self._live_route(call)
+
+    def _live_route(self, call: Call) -> Awaitable[Route]:
+        self.gid = self._cluster.router.live_coordinators(self.gid)
+        return self._cluster.router.coordinators_route(call, self.gid)
 
 
 async def status_at(cluster: Cluster, call: Call, gid: int, txid: bytes) -> State:
     """Return the transaction's state, which a follower knows only if it is logged. This changes nothing."""
-    return await _ask(cluster, call, gid, CoordinateStatus(txid), _status)
-
-
-async def _ask(cluster: Cluster, call: Call, gid: int, request: CoordinateRequest, decode: Callable[[Any], T]) -> T:
-    return await cluster.caller.ask(call, lambda call: cluster.router.coordinators_route(call, gid), request, decode)
+    route_of = partial(cluster.router.coordinators_route, gid=gid)
+    return await cluster.caller.ask(call, route_of, CoordinateStatus(txid), _status)
 
 
 def _committed(body: Any) -> None:

@@ -5,7 +5,8 @@ until the open ones have ended, has each group hold its writes and pin its state
 wrote nothing meanwhile. A failed cut answers Busy, and clients retry.
 
 Servers time every pause, so a crashed reader or coordinator blocks nobody. Cuts are spaced so that writes are paused
-for a small share of the time.
+for a small share of the time. Deferring only helps a cut succeed: a group refuses to pin while it has a prepared
+transaction. So a cut doesn't wait for a coordinator group that is down.
 """
 
 from __future__ import annotations
@@ -42,6 +43,8 @@ PAUSE_ROUND_TRIPS = 4
 """Each step of a cut may take PAUSE_S and this many round trips, up to PAUSE_MS_MAX."""
 ANSWER_S = 1.0
 """How long a cut waits for the groups while nothing is paused."""
+CHECK_S = 0.5
+"""The interval between checks of a coordinator group that doesn't answer."""
 SPACING = 12
 CREDIT_S = 2.0
 """A cut is followed by SPACING times its pause without one. Up to CREDIT_S of earlier idle time counts towards that."""
@@ -71,6 +74,8 @@ class Cuts:
         self._rng = rng
         self._loop = asyncio.get_running_loop()
         self._waiting: list[Reader] = []
+        self._silent: set[int] = set()
+        """The other coordinator groups that are left out of cuts until they answer again."""
         self._is_running = False
         self._next_s = 0.0
         self._problem = ""
@@ -127,9 +132,9 @@ class Cuts:
     async def _cut(self, tokens: list[bytes]) -> list[int]:
         """Have the groups pin a consistent state for these readers, and return the gid of each shard's group."""
         asked_s = self._loop.time()
-        cut, others = self._rng.randbytes(ID_BYTES), self._others()
+        cut = self._rng.randbytes(ID_BYTES)
         gids = await self._find_groups()
-        await self._all(self._defer_others(others, 0), ANSWER_S, COORDINATOR)  # likewise, to see that they respond
+        others = await self._find_coordinators()
         began_s = self._loop.time()
         step_s = min(PAUSE_S + PAUSE_ROUND_TRIPS * (began_s - asked_s), PAUSE_MS_MAX / 1000)
         asked: list[int] = []
@@ -168,6 +173,24 @@ class Cuts:
         for shard, gid in missing:
             raise answers[gid] if gid not in served else Busy(f"shard {shard} is migrating")
         return [gid for gid, shards in served.items() if shards]
+
+    async def _find_coordinators(self) -> dict[int, tuple[str, ...]]:
+        """Return the other coordinator groups that respond."""
+        others = {gid: at for gid, at in self._others().items() if gid not in self._silent}
+        for gid, answer in (await self._answers(self._defer_others(others, 0), ANSWER_S, COORDINATOR)).items():
+            if isinstance(answer, RaftKVError):
+                del others[gid]
+                self._silent.add(gid)
+                self._groups.start(self._await_answer(gid), f"health check of coordinator group {gid}")
+        return others
+
+    async def _await_answer(self, gid: int) -> None:
+        while addresses := self._others().get(gid):
+            with suppress(RaftKVError):
+                await self._calls.ask(gid, addresses, CoordinateDefer(0))
+                break
+            await asyncio.sleep(CHECK_S)
+        self._silent.remove(gid)
 
     async def _drain(self, others: Mapping[int, tuple[str, ...]], step_s: float) -> None:
         async def own() -> None:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.sections import PREFIX_BYTES
 from raftkv.protocol.errors import Busy, Expired, RaftKVError, Unavailable
 from raftkv.protocol.requests.backups import (
@@ -52,6 +53,7 @@ class _Copy:
 
     def __init__(self) -> None:
         self.held: list[list[int]] = []
+        self.deciders: list[int] = []
         self.outcome: asyncio.Future[Checkpoint | RaftKVError] = asyncio.get_running_loop().create_future()
         self.dropped = asyncio.Event()
         self.reading = asyncio.Lock()
@@ -69,16 +71,16 @@ class _Copy:
 class Backups:
     """Handles the BACKUP requests of one replica.
 
-    `held()` returns the replica's shards, and `free_bytes()` its free disk space.
+    `machine` is None unless the replica holds shards. `free_bytes()` returns its free disk space.
     """
 
     def __init__(
-        self, name: str, store: Store, tasks: Tasks, held: Callable[[], list[list[int]]], free_bytes: Callable[[], int]
+        self, name: str, store: Store, tasks: Tasks, machine: KvMachine | None, free_bytes: Callable[[], int]
     ) -> None:
         self._name = name
         self._store = store
         self._tasks = tasks
-        self._held = held
+        self._machine = machine
         self._free_bytes = free_bytes
         self._copies: dict[int, _Copy] = {}
         """The copies by write barrier number, least recently used first."""
@@ -149,7 +151,8 @@ class Backups:
         """Copy the engine during write barrier `number`. Raise Unavailable if the replica misses it."""
         async with replica.halts.stay_at(number, WAIT_S):
             replica.check_readable()
-            copy.held = self._held()
+            if (machine := self._machine) is not None:
+                copy.held, copy.deciders = machine.placement.held_shards(), machine.participants.deciders()
             made = await self._store.copy_engine()
         if made.halt != Halt(number, True):
             self._store.remove_copy(made)
@@ -162,7 +165,7 @@ class Backups:
         if not copy.outcome.done():
             return []
         checkpoint = _checkpoint_of(copy)
-        return [copy.held, self._store.identity.store_id, checkpoint.total_bytes, checkpoint.parts]
+        return [copy.held, self._store.identity.store_id, checkpoint.total_bytes, checkpoint.parts, copy.deciders]
 
     async def _digest(self, number: int) -> list[object]:
         copy = self._use(number)

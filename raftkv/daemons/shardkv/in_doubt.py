@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.group_calls import GroupCalls, named_client
@@ -20,6 +22,7 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import RaftKVError, Unavailable
+from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL
 from raftkv.protocol.requests.coordinators import CoordinateDoubt, CoordinateRecover
 from raftkv.protocol.txn_messages import State, decode_states_reply
 from raftkv.storage.store import Store
@@ -115,7 +118,7 @@ class InDoubtTransactions:
         await self._failpoints.reach("group asked in doubt")
         voters = {txid: named[txid] for txid in txns if named[txid]}
         if voters:
-            await self._calls.ask(coordinators, addresses, CoordinateRecover([*voters.items()]))
+            await self._recover(registered, coordinators, CoordinateRecover([*voters.items()]))
         txns = {txid: shards for txid, shards in txns.items() if txid not in voters}
         if not txns:
             return
@@ -129,3 +132,16 @@ class InDoubtTransactions:
             await result
         if ended:
             log.info("%s: resolved %d in-doubt transactions", self._name, len(ended))
+
+    async def _recover(self, registered: Mapping[int, Sequence[str]], driver: int, request: CoordinateRecover) -> None:
+        """Ask the coordinator group that requested the votes to recover them or, if it doesn't answer, any other.
+
+        Recovery seals the votes, so it is safe even if the first group still drives these transactions.
+        """
+        others = sorted(registered.keys() - {driver}) if self._machine.level >= MORE_COORDINATORS_LEVEL else []
+        *first, last = (driver, *others)
+        for gid in first:
+            with suppress(RaftKVError):
+                await self._calls.ask(gid, registered[gid], request)
+                return
+        await self._calls.ask(last, registered[last], request)

@@ -231,6 +231,11 @@ class Participants:
             for txid, prepared in shard.locks.prepared.items()
         ]
 
+    def deciders(self) -> list[int]:
+        """Return the coordinator groups whose logs decide a transaction that is prepared here, in any shard's state."""
+        prepared = (each for shard in self._shards.here.values() for each in shard.locks.prepared.values())
+        return sorted({each.coordinator for each in prepared if not each.shards})
+
     def writers(self) -> list[tuple[int, bytes]]:
         """Return (shard, txid) of the prepared transactions that write in the shards that are served here."""
         return [

@@ -56,7 +56,10 @@ class BackupPrepare(BackupRequest, tag=3):
 
 
 class BackupDescribe(BackupRequest, tag=4):
-    """Reply: [] until the copy is made, then [held shards, store ID, size of the stream, [[file, size, crc32] …]]."""
+    """Reply: [] until the copy is made, then [held shards, store ID, size of the stream, [[file, size, crc32] …]].
+
+    Since release 0.6.0, the gids of the coordinator groups whose logs decide a prepared transaction follow.
+    """
 
 
 class BackupRead(BackupRequest, tag=5):

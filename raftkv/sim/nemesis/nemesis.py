@@ -64,6 +64,7 @@ class Nemesis:
         self._number += 1
         self.active[self._number] = (name, undo)
         if name not in MAP_CHANGES:
+            self.cluster.note_fault()
             self.troubled[self._number] = self.cluster.world.scheduler.now, float("inf")
         self.cluster.world.scheduler.after(DURATIONS[name](self.rng), self._end, self._number)
         return True

@@ -12,5 +12,5 @@ ambushes     faults that wait for a rare moment, or that combine several failure
 ailments     partial failures of processes, disks, names and ports
 low_disks    disks that fill up under Redis clients' job queues
 maintenance  drains, new disks, and the replacement of every machine
-availability checks that new clients can write while every group has a healthy majority
+availability the groups that must serve requests
 """

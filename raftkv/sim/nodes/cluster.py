@@ -14,7 +14,6 @@ from raftkv.protocol.node_records import CONTROLLER, COORDINATOR, SHARDKV, Group
 from raftkv.sim.auth.credentials import SeededKey
 from raftkv.sim.cluster import PORT, Cluster, Group, redis_address
 from raftkv.sim.nodes import convergence
-from raftkv.sim.nodes.availability import Availability
 from raftkv.sim.nodes.census import Census
 from raftkv.sim.nodes.invariants import PlacementInvariants
 from raftkv.sim.nodes.machine import DATA_DIR, ChildProcess, Machine
@@ -119,8 +118,6 @@ class NodeCluster(Cluster):
         for machine in self.machines:
             if machine.node is not None:
                 machine.volume.create_file(FOREIGN_FILE)
-        if self.scenario.nodes.writable_within_s:
-            self.stranger(Availability(self).run)
         if self.scenario.backups.every_s[1]:
             self._start_backups()
         for number in range(len(self.workload.processes)):

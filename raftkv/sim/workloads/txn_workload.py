@@ -21,7 +21,7 @@ from typing import Protocol
 
 from raftkv.client.kv import RaftKV, Value
 from raftkv.client.transactions import Transaction, TxnPhase
-from raftkv.client.txn.coordinators import resolve_at
+from raftkv.client.txn.coordinators import Driver
 from raftkv.client.txn_status import TxnStatus
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.txn_messages import State
@@ -391,7 +391,7 @@ class TxnUser:
             with suppress(RaftKVError):
                 call = cluster.call("racing resolve", None, is_write=True)
                 if gids := await cluster.router.find_coordinators(call):
-                    state = await resolve_at(cluster, call, self._rng.choice(gids), txid, shards)
+                    state = await Driver(cluster, txid, self._rng.choice(gids)).resolve(call, shards)
                     self._recorder.probes.hit(f"racing resolve: {state.name.lower()}")
                     self._txns.tell(txid, state is State.COMMITTED)
 

@@ -161,15 +161,12 @@ def test_the_error_message_lists_each_address_and_its_failure() -> None:
 
 def test_the_error_names_an_unreachable_group_until_it_answers() -> None:
     call = make_call(is_write=False)
-    call.silent_gid, call.asked_gid = 2, 1
-    call.judge(errors.WrongGroup(5, 2), "a:1")
-    assert str(call.deadline_error("no leader of the controllers answered")) == (
-        "put 'k': no replica of group 2 answered within 10 s: start a majority of them again; tried a:1 "
-        f"({brief(errors.WrongGroup(5, 2))})"
-    )
-    call.asked_gid = 2
+    call.silent_gid = call.asked_gid = 2
     call.judge(errors.ConnectFailed("b:1", "connection refused"), "b:1")
-    assert "no replica of group 2 answered" in str(call.deadline_error("no leader of group 2 answered"))
+    assert str(call.deadline_error("no leader of the controllers answered")) == (
+        "put 'k': no replica of group 2 answered within 10 s: start a majority of them again; tried b:1 "
+        "(connection refused)"
+    )
     call.judge(errors.NotLeader(None), "b:2")
     assert "no leader of group 2 answered within 10 s; tried" in str(
         call.deadline_error("no leader of group 2 answered")

@@ -29,7 +29,7 @@ from tests.client.fakes import (
     with_cluster,
 )
 from tests.nobody import NOBODY
-from tests.virtual import about, now
+from tests.virtual import ROUND_TRIP_S, about, now
 
 
 def client(cluster: FakeCluster, timeout_s: float = 10.0, **options: Any) -> RaftKV:
@@ -407,7 +407,7 @@ def test_an_earlier_owner_is_asked_when_the_owner_is_unreachable() -> None:
             asked.reply([0, 77])
             return True
 
-        cluster.shard_map = latest
+        cluster.shard_map, cluster.holders = latest, {0: 1}
         cluster.everywhere(0, on_verb(Verb.CONFIG, config))
         cluster.everywhere(1, on_verb(Verb.WRITE, at_holder))
         for server in cluster.groups[2]:
@@ -416,7 +416,7 @@ def test_an_earlier_owner_is_asked_when_the_owner_is_unreachable() -> None:
             started = now()
             assert await kv.put(key, b"1") == 77
             assert await kv.put(key, b"2") == 77
-            assert now() - started < 2 * BACKOFF_S_MIN
+            assert now() - started < 2 * BACKOFF_S_MIN + 2 * ROUND_TRIP_S  # the search asks before the route changes
 
     with_cluster(run)
 
@@ -477,7 +477,7 @@ def test_a_client_with_a_short_timeout_forgets_a_holder_that_is_gone(fetches_oft
                 timeouts += 1
                 if fetches_often:
                     await kv._cluster.router.renew_map_time(kv._cluster.call("fetch the map"))
-        assert timeouts > 0 and now() - started < routing.MAP_TIME_OLD_S + 1
+        assert timeouts > 0 and now() - started < 1
 
     with_cluster(run)
 

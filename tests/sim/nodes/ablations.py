@@ -427,7 +427,7 @@ ABLATIONS = {
         "GrowthNeedsAllVoters",
     ),
     "leader that accepts no connections keeps leading": Ablation(
-        returning(reachability, "own_fault", None), WRONG_NAME, "KeysAreWritable"
+        returning(reachability, "own_fault", None), WRONG_NAME, "RequestsAreServed"
     ),
     "any failed dial moves the leader": Ablation(
         any_failed_dial_moves_the_leader, NAME_SERVER, "CommonCauseMovesNothing"
