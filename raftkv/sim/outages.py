@@ -74,8 +74,10 @@ class Outage:
             self._stop_majority(group)
             if group.gid not in latest.groups:
                 await controllers.join({group.gid: group.present_addresses})
-            elif others := [shard for shard, owner in enumerate(latest.owners) if owner != group.gid]:
-                await controllers.move(self._rng.choice(others), group.gid)
+                return
+            for shard, owner in enumerate(latest.owners):
+                if owner != group.gid and self._rng.random() < 0.7:
+                    await controllers.move(shard, group.gid)
 
     async def _removed_group(self) -> None:
         async with self._cluster.operator(WAIT_S, self._rng) as controllers:

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
+from raftkv.backup import instant
 from raftkv.client.ranges import pins
+from raftkv.client.rpc import replicas
 from raftkv.client.rpc.calls import Caller
 from raftkv.client.rpc.routing import Router
 from raftkv.client.txn.coordinators import Driver
 from raftkv.daemons.coordinator.cuts import ANSWER_S, Cuts
+from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.protocol.node_records import COORDINATOR
 from raftkv.sim.outages import Outage
 from tests.sim.ablations import Ablation
+from tests.sim.backup_ablations import HISTORY, LISTS, late_decisions
 from tests.sim.coordinator_ablations import FAILOVERS
 from tests.sim.range_ablations import ANOMALIES, RANGES, late_at_group_1, prepared_transaction_pinned
 from tests.sim.txn_ablations import WRONG, transacting
@@ -40,12 +42,12 @@ def only(kind):
     return patch_outage
 
 
-def during(kind, rule):
+def during(kind, rule, names=UNSERVED):
     def both(patch):
         only(kind)(patch)
         rule(patch)
 
-    return Ablation(both, OUTAGE, UNSERVED, 20, only(kind))
+    return Ablation(both, OUTAGE, names, 30, only(kind))
 
 
 def cancelled_attempts_forgotten(patch):
@@ -92,7 +94,13 @@ def only_the_driver_recovers(patch):
 # ---- safety
 
 
+def groups_are_down_at_once(patch):
+    """Not a safety rule: any redirect then moves a commit, if it may move."""
+    patch.setattr(replicas, "DOWN_AFTER_S", 0.0)
+
+
 def unknown_commit_moves(patch):
+    groups_are_down_at_once(patch)
     patch.setattr(Driver, "_commit_route", Driver._live_route)
 
 
@@ -122,12 +130,23 @@ def left_out_commit_is_pinned(patch):
     prepared_transaction_pinned(patch)
 
 
-GROUP_OUTAGES = replace(
-    FAILOVERS,
-    name="coordinator groups that go down during commits",
-    virtual_seconds=15,
-    nemesis=replace(FAILOVERS.nemesis, every_s=(0.3, 0.9), faults={"crash_at_step": 10.0}),
-)
+def logged_commits_of_silent_coordinators(patch):
+    """Not a safety rule: a commit from cluster version 1 may still be open, and its group cut off from the backup."""
+    look_at = instant.look_at
+
+    async def look_past_coordinators(client, group):
+        view = await look_at(client, group)
+        return view._replace(answers={}) if group.role == COORDINATOR else view
+
+    patch.setattr(instant, "look_at", look_past_coordinators)
+    patch.setattr(TwoPhaseCommit, "_is_decided_by_votes", lambda *_: False)
+    late_decisions(patch)
+
+
+def backup_omits_a_needed_log(patch):
+    logged_commits_of_silent_coordinators(patch)
+    patch.setattr(instant, "_check_coordinators", lambda *_: None)
+
 
 SERVING_ABLATIONS = {
     "cancelled attempts are forgotten": during("_silent_leaders", cancelled_attempts_forgotten),
@@ -138,8 +157,13 @@ SERVING_ABLATIONS = {
     "snapshot stays with dead coordinators": during("_dead_coordinators", snapshot_stays),
     "cut needs all coordinator groups": during("_dead_coordinators", cut_needs_all_coordinators),
     "only the driver recovers votes": during("_dead_coordinators", only_the_driver_recovers),
-    "commit with an unknown outcome moves": Ablation(unknown_commit_moves, GROUP_OUTAGES, ("OneGroupDrivesACommit",)),
-    "another group is asked for its record": Ablation(other_group_is_asked_for_its_record, GROUP_OUTAGES, WRONG),
+    "commit with an unknown outcome moves": Ablation(
+        unknown_commit_moves, FAILOVERS, ("OneGroupDrivesACommit",), 50, groups_are_down_at_once
+    ),
+    "backup omits coordinators whose log it needs": Ablation(
+        backup_omits_a_needed_log, LISTS, HISTORY, 20, logged_commits_of_silent_coordinators
+    ),
+    "another group is asked for its record": during("_dead_coordinators", other_group_is_asked_for_its_record, WRONG),
     "commit of a left-out group is pinned": Ablation(
         left_out_commit_is_pinned, RANGES, ANOMALIES, 50, other_coordinators_left_out
     ),
