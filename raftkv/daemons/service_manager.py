@@ -15,6 +15,8 @@ log = logging.getLogger(__name__)
 
 INTERVAL_S = 1.0
 """How often the daemon's status is looked at."""
+STATUS_BYTES_MAX = 1_024
+"""systemd drops a message of more than 4,096 bytes, including its READY=1 or WATCHDOG=1."""
 
 
 class ServiceManager:
@@ -43,7 +45,7 @@ class ServiceManager:
             self._look()
 
     def _look(self) -> None:
-        message = f"{self._state}\nSTATUS={self._status()}"
+        message = f"{self._state}\nSTATUS={_one_line(self._status())}"
         if self._is_watched:
             self._send(f"{message}\nWATCHDOG=1")
         elif message != self._told:
@@ -54,10 +56,16 @@ class ServiceManager:
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
                 sender.setblocking(False)
-                sender.sendto(message.encode(errors="replace"), self._address)
+                sender.sendto(message.encode(), self._address)
         except OSError as error:
             if not self._has_complained:
                 log.warning("can't send to NOTIFY_SOCKET: %s; continuing anyway", error.strerror or error)
             self._has_complained = True
         else:
             self._told = message
+
+
+def _one_line(status: str) -> str:
+    """Shorten a status, and remove control characters: a newline begins an assignment, and NUL voids the message."""
+    line = "".join(each if each.isprintable() else " " for each in status[: STATUS_BYTES_MAX + 1]).encode()
+    return line.decode() if len(line) <= STATUS_BYTES_MAX else f"{line[:STATUS_BYTES_MAX].decode(errors='ignore')}..."

@@ -103,3 +103,17 @@ def test_without_a_manager_nothing_is_asked() -> None:
         await asyncio.sleep(0.03)
 
     run_virtual(run())
+
+
+@pytest.mark.parametrize(
+    "status", ["x" * 5_000, "€" * 5_000, "a\nSTOPPING=1\0\udcff"], ids=["long", "multibyte", "control characters"]
+)
+def test_no_status_spoils_the_keep_alive(tmp_path: Path, status: str) -> None:
+    async def run() -> None:
+        with listening(str(tmp_path / "s")) as listener:
+            ServiceManager(str(tmp_path / "s"), lambda: status, is_watched=True).tell("READY=1")
+            ready, line, keep_alive = (await heard(listener)).split("\n")  # reads as many bytes as systemd accepts
+            assert (ready, keep_alive) == ("READY=1", "WATCHDOG=1")
+            assert line.startswith(f"STATUS={status[0]}") and line.isprintable()
+
+    run_virtual(run())
