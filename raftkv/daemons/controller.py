@@ -26,6 +26,7 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.controller import (
     ControlCommand,
+    DeclareLost,
     InitClosedCluster,
     InitCluster,
     RegisterCoordinators,
@@ -33,11 +34,11 @@ from raftkv.machines.commands.controller import (
     SetGroupAddresses,
 )
 from raftkv.machines.controller import ShardMapMachine
-from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable
+from raftkv.protocol.errors import BadRequest, Busy, NoSuchGroup, RaftKVError, Unavailable
 from raftkv.protocol.levels import NODES_LEVEL, ONLY_ONE_COORDINATOR_GROUP, USERS_LEVEL, VOTES_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.losses import encode_losses
-from raftkv.protocol.node_records import COORDINATOR
+from raftkv.protocol.node_records import COORDINATOR, SHARDKV
 from raftkv.protocol.requests.cluster import FetchUsers, GetConfig, ListUsers, Upgrade, UsersRequest
 from raftkv.protocol.requests.commands import ControlRequest
 from raftkv.protocol.requests.nodes import NodesRequest
@@ -237,8 +238,29 @@ class ControllerRole:
         gid = _coordinator_gid(command)
         if gid is not None and gid not in self.machine.coordinators and self._store.level.number < VOTES_LEVEL:
             self._tasks.start(self._register_only_group(client, request_id, command, gid), "registration")
+        elif isinstance(command, DeclareLost) and self._unlisted(command):
+            self._tasks.start(self._declare_unlisted_lost(client, request_id, command), "declare-lost")
         else:
             replica.submit(raw, client.deliver, request_id, command)
+
+    def _unlisted(self, command: DeclareLost) -> list[int]:
+        return [gid for gid in command.gids if command.role == SHARDKV and not self.machine.lists_group(gid)]
+
+    async def _declare_unlisted_lost(self, client: ClientConnection, request_id: int, command: DeclareLost) -> None:
+        """Refuse a mistyped gid before it is logged: every replica would read all configurations in one step."""
+        replica = self._ready()
+        try:
+            await caught_up(replica)
+            unknown, num = self._unlisted(command), self.machine.config_num
+            while unknown and num > 0:
+                groups = self.machine.config(num).groups
+                unknown, num = [gid for gid in unknown if gid not in groups], num - 1
+                await asyncio.sleep(0)
+            if unknown:
+                raise NoSuchGroup(unknown[0])
+            client.deliver(request_id, await submit(replica, command))
+        except RaftKVError as error:
+            client.refuse(request_id, error)
 
     async def _register_only_group(self, client: ClientConnection, request_id: int, command: Command, gid: int) -> None:
         """Two groups that start together each find no other one, so their own check is not enough."""

@@ -258,6 +258,11 @@ class ShardMapMachine(SessionedMachine):
         """Whether cluster time must advance without commands, to expire sessions or a last leave."""
         return self.sweep_pending or self._last_leaves.any_is_active
 
+    def lists_group(self, gid: int) -> bool:
+        """Whether a shardkv group is known without reading earlier configurations, which may name further ones."""
+        is_joined = self._latest is not None and gid in self._latest.groups
+        return is_joined or self._directory.knows(SHARDKV, gid) or gid in self._losses.groups
+
     def config(self, num: int) -> ShardMap:
         """Return configuration `num`, or the latest one if `num` is -1.
 
