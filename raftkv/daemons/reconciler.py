@@ -316,7 +316,8 @@ class Reconciler:
         if node is None:
             self._wake.set()
         duties = None if node is None or report.revision >= table.revision else table.duties_of(node)
-        return Orders(self._machine.cluster_id, self._options.address, duties, permits.why_unready(table, node))
+        problem, is_drained = permits.why_unready(table, node), table.has_permit(report.node.id)
+        return Orders(self._machine.cluster_id, self._options.address, duties, problem, is_drained)
 
     def _check_address_is_free(self, node: Node) -> None:
         table = self._machine.nodes.table

@@ -212,13 +212,14 @@ class Duties(NamedTuple):
 class Orders(NamedTuple):
     """The reply to a report. `duties` is None if the node has the latest ones, or isn't registered yet.
 
-    `problem` says why the node must not call itself ready.
+    `problem` says why the node must not call itself ready. It `is_drained` while it has a permit to stop.
     """
 
     cluster_id: bytes
     leader: str
     duties: Duties | None
     problem: str = ""
+    is_drained: bool = False
 
 
 # ---- operators

@@ -1,4 +1,4 @@
-"""A node's HTTP endpoints (`--metrics-listen`): /livez, /readyz, /metrics, and /targets for its daemons.
+"""A node's HTTP endpoints (`--metrics-listen`): /livez, /readyz, /servingz, /metrics, and /targets for its daemons.
 
 Each response is built on request, so an idle node does no work for them. This module must never modify the node.
 """
@@ -29,6 +29,7 @@ class NodeMetrics:
             {
                 "/livez": lambda query: probe_answer([("loop", None)], query),
                 "/readyz": lambda query: probe_answer([("node", each) for each in self._problems() or [None]], query),
+                "/servingz": self._servingz,
                 "/metrics": metrics_handler(self._values),
                 "/targets": self._targets,
             }
@@ -36,6 +37,9 @@ class NodeMetrics:
 
     def _problems(self) -> list[str | None]:
         return [self.transition] if self.transition else [*self._node.problems()]
+
+    def _servingz(self, query: str) -> Answer:
+        return probe_answer([("serving", self.transition or self._node.serving_problem() or None)], query)
 
     def _values(self) -> dict[str, Any]:
         node = self._node

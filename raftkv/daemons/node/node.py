@@ -24,6 +24,7 @@ from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.node.redis_port import RedisPort
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.nodes.operations import check_creation
+from raftkv.machines.nodes.permits import PERMIT_S
 from raftkv.machines.placement import canonical
 from raftkv.machines.rules import is_address
 from raftkv.machines.shard_map import ShardMap
@@ -51,6 +52,7 @@ from raftkv.protocol.requests.cluster import GetConfig
 from raftkv.protocol.requests.nodes import NodeReport, StartController
 from raftkv.protocol.transport.strangers import Strangers
 from raftkv.protocol.typed import decode, encodable
+from raftkv.raft.membership import NOBODY
 from raftkv.storage.disk import Disk
 
 log = logging.getLogger("raftkv.daemons.node")
@@ -132,6 +134,7 @@ class NodeDaemon:
         self._released: list[Child] = []
         """Children that are no longer assigned, until they have exited."""
         self._busy_until_s = self._measure_s = 0.0
+        self._drained_until_s = float("-inf")
         self._warned: dict[str, str] = {}
 
     @property
@@ -210,6 +213,29 @@ class NodeDaemon:
             if problem is not None and child.assignment.state is AssignmentState.ACTIVE:
                 found.append(f"{child.assignment}: {problem}")
         return found
+
+    def serving_problem(self) -> str:
+        """Return why a load balancer should send no clients here; empty if it may.
+
+        The failure of one group, even of the controllers, is no reason: all nodes would lose their clients at once.
+        """
+        if self._is_removed:
+            return DECOMMISSIONED
+        if self.file.state is NodeState.LEAVING:
+            return "it is being decommissioned"
+        if self._loop.time() < self._drained_until_s:
+            return "it is drained"
+        return (
+            (self.contact_problem if self._is_isolated() else "")
+            or self._front_problem
+            or ("" if self._redis is None else self._redis.problem)
+        )
+
+    def _is_isolated(self) -> bool:
+        """Whether the node reaches no shardkv leader, neither through a daemon of its own nor by forwarding."""
+        statuses = (each.report().status for each in self.children.values() if each.assignment.group.role == SHARDKV)
+        has_leader = any(status is not None and status.follows != NOBODY for status in statuses)
+        return not has_leader and not (self._redis is not None and self._redis.is_forwarding)
 
     @property
     def disk_problem(self) -> str:
@@ -290,6 +316,8 @@ class NodeDaemon:
             log.info("%s: the controllers are responding", self.options.name)
         self.contact_s, self.contact_problem = self._loop.time(), ""
         self._cluster_problem = orders.problem
+        # The permit also ends if the controllers fail before they can say so.
+        self._drained_until_s = self.contact_s + PERMIT_S if orders.is_drained else float("-inf")
         self._front.heard_from(orders.leader)
 
     async def _diagnose(self, error: Exception) -> None:

@@ -2,7 +2,7 @@
 
 Normally a shardkv daemon of the node listens there, which costs no extra hop. While none can, the node listens, and
 forwards each client to a daemon of another node. It ends TLS itself, because clients expect its certificate, and tells
-the daemon who the client is. All clients go to one daemon, because a SCAN cursor is valid in only one.
+the daemon who the client is. All clients go to one daemon, as they do while an own daemon listens.
 """
 
 from __future__ import annotations
@@ -80,6 +80,10 @@ class RedisPort:
     @property
     def is_lasting(self) -> bool:
         return self.problem not in ("", self._waiting)
+
+    @property
+    def is_forwarding(self) -> bool:
+        return self._server is not None and not self.problem
 
     async def run(self, children: Callable[[], Sequence[Child]]) -> None:
         try:

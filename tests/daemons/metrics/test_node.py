@@ -8,21 +8,27 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from raftkv.daemons.metrics.table import METRICS, PROCESS_METRICS
+from raftkv.daemons.node.children import Child
 from raftkv.daemons.node.directory import Recorded
 from raftkv.daemons.node.metrics import NodeMetrics
 from raftkv.daemons.node.node import NodeDaemon
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.options import DaemonOptions
-from raftkv.protocol.node_records import AssignmentState, GroupId, initial_assignments
+from raftkv.machines.nodes.permits import PERMIT_S
+from raftkv.protocol.node_messages import Orders, ReplicaStatus
+from raftkv.protocol.node_records import AssignmentState, GroupId, NodeState, initial_assignments
+from raftkv.raft.membership import NOBODY
 from raftkv.storage.disk import OsDisk
 from tests.cli.clusters import run
 from tests.ports import free_base_port, free_port
 from tests.system.cluster import Process
 from tests.system.test_metrics import fetch, scrape, total
+from tests.virtual import run_virtual
 from tests.waiting import HANG_S, wait_until
 
 
@@ -48,6 +54,52 @@ def test_targets_are_the_live_replicas_at_a_reachable_host(
         return paths["/targets"]("").body
 
     assert json.loads(asyncio.run(targets())) == [{"targets": [target], "labels": {"role": "shardkv", "gid": "4"}}]
+
+
+def test_servingz_fails_only_for_reasons_of_the_node_itself(tmp_path: Path) -> None:
+    async def script() -> None:
+        shared = DaemonOptions("controller", 0, "a:7000", {0: "a:7000"}, str(tmp_path), redis_listen="a:6379")
+        node = NodeDaemon(NodeOptions(shared, ("a:7000",)), OsDisk(), pytest.fail, pytest.fail)  # never started
+        metrics, orders = NodeMetrics(node), Orders(bytes(16), "b:7000", None)
+
+        def problem(path: str = "/servingz") -> str:
+            status, body, _ = metrics.http.paths[path]("")
+            assert status == (200 if body == b"ok\n" else 503)
+            return body.decode().partition("failed: ")[2].strip()
+
+        def run_replica(role: str, follows: int) -> None:
+            (assignment,) = initial_assignments(GroupId(role, 1), 10, [(node.node, 1)])
+            child = node.children[0] = Child(Recorded(assignment), node.directory)
+            status = ReplicaStatus(1, 0, "no leader" if follows == NOBODY else None, False, None, follows)
+            child.process = SimpleNamespace(status=lambda: status)
+
+        assert problem() == "it is starting"
+        metrics.transition = None
+        assert problem() == "it has not reached the controllers yet"
+        node._on_orders(orders)
+        assert problem() == "nothing serves Redis clients at a:6379 yet"
+        node._redis.problem = ""
+        for role in ("coordinator", "shardkv"):
+            run_replica(role, NOBODY)
+            assert problem() == "" and "no leader" in problem("/readyz")
+
+        node.contact_problem = "no contact with the controllers"
+        assert problem() == node.contact_problem
+        run_replica("shardkv", 1)
+        assert problem() == ""
+        node.children.clear()
+        node._redis._server = object()  # it forwards
+        assert problem() == ""
+
+        for is_drained in (True, False, True):
+            node._on_orders(orders._replace(is_drained=is_drained))
+            assert (problem(), problem("/readyz")) == ("it is drained" if is_drained else "", "")
+        await asyncio.sleep(PERMIT_S + 1)  # the controllers are silent
+        assert problem() == ""
+        node.file = node.file._replace(state=NodeState.LEAVING)
+        assert problem() == "it is being decommissioned"
+
+    run_virtual(script())
 
 
 def test_node_with_metrics_does_not_import_the_storage_engine() -> None:
@@ -86,7 +138,7 @@ def test_metrics_probes_and_health_follow_the_cluster(tmp_path: Path) -> None:
             node.start()
         wait_until(lambda: "is ready" in first.log() and "is ready" in second.log(), first.log)
         assert (fetch(first, "/livez"), fetch(first, "/targets")) == ((200, "ok\n"), (200, "[]\n"))
-        assert fetch(first, "/readyz")[0] == 503
+        assert fetch(first, "/readyz")[0] == fetch(first, "/servingz")[0] == 503
         assert health_has("run `raftkv-ctl init`", 5)
 
         arguments = ["init", "--replicas", "1", "--groups", "1", "--timeout", str(HANG_S)]
@@ -110,12 +162,49 @@ def test_metrics_probes_and_health_follow_the_cluster(tmp_path: Path) -> None:
         wait_until(lambda: total([controller], "raftkv_group_missing_replicas", group="1") == 1)
         wait_until(lambda: scrape(owner)["raftkv_node_daemon_up", (("gid", "1"), ("role", "shardkv"))] == 0)
         wait_until(lambda: "keeps it stopped" in fetch(owner, "/readyz")[1])
+        assert fetch(owner, "/servingz") == (200, "ok\n")
 
         first.popen.terminate()
         assert first.wait() == 0
         wait_until(lambda: health_has("no contact with the controllers", 5), second.log)
     finally:
         for node in (first, second):
+            if node.running:
+                node.popen.terminate()
+                node.wait()
+
+
+@pytest.mark.cluster
+@pytest.mark.release
+def test_drained_node_leaves_the_load_balancer_until_it_has_restarted(tmp_path: Path) -> None:
+    port, hosts = free_base_port(), [f"127.0.0.{number}" for number in (1, 2, 3)]
+    addresses = [f"{host}:{port}" for host in hosts]
+    nodes = [
+        Process(
+            host,
+            ["node", "--listen", address, "--join", ",".join(addresses), "--metrics-listen", metrics],
+            address,
+            tmp_path,
+        )
+        for host, address in zip(hosts, addresses, strict=True)
+        for metrics in [f"{host}:{port + 100}"]
+    ]
+    drained = nodes[0]
+    try:
+        for node in nodes:
+            node.start()
+        for arguments in (["init", "--groups", "1"], ["drain", drained.address]):
+            ran = run("raftkv-ctl", *arguments, "--timeout", str(HANG_S), RAFTKV_CONTROLLERS=",".join(addresses))
+            assert ran.code == 0, ran.err
+        wait_until(lambda: fetch(drained, "/servingz") == (503, "[-]serving failed: it is drained\n"), drained.log)
+        wait_until(lambda: fetch(drained, "/readyz") == fetch(nodes[1], "/servingz") == (200, "ok\n"))
+        drained.popen.terminate()
+        assert drained.wait() == 0
+        drained.start()
+        wait_until(lambda: drained.log().count("is ready") > 1, drained.log)
+        wait_until(lambda: fetch(drained, "/servingz") == (200, "ok\n"), drained.log)
+    finally:
+        for node in nodes:
             if node.running:
                 node.popen.terminate()
                 node.wait()
