@@ -108,6 +108,7 @@ class RedisConnection(asyncio.Protocol):
             self._close_with("ERR max number of clients reached")
         else:
             gateway.sessions[session] = None
+            gateway.pool.start()
             session.login = gateway.logins.connect(session.peername, None, self._revoke)
             session.login.is_within = self.pipeline.is_within_permissions
             self.login_changed()

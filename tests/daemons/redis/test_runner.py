@@ -37,6 +37,33 @@ def test_a_failed_read_spares_the_worker(is_late: bool) -> None:
     on_a_leader(script)
 
 
+@pytest.mark.parametrize("fails", [False, True])
+def test_the_first_connection_starts_the_worker_of_the_first_script(fails: bool) -> None:
+    async def script(rig: RedisRig) -> None:
+        pool, launches = rig.gateway.pool, []
+        launch = pool._launch
+
+        async def launch_slowly() -> Any:
+            launches.append(now())
+            await asyncio.sleep(10)
+            if fails:
+                raise OSError("out of memory")
+            return await launch()
+
+        pool._launch, began_s = launch_slowly, now()
+        rig.connect()
+        await asyncio.sleep(9)
+        rig.connect()
+        if fails:
+            with pytest.raises(Busy, match="can't start a script worker process: out of memory"):
+                await pool.borrow()
+        else:
+            await pool.borrow()
+            assert len(launches) == 1 and round(now() - began_s) == 10
+
+    on_a_leader(script)
+
+
 @pytest.mark.parametrize(("borrowed", "reason"), [(0, "starting"), (1, "starting"), (WORKERS_MAX, "in use")])
 def test_a_script_without_a_worker_is_told_why(borrowed: int, reason: str) -> None:
     async def script(rig: RedisRig) -> None:

@@ -1,4 +1,4 @@
-"""A daemon's pool of worker processes. The first starts on demand, and the pool grows only while jobs are waiting."""
+"""A daemon's pool of worker processes. The first starts with the first client, and others only while jobs wait."""
 
 from __future__ import annotations
 
@@ -71,9 +71,12 @@ class ProcessWorker:
     async def launch(cls) -> Worker:
         process, ours = spawn()
         worker = cls(process, *await asyncio.open_unix_connection(sock=ours))
-        if isinstance(greeting := await worker.receive(), Failed):
+        try:
+            if isinstance(greeting := await worker.receive(), Failed):
+                raise OSError(greeting.reason + ("" if greeting.is_transient else "; is the lupa package installed?"))
+        except BaseException:
             worker.kill()
-            raise OSError(greeting.reason + ("" if greeting.is_transient else "; is the lupa package installed?"))
+            raise
         return worker
 
     @property
@@ -116,9 +119,15 @@ class Pool:
         self._workers: list[Worker] = []
         self._idle: list[Worker] = []
         self._waiting: deque[asyncio.Future[Worker]] = deque()
-        self._is_growing = False
+        self._is_growing = self._is_started = False
         self._replacements: dict[asyncio.Task[None], bytes] = {}
         """The launches that replace a killed worker, each with the user whose script it was running."""
+
+    def start(self) -> None:
+        """Start the first worker before a script needs it: on a busy machine, that can outlast a script's deadline."""
+        if not self._is_started and not self._is_growing:
+            self._is_started = self._is_growing = True
+            self._tasks.start(self._start(), "redis-workers")
 
     async def borrow(self, identity: bytes = b"") -> Worker:
         """Return a worker, which has to be given back whatever becomes of it. Raise Busy if none can be started.
@@ -181,6 +190,10 @@ class Pool:
         while self._waiting and self._waiting[0].done():
             self._waiting.popleft()
         return self._waiting[0] if self._waiting else None
+
+    async def _start(self) -> None:
+        await self._replace()
+        await self._grow()
 
     async def _replace(self) -> None:
         with suppress(OSError):  # `_grow` reports it to those who wait
