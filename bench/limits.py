@@ -321,13 +321,13 @@ def loaded_scripts(b: Bench):
 
 @case
 def subscribed_patterns(b: Bench):
-    patterns = [f"*{'c?' * 120}{number}*".ljust(8_192, "*") for number in range(1_000)]
+    patterns = [f"{'*' * (number < 16)}{'c?' * 120}{number}*".ljust(8_192, "*") for number in range(1_000)]
     yield
     with b.redis.pubsub() as subscriber:
         subscriber.psubscribe(*patterns)
         for _ in patterns:
             subscriber.get_message(timeout=TIMEOUT_S)
-        b.call("PUBLISH", "c" * 256, "")
+        b.call("PUBLISH", "c" * 8_192, "")
 
 
 @case

@@ -16,6 +16,8 @@ log = logging.getLogger(__name__)
 
 PATTERNS_MAX = 1_000
 """How many different patterns the clients of one daemon may listen to: each message is compared with all of them."""
+PATTERNS_COST_MAX = 4_096
+"""The limit of their total `Glob.cost`. Matching the longest channel name then takes up to about 0.5 s."""
 NAME_COST_BYTES = 400
 """How much memory a subscription takes besides its name."""
 
@@ -78,7 +80,13 @@ class Subscriptions:
         `parsed` has the patterns that the caller has parsed already.
         """
         if topic is Topic.PATTERN:
-            self._globs |= {name: (parsed or {}).get(name) or Glob(name) for name in self.new_patterns(names)}
+            new = {name: (parsed or {}).get(name) or Glob(name) for name in self.new_patterns(names)}
+            if sum(glob.cost for glob in (self._globs | new).values()) > PATTERNS_COST_MAX:
+                raise Refusal(
+                    f"ERR the subscribed patterns of this daemon would cost more than {PATTERNS_COST_MAX} to match; "
+                    "use fewer asterisks, and no ? or [ between two of them"
+                )
+            self._globs |= new
         counts = []
         for name in names:
             if name not in subscriber.names[topic]:
@@ -142,5 +150,5 @@ class Subscriptions:
         yield [b"message" if topic is Topic.CHANNEL else b"smessage"], self.of[topic].get(channel, ())
         if topic is Topic.CHANNEL:
             for pattern, glob in self._globs.items():
-                if channel.find(glob.infix) >= 0 and glob.matches(channel):
+                if channel.startswith(glob.prefix) and channel.find(glob.infix) >= 0 and glob.matches(channel):
                     yield [b"pmessage", pattern], self.of[Topic.PATTERN][pattern]

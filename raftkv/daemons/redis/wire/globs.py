@@ -17,6 +17,8 @@ its length multiplied by that of the key."""
 SLOW_BYTES = 16
 """If a part with ? or [ is longer than this, the pattern is slow to match: others are served before each key that is
 compared with it."""
+PASS_BYTES = 8
+"""In the worst case, the search for this many literal bytes takes as long as that for one ? or [."""
 PARSE_WORK_BYTES = 256
 """What each byte of a pattern counts as long work."""
 COUNT_DEFAULT = 10
@@ -62,9 +64,9 @@ def scan_options(args: Request) -> tuple[bytes, int, bytes | None]:
 class Glob:
     """A pattern in Redis' form: * ? [a-z] [^x], and \\ before a character that is meant literally.
 
-    The parts between the stars are searched for one after the other, each as early in the key as possible. The search
-    for a literal part takes time in proportion to the key's length. For a part with ? or [ that time is multiplied by
-    the part's length, so the length is limited.
+    The parts between the stars are searched for one after the other, each as early in the key as possible. A search
+    may take time in proportion to the key's length times the part's. That is much slower with ? or [, so the length of
+    such a part is limited.
     """
 
     def __init__(self, pattern: bytes) -> None:
@@ -75,10 +77,12 @@ class Glob:
         first = self._parts[0]
         self.prefix = first.literal
         """All matching keys begin with this."""
-        self.infix = max((part.literal for part in self._parts), key=len)
-        """All matching keys have this somewhere."""
+        self.infix = max((part.literal for part in self._parts), key=len)[-PASS_BYTES:]
+        """All matching keys have this somewhere. It is short, so that a search for it is one pass."""
         self.is_slow = any(part.pattern is not None and part.size > SLOW_BYTES for part in self._parts)
         """Whether it may take a millisecond to match one key with the pattern."""
+        self.cost = sum(part.size if part.pattern else 1 + part.size // PASS_BYTES for part in self._parts[1:-1])
+        """Bounds the time of a match, in passes over the key. Only the parts between two stars are searched for."""
 
     def matches(self, key: bytes) -> bool:
         first, *between = self._parts
@@ -115,9 +119,10 @@ class Part(NamedTuple):
 
     def find(self, key: bytes, start: int) -> int:
         """The first position from `start` on where the part matches; -1 if there is none."""
+        if self.pattern is not None or self.size > PASS_BYTES:
+            note_work(self.size * (len(key) - start))
         if self.pattern is None:
             return key.find(self.literal, start)
-        note_work(self.size * (len(key) - start))
         found = self.pattern.search(key, start)
         return -1 if found is None else found.start()
 
