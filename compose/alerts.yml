@@ -124,6 +124,15 @@ groups:
           summary: "group {{ $labels.gid }} has dropped jobs that it could not requeue"
           action: "Search the group's logs for 'dropped' to see the keys, and find the client that overwrote them"
 
+      - alert: RaftKVOversizedCommands
+        # One refusal leaves the window before the alert fires. A stuck scheduler keeps retrying.
+        expr: sum(increase(raftkv_redis_oversized_commands_total[15m])) > 0
+        for: 20m
+        labels: {severity: warning}
+        annotations:
+          summary: "Redis commands keep being refused for their size, so a job scheduler may be stuck"
+          action: "Search the logs for 'oversized' to see the client, and shrink its backlog as in docs/collections.md"
+
       - alert: RaftKVBackupTooOld
         # Ignore controllers that are not ready: a partitioned or lagging controller reports a stale age.
         expr: max(raftkv_backup_age_seconds unless on (instance) raftkv_ready == 0) > 26 * 3600

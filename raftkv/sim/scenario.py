@@ -80,7 +80,7 @@ class WorkPlan:
     redis: float = 0.0
     """Share of the client processes whose plain operations go through the Redis gateway."""
     messages: bool = False
-    """Whether clients also publish, subscribe and flush at the gateway. `redis` must not be 0 then."""
+    """Whether clients also publish, subscribe, flush and scan at the gateway. `redis` must not be 0 then."""
     scans: float = 0.01
     """Share of the operations that are scans; each counts as a read of every key that it covers."""
     mix: dict[str, float] = field(

@@ -244,6 +244,22 @@ tests:
       - {eval_time: 35m, alertname: RaftKVJobsDropped}
 
   - interval: 1m
+    name: one oversized command, and later one every ten minutes
+    input_series:
+      - {series: 'raftkv_redis_oversized_commands_total{gid="1"}', values: 0x4 1x34 2x9 3x9 4x9 5x30}
+    alert_rule_test:
+      - {eval_time: 18m, alertname: RaftKVOversizedCommands}
+      - {eval_time: 26m, alertname: RaftKVOversizedCommands}
+      - eval_time: 65m
+        alertname: RaftKVOversizedCommands
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: "Redis commands keep being refused for their size, so a job scheduler may be stuck"
+              action: "Search the logs for 'oversized' to see the client, and shrink its backlog as in docs/collections.md"
+      - {eval_time: 90m, alertname: RaftKVOversizedCommands}
+
+  - interval: 1m
     name: a damaged replica, and a scrub that never completes
     input_series:
       - {series: 'raftkv_storage_damaged{instance="a:9000"}', values: 0x10 1x30}

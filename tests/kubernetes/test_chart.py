@@ -280,3 +280,8 @@ def test_the_operator_gets_the_same_targets():
     assert nodes["staticConfigs"] == plain[1]["static_configs"]
     assert len(nodes["staticConfigs"][0]["targets"]) == 5
     assert [each["relabelings"][0]["replacement"] for each in (daemons, nodes)] == [each["job_name"] for each in plain]
+
+
+def test_redis_service_keeps_a_client_at_one_pod():
+    (service,) = (each for each in of_kind("Service", EVERYTHING) if each["metadata"]["name"] == "raftkv-redis")
+    assert service["spec"]["sessionAffinity"] == "ClientIP"

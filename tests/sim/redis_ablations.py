@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.transactions import Transaction
+from raftkv.daemons.redis.execution.cursors import Cursors, ScanPosition
 from raftkv.daemons.redis.execution.jobs import WorkerJob
 from raftkv.daemons.redis.execution.local import LocalStore
 from raftkv.daemons.redis.execution.queues import Batch
@@ -56,6 +57,15 @@ def subscribers_stay(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Subscriptions, "close", lambda *_: None)
 
 
+def cursors_are_not_fetched(patch: pytest.MonkeyPatch) -> None:
+    """A daemon restarts the SCAN if the cursor is another daemon's."""
+
+    async def resolve(self: Cursors, cursor: int) -> ScanPosition:
+        return self._own(cursor) or ScanPosition()
+
+    patch.setattr(Cursors, "resolve", resolve)
+
+
 SCRIPTS = load("scripts")
 HOT = replace(
     SCRIPTS,
@@ -68,6 +78,9 @@ REDIS_ABLATIONS = {
     "Redis SET proposed twice": Ablation(set_sent_again, load("redis"), NOT_LINEARIZABLE, 10),
     "read-only script not validated": Ablation(reading_script_not_checked, HOT, WRONG, 10),
     "single-key script writes unconditionally": Ablation(one_key_written_blindly, HOT, WRONG, 10),
+    "SCAN cursor of another daemon not fetched": Ablation(
+        cursors_are_not_fetched, load("messages"), ("ScansFindEveryKey",), 10
+    ),
     "subscriber stays connected after a possible message loss": Ablation(
         subscribers_stay, load("messages"), ("NoMessageIsMissed",), 10
     ),

@@ -160,3 +160,14 @@ def test_notifications_need_read_and_outlast_the_revocation_of_another_user(secu
         assert sorted(stays.reply()[2] for _ in keys) == keys
         assert goes.rest() == b""
     admin.config_set("notify-keyspace-events", "")
+
+
+def test_a_cursor_from_another_daemon_grants_no_permissions(secured: Secured) -> None:
+    secured.add_users({"lister": {b"listed/": WRITE}, "half": {b"listed/b": WRITE}})
+    with redis.Redis.from_url(secured.url("lister")) as lister, redis.Redis.from_url(secured.url("half", 1)) as half:
+        lister.mset({f"listed/{name}{{t}}": 1 for name in ("a1", "a2", "b1", "b2")})
+        cursor, keys = lister.scan(0, match="listed/*", count=1)
+        assert keys == [b"listed/a1{t}"]
+        with pytest.raises(redis.exceptions.NoPermissionError):
+            half.scan(cursor, match="listed/*")
+        assert half.scan(cursor, match="listed/b*") == (0, [b"listed/b1{t}", b"listed/b2{t}"])

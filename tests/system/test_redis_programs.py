@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import redis
 
+from raftkv.daemons.redis.execution.scanning import KEYS_MAX
 from tests.system.cluster import Cluster, Process, running
 from tests.system.resp import TOO_LATE, Resp, packed
 from tests.waiting import HANG_S, attempts, wait_until
@@ -271,6 +272,30 @@ def test_too_many_channels_are_not_listed(at: Connect) -> None:
 
 
 # ---- databases
+
+
+@pytest.mark.parametrize("in_script", [False, True])
+def test_a_scan_continues_at_any_daemon(at: Connect, in_script: bool) -> None:
+    daemons, names = [at(1), at(2)], sorted(b"key%d" % number for number in range(40))
+    assert daemons[0].ask("mset", *(each for name in names for each in (name, 1))) == b"OK"
+    scan = ["eval", "return redis.call('scan', unpack(ARGV))", 0] if in_script else ["scan"]
+    cursor, found = daemons[0].ask(*scan, 0, "count", 3)
+    while cursor != b"0":
+        daemons.reverse()
+        cursor, keys = daemons[0].ask(*scan, cursor, "count", 3)
+        found += keys
+    assert sorted(found) == names
+
+
+def test_dbsize_counts_more_keys_than_keys_examines(at: Connect) -> None:
+    resp = at(1)
+    assert ask(resp, "select 1; set other 1; select 0") == [b"OK"] * 3
+    assert resp.ask("set", b"\xff\xff", "behind the other databases") == b"OK"
+    for start in range(0, KEYS_MAX, 2_000):
+        resp.send(b"".join(packed("set", f"{{t}}{number}", "") for number in range(start, start + 2_000)))
+        assert {resp.reply() for _ in range(2_000)} == {b"OK"}
+    assert "keys to examine" in str(resp.ask("keys", "*"))
+    assert ask(resp, "dbsize; select 1; dbsize; flushall") == [KEYS_MAX + 1, b"OK", 1, b"OK"]
 
 
 def test_databases_are_apart_and_their_prefix_shows_only_natively(at: Connect, shared_cluster: Cluster) -> None:

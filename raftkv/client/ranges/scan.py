@@ -271,13 +271,18 @@ class Scanner:
         pairs = [(key, value) for key, value in page.pairs if key < high]
         return Page(pairs, None if page.last_key is None or page.last_key >= high else page.last_key)
 
-    async def count(self, tally: Tally) -> None:
-        """Add the number of keys to `tally`."""
+    async def count(self, tally: Tally, only: set[int] | None = None) -> None:
+        """Add the number of keys to `tally`: those in all shards, or `only` in these."""
         spans = await self._spans()
+        if only is not None:
+            spans = [span._replace(shards=sorted(only.intersection(span.shards))) for span in spans]
+            spans = [span for span in spans if span.shards]
         if self.has_ranges:
             await count_ranges(partial(self._range, COUNT_ONLY), spans, tally.add)
         else:
-            await self.visit(await self.shards(), lambda pairs: tally.add(len(pairs)))
+            await self.visit(
+                sorted([shard for span in spans for shard in span.shards]), lambda pairs: tally.add(len(pairs))
+            )
 
     async def visit(self, shards: Sequence[int], visitor: Callable[[list[Pair]], Awaitable[None]]) -> None:
         """Pass each page of these shards to `visitor`, in no order."""

@@ -188,7 +188,11 @@ class DaemonCollector:
                 "raftkv_sessions": machine.sessions_in_memory,
             } | _reconciler(role.reconciler)
         if isinstance(role, ShardKvRole):
-            return _shardkv(role) | {"raftkv_redis_blocked_clients": self._daemon.blocked_clients}
+            gateway = self._daemon.gateway
+            return _shardkv(role) | {
+                "raftkv_redis_blocked_clients": self._daemon.blocked_clients,
+                "raftkv_redis_oversized_commands_total": 0 if gateway is None else gateway.oversized.total,
+            }
         return _coordinator(role)
 
 

@@ -170,6 +170,11 @@ METRICS = (
         roles=("shardkv",),
     ),
     Metric(
+        "raftkv_redis_oversized_commands_total", COUNTER,
+        "Redis commands, transactions and scripts refused because they handle too much data at once.",
+        roles=("shardkv",),
+    ),
+    Metric(
         "raftkv_requeued_elements_total", COUNTER,
         "Elements of blocking pops put back while this replica led; cause is disconnected (the client had gone) or "
         "unacknowledged (the delivery was not confirmed, so the job may run twice).",

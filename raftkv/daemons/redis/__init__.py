@@ -14,6 +14,7 @@ A module imports only from those listed below it:
     permissions   compares a command with a user's permissions
     commands/     one function for each command
     gateway       state shared by the sessions of one daemon
+    oversized     counts the commands that are refused for their size
     blocking      blocking commands, and the clients that wait in them
     nodes         the other daemons' listeners, for CLUSTER and MOVED
     scripting/    the daemon's side of scripts

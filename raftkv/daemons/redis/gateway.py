@@ -16,13 +16,16 @@ from raftkv.daemons.inspection.slow_log import RECORDS_DEFAULT, SlowLog
 from raftkv.daemons.redis.blocking import BlockingCommands
 from raftkv.daemons.redis.execution.census import Census
 from raftkv.daemons.redis.execution.command import Command, Kind
+from raftkv.daemons.redis.execution.cursors import Cursors
 from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.daemons.redis.execution.executor import Executor
 from raftkv.daemons.redis.execution.jobs import WorkerJob
+from raftkv.daemons.redis.execution.key_counts import KeyCounts
 from raftkv.daemons.redis.execution.local import LocalStore
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.execution.scanning import Scanner, Scope
 from raftkv.daemons.redis.nodes import Nodes
+from raftkv.daemons.redis.oversized import Oversized
 from raftkv.daemons.redis.pubsub.bus import Bus
 from raftkv.daemons.redis.pubsub.notifications import Notifications
 from raftkv.daemons.redis.scripting.messages import Ask, Lacks
@@ -113,7 +116,6 @@ class Gateway:
         redirect = None if self.nodes is None else self.nodes.redirection
         self.executor = Executor(local, RemoteStore(kv, self.runner.run, tasks), redirect, rng)
         self.blocking = BlockingCommands(self.executor, tasks, self.boot)
-        self.scanner = Scanner(kv, public_rng, local.shards if self.is_cluster else None)
         self.bus = Bus(
             options,
             self.boot,
@@ -122,8 +124,11 @@ class Gateway:
             self._answer_node,
             tasks,
         )
+        cursors = Cursors(self.boot, public_rng, self.bus.ask)
+        self.scanner = Scanner(kv, public_rng, local.shards if self.is_cluster else None, cursors)
         self.notifications = Notifications(options, kv, self.bus.subscriptions, logins, tasks)
         self.pause = Pause()
+        self.oversized = Oversized()
         self.sessions: dict[Session, None] = {}
         self.reset()
 
@@ -132,6 +137,7 @@ class Gateway:
         self.runner.kill()
         self.notifications.configure(self.notifications.initial_flags)
         self.census = Census(self.scanner, self.tasks)
+        self.key_counts = KeyCounts(self.scanner, self.tasks)
         self.sources = Sources()
         self.pause.end()
         self.slow_log.records.clear()

@@ -9,8 +9,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.redis.admission import admit
-from raftkv.daemons.redis.commands import clients, pubsub, scripts
+from raftkv.daemons.redis.commands import clients, pubsub, scans, scripts
 from raftkv.daemons.redis.connection import RedisConnection
+from raftkv.daemons.redis.execution import cursors
 from raftkv.daemons.redis.execution.command import Kind
 from raftkv.daemons.redis.execution.jobs import WorkerJob
 from raftkv.daemons.redis.gateway import Gateway
@@ -46,7 +47,12 @@ FORWARDED_STRANGERS_MAX = 512
 LACKS_MAX = 1_024
 """How many audited refusals of scripts a session remembers. A retry audits further ones again."""
 
-_BROADCASTS = {b"client": clients.answer_here, b"pubsub": pubsub.answer_here, b"script": scripts.answer_here}
+_BROADCASTS = {
+    b"client": clients.answer_here,
+    b"pubsub": pubsub.answer_here,
+    b"script": scripts.answer_here,
+    cursors.QUESTION: scans.answer_here,
+}
 
 
 class RedisListener:
@@ -92,7 +98,7 @@ class RedisListener:
     async def share(self, address: str, readiness: Callable[[], list[Check]], strangers: Strangers | None) -> None:
         """Compete with the node's other shardkv daemons for its Redis address.
 
-        With SO_REUSEPORT a client's pool would span daemons, but a SCAN cursor is valid in only one.
+        With SO_REUSEPORT a client's pool would span daemons, and each would need its own script workers.
         """
         while True:
             await asyncio.sleep(SHARE_RETRY_S)

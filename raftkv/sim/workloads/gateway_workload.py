@@ -1,4 +1,4 @@
-"""Redis clients that use Pub/Sub and FLUSHDB. They check their own results, because histories omit these commands."""
+"""Redis clients that use Pub/Sub, FLUSHDB, SCAN and DBSIZE. They check their own results, which histories omit."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 from raftkv.machines.group.clearing import FEW_KEYS_MAX
 from raftkv.protocol.errors import RaftKVError
@@ -14,6 +15,7 @@ from raftkv.sim.workloads.redis_user import Gateways
 
 SETTLE_S = 10.0
 """How long after the faults a subscriber may stay connected although it has missed a message."""
+SCANNED_KEYS = sorted(b"scanned-%d" % number for number in range(12))
 
 
 class GatewayUsers:
@@ -93,3 +95,28 @@ class GatewayUsers:
                 flushed.append(arguments[0])
                 self._probes.hit("database flushed")
             await asyncio.sleep(rng.random())
+
+    async def scan(self, gateways: Gateways, rng: random.Random) -> None:
+        """Scan and count database 2, whose keys never change. Like a load balancer, pick any daemon for each step."""
+
+        async def ask(*arguments: bytes) -> Any:
+            await gateways.connect()
+            await gateways.ask_same(b"SELECT", b"2")
+            return await gateways.ask_same(*arguments)
+
+        unwritten = list(SCANNED_KEYS)
+        while not self._is_stopping():
+            with suppress(RaftKVError):
+                while unwritten:
+                    await ask(b"SET", unwritten[-1], b"")
+                    unwritten.pop()
+                if (count := await ask(b"DBSIZE")) != len(SCANNED_KEYS):
+                    self._violate(f"ScansFindEveryKey: DBSIZE returned {count} for {len(SCANNED_KEYS)} keys")
+                cursor, found = await ask(b"SCAN", b"0", b"COUNT", b"5")
+                while cursor != b"0":
+                    cursor, keys = await ask(b"SCAN", cursor, b"COUNT", b"5")
+                    found += keys
+                if sorted(found) != SCANNED_KEYS:
+                    self._violate(f"ScansFindEveryKey: a SCAN returned {found}")
+                self._probes.hit("database scanned")
+            await asyncio.sleep(rng.random() * 3)

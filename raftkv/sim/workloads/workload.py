@@ -141,7 +141,7 @@ class Workload:
             users.append(loop.create_task(self._transact(TaskUser(process.host, kv, self.transactions, own), own)))
         if self.plan.messages:
             others = self._gateway_users
-            for work in (others.subscribe, others.publish if number else others.flush):
+            for work in (others.subscribe, others.publish) if number else (others.subscribe, others.flush, others.scan):
                 own = random.Random(rng.getrandbits(64))
                 users.append(loop.create_task(work(self._gateways_of(number, own), own)))
         users += [loop.create_task(run(number, kv)) for run in self.more_users]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 from typing import Any
 
 from raftkv.protocol.credentials import hash_secret
@@ -30,6 +31,13 @@ class OneShard:
 
     async def scan_shards(self, shards: list[int], prefix: bytes, *, limit: int, keys_only: bool) -> Any:
         return {}
+
+    def _scanner(self, keys: Any, keys_only: bool) -> Any:
+        async def count(tally: Any, only: set[int] | None) -> None:
+            page, _ = await self.scan_shard(0, keys.prefix, after=keys.low, limit=10, keys_only=True)
+            await tally.add(len(page))
+
+        return SimpleNamespace(count=count)
 
     async def clear_shard(self, shard: int, prefix: bytes, *, spared: bytes) -> None:
         pass

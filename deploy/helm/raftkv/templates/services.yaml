@@ -40,6 +40,7 @@ metadata:
   annotations: {{ toJson .Values.redis.service.annotations }}
 spec:
   type: {{ .Values.redis.service.type }}
+  sessionAffinity: ClientIP  # a client's pool shares one daemon's CONFIG SET, CLIENT LIST and script cache
   selector: {{ $selector }}
   ports:
     - {name: redis, port: 6379, targetPort: redis}  # by name, so only pods that have restarted with Redis count

@@ -14,12 +14,17 @@ async def scan(gateway: Gateway, database: int, args: Request) -> Any:
     return await gateway.scanner.scan(args, gateway.scope(database))
 
 
+def answer_here(gateway: Gateway, args: Request) -> Any:
+    """Return the position of a cursor to the daemon at which its SCAN continues."""
+    return gateway.scanner.cursors.answer(args)
+
+
 async def keys(gateway: Gateway, database: int, args: Request) -> Any:
     return await gateway.scanner.keys(args[1], gateway.scope(database))
 
 
 async def dbsize(gateway: Gateway, database: int, args: Request) -> Any:
-    return await gateway.scanner.count(gateway.scope(database))
+    return await gateway.key_counts.count(gateway.scope(database))
 
 
 async def randomkey(gateway: Gateway, database: int, args: Request) -> Any:

@@ -1,9 +1,5 @@
 """Commands that iterate over the shards: SCAN, KEYS, DBSIZE, RANDOMKEY, FLUSHDB and FLUSHALL.
 
-A Redis cursor is a number. Here it identifies a position: a shard and a key in that shard. The daemon stores the
-positions of its most recent cursors. It rejects a cursor that is unknown, evicted or from another daemon, so that a
-SCAN never silently skips keys.
-
 In cluster mode each daemon scans the shards of its own group. Shards may migrate in or out during a SCAN. The SCAN
 follows shards that have left, and ends when it has covered every shard that was in the group at any of its steps. KEYS
 and DBSIZE cover the shards that the group serves at a single point in time, or fail with TRYAGAIN.
@@ -17,28 +13,26 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.ranges.scan import Pair
+from raftkv.client.ranges.scan import Pair, Tally, key_range
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import Collection, Value
+from raftkv.daemons.redis.execution.cursors import Cursors, ScanPosition
 from raftkv.daemons.redis.wire.errors import Transient, refusal_of
 from raftkv.daemons.redis.wire.globs import Glob, scan_options
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.daemons.redis.wire.replies import OK, SYNTAX, Refusal, Status
 from raftkv.machines.collections.operations import STRING, TYPE_NAMES
+from raftkv.machines.rows import prefix_end
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import KEY_BYTES_MAX, SHARDS_MAX
 
-CURSORS_MAX = 4_096
-"""How many cursors are remembered, with a key each. The oldest are forgotten first."""
-CURSOR_END = 10**14
-"""Cursors are below this. JavaScript and Lua keep them in a double, which Lua prints with 14 digits."""
 PAGES_MAX = 64
 """How many pages of keys one SCAN reads, even if it finds too few keys: many shards may be empty, or full of expired
 keys."""
 KEYS_MAX = 100_000
-"""How many keys KEYS and DBSIZE go through. If there are more, the command is refused."""
+"""How many keys KEYS goes through. If there are more, the command is refused."""
 KEYS_PAGE = 2_000
-"""How many keys KEYS and DBSIZE read at a time."""
+"""How many keys KEYS reads at a time."""
 AHEAD_MAX = 256
 """How many shards are asked for their first pages together. A SCAN does that once it has found a shard empty, because
 others are likely to be so, too."""
@@ -79,46 +73,14 @@ class Scope(NamedTuple):
 EVERYTHING = Scope()
 
 
-class ScanPosition(NamedTuple):
-    """How far a SCAN has come.
-
-    The SCAN goes through the shards in `wanted`, lowest first, and has been through those in `walked`. Both are sets:
-    bit n is shard n. It goes on behind the key `after` of `shard`, or with the next shard if `after` is None.
-    """
-
-    wanted: int = 0
-    walked: int = 0
-    shard: int = 0
-    after: bytes | None = None
-
-    @property
-    def left(self) -> int:
-        """The shards that the SCAN hasn't been through, as a set."""
-        return self.wanted & ~self.walked
-
-    def next_shard(self) -> int:
-        return self.shard if self.after is not None else (self.left & -self.left).bit_length() - 1
-
-    def then(self, shard: int, after: bytes | None) -> ScanPosition:
-        """Return how far the SCAN has come after a page of keys of `shard`.
-
-        `after` is the page's last key, or None if the shard has no further page.
-        """
-        return ScanPosition(self.wanted, self.walked | (after is None) << shard, shard, after)
-
-
 class Scanner:
-    """Executes these commands for one daemon, and remembers the cursors of its SCANs.
+    """Executes these commands for one daemon. `here` tells for which shards it answers; None stands for all."""
 
-    `rng` makes random cursors, so that one of another daemon is mistaken for one of this daemon's with a probability
-    of at most CURSORS_MAX / CURSOR_END. `here` tells for which shards this daemon answers; None stands for all shards.
-    """
-
-    def __init__(self, kv: RaftKV, rng: random.Random, here: ShardsHere | None) -> None:
+    def __init__(self, kv: RaftKV, rng: random.Random, here: ShardsHere | None, cursors: Cursors) -> None:
         self._kv = kv
         self._rng = rng
         self._here = here
-        self._places: dict[int, ScanPosition] = {}
+        self.cursors = cursors
         self._rounds: dict[Scope, ScanPosition | None] = {}
         """Where the next RANDOMKEY of each database goes on."""
 
@@ -128,15 +90,9 @@ class Scanner:
         if cursor is None:
             raise Refusal("ERR invalid cursor")
         pattern, count, kind = scan_options(args)
-        if cursor == 0:
-            place = ScanPosition()
-        elif cursor in self._places:
-            place = self._places.pop(cursor)
-            self._places[cursor] = place  # now it is the last to be forgotten
-        else:
-            raise Refusal("ERR unknown or expired cursor; restart the scan with cursor 0 and stay on the same daemon")
+        place = await self.cursors.resolve(cursor) if cursor else ScanPosition()
         place, found = await self._step(scope, place, Glob(pattern), count, kind)
-        return [b"%d" % (self._remember(place) if place.left else 0), found]
+        return [b"%d" % (self.cursors.issue(place) if place.left else 0), found]
 
     async def random_key(self, scope: Scope) -> bytes | None:
         """Execute RANDOMKEY: take the next step of a scan that wraps around, and pick one of its keys."""
@@ -165,11 +121,16 @@ class Scanner:
 
         return await self._of_one_moment(matching)
 
-    async def count(self, scope: Scope = EVERYTHING) -> int:
-        """Execute DBSIZE: return the number of keys. Raise Refusal if there are too many, or a RaftKVError."""
+    async def count(self, scope: Scope, tally: Tally) -> int:
+        """Have the groups count the keys. `tally` has the number so far. Raise Refusal or a RaftKVError."""
+        ranges = [key_range(scope.prefix, end=scope.hidden or None)]
+        if scope.hidden:
+            ranges.append(key_range(scope.prefix, start=prefix_end(scope.hidden)))
 
         async def counted(shards: int) -> int:
-            return sum([1 async for _ in self._all(shards, scope, b"")])
+            tally.total, only = 0, None if self._here is None else set(_lowest(shards, SHARDS_MAX))
+            await gather_ordered([self._kv._scanner(keys, keys_only=True).count(tally, only) for keys in ranges], 2)
+            return tally.total
 
         return await self._of_one_moment(counted)
 
@@ -274,15 +235,6 @@ class Scanner:
                 raise Refusal(_TOO_MANY)
             for key, _ in page:
                 yield key
-
-    def _remember(self, place: ScanPosition) -> int:
-        if len(self._places) >= CURSORS_MAX:
-            del self._places[next(iter(self._places))]
-        cursor = 0
-        while not cursor or cursor in self._places:
-            cursor = self._rng.randrange(CURSOR_END)
-        self._places[cursor] = place
-        return cursor
 
 
 def _lowest(shards: int, count: int) -> list[int]:

@@ -97,6 +97,8 @@ class Link:
     def __init__(self, address: str) -> None:
         self.address = address
         self.channel: Channel | None = None
+        self.boot: int | None = None
+        """The boot ID in the daemon's last answer."""
         self.is_down = False
         """Whether the last attempt failed. Messages are dropped meanwhile."""
         self.is_vacant = False
@@ -185,8 +187,13 @@ class Bus:
             post.end_wait()
         return post.done
 
-    async def ask(self, words: Request, timeout_s: float) -> tuple[list[Any], list[str]]:
-        """Put a question to the other daemons. Return their answers, and the addresses of those that gave none."""
+    async def ask(
+        self, words: Request, timeout_s: float, has_boot: Callable[[int], bool] | None = None
+    ) -> tuple[list[Any], list[str]]:
+        """Put a question to the other daemons. Return their answers, and the addresses of those that gave none.
+
+        `has_boot` selects the daemons by their boot IDs.
+        """
         answers: list[Any] = []
         silent: list[str] = []
         scope = task_deadline()
@@ -203,7 +210,10 @@ class Bus:
                     return
             silent.append(link.address)
 
-        await gather_ordered([ask_one(link) for link in self._links if not link.is_vacant], len(self._links))
+        links = [link for link in self._links if not link.is_vacant]
+        if has_boot is not None:
+            links = [link for link in links if link.boot is not None and has_boot(link.boot)]
+        await gather_ordered([ask_one(link) for link in links], len(self._links))
         return answers, silent
 
     def handle(self, request: GatewayRequest) -> Any:
@@ -258,9 +268,9 @@ class Bus:
             self.subscriptions.close("this daemon's group has left the cluster")
 
     def _try_again(self) -> None:
-        """Use the links that are down again, at once: some daemon has started, or is back."""
+        """Use the links that are down or closed again, at once: some daemon has started, or is back."""
         for link in self._links:
-            if link.is_down:
+            if link.is_down or (link.channel is not None and link.channel.closed):
                 link.is_down = link.is_vacant = False
                 link.wake.set()
 
@@ -308,6 +318,7 @@ class Bus:
                 link.channel.abort()
         else:
             link.is_down = link.is_vacant = False
+            link.boot = boot
             self._senders.expect(address, boot)
         link.asked_s = float("inf")
         for post, count in zip(posts, receivers, strict=True):
