@@ -359,6 +359,8 @@ class Pipeline:
             self.send(b":%d\r\n" % result)
         else:
             reply: Any = refusal_of(result) if isinstance(result, RaftKVError) else result
+            if isinstance(reply, Refusal):
+                self._gateway.oversized.note(session, reply)
             if session.requests <= self._pipelined_until and isinstance(reply, Refusal):
                 reply = reply if request[0].lower() == b"exec" else within_a_pipeline(reply)
             if session.login.is_checked and isinstance(reply, Refusal) and not session.login.permissions.allows(ADMIN):
