@@ -43,10 +43,6 @@ Each figure is the maximum of up to three runs of `python -m bench.limits`, with
 group, all on two cores of a 2 GHz Xeon. Uncompiled daemons take two to three times as long, and the delays of
 concurrent requests add up.
 
-One combination is slower: a message is matched against every subscribed pattern, which takes up to 7 ms for a pattern
-with many `?` or `[`, and a channel name of 8 KiB. Hundreds of these can stall a daemon until it loses its leadership.
-Disconnect their subscriber with CLIENT KILL, and revoke its `channel` permission.
-
 Two kinds of request can time out on every attempt, and must be split:
 
 - A Redis command, even DEL or EXISTS, has 4 s to read its keys' values. That suffices for a few gigabytes.
@@ -255,7 +251,7 @@ _REDIS = (
     ),
     Limit(
         "daemons.redis.execution.scanning.KEYS_MAX",
-        "keys scanned by KEYS or DBSIZE",
+        "keys scanned by KEYS",
         "keys to examine; use SCAN",
     ),
     Limit("daemons.redis.execution.scanning.KEYS_BYTES_MAX", "the reply to KEYS", "the matching keys exceed"),
@@ -296,6 +292,12 @@ _REDIS = (
         "daemons.redis.pubsub.subscriptions.PATTERNS_MAX",
         "subscribed Pub/Sub patterns per daemon",
         "the clients of one daemon can subscribe to at most",
+    ),
+    Limit(
+        "daemons.redis.pubsub.subscriptions.PATTERNS_COST_MAX",
+        "cost of those patterns: a part between two `*` counts its length if it contains `?` or `[`, and otherwise 1 "
+        "plus an eighth of its length; `news.*` costs 0, `*news*` 1, and `*n?ws*` 4",
+        "the subscribed patterns of this daemon would cost more than",
     ),
     Limit(
         "daemons.redis.connection.UNREAD_BYTES_MAX",
