@@ -35,7 +35,9 @@ _FILES = ("tls_cert", "tls_key", "tls_ca", "cluster_key")
     help="Directory for all replicas on this node.",
 )
 @option("--advertise", metavar="HOST:PORT", help="This node's address, if other machines can't use that of --listen.")
-@option("--metrics-listen", metavar="HOST:PORT", help="HTTP address for /metrics, /targets, /livez and /readyz.")
+@option(
+    "--metrics-listen", metavar="HOST:PORT", help="HTTP address for /metrics, /targets, /livez, /readyz and /servingz."
+)
 @option("--redis-listen", metavar="HOST:PORT", help="Address to listen on for Redis clients.")
 @option("--max-replicas", type=click.IntRange(min=1), metavar="N", help="The most daemons to run, to limit memory.")
 @option(
