@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.ranges.scan import Tally
-from raftkv.daemons.redis.execution.key_counts import EXACT_KEYS_MAX, WAIT_S, KeyCounts
+from raftkv.daemons.redis.execution.key_counts import EXACT_KEYS_MAX, PREVIOUS_S_MAX, WAIT_S, KeyCounts
 from raftkv.daemons.redis.execution.scanning import EVERYTHING, Scope
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import Unavailable
@@ -81,6 +81,13 @@ async def test_a_slow_count_continues_in_the_background(database: Database) -> N
     await asyncio.sleep(20)
     assert database.running == 0
     assert await database.dbsize(LARGE + 20, 20) == (LARGE + 10, WAIT_S)
+
+
+@with_database
+async def test_an_old_count_is_never_returned(database: Database) -> None:
+    await database.dbsize(2 * LARGE, 1)
+    await asyncio.sleep(PREVIOUS_S_MAX + 1)
+    assert await database.dbsize(LARGE, 20) == (LARGE, 20)
 
 
 @with_database
