@@ -50,6 +50,24 @@ Two kinds of request can time out on every attempt, and must be split:
   shards, use hash tags or smaller transactions to stay below about 3,000 shards each.
 """
 
+_KNOWN_DEFECTS = """\
+## Known defects
+
+- `leave --lost` can [undo an acknowledged commit](groups.md#lost-groups) if no disk of the group survives.
+- Lost controllers [can't be rebuilt in place](recovery.md#the-controllers); the data moves to a new cluster.
+- A [large backlog](collections.md#backlogs) can stop RQ's or huey's scheduler. An alert reports the refused commands.
+- A read across [millions of deleted keys](python.md#large-deletions) blocks a daemon until they are compacted.
+- Python can discard the exception of a job's [time limit](python.md#time-limits) while the SDK logs.
+- The blocking client doesn't retry the [release of a transaction's locks](python.md#transactions); they expire.
+- One unreachable daemon [disconnects all subscribers](redis.md#pubsub), and again when it returns.
+- A leader whose name resolution broke before its election [stays leader](decisions/0043-partial-failures.md).
+- [In a bucket](backup.md#object-storage), a foreign object can block a prefix, failed backups can exhaust a quota, and
+  every restore downloads the whole backup.
+- An engine with thousands of tables rewrites its MANIFEST at every flush, until it restarts.
+- The Helm chart doesn't work with [Argo CD or `kubectl rollout`](kubernetes.md#change-the-cluster), and a group without
+  a leader [removes its pods from the Services](kubernetes.md#connect).
+"""
+
 NO_ERROR = "*no error:* "
 
 
@@ -364,7 +382,8 @@ def number(limit: Limit) -> float:
 
 def page() -> str:
     """Return the text of docs/limits.md."""
-    return "\n".join([_HEAD, *(line for title, limits in SECTIONS.items() for line in _section(title, limits)), _TAIL])
+    tables = (line for title, limits in SECTIONS.items() for line in _section(title, limits))
+    return "\n".join([_HEAD, *tables, _TAIL, _KNOWN_DEFECTS])
 
 
 def _section(title: str, limits: tuple[Limit, ...]) -> Iterator[str]:

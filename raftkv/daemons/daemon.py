@@ -204,8 +204,8 @@ class Daemon:
         )
         founding: Founding = Founding(options, store, self._peers, self._tasks, self._rng, self._begin)
         self._members = Members(options, store, self._peers, self._tasks)
-        machine = self._role.machine if isinstance(self._role, ShardKvRole) else None
-        self._backups = Backups(options.name, store, self._tasks, machine, store.free_bytes)
+        kv_machine = self._role.machine if isinstance(self._role, ShardKvRole) else None
+        self._backups = Backups(options.name, store, self._tasks, kv_machine, store.free_bytes)
         inspect = InspectRequests(
             options, self.slow_log, self.events, lambda: self._service.clients, lambda: self.gateway
         )
