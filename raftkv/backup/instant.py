@@ -175,11 +175,11 @@ class _Attempt:
         left = [Group(str(gid), "shardkv", gid, at) for gid, at in sorted(self._left.items()) if gid not in known]
         groups = [*needed, *left]
         seen = await gather_ordered([look_at(self._client, group) for group in groups], len(groups))
-        views = {}
+        views, level = {}, (seen[0].leader or {}).get("level", 0)
         for group, view in zip(groups, seen, strict=True):
             if view.leader_address is not None:
                 views[group], self._leaders[group] = view, view.leader_address
-            elif group in needed and group.role != "coordinator":
+            elif group in needed and (group.role != "coordinator" or level < MORE_COORDINATORS_LEVEL):
                 raise Unavailable(f"no leader of {group} responds")
         return views
 
@@ -260,7 +260,7 @@ def _check_coordinators(standing: ConfigReply, copies: Sequence[Copy]) -> None:
     copied = {copy.files.gid for copy in copies if copy.files.role == "coordinator"}
     deciders = [copy.deciders for copy in copies if copy.files.role == "shardkv"]
     for gid in sorted(standing.coordinators.keys() - copied):
-        if standing.level.number < MORE_COORDINATORS_LEVEL or any(each is None or gid in each for each in deciders):
+        if any(each is None or gid in each for each in deciders):
             raise Unavailable(f"no leader of {GroupId(COORDINATOR, gid).title} responds")
 
 

@@ -206,11 +206,12 @@ class Shortcut:
             except BaseException as error:
                 is_interrupted = not isinstance(error, (OSError, ValueError)) or is_from_signal_handler(error)
                 if is_interrupted or not self._has_short_timeout():
-                    group.move_on(address)  # a caller's deadline may interrupt every dial of a silent leader
+                    if not any_replica:
+                        group.move_on(address)  # a caller's deadline may interrupt every dial of a silent leader
+                    if any_replica or not is_interrupted:
+                        self._redial_at[address] = now + REDIAL_S
                 if is_interrupted:
                     raise
-                if not self._has_short_timeout():
-                    self._redial_at[address] = now + REDIAL_S
                 return None
             finally:
                 self._dialing.discard(first)

@@ -7,7 +7,6 @@ request has ended. `retry` decides what follows a failed attempt.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import random
 import time
@@ -207,7 +206,7 @@ class Caller:
                 raise call.deadline_error(
                     replicas.silence, "controllers" if replicas.role == "controller" else "replicas"
                 )
-            address = replicas.pick_any(now) if any_replica else replicas.pick(now)
+            address = self._pick_any(call, replicas, now) if any_replica else replicas.pick(now)
             relayed = not any_replica and address == replicas.relay
             if relayed:
                 self._redial_leader(replicas, now)
@@ -303,13 +302,31 @@ class Caller:
         """
         address = replicas.leader_to_redial(now)
         if address is not None:
-            task = asyncio.get_running_loop().create_task(self._redial(replicas, address), name=f"look for {address}")
-            self._redials.add(task)
-            task.add_done_callback(self._redials.discard)
+            self._start_redial(replicas, address)
+
+    def _pick_any(self, call: Call, replicas: Replicas, now: float) -> str:
+        """Return the replica for a follower read. One that has failed is dialled in the background, if another one
+        is connected."""
+        address = replicas.pick_any(now)
+        if replicas.has_failed(address) and self.pool.ready(address) is None:
+            for other in replicas.addresses:
+                if other not in call.visited and self.pool.ready(other) is not None:
+                    replicas.failed(address, now, silent=False)
+                    self._start_redial(replicas, address)
+                    return other
+        return address
+
+    def _start_redial(self, replicas: Replicas, address: str) -> None:
+        task = asyncio.get_running_loop().create_task(self._redial(replicas, address), name=f"look for {address}")
+        self._redials.add(task)
+        task.add_done_callback(self._redials.discard)
 
     async def _redial(self, replicas: Replicas, address: str) -> None:
-        with contextlib.suppress(RaftKVError):
+        try:
             await self.pool.get(address, timeout_s=CONNECT_TIMEOUT_S)
+        except RaftKVError:
+            replicas.still_unreachable(address)
+        else:
             replicas.reachable(address)
 
     def _note_failure(self, replicas: Replicas, address: str, error: RaftKVError, now: float, *, relayed: bool) -> None:

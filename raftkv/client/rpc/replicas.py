@@ -119,6 +119,8 @@ class Replicas:
         self._note_no_leader(now)
         if hint is None or hint == address:
             self.move_on(address)
+        elif can_relay and hint in self._unreached:  # however long ago: a caller may cancel every dial
+            self.leader, self.relay, self.unreachable = None, address, hint
         elif self._suspect_until.get(hint, 0.0) <= now and hint != self.unreachable:
             self.leader = hint
             self.relay = None
@@ -139,6 +141,15 @@ class Replicas:
         if self.unreachable == address:
             self.leader, self.relay, self.unreachable = address, None, None
             self._suspect_until.pop(address, None)
+            self._unreached.discard(address)
+
+    def still_unreachable(self, address: str) -> None:
+        """Have the next request ask the relay who leads, in case the leader at `address` has been replaced."""
+        if self.unreachable == address and self.relay is not None:
+            self.leader, self.relay = self.relay, None
+
+    def has_failed(self, address: str) -> bool:
+        return address in self._suspect_until
 
     def failed(self, address: str, now: float, *, silent: bool) -> None:
         """Record that `address` couldn't be reached or, if `silent`, didn't answer in time."""

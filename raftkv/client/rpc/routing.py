@@ -23,7 +23,7 @@ from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.reachability import with_reachable_addresses
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call
-from raftkv.client.rpc.searches import ANSWER_S, Searches, probe_coordinators, served_shards
+from raftkv.client.rpc.searches import Searches, probe_coordinators, search_call, served_shards
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.slots import shard_of
@@ -255,7 +255,11 @@ class Router:
             return first
         if self._coordinators:
             return None
-        await _wait_for(self._search(NO_GROUP, is_urgent=True), call, (call.deadline - self._caller.loop.time()) / 2)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout((call.deadline - self._caller.loop.time()) / 2):
+                await self.refresh_addresses(call)
+                if not self._coordinators:
+                    await self._ask_owners(set(shards), NO_GROUP)
         first = await self.route(call, shards[0])
         return first if self._serves_all(first, shards) else None
 
@@ -449,22 +453,25 @@ class Router:
         return True
 
     def _search(self, gid: int, *, is_urgent: bool = False) -> asyncio.Task[None] | None:
-        """Start a search for the shards that are routed to `gid`; for all shards with NO_GROUP."""
+        """Start a search for the shards that are routed to `gid`."""
         return self._searches.start(GroupId(SHARDKV, gid), partial(self._locate_shards, gid), is_urgent=is_urgent)
 
     async def _locate_shards(self, gid: int) -> None:
-        """Ask the other present and past owners of a group's shards which of them they serve.
+        if self._caller.loop.time() - self._refreshed_at >= REFRESH_S_MIN:
+            await self.refresh_addresses(search_call(self._caller))
+        assert self._map is not None
+        routed = {shard: self._group_of(shard) for shard in range(self._map.shards)}
+        if shards := {shard for shard, group in routed.items() if group is not None and group.gid == gid}:
+            await self._ask_owners(shards, gid)
 
-        A past owner still does if the new one never requested the handoff.
+    async def _ask_owners(self, missing: set[int], silent_gid: int) -> None:
+        """Ask the present and past owners of these shards which of them they serve, and route the shards there.
+
+        A past owner still serves a shard if the new one never requested the handoff.
         """
-        call = self._caller.call("a search for shards", None, is_write=False, timeout_s=2 * ANSWER_S)
-        if gid == NO_GROUP or self._caller.loop.time() - self._refreshed_at >= REFRESH_S_MIN:
-            await self.refresh_addresses(call)
-        await self._earlier_map(call, lambda _: False)  # fills the cache
+        await self._earlier_map(search_call(self._caller), lambda _: False)  # fills the cache
         latest = self._map
         assert latest is not None
-        routed = {shard: self._group_of(shard) for shard in range(latest.shards)}
-        missing = {shard for shard, group in routed.items() if group is not None and gid in (group.gid, NO_GROUP)}
         maps = [*(self._earlier[num] for num in sorted(self._earlier)), latest]
         owners = {each.owner(shard): each for each in maps for shard in sorted(missing)}
 
@@ -480,7 +487,7 @@ class Router:
             if not missing:
                 raise _AllFound
 
-        others = [self.replicas(each, other) for other, each in owners.items() if other not in (gid, NO_GROUP)]
+        others = [self.replicas(each, gid) for gid, each in owners.items() if gid not in (silent_gid, NO_GROUP)]
         with contextlib.suppress(_AllFound):
             await gather_ordered(map(ask, others), len(others))
 
@@ -488,7 +495,7 @@ class Router:
         """Check in the background whether a coordinator group has recovered or moved."""
 
         async def probe() -> None:
-            await self.refresh_addresses(self._caller.call("a probe", None, is_write=False, timeout_s=ANSWER_S))
+            await self.refresh_addresses(search_call(self._caller))
             if gid in self._coordinators:
                 await probe_coordinators(self._caller, Route(LATEST, self._coordinators[gid]))
 

@@ -80,7 +80,7 @@ async def served_shards(caller: Caller, route: Route, shards: Collection[int], l
     """Return those of `shards` that a group serves; none if it doesn't answer. `level` is the cluster version."""
     if level:
         with contextlib.suppress(RaftKVError, TypeError, ValueError):
-            call, request = _call(caller), ReadShards(NO_FLAGS, shard=0)
+            call, request = search_call(caller), ReadShards(NO_FLAGS, shard=0)
             _, held = await caller.ask(call, partial(fixed_route, route), request, list)
             return [shard for shard, state, *_ in held if state == ShardState.SERVING and shard in shards]
         return []
@@ -95,7 +95,8 @@ async def served_shards(caller: Caller, route: Route, shards: Collection[int], l
     async def probe(shard: int) -> None:
         """Release 0.1.0 can't list its shards, but it refuses a read of one that it doesn't serve."""
         with contextlib.suppress(WrongGroup):
-            await caller.ask(_call(caller), route_until_refused, ReadOutcome(NO_FLAGS, shard, UNUSED_TXID), _ignore)
+            request = ReadOutcome(NO_FLAGS, shard, UNUSED_TXID)
+            await caller.ask(search_call(caller), route_until_refused, request, _ignore)
             served.append(shard)
 
     with contextlib.suppress(RaftKVError):
@@ -106,10 +107,10 @@ async def served_shards(caller: Caller, route: Route, shards: Collection[int], l
 async def probe_coordinators(caller: Caller, route: Route) -> None:
     """Send a request that only the leader answers. Its reply ends the group's outage in `route.replicas`."""
     with contextlib.suppress(RaftKVError):
-        await caller.ask(_call(caller), partial(fixed_route, route), CoordinateStatus(UNUSED_TXID), _ignore)
+        await caller.ask(search_call(caller), partial(fixed_route, route), CoordinateStatus(UNUSED_TXID), _ignore)
 
 
-def _call(caller: Caller) -> Call:
+def search_call(caller: Caller) -> Call:
     return caller.call("a search for a route", None, is_write=False, timeout_s=ANSWER_S)
 
 

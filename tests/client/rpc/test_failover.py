@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 
@@ -111,6 +112,68 @@ def test_cancellation_does_not_count_against_a_server_that_replies_late(name):
             await REQUESTS[name](kv)
             after = [len(each.requests) for each in followers], len(leader.hellos), len(cluster.asked(Verb.CONFIG))
             assert after == before
+
+    with_cluster(run)
+
+
+def let_followers_relay(cluster):
+    for server in cluster.groups[1]:
+        server.hello = replace(server.hello, highest=5)
+        server.rules.append(on_verb(Verb.RELAY, lambda asked: not asked.reply([b"relayed", 1])))
+
+
+@pytest.mark.parametrize("pause_s", [0, 1, 3, 60])
+def test_infrequent_cancelling_caller_uses_a_relay(pause_s):
+    async def run(cluster):
+        let_followers_relay(cluster)
+        async with client(cluster) as kv:
+            await kv.put(KEY, b"")
+            silence(cluster.leaders[1])
+            served = []
+            for _ in range(9):
+                with suppress(TimeoutError):
+                    served.append((await asyncio.wait_for(kv.get(KEY), 0.2)).value)
+                await asyncio.sleep(pause_s)
+            assert served[-2:] == [b"relayed"] * 2
+
+    with_cluster(run)
+
+
+def test_relay_is_left_when_a_reachable_replica_leads():
+    async def run(cluster):
+        let_followers_relay(cluster)
+        silence(cluster.leaders[1])
+        async with client(cluster) as kv:
+            assert (await kv.get(KEY)).value == b"relayed"
+            cluster.leaders[1] = cluster.groups[1][1]
+            await asyncio.sleep(1.5)
+            assert await kv.get(KEY) is None
+
+    with_cluster(run)
+
+
+@pytest.mark.parametrize("limit_s", [0.05, 0.2])
+def test_follower_reads_avoid_a_silent_replica_until_it_returns(limit_s):
+    async def run(cluster):
+        cluster.everywhere(1, on_verb(Verb.READ, lambda asked: not asked.reply(cluster.read(1, asked.body))))
+        victim = cluster.groups[1][1]
+        async with RaftKV(cluster.addresses, reads="follower", rng=random.Random(1)) as kv:
+
+            async def failures(count):
+                failed = 0
+                for _ in range(count):
+                    failed += await time_until_served(lambda: kv.get(KEY), limit_s) >= limit_s
+                    await asyncio.sleep(0.1)
+                return failed
+
+            await failures(5)
+            silence(victim)
+            await failures(30)
+            assert await failures(100) == 0
+            victim.says_hello, asked_before = True, len(victim.requests)
+            victim.rules.remove(drop)
+            victim.greet()
+            assert await failures(50) == 0 and len(victim.requests) > asked_before
 
     with_cluster(run)
 

@@ -91,6 +91,14 @@ async def test_an_old_count_is_never_returned(database: Database) -> None:
 
 
 @with_database
+async def test_a_count_that_began_earlier_is_not_joined(database: Database) -> None:
+    await database.dbsize(LARGE, 1)
+    assert await database.dbsize(LARGE, 300) == (LARGE, 30)  # after its first step
+    await asyncio.sleep(PREVIOUS_S_MAX)
+    assert await database.dbsize(0, 1) == (0, 1)
+
+
+@with_database
 async def test_a_failed_count_is_reported_and_not_remembered(database: Database) -> None:
     database.error = Unavailable("group 1 has no leader")
     with pytest.raises(Unavailable, match="no leader"):

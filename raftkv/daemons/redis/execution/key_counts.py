@@ -1,7 +1,7 @@
 """DBSIZE. The groups count the keys, which takes time in proportion to their number.
 
 Clients give up after a few seconds. So a large count that takes longer continues in the background, and DBSIZE returns
-the previous result meanwhile, if that is recent. A small database never gets an old result, not even during an election.
+the previous result meanwhile, if that is recent. A database that stays small never gets an old result.
 """
 
 from __future__ import annotations
@@ -20,16 +20,13 @@ WAIT_S = 3.0
 EXACT_KEYS_MAX = 100_000
 """DBSIZE always waits for the count of a database that has at most this many keys."""
 PREVIOUS_S_MAX = 60.0
-"""A result stands in for a count that begins within this time of its end."""
+"""How long a result may stand in for an overdue count."""
 
 
 @dataclass(slots=True)
 class _Count:
     tally: Tally = field(default_factory=lambda: Tally(None))
-    ended: asyncio.Event = field(default_factory=asyncio.Event)
     error: Refusal | RaftKVError | None = None
-    previous: int = 0
-    """The result of a recent count; 0 if there is none."""
 
 
 class KeyCounts:
@@ -44,29 +41,30 @@ class KeyCounts:
 
     async def count(self, scope: Scope) -> int:
         """Return the number of keys. Raise Refusal or a RaftKVError."""
-        count = self._overdue.get(scope) or await self._start(scope)
-        if not count.ended.is_set() and count.previous > EXACT_KEYS_MAX:
-            return max(count.previous, count.tally.total)
-        await count.ended.wait()
-        if count.error is not None:
-            raise count.error
-        return count.tally.total
-
-    async def _start(self, scope: Scope) -> _Count:
-        """Start a count, and return it when it has ended. If it is large and overdue, return the background count."""
-        previous, ended_s = self._previous.get(scope, (0, 0.0))
-        own = _Count(previous=previous if asyncio.get_running_loop().time() - ended_s <= PREVIOUS_S_MAX else 0)
+        if scope in self._overdue and (estimate := self._estimate(scope)):
+            return estimate
+        own = _Count()
         task = self._tasks.start(self._run(scope, own), "redis-dbsize")
         try:
-            while True:
+            while not task.done():
                 await asyncio.wait([task], timeout=WAIT_S)
-                if task.done():
-                    return own
-                if own.tally.total > EXACT_KEYS_MAX:
-                    return self._overdue.setdefault(scope, own)
+                if not task.done() and own.tally.total > EXACT_KEYS_MAX:
+                    self._overdue.setdefault(scope, own)
+                    if estimate := self._estimate(scope):
+                        return estimate
         finally:
             if self._overdue.get(scope) is not own:
                 task.cancel()
+        if own.error is not None:
+            raise own.error
+        return own.tally.total
+
+    def _estimate(self, scope: Scope) -> int:
+        """Return what stands in for the overdue count; 0 unless the previous result is large and recent."""
+        previous, ended_s = self._previous.get(scope, (0, 0.0))
+        if previous <= EXACT_KEYS_MAX or asyncio.get_running_loop().time() - ended_s > PREVIOUS_S_MAX:
+            return 0
+        return max(previous, self._overdue[scope].tally.total)
 
     async def _run(self, scope: Scope, count: _Count) -> None:
         set_task_deadline(None)  # it may outlast its client
@@ -76,4 +74,3 @@ class KeyCounts:
             count.error = error
         if self._overdue.get(scope) is count:
             del self._overdue[scope]
-        count.ended.set()
