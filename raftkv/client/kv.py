@@ -413,17 +413,26 @@ class RaftKV:
         initial: bool = False,
         after: str | None = None,
         keys_only: bool = False,
+        keep_waiting: bool = False,
     ) -> Watch:
         """Return a stream of the changes of `key`, or of all keys with `prefix`. Use it as a context manager.
 
         It yields `Changes`, `Reset`, `Synced` and `Progress`. Every committed change is delivered, in order per shard,
         or else a `Reset` and the current pairs are. The watch begins when it is entered, or after the event whose token
         is `after`. With `initial` and no token, it first lists the current pairs. `keys_only` omits values.
+        With `keep_waiting`, a watch that has started waits through outages of any length, instead of raising.
         """
         from raftkv.client.watch.stream import Watch
 
         return Watch(
-            self._cluster, prefix, key, initial=initial, after=after, keys_only=keys_only, any_replica=self._any_replica
+            self._cluster,
+            prefix,
+            key,
+            initial=initial,
+            after=after,
+            keys_only=keys_only,
+            keep_waiting=keep_waiting,
+            any_replica=self._any_replica,
         )
 
     def lock(

@@ -19,7 +19,7 @@ from raftkv.client.recipes.kept_key import UNDO_S, KeptKey
 from raftkv.client.recipes.lock import Lock
 from raftkv.client.watch.events import Event
 from raftkv.client.watch.stream import Watch
-from raftkv.protocol.errors import BadRequest, Interrupted, LockLost, show
+from raftkv.protocol.errors import BadRequest, Interrupted, LockLost, RaftKVError, show
 
 
 class SyncWatch:
@@ -27,6 +27,8 @@ class SyncWatch:
 
     The iteration ends when the watch is closed. It raises Unavailable if the watch has made no progress for the
     client's timeout, and Denied or NotAuthenticated after a revocation. `token` then allows resuming.
+
+    With `keep_waiting`, a lack of progress raises nothing. `outage` has the error instead, until progress resumes.
     """
 
     def __init__(self, watch: Watch, runner: Runner) -> None:
@@ -39,6 +41,11 @@ class SyncWatch:
     def token(self) -> str:
         """The token of the last event delivered, or of the watch's start."""
         return self._watch.token if self._returned is None else self._returned.token
+
+    @property
+    def outage(self) -> RaftKVError | None:
+        """The error that would have ended this watch without `keep_waiting`; None while it makes progress."""
+        return self._watch.outage
 
     def __enter__(self) -> SyncWatch:
         self._check_process()

@@ -88,6 +88,8 @@ class Watch:
 
     The iteration ends when the watch is closed. It raises Unavailable if the watch has made no progress for the
     client's timeout, and Denied or NotAuthenticated after a revocation. `token` then allows resuming.
+
+    With `keep_waiting`, a lack of progress raises nothing. `outage` has the error instead, until progress resumes.
     """
 
     def __init__(
@@ -100,6 +102,7 @@ class Watch:
         after: str | None,
         keys_only: bool,
         any_replica: bool,
+        keep_waiting: bool = False,
     ) -> None:
         self._prefix = as_key(prefix, "prefix")
         if key is not None:
@@ -115,6 +118,9 @@ class Watch:
                 raise BadRequest("the watch token belongs to another key or prefix; watch that one, or omit the token")
         self._cluster = cluster
         self._initial = initial
+        self._keeps_waiting = keep_waiting
+        self._outages: dict[int, RaftKVError] = {}
+        """The errors that `keep_waiting` has withheld, by gid."""
         flags = (EXACT if self._is_exact else 0) | (KEYS_ONLY if keys_only else 0)
         self._polls = Polls(cluster, self._prefix, flags, any_replica=any_replica)
         self._shards = 0
@@ -140,6 +146,11 @@ class Watch:
         if self._delivered is None:
             raise BadRequest("the watch has not started; enter it with a `with` statement")
         return self._delivered.token
+
+    @property
+    def outage(self) -> RaftKVError | None:
+        """The error that would have ended this watch without `keep_waiting`; None while it makes progress."""
+        return next(iter(self._outages.copy().values()), None)  # the blocking client reads this in another thread
 
     async def __aenter__(self) -> Watch:
         if self._shards:
@@ -250,9 +261,25 @@ class Watch:
         for gid in cursors:
             self._start_feed(gid, -math.inf)
 
-    async def _reset(self, reason: str) -> None:
+    async def _reset(self, gid: int, reason: str) -> None:
         self._stop_feeds()
-        self._begin(await self._polls.locate(self._shards), reason, lists=True)
+        while True:
+            try:
+                cursors = await self._polls.locate(self._shards)
+                break
+            except (Unavailable, Busy, WrongPeer) as error:
+                self._raise_or_wait(gid, error)
+                await asyncio.sleep(RETRY_S)
+        self._outages.clear()
+        self._begin(cursors, reason, lists=True)
+
+    def _raise_or_wait(self, gid: int, error: RaftKVError) -> None:
+        """Raise the error of an outage, unless the watch keeps waiting. Waiting can't undo a replaced cluster."""
+        if not self._keeps_waiting or isinstance(error, WrongCluster):
+            raise error
+        if not self._outages:
+            log(logging.WARNING, "the watch of %s makes no progress, and keeps waiting", show(self._prefix))
+        self._outages[gid] = error.with_traceback(None)
 
     def _start_feed(self, gid: int, as_of: float) -> None:
         """Poll the group with a new ticket. A poll in flight is abandoned, because it has an older cursor."""
@@ -291,7 +318,7 @@ class Watch:
         try:
             reason = await self._follow(gid, self._feeds[gid])
             if reason:
-                await self._reset(reason)
+                await self._reset(gid, reason)
         except Exception as error:  # the consumer gets it
             self._end(error)
 
@@ -328,7 +355,7 @@ class Watch:
                     return reply.reason or GONE_REASON
                 self._take(gid, feed, reply, began_s)
                 is_replaced = is_replaced and reply.status != CONFIRMED
-                if reply.status in (CONFIRMED, PARTIAL) or reply.pages or reply.left or reply.arrived:
+                if _is_progress(reply):
                     feed.stalled_s = 0.0
                     continue
             took_s = loop.time() - feed.since_s
@@ -337,7 +364,7 @@ class Watch:
             elif problem is not None:
                 feed.stalled_s += polls.timeout_s / 2
             if feed.stalled_s >= max(self._cluster.timeout_s, STALL_S_MIN):
-                raise self._stalled(gid, cursor, problem)
+                self._raise_or_wait(gid, self._stalled(gid, cursor, problem))
         del self._feeds[gid]
         return ""
 
@@ -366,6 +393,8 @@ class Watch:
     def _take(self, gid: int, feed: _Feed, reply: Reply, sent_s: float) -> None:
         """Apply a reply to the cursors, and queue its events. The barrier of its ticket began after `sent_s`."""
         before = self._cursors
+        if self._outages and _is_progress(reply):
+            self._outages.pop(gid, None)
         self._cursors = {**before, gid: before[gid].advanced(reply.position, reply.config_num)}
         if reply.ticket != feed.ticket:
             feed.ticket, feed.ticket_s = reply.ticket, sent_s
@@ -420,3 +449,7 @@ class Watch:
         if not self._unlisted and as_of > self._progress_s + self._polls.wait_s * 0.75:
             self._progress_s = as_of
             self._push(Progress(self._scope, self._cursors, as_of))
+
+
+def _is_progress(reply: Reply) -> bool:
+    return reply.status in (CONFIRMED, PARTIAL) or bool(reply.pages or reply.left or reply.arrived)

@@ -359,3 +359,32 @@ def test_a_watch_that_is_closed_while_it_starts_ends():
 
     with WatchRig() as rig:
         assert rig.admin.do(scenario(rig.admin.kv.watch(initial=True))) is None
+
+
+@pytest.mark.long
+def test_keep_waiting_continues_after_an_outage_without_a_gap() -> None:
+    with WatchRig() as rig:
+        watcher = rig.watch(timeout_s=2.0, keep_waiting=True).catch_up()
+        rig.cut([watcher.clerk.host], [daemon.host for daemon in rig.cluster.daemons])
+        as_of, written = watcher.clock_s(), [rig.put(KEYS[0], b"unseen")]
+        rig.sleep(20)
+        assert isinstance(watcher.watch.outage, Unavailable) and "no progress within 2 s" in str(watcher.watch.outage)
+        assert watcher.as_of < as_of
+        rig.heal()
+        assert watcher.catch_up().changes == written
+        assert watcher.watch.outage is None and not watcher.resets
+
+
+@pytest.mark.long
+def test_keep_waiting_covers_a_reset_while_another_group_is_down() -> None:
+    with WatchRig(2) as rig:
+        watcher = rig.watch(timeout_s=2.0, keep_waiting=True).catch_up()
+        for process in rig.group_of(2).processes:
+            process.kill()
+        watcher.clerk.spawn(watcher.watch._reset(1, "a test"))
+        rig.sleep(10)
+        assert isinstance(watcher.watch.outage, Unavailable) and not watcher.resets
+        for process in rig.group_of(2).processes:
+            process.start()
+        assert watcher.catch_up().resets == ["a test"]
+        assert watcher.pairs == rig.stored() and watcher.watch.outage is None

@@ -42,6 +42,7 @@ class Delivery:
         self._state: StateFile | None = None
         self._delivered: Callable[[], str] | None = None
         """Returns the token of the last event that was delivered. None until the watch has started."""
+        self._is_in_outage = False
 
     async def run(self, emit: Emit) -> None:
         """Deliver events until an error, a signal or a closed output ends the watch."""
@@ -55,7 +56,7 @@ class Delivery:
                     if is_fresh and self._call.options.get("progress"):  # tells a script that the watch has begun
                         await self._output([WatchEvent("progress", lambda: watch.token)], emit)
                     while True:
-                        await self._deliver(await _next_event(watch, emit), emit)
+                        await self._deliver(await self._next_event(watch, emit), emit)
             except asyncio.CancelledError:
                 self._session.interrupt_advice = self._resume_advice()
                 raise
@@ -78,6 +79,7 @@ class Delivery:
             key=option("key"),
             initial=option("initial", False),
             keys_only=option("keys", False),
+            keep_waiting=option("keep_waiting", False),
         )
         if self._state is None:
             return create(after=option("after"))
@@ -98,6 +100,21 @@ class Delivery:
             if "key" in self._call.options:
                 what = f"key {show_word(self._call.options['key'])}"
             note(f"{self._session.settings.program}: watching {what}; Ctrl-C stops")
+
+    async def _next_event(self, watch: Watch, emit: Emit) -> Event:
+        while True:
+            self._report_outage(watch.outage)
+            await emit(())
+            with suppress(TimeoutError):
+                async with asyncio.timeout(READER_CHECK_S):
+                    return await anext(watch)
+
+    def _report_outage(self, outage: RaftKVError | None) -> None:
+        """Tell the user when the watch begins to wait, and when it continues."""
+        if self._is_in_outage != (outage is not None):
+            self._is_in_outage = outage is not None
+            text = f"{self._call}: the outage is over" if outage is None else f"{outage}; still waiting"
+            note(f"{self._session.settings.program}: {text}")
 
     async def _deliver(self, batch: Event, emit: Emit) -> None:
         await self._output(_events_of(batch, with_progress=self._call.options.get("progress", False)), emit)
@@ -130,14 +147,6 @@ class Delivery:
         note(f"{self._session.settings.program}: {self._call}: terminated" + (f"; {advice}" if advice else ""))
         if number == signal.SIGTERM:
             os._exit(TERMINATED)  # the documented exit code, instead of death by the signal
-
-
-async def _next_event(watch: Watch, emit: Emit) -> Event:
-    while True:
-        await emit(())
-        with suppress(TimeoutError):
-            async with asyncio.timeout(READER_CHECK_S):
-                return await anext(watch)
 
 
 def _events_of(batch: Event, *, with_progress: bool) -> list[WatchEvent]:

@@ -48,6 +48,7 @@ WATCH = Command(
         Option(("--progress",), "also report progress events, about every 2 seconds", variable=False),
         Option(("--after",), "resume after the event with this token (see -o json)", str, "TOKEN", variable=False),
         Option(("--state",), "save the token in FILE, and resume from it", _parse_file, "FILE", variable=False),
+        Option(("--keep-waiting",), "wait through outages, instead of exiting after --timeout", variable=False),
         KILL_MODE,
     ),
     "Prints one line per event until Ctrl-C: put, ttl, delete or expire, in order per shard. `reset` means that\n"
@@ -55,7 +56,7 @@ WATCH = Command(
     "With COMMAND, runs that for each event in turn instead, with RAFTKV_EVENT, RAFTKV_KEY and RAFTKV_REVISION in its\n"
     "environment and the value on its standard input. If it fails, the watch stops with exit code 1.\n"
     "A collection has no value here, but its type and operations; COMMAND gets RAFTKV_TYPE and RAFTKV_OPERATIONS.\n"
-    "Exits with 3 if the cluster doesn't confirm within --timeout that the watch is up to date.",
+    "Without --keep-waiting, exits with 3 if the cluster doesn't confirm within --timeout that it is up to date.",
     ("Watch user:", "Watch --key config --initial -o json", "Watch jobs/ --state jobs.token -- ./handle-job"),
     forms=EVENTS,
     in_transaction=InTransaction.REFUSED,

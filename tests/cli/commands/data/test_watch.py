@@ -142,6 +142,23 @@ def test_a_partition_is_an_error_that_says_how_to_resume(cluster):
     assert re.fullmatch(r"raftkv-kv: Watch: no progress within 3 s: .*group 1.* with --after w1\.\S+\n", ran.err)
 
 
+def test_keep_waiting_reports_an_outage_and_continues(cluster):
+    async def outage(kv):
+        daemons = [process for process in cluster.daemons.values() if process.host.startswith("g1")]
+        for process in daemons:
+            process.pause()
+        await asyncio.sleep(10)
+        for process in daemons:
+            process.resume()
+        await kv.put("a", "1")
+
+    ran = watch(cluster, "--timeout 2 --keep-waiting", outage, seconds=18)
+    assert (ran.code, ran.out) == (130, "put\ta\t1\n")
+    waiting, over, _ = ran.err.splitlines()
+    assert re.fullmatch(r"raftkv-kv: watch: no progress within 2 s: .*group 1.*; still waiting", waiting)
+    assert over == "raftkv-kv: Watch: the outage is over"
+
+
 def test_a_missing_permission_is_named(cluster):
     login = cluster.user("app", "read app/")
     cluster.user("root", "admin")
