@@ -14,6 +14,10 @@ from raftkv.protocol.requests.backups import READ_BYTES_MAX, BackupRead
 from raftkv.storage.checkpoint import Part
 
 RETRY_S = 0.2
+READ_BYTES_FIRST = 32 * 1024
+READ_BYTES_MIN = 4 * 1024
+READ_SHARE = 0.2
+"""Reads are sized to take this share of the client's timeout, so that only a lack of progress exhausts it."""
 
 
 class Fetcher:
@@ -24,6 +28,8 @@ class Fetcher:
         self.sent_bytes = 0
         self._client = client
         self._throttle = throttle
+        self._read_bytes: dict[str, int] = {}
+        """The size of the next read from each replica."""
         self._sources: dict[str, tuple[Copy, Part, int]] = {}
         for copy in instant.copies:
             offset = copy.offset
@@ -34,16 +40,26 @@ class Fetcher:
     async def chunks(self, path: str) -> AsyncIterator[bytes]:
         """Yield the bytes of a file of the manifest. Raise RaftKVError, also at the end if they are wrong."""
         copy, part, offset = self._sources[path]
-        crc = 0
-        for start in range(0, part.size_bytes, READ_BYTES_MAX):
-            length = min(READ_BYTES_MAX, part.size_bytes - start)
+        loop, crc, end = asyncio.get_running_loop(), 0, offset + part.size_bytes
+        while offset < end:
+            length = min(self._read_bytes.setdefault(copy.address, READ_BYTES_FIRST), end - offset)
             await self._throttle.wait(length)
-            chunk = await self._read(copy, offset + start, length)
+            began_s = loop.time()
+            chunk = await self._read(copy, offset, length)
+            self._resize(copy.address, length, loop.time() - began_s)
             crc = zlib.crc32(chunk, crc)
+            offset += length
             self.sent_bytes += length
             yield chunk
         if crc != part.crc:
             raise Unavailable(f"checksum mismatch in {part.name} received from {copy.address}")
+
+    def _resize(self, address: str, length: int, took_s: float) -> None:
+        """Size the next read by the speed of the last one. A file's short end says little, unless it was slow."""
+        target_s = READ_SHARE * self._client.timeout_s
+        if length == self._read_bytes[address] or took_s > target_s:
+            fitting = int(length * target_s / max(took_s, target_s / 2))
+            self._read_bytes[address] = min(max(fitting, READ_BYTES_MIN), READ_BYTES_MAX)
 
     async def _read(self, copy: Copy, offset: int, length: int) -> bytes:
         loop = asyncio.get_running_loop()
