@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -27,17 +27,26 @@ from raftkv.protocol.requests.backups import BackupRequest
 from raftkv.protocol.requests.cluster import LATEST_CONFIG
 from raftkv.protocol.requests.commands import RestoreRequest, TxnRequest
 from raftkv.protocol.restores import Restore
+from raftkv.protocol.status import StatusReply
+from raftkv.protocol.timeouts import PAUSE_S_MIN, pause_s
 from raftkv.protocol.txn_messages import decode_decide_reply
 from raftkv.protocol.users import User
 
-ANSWER_S = 0.8
-"""How long a leader may take to halt its group, or to let it go on. The others wait meanwhile."""
+ANSWER_SHARE = 0.8
+"""For which share of a write barrier a leader may take to set or release it. The other groups wait meanwhile."""
 NUMBER_STEP_MAX = 1 << 24
 USERS_AT_ONCE = 64
 
 
 class BackupClient(Controllers):
     """A client of the controllers that can also halt, copy and fill the groups."""
+
+    answer_s = ANSWER_SHARE * PAUSE_S_MIN
+    """How long a daemon may take to answer during a write barrier."""
+
+    def adapt_to(self, leaders: Iterable[StatusReply]) -> None:
+        """Fit `answer_s` to the shortest barrier of these leaders. Before release 0.6.0, it always lasts a second."""
+        self.answer_s = ANSWER_SHARE * min(pause_s(leader.get("election_timeout_ms", 0)) for leader in leaders)
 
     @property
     def addresses(self) -> Sequence[str]:
@@ -72,7 +81,7 @@ class BackupClient(Controllers):
 
         async def one(address: str) -> object:
             try:
-                async with asyncio.timeout(ANSWER_S):
+                async with asyncio.timeout(self.answer_s):
                     return await self.backup(address, request)
             except (RaftKVError, TimeoutError):
                 return None

@@ -13,6 +13,7 @@ _PARAMETERS = {
     "timeout": "timeout_s",
     "election_timeout": "election_timeout_ms",
     "heartbeat_interval": "heartbeat_interval_ms",
+    "redis_timeout": "redis_timeout_s",
     "slow_threshold": "slow_threshold_s",
     "scrub_interval": "scrub_interval_s",
 }

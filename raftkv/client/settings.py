@@ -249,6 +249,7 @@ DAEMON_KEYS = {
     **dict.fromkeys(("listen", "advertise", "metrics_listen", "redis_listen", "data_dir"), _text),
     **dict.fromkeys(("election_timeout", "heartbeat_interval", "slow_threshold", "scrub_interval"), _seconds),
     **dict.fromkeys(("scrub_bytes_per_s", "max_replicas"), _number),
+    "redis_timeout": _seconds,
     "replace_previous": _boolean,
     "join": _addresses,
     **_TLS_KEYS,

@@ -38,13 +38,13 @@ from raftkv.protocol.node_messages import NOT_INITIALIZED
 from raftkv.protocol.node_records import GroupId
 from raftkv.protocol.request_codec import encode, in_relay
 from raftkv.protocol.requests.base import Request
+from raftkv.protocol.timeouts import ANSWER_S
 from raftkv.protocol.transport.channel import Channel
 from raftkv.storage.store import Store
 
 if TYPE_CHECKING:
     import ssl
 
-ANSWER_TIMEOUT_S = 3.0
 LOOK_S = 2.0
 """How often a leader that can't be reached is dialled again, while another replica passes questions on to it."""
 
@@ -119,7 +119,9 @@ class GroupCalls:
         self._generation = 0
         """Counts the calls of `close`. A dial that began before the last one may have sent an outdated level."""
 
-    def send(self, gid: int, request: Request, config_num: int, deliver: Callable[[Any], None]) -> bool:
+    def send(
+        self, gid: int, request: Request, config_num: int, deliver: Callable[[Any], None], timeout_s: float = ANSWER_S
+    ) -> bool:
         """Send a request to the known leader of a group, once and without a task. Return False if `ask` is needed.
 
         `deliver` gets the answer or a RaftKVError.
@@ -128,7 +130,7 @@ class GroupCalls:
         if channel is None or not channel.is_writable or gid in self._relays or channel.server_hello.gid != gid:
             return False
         verb, body = encode(request, config_num)
-        channel.send(verb, body, ANSWER_TIMEOUT_S, partial(self._sent, gid, channel, channel.replies_received, deliver))
+        channel.send(verb, body, timeout_s, partial(self._sent, gid, channel, channel.replies_received, deliver))
         return True
 
     def _sent(self, gid: int, channel: Channel, heard: int, deliver: Callable[[Any], None], answer: Any) -> None:
@@ -140,11 +142,13 @@ class GroupCalls:
                 del self._leaders[gid]
         deliver(answer)
 
-    async def ask(self, gid: int, addresses: Sequence[str], request: Request, config_num: int = -1) -> Any:
+    async def ask(
+        self, gid: int, addresses: Sequence[str], request: Request, config_num: int = -1, timeout_s: float = ANSWER_S
+    ) -> Any:
         """Return the answer of the leader of group `gid` (0: the controllers), whose replicas are at `addresses`.
 
         The question must do no harm if it arrives twice. Raise what the leader refuses it with, or Unavailable if no
-        replica leads or none answers.
+        replica leads or none answers. Each replica has `timeout_s`.
         """
         verb, body = encode(request, config_num)
         hello = self._hello()
@@ -154,7 +158,7 @@ class GroupCalls:
         relayed = self._relays.get(gid)
         if relayed is not None:
             with contextlib.suppress(*_ASK_ANOTHER):
-                return await self._by_relay(gid, self._look_for_leader(gid, relayed), verb, body)
+                return await self._by_relay(gid, self._look_for_leader(gid, relayed), verb, body, timeout_s)
         tried: dict[str, RaftKVError] = {}
         may_relay: set[str] = set()
         queue = sorted(addresses, key=lambda address: address == self._silent.get(gid))
@@ -168,7 +172,7 @@ class GroupCalls:
             may_relay.discard(address)
             try:
                 channel = await self._channel(address, gid)
-                answer = await self._request(channel, verb, body)
+                answer = await self._request(channel, verb, body, timeout_s)
             except NotLeader as error:
                 tried[address] = error
                 leader = error.leader_address
@@ -177,7 +181,7 @@ class GroupCalls:
                         continue
                     relayed = Relayed(address, leader, asyncio.get_running_loop().time() + LOOK_S)
                     try:
-                        return await self._by_relay(gid, relayed, verb, body)
+                        return await self._by_relay(gid, relayed, verb, body, timeout_s)
                     except _ASK_ANOTHER as refusal:
                         tried[address] = refusal
                 elif leader is not None and len(tried) <= MEMBERS_MAX:  # the leader's address need not be in the map
@@ -199,13 +203,13 @@ class GroupCalls:
     async def ask_replica(self, gid: int, address: str, request: Request, *, as_relay: bool = False) -> Any:
         """Return the answer of one replica of group `gid`, or `as_relay` that of its leader. Raise a RaftKVError."""
         verb, body = in_relay(*encode(request)) if as_relay else encode(request)
-        return await self._request(await self._channel(address, gid), verb, body)
+        return await self._request(await self._channel(address, gid), verb, body, ANSWER_S)
 
-    async def _by_relay(self, gid: int, relayed: Relayed, verb: int, body: list[object]) -> Any:
+    async def _by_relay(self, gid: int, relayed: Relayed, verb: int, body: list[object], timeout_s: float) -> Any:
         """Ask the leader through the replica at `relayed.by`. While that works, later questions go the same way."""
         self._relays[gid] = relayed
         try:
-            return await self._request(await self._channel(relayed.by, gid), *in_relay(verb, body))
+            return await self._request(await self._channel(relayed.by, gid), *in_relay(verb, body), timeout_s)
         except _ASK_ANOTHER:
             self._relays.pop(gid, None)
             raise
@@ -242,10 +246,10 @@ class GroupCalls:
         self._channels.clear()
         self._dialling.clear()
 
-    async def _request(self, channel: Channel, verb: int, body: list[object]) -> Any:
+    async def _request(self, channel: Channel, verb: int, body: list[object], timeout_s: float) -> Any:
         heard = channel.replies_received
         try:
-            return await channel.request(verb, body, timeout_s=ANSWER_TIMEOUT_S)
+            return await channel.request(verb, body, timeout_s=timeout_s)
         except NoAnswer as error:
             _abort_if_unresponsive(channel, heard, error)
             raise

@@ -65,6 +65,7 @@ class StatusReporter:
             "term": 0 if raft is None else raft.term,
             "leader": None if raft is None or raft.leader is None else peers.directory.replica_id_of(raft.leader),
             "zone": options.zone,
+            "election_timeout_ms": options.election_timeout_ms,
         }
         with suppress(OSError):
             report["free_bytes"] = store.free_bytes()

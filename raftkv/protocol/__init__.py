@@ -28,6 +28,7 @@ Messages:
     error_texts       the error texts that daemons match in each other's replies
     signal_errors     recognizes exceptions that signal handlers raise
     limits            all protocol limits, each with its reason
+    timeouts          the deadlines that follow the election timeout
     levels            the cluster versions that this release supports
 
 Connections:

@@ -123,6 +123,9 @@ DIAL_BACK_LEVEL: Final = 4
 CONSUMERS_LEVEL: Final = 5
 """From this cluster version on, gateways flag consumers' pushes, and a full group pauses the other groups' pops."""
 
+LONG_PAUSES_LEVEL: Final = 5
+"""From this cluster version on, a snapshot may pause writes and commits for more than a second."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

@@ -200,6 +200,7 @@ class StatusReply(HealthReply, RaftStatus, ControllerStatus, ShardKvStatus, Coor
     doubles: NotRequired[list[str]]  # a warning for each replica that two processes claim to be; since 0.2.0
     damaged: NotRequired[str | None]  # the damaged file; since 0.4.0
     checked_bytes: NotRequired[int]  # read by integrity checks; since 0.4.0
+    election_timeout_ms: NotRequired[int]  # since 0.6.0
     takes_redis: NotRequired[bool]  # whether other nodes may forward their Redis clients here; since 0.5.0
     free_bytes: NotRequired[int]  # on the data directory's file system; since 0.5.0
     certificate_expiry: NotRequired[tuple[int, str]]  # (Unix time, which certificate); only with TLS

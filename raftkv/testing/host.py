@@ -27,11 +27,12 @@ from raftkv.client.kv import RaftKV
 from raftkv.daemons import garbage
 from raftkv.daemons.daemon import POLL_S, Daemon
 from raftkv.daemons.logs import configure_logging, say_last
-from raftkv.daemons.options import ELECTION_TIMEOUT_MS_MIN, BadOptions, DaemonOptions
+from raftkv.daemons.options import BadOptions, DaemonOptions
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.protocol.credentials import ClusterKey, new_secret
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.timeouts import ELECTION_TIMEOUT_MS_MIN
 from raftkv.protocol.transport.descriptors import raise_limit
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.errors import StorageError

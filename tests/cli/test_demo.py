@@ -32,18 +32,19 @@ def tell(self, commit, tell=voting.Ballot._tell):
 voting.Ballot._tell = tell
 """
 PATIENT_COORDINATORS = """
-from raftkv.daemons.coordinator import open_transactions, outages
-open_transactions.PREPARE_TIMEOUT_S = outages.DOWN_AFTER_S = 3600
+from raftkv.daemons.coordinator import outages
+from raftkv.protocol import timeouts
+timeouts.VOTES_S_MIN = outages.DOWN_AFTER_S = 3600
 """
 FIRST_TRANSFER_TIMES_OUT = """
 import os, pathlib
 from raftkv.daemons.coordinator import broadcasts, voting
 from raftkv.protocol.errors import Unavailable
 
-def ask(self, ask=voting.Ballot.ask_for_votes, marker=pathlib.Path(os.environ["PYTHONPATH"], "asked")):
-    open_transactions.PREPARE_TIMEOUT_S = 3600 if marker.exists() else 0.001
+def ask(self, _, ask=voting.Ballot.ask_for_votes, marker=pathlib.Path(os.environ["PYTHONPATH"], "asked")):
+    timeout_s = 3600 if marker.exists() else 0.001
     marker.touch()
-    ask(self)
+    ask(self, timeout_s)
 
 def announce(self, gid, announce=broadcasts.Groups.announce):
     self.outages.note(gid, Unavailable("no reply yet"))

@@ -26,6 +26,7 @@ from raftkv.protocol.errors import Aborted, Busy, Malformed, RaftKVError, Unavai
 from raftkv.protocol.parts import Part
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.requests.commands import TxnRequest
+from raftkv.protocol.timeouts import ANSWER_S, vote_work_s
 from raftkv.protocol.txn_messages import decode_decide_reply, decode_vote_reply
 
 ASKS_AT_ONCE = 128
@@ -98,15 +99,16 @@ class Groups:
         send it to several replicas.
         """
         request, config_num = TxnRequest(command.encode()), self.locations.config_num
-        if self._calls.send(gid, request, config_num, deliver):
+        timeout_s = ANSWER_S + vote_work_s(len(command.voters)) if type(command) is TxnVote else ANSWER_S
+        if self._calls.send(gid, request, config_num, deliver, timeout_s):
             return None
-        return self.start(self._deliver_answer(gid, request, config_num, deliver), "request to a group")
+        return self.start(self._deliver_answer(gid, request, config_num, deliver, timeout_s), "request to a group")
 
     async def _deliver_answer(
-        self, gid: int, request: Request, config_num: int, deliver: Callable[[Any], None]
+        self, gid: int, request: Request, config_num: int, deliver: Callable[[Any], None], timeout_s: float
     ) -> None:
         try:
-            answer = await self._ask(gid, request, config_num, can_park=True)
+            answer = await self._ask(gid, request, config_num, timeout_s, can_park=True)
         except RaftKVError as error:
             answer = error.with_traceback(None)
         except asyncio.CancelledError:
@@ -115,16 +117,16 @@ class Groups:
 
     async def request(self, gid: int, request: Request) -> Any:
         """Send a request to a group's leader, and return the answer."""
-        return await self._ask(gid, request, self.locations.config_num)
+        return await self._ask(gid, request, self.locations.config_num, ANSWER_S)
 
-    async def _ask(self, gid: int, request: Request, config_num: int, can_park: bool = False) -> Any:
+    async def _ask(self, gid: int, request: Request, config_num: int, timeout_s: float, can_park: bool = False) -> Any:
         if gid == NO_GROUP:
             raise Busy("no group serves the shard")
         async with self._asks.setdefault(gid, asyncio.Semaphore(ASKS_AT_ONCE)):
             if can_park and gid in self.outages.down:
                 raise Unavailable(f"group {gid} is unavailable")
             try:
-                return await self._calls.ask(gid, self.locations.addresses_of(gid), request, config_num)
+                return await self._calls.ask(gid, self.locations.addresses_of(gid), request, config_num, timeout_s)
             except OSError as problem:
                 raise Unavailable(str(problem)) from None
 

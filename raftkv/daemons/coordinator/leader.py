@@ -18,6 +18,7 @@ from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.group.participants import FORGOTTEN, YES
 from raftkv.machines.results import RETURNED, Result, raise_if_refused
+from raftkv.protocol import timeouts
 from raftkv.protocol.errors import Expired, RaftKVError
 from raftkv.protocol.levels import VOTES_LEVEL
 
@@ -39,6 +40,7 @@ class Leader:
         self.name = options.name
         self.gid = options.gid
         self.term = term
+        self._election_timeout_ms = options.election_timeout_ms
         self.replica = replica
         self.store = replica.store
         self.machine = machine
@@ -50,6 +52,9 @@ class Leader:
         self.voted = OpenTransactions(ended, groups.outages)
         """The transactions that their votes decide. A fence for one of them waits for that decision."""
         self.logged.on_recovered = self.voted.on_recovered = self.record_recovery
+
+    def votes_timeout_s(self, shards: int) -> float:
+        return timeouts.votes_s(self._election_timeout_ms, shards)
 
     def record_recovery(self, txid: bytes, is_committed: bool) -> None:
         events, outcome = self.replica.events, "committed" if is_committed else "aborted"

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv.daemons.coordinator import open_transactions
 from raftkv.daemons.coordinator.broadcasts import VoteRequests
 from raftkv.daemons.coordinator.fences import Fences
 from raftkv.daemons.coordinator.leader import Leader, logged_state
@@ -159,7 +158,7 @@ class LoggedCommits:
 
         A group's Expired becomes Aborted: Expired would tell the client that the outcome is unknown.
         """
-        timeout_s = open_transactions.PREPARE_TIMEOUT_S
+        timeout_s = self._leader.votes_timeout_s(len(requests.unvoted))
         await asyncio.wait([verdict], timeout=timeout_s)
         requests.cancel()
         refusal = verdict.result() if verdict.done() else requests.timed_out(timeout_s)

@@ -13,8 +13,6 @@ from raftkv.protocol.errors import Aborted, BadRequest, Busy, OutcomeUnknown, Ra
 from raftkv.protocol.parts import Part
 from raftkv.protocol.txn_messages import State
 
-PREPARE_TIMEOUT_S = 5.0
-"""If not all votes have come after this time, the leader aborts the transaction."""
 OPEN_MAX = 4_096
 """How many transactions may be in progress at once, not counting those that wait for a group that is down."""
 OPEN_BYTES_MAX = 64 * 1024 * 1024

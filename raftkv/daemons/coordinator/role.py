@@ -33,6 +33,7 @@ from raftkv.machines.commands.controller import RegisterCoordinators
 from raftkv.machines.commands.replicated import AdvanceClusterTime
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.txids import is_txid, txid_ms
+from raftkv.protocol import timeouts
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import ConfigReply
@@ -226,9 +227,14 @@ class CoordinatorRole:
             groups = Groups(calls, self._locations, self._tasks, self._rng, self._failpoints, options.gid, term)
             self._transactions = TwoPhaseCommit(Leader(options, self._ready(), self.machine, groups, term, self.ended))
             peers = GroupCalls(named_client(options, self._store), "coordinator", ssl=options.client_ssl)
-            self._cuts = Cuts(groups, self._transactions.gate, peers, lambda: self._follower.others, self._rng)
+            self._cuts = Cuts(
+                groups, self._transactions.gate, peers, lambda: self._follower.others, self._rng, self._pause_limit_s
+            )
             self._follower.transactions = self._transactions
             self._following = self._tasks.start(self._follower.follow(), "map-follower")
+
+    def _pause_limit_s(self) -> float:
+        return timeouts.requested_pause_s(self._options.election_timeout_ms, self.machine.level)
 
     def applied(self) -> None:
         """Do nothing: this role learns from the results of its own commands what is applied."""

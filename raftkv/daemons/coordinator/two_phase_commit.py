@@ -7,6 +7,7 @@ coordinators' log decides (`logged_commits.py`).
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from hashlib import blake2b
 
 from raftkv.daemons.client_connection import ClientConnection
@@ -100,7 +101,7 @@ class TwoPhaseCommit:
             txn = OpenTransaction(txid, digest, shards, parts, len(packed))
             self._check_can_wait(shards, len(packed))
             if self._is_decided_by_votes(txid):
-                self.gate.admit(self._ballot(txn).ask_for_votes)
+                self.gate.admit(partial(self._ballot(txn).ask_for_votes, self._leader.votes_timeout_s(len(shards))))
             else:
                 self._groups.start(self._commits.commit(self._logged.admit(txn)), "commit")
         txn.wait((client, request_id, True), digest)

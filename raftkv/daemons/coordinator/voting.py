@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
-from raftkv.daemons.coordinator import open_transactions
 from raftkv.daemons.coordinator.broadcasts import Broadcast, Groups, StateRequests, VoteRequests
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction, OpenTransactions
 from raftkv.machines.commands.transactions import TxnAbort, TxnDecide, TxnProbe, TxnVote
@@ -42,13 +41,14 @@ class Ballot:
 
     # ---- votes
 
-    def ask_for_votes(self) -> None:
+    def ask_for_votes(self, timeout_s: float) -> None:
+        """Request all votes, and abort the transaction if they haven't come within `timeout_s`."""
         txn = self._txn
         txid, gid, term, voters = txn.txid, self._gid, self._term, txn.shards
         self._requests = VoteRequests(
             self._groups, txn.parts, lambda parts: TxnVote(txid, gid, term, voters, parts), self._voted
         )
-        self._timer = asyncio.get_running_loop().call_later(open_transactions.PREPARE_TIMEOUT_S, self._timed_out)
+        self._timer = asyncio.get_running_loop().call_later(timeout_s, self._timed_out, timeout_s)
         self._requests.send(txn.shards)
 
     def _voted(self, vote: int | RaftKVError) -> None:
@@ -72,10 +72,10 @@ class Ballot:
             self._stop_requests()
             self._txns.fail(self._txn, vote)
 
-    def _timed_out(self) -> None:
+    def _timed_out(self, timeout_s: float) -> None:
         requests = self._requests
         if isinstance(requests, VoteRequests) and not requests.is_over:
-            self._refusal = requests.timed_out(open_transactions.PREPARE_TIMEOUT_S)
+            self._refusal = requests.timed_out(timeout_s)
             self.probe()
 
     # ---- recovery

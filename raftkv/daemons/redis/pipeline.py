@@ -48,10 +48,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-TIMEOUT_S: Final = 4.0
-"""How long a run may take to enter a log: less than the 5 s after which clients resend it."""
 HALF_CLOSED_TIMEOUT_S: Final = 0.5
-"""The same for a client that has closed its sending side. Most of those have gone, but some, like `nc`, still read."""
+"""Replaces `--redis-timeout` if a client has closed its sending side. Most have gone, but some, like `nc`, read on."""
 HOLD_S: Final = 3.0
 """How long commands wait for a daemon that has just started to confirm its user table."""
 RUN_MAX: Final = 1_024
@@ -84,6 +82,7 @@ class Pipeline:
         self._executor = gateway.executor
         self._pause = gateway.pause
         self._errors_reconnect: bool = gateway.options.redis_errors == "reconnect"
+        self._timeout_s: float = gateway.options.redis_timeout_s
         self._now_s: Callable[[], float] = gateway.now_s
         self._runs = Runs(gateway.executor, session.timeout, self._finish)
         self._audited = 0
@@ -120,7 +119,7 @@ class Pipeline:
             spec = command.spec
             session.last_command = spec.name if spec.subcommands is None else spec.permission_of(request)[0]
             session.timeout.deadline_s = session.active_s + (
-                HALF_CLOSED_TIMEOUT_S if self.is_half_closed else TIMEOUT_S
+                HALF_CLOSED_TIMEOUT_S if self.is_half_closed else self._timeout_s
             )
             if command.spec.is_collection:
                 if not self._gateway.has_collections:
@@ -210,7 +209,7 @@ class Pipeline:
         self.is_half_closed = True
         self._session.unblock(DISCONNECT)
         if self.is_busy:
-            self._session.timeout.deadline_s -= TIMEOUT_S - HALF_CLOSED_TIMEOUT_S
+            self._session.timeout.deadline_s -= self._timeout_s - HALF_CLOSED_TIMEOUT_S
         return bool(self.queue) and self._session.id not in self._pause.waiting
 
     def _gather(self, first: Command, route: Route | None) -> list[Command]:
@@ -332,7 +331,7 @@ class Pipeline:
             self._gateway.commands_processed += 1
             self._answer(reply)
             if session.client is not None and not self.is_half_closed:  # each reply restarts the client's timeout
-                session.timeout.deadline_s = self._now_s() + TIMEOUT_S
+                session.timeout.deadline_s = self._now_s() + self._timeout_s
         self._finish(None, [await outcome_of(replies[-1])])
 
     def _answer(self, result: Any) -> None:

@@ -4,7 +4,7 @@ The leader holds back client commands from the moment it logs the barrier. A new
 applied its whole log, because only then does it know whether a barrier is active. (A command that reached the log
 anyway would have no effect; see `applying.py`.) Raft and linearizable reads continue.
 
-The client that set a barrier may crash, so the leader releases it automatically after HALT_S_MAX.
+The client that set a barrier may crash, so the leader releases it automatically after `timeouts.pause_s`.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.runtime import Runtime
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.replica.writes import WriteQueue
+from raftkv.protocol import timeouts
 from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
 from raftkv.protocol.levels import BACKUP_LEVEL
 from raftkv.raft import errors as refusal
@@ -27,8 +28,6 @@ from raftkv.raft.halt import Halt
 
 log = logging.getLogger("raftkv.daemons.replica")
 
-HALT_S_MAX = 1.0
-"""The longest duration of a write barrier, while the group has a leader."""
 STAY_S_MAX = 5.0
 """The longest time for which a follower stops applying to copy its state."""
 
@@ -123,7 +122,8 @@ class Halts:
         halt = replica.store.halt
         if halt.is_on and replica.raft.role == "leader" and self._timed != halt.number:
             self._timed = halt.number
-            asyncio.get_running_loop().call_later(HALT_S_MAX, self._time_out, halt.number)
+            pause_s = timeouts.pause_s(replica.raft.node.config.election_timeout_ms_min)
+            asyncio.get_running_loop().call_later(pause_s, self._time_out, halt.number)
         self._writes.is_held = halt.is_on or replica.applied_index < self._known_from
 
     def _time_out(self, number: int) -> None:

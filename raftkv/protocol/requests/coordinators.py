@@ -16,7 +16,7 @@ from raftkv.protocol.messages import Verb
 from raftkv.protocol.part_lists import parts_to_wire
 from raftkv.protocol.parts import Parts, needs_of
 from raftkv.protocol.requests.base import Request, require_distinct
-from raftkv.protocol.requests.pins import PAUSE_MS_MAX
+from raftkv.protocol.timeouts import PAUSE_MS_MAX
 from raftkv.protocol.users import USER
 
 

@@ -20,10 +20,8 @@ from raftkv.protocol.frames import first_fields
 from raftkv.protocol.limits import ID_BYTES, PINS_MAX, SHARDS_MAX
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.requests.base import Request
+from raftkv.protocol.timeouts import PAUSE_MS_MAX
 from raftkv.protocol.users import USER
-
-PAUSE_MS_MAX = 1_000
-"""The longest that one cut can defer commits, and the longest that it can hold a group's writes."""
 
 
 class PinRequest(Request):

@@ -13,7 +13,7 @@ import pytest
 from raftkv.daemons import map_follower
 from raftkv.daemons.coordinator import role, safe_point
 from raftkv.daemons.coordinator.broadcasts import Broadcast
-from raftkv.daemons.coordinator.open_transactions import PREPARE_TIMEOUT_S, OpenTransaction
+from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.daemons.shardkv import decisions
 from raftkv.machines import coordinator, sweeps
@@ -25,6 +25,7 @@ from raftkv.protocol.errors import Aborted, Conflict, Expired
 from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.timeouts import VOTES_S_MIN
 from raftkv.protocol.txn_messages import State
 from raftkv.raft.entry import EntryKind
 from raftkv.sim.cluster import COORDINATORS_GID, Group, shards_of
@@ -273,7 +274,7 @@ def test_votes_are_withdrawn_if_another_group_is_down() -> None:
         healthy, down = map(rig.group_of_key, keys)
         kill(down)
         task = client.clerk.spawn(client.commit(txid, parts))
-        rig.sleep(PREPARE_TIMEOUT_S - 0.1)
+        rig.sleep(VOTES_S_MIN - 0.1)
         assert not task.done and locks_at(rig, healthy) == 1, "asking for recovery meanwhile changes nothing"
         assert client.do(client.outcome(txid)) is State.BEGUN
         result = rig.finish(task, 0.2)

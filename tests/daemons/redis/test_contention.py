@@ -14,7 +14,6 @@ from raftkv.daemons.redis.execution.executor import Executor
 from raftkv.daemons.redis.execution.jobs import ExecJob, Job, WatchJob, WorkerJob
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.execution.view import State
-from raftkv.daemons.redis.pipeline import TIMEOUT_S
 from raftkv.daemons.redis.scripting.messages import Program, Step
 from raftkv.daemons.redis.scripting.pool import Pool
 from raftkv.daemons.redis.scripting.runner import Runner
@@ -23,6 +22,7 @@ from raftkv.daemons.redis.wire.replies import NO_ARRAY
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.group.key_samples import KeySamples
 from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.timeouts import REDIS_S_DEFAULT
 from raftkv.sim.workers import launch_worker
 from tests.client.contention import ContentionRig, increment
 from tests.daemons.redis.rig import admitted, decoded
@@ -70,7 +70,7 @@ class Gateway:
 
     async def _run(self, job: Job) -> Any:
         job.token = asyncio.get_running_loop().create_future()
-        job.timeout.deadline_s = now() + TIMEOUT_S
+        job.timeout.deadline_s = now() + REDIS_S_DEFAULT
         self._executor.submit([job])
         return await job.token
 
@@ -122,7 +122,7 @@ def test_contended_scripts_write_once(rig: ContentionRig, keys: int) -> None:
     gateways = [Gateway(rig) for _ in range(3)]
     tasks = [rig.hold(used, lambda txn: increment(txn, *used), 0.1)]
     tasks += [gateway.clerk.spawn(gateway.eval(used, {})) for gateway in gateways]
-    rig.finish_all(tasks, TIMEOUT_S)
+    rig.finish_all(tasks, REDIS_S_DEFAULT)
     assert sorted(task.result for task in tasks) == [1, 2, 3, 4]
     assert {rig.value(key) for key in used} == {b"4"}
 
@@ -136,7 +136,7 @@ def test_no_reply_depends_on_a_deposed_leader() -> None:
         rig.make_leader_stale(rig.a, b"7")
         script = reader.clerk.spawn(reader.eval([], {}, GET_UNDECLARED % rig.a))
         multi = watcher.clerk.spawn(watcher.exec([rig.a], watched))
-        rig.finish_all([script, multi], TIMEOUT_S)
+        rig.finish_all([script, multi], REDIS_S_DEFAULT)
         assert (script.result, multi.result, rig.value(rig.a)) == (b"7", NO_ARRAY, b"7")
 
 
@@ -146,6 +146,6 @@ def test_batched_execs_of_several_gateways_are_serializable(rig: ContentionRig, 
     used = [rig.a, rig.b][:keys]
     gateways = [Gateway(rig) for _ in range(3)]
     tasks = [gateway.clerk.spawn(gateway.exec(used, {})) for gateway in gateways for _ in range(5)]
-    rig.finish_all(tasks, TIMEOUT_S)
+    rig.finish_all(tasks, REDIS_S_DEFAULT)
     assert sorted(task.result for task in tasks) == list(range(1, 16))
     assert {rig.value(key) for key in used} == {b"15"}

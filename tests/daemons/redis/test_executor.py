@@ -18,7 +18,6 @@ from raftkv.daemons.redis.execution.jobs import NEVER, CommandJob
 from raftkv.daemons.redis.execution.queues import BATCH_WEIGHT_MAX
 from raftkv.daemons.redis.execution.remote import RemoteStore
 from raftkv.daemons.redis.execution.view import Write
-from raftkv.daemons.redis.pipeline import TIMEOUT_S
 from raftkv.daemons.redis.wire.errors import refusal_of
 from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.daemons.tasks import Tasks
@@ -35,6 +34,7 @@ from raftkv.protocol.errors import (
     ShuttingDown,
     TooLarge,
 )
+from raftkv.protocol.timeouts import REDIS_S_DEFAULT
 from tests.daemons.redis.rig import FakeTransport, RedisRig, admitted, decoded, many, on_a_leader
 from tests.virtual import now, run_virtual
 
@@ -322,7 +322,7 @@ def test_a_late_job_is_answered_without_running(job: str) -> None:
     async def script(rig: RedisRig) -> None:
         rig.send(*JOBS[job])
         late = rig.send(*JOBS[job])
-        await asyncio.sleep(TIMEOUT_S)
+        await asyncio.sleep(REDIS_S_DEFAULT)
         timely = rig.send(*JOBS[job])
         rig.remote.answer(Busy("full"))
         await rig.settle()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.daemons.replica import halts
+from raftkv.protocol import timeouts
 from raftkv.raft.halt import Halt
 from tests.daemons.rig import Rig
 from tests.virtual import run_virtual
@@ -26,7 +26,7 @@ def test_a_number_halts_once(state: Halt, wanted: Halt, after: Halt) -> None:
 
 
 def test_commands_wait_until_the_halt_lapses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(halts, "HALT_S_MAX", 0.05)
+    monkeypatch.setattr(timeouts, "pause_s", lambda _: 0.05)
 
     async def story() -> None:
         rig = await (await Rig().start()).lead()
@@ -44,7 +44,7 @@ def test_commands_wait_until_the_halt_lapses(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_replica_that_copies_logs_on_and_applies_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(halts, "HALT_S_MAX", 60)
+    monkeypatch.setattr(timeouts, "pause_s", lambda _: 60)
 
     async def story() -> None:
         rig = await (await Rig().start()).lead()
