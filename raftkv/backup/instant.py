@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import STORE_PREFIX_CHARS, GroupFiles, Manifest, parts_of
-from raftkv.backup.requests import ANSWER_S, BackupClient
+from raftkv.backup.requests import BackupClient
 from raftkv.client.admin.past_owners import look_back
 from raftkv.client.admin.status import read_status
 from raftkv.client.members import Group, View, groups_of, look
@@ -131,6 +131,7 @@ class _Attempt:
         """Raise RaftKVError if this try fails. The best `spared` replicas of each group make no copy, if others can."""
         views = await self._look()
         controllers, *others = views
+        self._client.adapt_to(views[group].answers[at] for group, at in self._leaders.items())
         answers = [answer for view in views.values() for answer in view.answers.values()]
         self._number = self._client.number_above(max(int(answer.get("halt", 0)) for answer in answers))
         for group in others:
@@ -202,18 +203,18 @@ class _Attempt:
 
     async def _read_map(self, controllers: Group) -> ConfigReply:
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(answer_s := self._client.answer_s):
                 return await self._client.standing_at(self._leaders[controllers])
         except TimeoutError:
-            raise Unavailable(f"{controllers} did not send the shard map within {ANSWER_S:g} s") from None
+            raise Unavailable(f"{controllers} did not send the shard map within {answer_s:g} s") from None
 
     async def _halt(self, group: Group) -> None:
         self._halted.append(self._leaders[group])
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(answer_s := self._client.answer_s):
                 answer = await self._client.backup(self._leaders[group], BackupHalt(self._number))
         except TimeoutError:
-            raise Unavailable(f"{group} did not set the write barrier within {ANSWER_S:g} s") from None
+            raise Unavailable(f"{group} did not set the write barrier within {answer_s:g} s") from None
         if answer != [0, True]:
             raise Unavailable(f"another backup holds the write barrier of {group}")
 

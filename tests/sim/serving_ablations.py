@@ -8,7 +8,7 @@ from raftkv.client.rpc import replicas
 from raftkv.client.rpc.calls import Caller
 from raftkv.client.rpc.routing import Router
 from raftkv.client.txn.coordinators import Driver
-from raftkv.daemons.coordinator.cuts import ANSWER_S, Cuts
+from raftkv.daemons.coordinator.cuts import Cuts
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.machines.commands.transactions import TxnDecide
@@ -78,7 +78,7 @@ def snapshot_stays(patch):
 
 def cut_needs_all_coordinators(patch):
     async def find_all(self):
-        await self._all(self._defer_others(self._others(), 0), ANSWER_S, COORDINATOR)
+        await self._all(self._defer_others(self._others(), 0), self._limit_s(), COORDINATOR)
         return dict(self._others())
 
     patch.setattr(Cuts, "_find_coordinators", find_all)

@@ -42,7 +42,8 @@ from raftkv.protocol.requests.reads import NO_FLAGS, PinnedRead, ReadRequest, Re
 T = TypeVar("T")
 
 CUT_WAIT_S = 3.0
-"""How much longer than other reads the coordinators may take to answer."""
+CUT_WAIT_SHARE = 0.3
+"""How much longer than other reads the coordinators may take to answer: at least this share of the timeout."""
 RELEASE_S = 1.0
 GROUPS_AT_ONCE = 64
 
@@ -203,7 +204,7 @@ async def _ask_coordinators(cluster: Cluster, call: Call, gid: int) -> Cut:
             refusal = call.last_error if isinstance(call.last_error, Busy) else None
         return await cluster.router.coordinators_route(call, cluster.router.live_coordinators(gid))
 
-    call.wait_s = CUT_WAIT_S
+    call.wait_s = max(CUT_WAIT_S, CUT_WAIT_SHARE * call.timeout_s)
     try:
         return await cluster.caller.ask(call, route_of, CoordinateSnapshot(), decode_cut)
     except Timeout as timeout:

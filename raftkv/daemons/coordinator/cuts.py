@@ -27,7 +27,6 @@ from raftkv.protocol.limits import ID_BYTES, PINS_MAX
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, GroupId
 from raftkv.protocol.requests.coordinators import CoordinateDefer
 from raftkv.protocol.requests.pins import (
-    PAUSE_MS_MAX,
     Held,
     PinRequest,
     SnapshotCancel,
@@ -37,12 +36,11 @@ from raftkv.protocol.requests.pins import (
     decode_held,
     decode_shards,
 )
+from raftkv.protocol.timeouts import ANSWER_S
 
 PAUSE_S = 0.4
 PAUSE_ROUND_TRIPS = 4
-"""Each step of a cut may take PAUSE_S and this many round trips, up to PAUSE_MS_MAX."""
-ANSWER_S = 1.0
-"""How long a cut waits for the groups while nothing is paused."""
+"""Each step of a cut may take PAUSE_S and this many round trips, up to the longest pause."""
 CHECK_S = 0.5
 """The interval between checks of a coordinator group that doesn't answer."""
 SPACING = 12
@@ -57,7 +55,10 @@ Ask = Callable[[], Awaitable[Any]]
 
 
 class Cuts:
-    """The cuts of one leader. `others()` returns the addresses of the other coordinator groups, by gid."""
+    """The cuts of one leader. `others()` returns the addresses of the other coordinator groups, by gid.
+
+    `limit_s()` is the longest pause, and how long a cut waits for the groups while nothing is paused.
+    """
 
     def __init__(
         self,
@@ -66,12 +67,14 @@ class Cuts:
         calls: GroupCalls,
         others: Callable[[], Mapping[int, tuple[str, ...]]],
         rng: random.Random,
+        limit_s: Callable[[], float],
     ) -> None:
         self._groups = groups
         self._gate = gate
         self._calls = calls
         self._others = others
         self._rng = rng
+        self._limit_s = limit_s
         self._loop = asyncio.get_running_loop()
         self._waiting: list[Reader] = []
         self._silent: set[int] = set()
@@ -136,7 +139,7 @@ class Cuts:
         gids = await self._find_groups()
         others = await self._find_coordinators()
         began_s = self._loop.time()
-        step_s = min(PAUSE_S + PAUSE_ROUND_TRIPS * (began_s - asked_s), PAUSE_MS_MAX / 1000)
+        step_s = min(PAUSE_S + PAUSE_ROUND_TRIPS * (began_s - asked_s), self._limit_s())
         asked: list[int] = []
         try:
             try:
@@ -152,7 +155,7 @@ class Cuts:
                 now_s = self._loop.time()
                 self._next_s = max(self._next_s, began_s - CREDIT_S) + (1 + SPACING) * (now_s - began_s)
             confirms = {gid: SnapshotConfirm(cut, each.term, each.last_index) for gid, each in held.items()}
-            await self._all({gid: self._ask(gid, each) for gid, each in confirms.items()}, ANSWER_S)
+            await self._all({gid: self._ask(gid, each) for gid, each in confirms.items()}, self._limit_s())
         except RaftKVError:
             for gid in asked:
                 self._groups.start(_quietly(self._ask(gid, SnapshotCancel(cut))), "cancel a cut")
@@ -164,7 +167,7 @@ class Cuts:
         locations = self._groups.locations
         assert locations.latest is not None
         expected = locations.by_group(range(locations.latest.shards))
-        answers = await self._answers({gid: self._ask(gid, SnapshotServed()) for gid in expected}, ANSWER_S)
+        answers = await self._answers({gid: self._ask(gid, SnapshotServed()) for gid in expected}, self._limit_s())
         served = {gid: decode_shards(each) for gid, each in answers.items() if not isinstance(each, RaftKVError)}
         found = {shard for shards in served.values() for shard in shards}
         missing = [(shard, gid) for gid, shards in expected.items() for shard in shards if shard not in found]
@@ -177,7 +180,8 @@ class Cuts:
     async def _find_coordinators(self) -> dict[int, tuple[str, ...]]:
         """Return the other coordinator groups that respond."""
         others = {gid: at for gid, at in self._others().items() if gid not in self._silent}
-        for gid, answer in (await self._answers(self._defer_others(others, 0), ANSWER_S, COORDINATOR)).items():
+        answers = await self._answers(self._defer_others(others, 0), self._limit_s(), COORDINATOR)
+        for gid, answer in answers.items():
             if isinstance(answer, RaftKVError):
                 del others[gid]
                 self._silent.add(gid)
@@ -197,7 +201,7 @@ class Cuts:
             if not await self._gate.drained():
                 raise Busy(_UNDRAINED)
 
-        defer_ms = min(round(2000 * step_s), PAUSE_MS_MAX)
+        defer_ms = round(1000 * min(2 * step_s, self._limit_s()))
         self._gate.close_for(defer_ms / 1000)
         try:
             await self._all({0: own, **self._defer_others(others, defer_ms)}, step_s)
@@ -219,7 +223,8 @@ class Cuts:
         return partial(self._groups.request, gid, request)
 
     def _defer_others(self, others: Mapping[int, tuple[str, ...]], defer_ms: int) -> dict[int, Ask]:
-        return {gid: partial(self._calls.ask, gid, at, CoordinateDefer(defer_ms)) for gid, at in others.items()}
+        ask = partial(self._calls.ask, timeout_s=max(ANSWER_S, defer_ms / 1000))
+        return {gid: partial(ask, gid, at, CoordinateDefer(defer_ms)) for gid, at in others.items()}
 
     async def _all(self, requests: Mapping[int, Ask], timeout_s: float, role: str = SHARDKV) -> dict[int, Any]:
         """Return each group's reply. Raise the error of one that has none."""
