@@ -14,7 +14,6 @@ from raftkv.cli.written_path import WrittenPath
 from raftkv.client.settings import parse_controllers, parse_seconds
 from raftkv.daemons.options import (
     CACHE_BYTES_DEFAULT,
-    ELECTION_TIMEOUT_MS_DEFAULT,
     HEARTBEAT_MS_DEFAULT,
     MOVE_BYTES_PER_S_DEFAULT,
     SCRUB_BYTES_PER_S_DEFAULT,
@@ -29,6 +28,7 @@ from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import BadRequest, Malformed
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
 from raftkv.protocol.node_messages import Supervision
+from raftkv.protocol.timeouts import ELECTION_TIMEOUT_MS_DEFAULT, REDIS_S_DEFAULT
 from raftkv.protocol.typed import unpack
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -249,6 +249,13 @@ def controller(**options: Any) -> int:
     type=click.Choice(["detailed", "reconnect"]),
     default="detailed",
     help="reconnect reports every cluster failure as LOADING or by closing the connection. Use it for job queues.",
+)
+@option(
+    "--redis-timeout",
+    "redis_timeout_s",
+    type=Seconds(),
+    default=f"{REDIS_S_DEFAULT:g}s",
+    help="How long a Redis command may wait, as for a failover. Keep it a second below the clients' own timeout.",
 )
 @option(
     "--notify-keyspace-events", metavar="FLAGS", help="Keyspace notifications for Redis clients, such as KEA or Ex."

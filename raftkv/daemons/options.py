@@ -11,6 +11,13 @@ from raftkv.protocol.addresses import format_address, is_any_host, parse_address
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT, WATCH_HISTORY_BYTES_MIN
 from raftkv.protocol.node_records import GroupId
+from raftkv.protocol.timeouts import (
+    ELECTION_TIMEOUT_MS_DEFAULT,
+    ELECTION_TIMEOUT_MS_MAX,
+    ELECTION_TIMEOUT_MS_MIN,
+    REDIS_S_DEFAULT,
+    REDIS_S_MAX,
+)
 from raftkv.raft.config import LEASE_MS_MAX
 from raftkv.storage.wal import SEGMENT_BYTES
 
@@ -38,8 +45,6 @@ SNAPSHOT_BYTES_PER_S_MIN = 1024 * 1024
 SCRUB_INTERVAL_S_DEFAULT = 24 * 3600.0
 SCRUB_BYTES_PER_S_DEFAULT = 8 * 1024 * 1024
 SLOW_THRESHOLD_S_DEFAULT = 0.1
-ELECTION_TIMEOUT_MS_DEFAULT = 500
-ELECTION_TIMEOUT_MS_MIN, ELECTION_TIMEOUT_MS_MAX = 100, 5_000
 ELECTION_TIMEOUT_MS_FOR_LEASES = LEASE_MS_MAX * 4 // 3
 """With at least this election timeout, a follower refuses votes for as long as any leader's lease lasts."""
 HEARTBEAT_MS_DEFAULT = 100
@@ -71,7 +76,8 @@ class DaemonOptions:
     - `cache_bytes` is the size of the engine's block cache, `wal_segment_bytes` that of one file of the log.
     - With `redis_listen` the replica serves Redis clients, too. If `redis_mode` is 'cluster', it sends them to the
       leaders of their keys. `notify_keyspace_events` is the initial value of that Redis setting. If `redis_errors` is
-      'reconnect', the cluster's failures look like a restart of Redis to all clients.
+      'reconnect', the cluster's failures look like a restart of Redis to all clients. A command that hasn't entered a
+      log within `redis_timeout_s` fails.
     - `move_bytes_per_s` bounds how fast the group copies shards that move to it.
     - `watch_history_bytes` bounds the memory in which the replica keeps recent changes for watchers.
     - With `tls` every connection is encrypted.
@@ -121,6 +127,7 @@ class DaemonOptions:
     watch_history_bytes: int = WATCH_HISTORY_BYTES_DEFAULT
     notify_keyspace_events: str | None = None
     redis_errors: str = "detailed"
+    redis_timeout_s: float = REDIS_S_DEFAULT
     slow_threshold_s: float = SLOW_THRESHOLD_S_DEFAULT
     accept_log_tail: bool = False
     scrub_interval_s: float = SCRUB_INTERVAL_S_DEFAULT
@@ -201,6 +208,10 @@ class DaemonOptions:
         timeout_ms, heartbeat_ms = self.election_timeout_ms, self.heartbeat_ms
         _check_duration("--election-timeout", timeout_ms, ELECTION_TIMEOUT_MS_MIN, ELECTION_TIMEOUT_MS_MAX)
         _check_duration("--heartbeat-interval", heartbeat_ms, HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX)
+        if not REDIS_S_DEFAULT <= self.redis_timeout_s <= REDIS_S_MAX:
+            raise BadOptions(
+                f"--redis-timeout must be from {REDIS_S_DEFAULT:g}s to {REDIS_S_MAX:g}s, not {self.redis_timeout_s:g}s"
+            )
         if timeout_ms < HEARTBEATS_PER_TIMEOUT_MIN * heartbeat_ms:
             raise BadOptions(
                 f"--election-timeout ({timeout_ms}ms) must be at least {HEARTBEATS_PER_TIMEOUT_MIN} times "

@@ -183,6 +183,7 @@ def test_a_node_needs_no_option_but_its_file(tmp_path: Path, monkeypatch: pytest
     slow_threshold = 0.25
     redis_listen = "h:6379"
     redis_mode = "cluster"
+    redis_timeout = "12s"
     """
     started = []
     monkeypatch.setattr("raftkv.cli.node.run_node", lambda *arguments: started.extend(arguments))
@@ -192,7 +193,7 @@ def test_a_node_needs_no_option_but_its_file(tmp_path: Path, monkeypatch: pytest
     assert options.shared.data_dir == str(tmp_path / "raftkv" / "data")
     assert launcher._shared_arguments["shardkv"] == [
         *("--zone=a", "--election-timeout=2000ms", "--heartbeat-interval=150ms", "--slow-threshold=0.25"),
-        "--redis-mode=cluster",
+        *("--redis-mode=cluster", "--redis-timeout=12.0"),
     ]
 
 

@@ -59,6 +59,8 @@ def test_the_default_heartbeat_fits_any_election_timeout(timeout_ms, heartbeat_m
         ({"redis_listen": "127.0.0.1:7000"}, "--redis-listen is the same address"),
         ({"redis_listen": "127.0.0.1:1", "metrics_listen": "127.0.0.1:1"}, "--redis-listen is the same address"),
         ({"redis_mode": "sentinel"}, "--redis-mode"),
+        ({"redis_timeout_s": 3.5}, "--redis-timeout must be from 4s to 30s, not 3.5s"),
+        ({"redis_timeout_s": 31}, "--redis-timeout must be from 4s to 30s, not 31s"),
         ({"redis_errors": "none"}, "--redis-errors"),
         ({"notify_keyspace_events": "kea"}, "--notify-keyspace-events takes the flags"),
         ({"shards": 0}, "--shards"),

@@ -32,7 +32,6 @@ from raftkv.machines.collections.operations import ACKNOWLEDGE, NUMBER, OPERATIO
 from raftkv.protocol.errors import RaftKVError, TooLarge
 from raftkv.protocol.limits import CONFIRM_S
 
-ATTEMPT_S: Final = 4.0
 POLL_S: Final = 2.0
 """The length of a long poll. A leader that is cut off from its group delays a waiter for this long."""
 PAUSE_S: Final = 0.05
@@ -64,7 +63,8 @@ class WaitQueue:
 class BlockingCommands:
     """The blocked clients of one gateway. `boot` makes its receipts unique."""
 
-    def __init__(self, executor: Executor, tasks: Tasks, boot: int) -> None:
+    def __init__(self, executor: Executor, tasks: Tasks, boot: int, attempt_s: float) -> None:
+        self._attempt_s = attempt_s
         self._executor = executor
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
@@ -161,7 +161,7 @@ class BlockingCommands:
         """Return what `blocking.run` does, or an error. An empty queue is only read, so idle clients log nothing."""
         keys, timeout, executor = blocking.keys, session.timeout, self._executor
         if session.client is not None:
-            timeout.deadline_s = self._loop.time() + ATTEMPT_S
+            timeout.deadline_s = self._loop.time() + self._attempt_s
         done: asyncio.Future[Any] = self._loop.create_future()
         plan = None if blocking.plan is None else blocking.plan(receipt)
         if plan is not None and not OPERATIONS[plan.operation[NUMBER]].writes:
@@ -239,7 +239,7 @@ class BlockingCommands:
     async def _settle(self, command: Command, key: bytes, operation: Operation) -> None:
         for _ in range(SETTLE_ATTEMPTS):
             done: asyncio.Future[Any] = self._loop.create_future()
-            timeout = CancelScope(self._loop.time() + ATTEMPT_S)
+            timeout = CancelScope(self._loop.time() + self._attempt_s)
             self._submit(OperationJob(key, Plan(operation), timeout, set_result, done), command)
             if not isinstance(await done, Exception):
                 return

@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from raftkv.daemons.tasks import Tasks
     from raftkv.storage.store import Store
 
-SDK_TIMEOUT_S = 4.0
 BROADCAST_TIMEOUT_S = 1.0
 ID_BITS = 48
 """Session IDs begin at a random number of this size, so that they differ from those of other daemons."""
@@ -96,7 +95,7 @@ class Gateway:
         local = LocalStore(role, store, rng, tasks)
         kv = RaftKV(
             known_controllers(options, store),
-            timeout_s=SDK_TIMEOUT_S,
+            timeout_s=options.redis_timeout_s,
             ssl=options.client_ssl,
             rng=rng,
             cluster_key=logins.forwarding_key,
@@ -115,7 +114,7 @@ class Gateway:
         )
         redirect = None if self.nodes is None else self.nodes.redirection
         self.executor = Executor(local, RemoteStore(kv, self.runner.run, tasks), redirect, rng)
-        self.blocking = BlockingCommands(self.executor, tasks, self.boot)
+        self.blocking = BlockingCommands(self.executor, tasks, self.boot, options.redis_timeout_s)
         self.bus = Bus(
             options,
             self.boot,
@@ -125,7 +124,8 @@ class Gateway:
             tasks,
         )
         cursors = Cursors(self.boot, public_rng, self.bus.ask)
-        self.scanner = Scanner(kv, public_rng, local.shards if self.is_cluster else None, cursors)
+        here = local.shards if self.is_cluster else None
+        self.scanner = Scanner(kv, public_rng, here, cursors, options.redis_timeout_s)
         self.notifications = Notifications(options, kv, self.bus.subscriptions, logins, tasks)
         self.pause = Pause()
         self.oversized = Oversized()

@@ -89,7 +89,7 @@ class RedisListener:
         gateway = self.gateway
         assert gateway.options.redis_listen is not None
         self._server = await self._bind(gateway.options.redis_listen, strangers)
-        gateway.tasks.start(gateway.executor.local.watch_log(), "redis-log")
+        gateway.tasks.start(gateway.executor.local.watch_log(gateway.options.redis_timeout_s), "redis-log")
         gateway.tasks.start(gateway.bus.watch(), "redis-bus")
         gateway.tasks.start(gateway.pool.watch(), "redis-pool")
         if gateway.nodes is not None:

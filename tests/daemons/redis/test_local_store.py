@@ -152,10 +152,9 @@ def test_the_leader_applies_the_commands_that_followers_decode() -> None:
 def test_commands_that_wait_for_a_stalled_log_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients give up and send it again: it would be done as often when the log goes on."""
     monkeypatch.setattr(local, "STALL_POLL_S", 0.01)
-    monkeypatch.setattr(local, "STALLED_MS", 100)
 
     async def script(rig: RedisRig) -> None:
-        watching = asyncio.create_task(rig.executor.local.watch_log())
+        watching = asyncio.create_task(rig.executor.local.watch_log(local.STALL_MARGIN_S + 0.1))
         pairs = [rig.connect() for _ in range(ENTRIES_IN_FLIGHT_MAX + 3)]
         for number, (connection, _) in enumerate(pairs):
             connection.data_received(many(f"SET k{number} 1"))

@@ -166,12 +166,12 @@ def test_a_scan_goes_on_where_shards_have_gone_and_takes_in_what_comes() -> None
         assert run(all_of(scanner, b"COUNT", b"2")) == [b"a0", b"a1", b"a2", b"a3", b"a4", b"b0", b"b1", b"b2", b"b3"]
 
 
-def test_keys_and_dbsize_are_of_one_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keys_and_dbsize_are_of_one_moment() -> None:
     scanner = scanner_of(Here((0b001, 0), (0b101, 0), (0b100, 0b001), (0b100, 0)))
     assert run(scanner.count(EVERYTHING, Tally(None))) == 4
     assert run(scanner.keys(b"*")) == [b"b0", b"b1", b"b2", b"b3"]
-    monkeypatch.setattr(scanning, "MOVES_TIMEOUT_S", 0.1)
     scanner = scanner_of(Here((0b100, 0b001)))
+    scanner._timeout_s = 0.1
     with pytest.raises(Refusal, match="TRYAGAIN"):
         run(scanner.count(EVERYTHING, Tally(None)))
 

@@ -14,8 +14,10 @@ from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.daemons.replica.waiting import Deliver
 
 OVERRUN_S: Final = 3.0
+OVERRUN_SHARE: Final = 0.75
 OVERRUN_REQUESTS: Final = 32
-"""A job is too long if it has run for OVERRUN_S, and has made this many requests or was computing at its deadline."""
+"""A job is too long if it has run for OVERRUN_S and for this share of its time, and has made this many requests or was
+computing at its deadline."""
 SLACK_S: Final = 0.2
 """An error this close to the deadline is due to it."""
 KILLED: Final = "Script killed, and nothing was written"
@@ -27,6 +29,7 @@ class Effort:
     def __init__(self, timeout: CancelScope, deliver: Deliver) -> None:
         self._timeout = timeout
         self._deliver = deliver
+        self._overrun_s = max(OVERRUN_S, OVERRUN_SHARE * (timeout.deadline_s - asyncio.get_running_loop().time()))
         self.reset()
 
     def reset(self) -> None:
@@ -37,7 +40,7 @@ class Effort:
     def deliver(self, token: Any, result: Any) -> None:
         """Deliver the job's result, with a permanent error in place of a timeout that the job has caused."""
         if (
-            self.running_s >= OVERRUN_S
+            self.running_s >= self._overrun_s
             and (self.is_computing or self.requests >= OVERRUN_REQUESTS)
             and is_transient(result)
             and asyncio.get_running_loop().time() >= self._timeout.deadline_s - SLACK_S

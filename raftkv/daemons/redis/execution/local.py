@@ -47,9 +47,8 @@ if TYPE_CHECKING:
 
 LEADER_POLL_S: Final = 0.05
 STALL_POLL_S: Final = 0.5
-STALLED_MS: Final = 3_000
-"""After the log has accepted no command for this long, those that wait for it are refused. Together with STALL_POLL_S
-this is less than a command's timeout."""
+STALL_MARGIN_S: Final = 2 * STALL_POLL_S
+"""Commands that wait for a stalled log are refused this long before their timeout."""
 
 LOAD_STEP: Final = 1_024
 LOAD_BYTES: Final = 4 * 1024 * 1024
@@ -394,7 +393,7 @@ class LocalStore:
         else:
             replica.submit(command.encode(), deliver, token)
 
-    async def watch_log(self) -> None:
+    async def watch_log(self, timeout_s: float) -> None:
         """Refuse the commands that wait for a stalled log, until cancelled.
 
         Their clients are about to resend them, so each would apply several times when the log recovers.
@@ -402,7 +401,7 @@ class LocalStore:
         while True:
             await asyncio.sleep(STALL_POLL_S)
             replica = self._role.replica
-            if replica is not None and replica.writes.stuck_ms >= STALLED_MS:
+            if replica is not None and replica.writes.stuck_ms >= 1000 * (timeout_s - STALL_MARGIN_S):
                 replica.writes.take_back(self._is_ours)
 
     def _is_ours(self, command: Command) -> bool:

@@ -43,9 +43,6 @@ RANDOM_AMONG = 100
 
 _TOO_MANY = f"ERR there are more than {KEYS_MAX} keys to examine; use SCAN"
 
-MOVES_TIMEOUT_S = 4.0
-"""For how long KEYS and DBSIZE try again if shards come or go while they look. They and SCAN also wait so long for a
-leader."""
 MOVES_PAUSE_S = 0.05
 """How long KEYS and DBSIZE wait before they try again because shards have come or gone."""
 
@@ -74,9 +71,15 @@ EVERYTHING = Scope()
 
 
 class Scanner:
-    """Executes these commands for one daemon. `here` tells for which shards it answers; None stands for all."""
+    """Executes these commands for one daemon. `here` tells for which shards it answers; None stands for all.
 
-    def __init__(self, kv: RaftKV, rng: random.Random, here: ShardsHere | None, cursors: Cursors) -> None:
+    Commands wait up to `timeout_s` for a leader, and for shards to stop migrating.
+    """
+
+    def __init__(
+        self, kv: RaftKV, rng: random.Random, here: ShardsHere | None, cursors: Cursors, timeout_s: float
+    ) -> None:
+        self._timeout_s = timeout_s
         self._kv = kv
         self._rng = rng
         self._here = here
@@ -203,7 +206,7 @@ class Scanner:
         """Return `place` with the shards for which this daemon answers at present added to `wanted`: some may have come
         since the last step of the SCAN."""
         if self._here is not None:
-            serving, leaving = await self._here(MOVES_TIMEOUT_S)
+            serving, leaving = await self._here(self._timeout_s)
             return place._replace(wanted=place.wanted | serving | leaving)
         return place if place.wanted else place._replace(wanted=(1 << await self._kv.shard_count()) - 1)
 
@@ -215,12 +218,12 @@ class Scanner:
         if self._here is None:
             return await look((1 << await self._kv.shard_count()) - 1)
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + MOVES_TIMEOUT_S
+        deadline_s = loop.time() + self._timeout_s
         while True:
-            serving, leaving = await self._here(MOVES_TIMEOUT_S)
+            serving, leaving = await self._here(self._timeout_s)
             if not leaving:
                 found = await look(serving)
-                if await self._here(MOVES_TIMEOUT_S) == (serving, 0):
+                if await self._here(self._timeout_s) == (serving, 0):
                     return found
             if loop.time() >= deadline_s:
                 raise Transient("TRYAGAIN shards are migrating to or from this daemon")
