@@ -236,7 +236,9 @@ class Caller:
                 timeout_s, replies_before = max(call.attempt_s(now), 0.001), channel.replies_received
                 call.in_flight = True
                 try:
-                    reply = await channel.request(verb, body, timeout_s=timeout_s, on_interim=call.on_interim)
+                    reply = await channel.request(
+                        verb, body, timeout_s=timeout_s, on_interim=call.on_interim, until_s=call.deadline
+                    )
                 except NoAnswer:
                     if timeout_s < call.silence_s:
                         loop.call_later(call.silence_s - timeout_s, _abort_if_silent, channel, replies_before)

@@ -4,6 +4,7 @@ connection      framed connections over a transport, for clients and servers
 listening       opens listening sockets, and accepts connections in batches
 dialing         opens a connection: TCP, TLS and the handshake
 channel         the client side: multiplexes requests
+progress        extends a channel's timeouts while a large transfer advances
 peer_link       the outbound link from a replica to a Raft peer
 lookup          DNS resolution
 happy_eyeballs  connects to a host with several addresses

@@ -41,6 +41,7 @@ from raftkv.protocol.messages import (
 )
 from raftkv.protocol.transport.connection import Connection
 from raftkv.protocol.transport.dialing import dial, os_reason
+from raftkv.protocol.transport.progress import Progress
 
 if TYPE_CHECKING:
     import ssl
@@ -61,8 +62,10 @@ class Channel:
         self._loop = asyncio.get_running_loop()
         self._hello_reply: asyncio.Future[Hello] | None = self._loop.create_future()
         self._connection: Connection | None = None
-        self._pending: dict[int, tuple[Callable[[Any], None], float, float]] = {}
-        """The requests in flight, by ID: the reply callback, the deadline, and the timeout."""
+        self._pending: dict[int, tuple[Callable[[Any], None], float, float, float]] = {}
+        """The requests in flight, by ID: the reply callback, the deadline, the timeout, and the latest deadline."""
+        self._sent_bytes = 0
+        self._progress = Progress()
         self._on_interim: dict[int, Callable[[Any], None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_s = math.inf
@@ -146,13 +149,19 @@ class Channel:
         return self._connection.fileno() if self._connection is not None else -1
 
     async def request(
-        self, verb: int, body: list[object], *, timeout_s: float, on_interim: Callable[[Any], None] | None = None
+        self,
+        verb: int,
+        body: list[object],
+        *,
+        timeout_s: float,
+        on_interim: Callable[[Any], None] | None = None,
+        until_s: float = 0.0,
     ) -> Any:
         """Send a request, and return the body of the reply. `on_interim` gets that of each interim reply before it.
 
         Raise the server's error; ConnectFailed if nothing was sent, because the channel is closed
         or the server doesn't read; NoAnswer after `timeout_s`, when the request may still arrive; or ConnectionLost if
-        the connection broke meanwhile.
+        the connection broke meanwhile. While a large transfer advances, the timeout extends up to loop time `until_s`.
         """
         connection = self._connection
         if connection is not None and connection.congested:
@@ -162,7 +171,7 @@ class Channel:
         reply: asyncio.Future[Any] = self._loop.create_future()
         # A channel with one request at a time has nothing to batch, and the server can work while other tasks run.
         was_alone, self._was_alone = self._was_alone, not self._pending
-        request_id = self.send(verb, body, timeout_s, partial(settle, reply), was_alone and self._was_alone)
+        request_id = self.send(verb, body, timeout_s, partial(settle, reply), was_alone and self._was_alone, until_s)
         if on_interim is not None:
             self._on_interim[request_id] = on_interim
         try:
@@ -173,15 +182,22 @@ class Channel:
                 del self._on_interim[request_id]
 
     def send(
-        self, verb: int, body: list[object], timeout_s: float, deliver: Callable[[Any], None], unbatched: bool = False
+        self,
+        verb: int,
+        body: list[object],
+        timeout_s: float,
+        deliver: Callable[[Any], None],
+        unbatched: bool = False,
+        until_s: float = 0.0,
     ) -> int:
         """Send a request, and return its id. `deliver` is called later with what `request` would return or raise."""
         assert self._connection is not None
         request_id = self._next_id
         frame = encode_request(request_id, verb, body)
         self._next_id += 1
+        self._sent_bytes += len(frame)
         deadline_s = self._loop.time() + timeout_s
-        self._pending[request_id] = (deliver, deadline_s, timeout_s)
+        self._pending[request_id] = (deliver, deadline_s, timeout_s, until_s)
         if deadline_s < self._timer_s:
             self._set_timer(deadline_s)
         if unbatched:
@@ -226,10 +242,16 @@ class Channel:
 
     def _time_out(self) -> None:
         now_s = max(self._timer_s, self._loop.time())  # the loop's clock may be a step behind its timers
-        late = [request_id for request_id, (_, deadline_s, _) in self._pending.items() if deadline_s <= now_s]
+        late = []
+        for request_id, (deliver, deadline_s, timeout_s, until_s) in self._pending.items():
+            if deadline_s <= now_s < until_s and self._connection is not None:
+                deadline_s = min(until_s, self._progress.wait_until_s(self._connection, self._sent_bytes, now_s))
+                self._pending[request_id] = (deliver, deadline_s, timeout_s, until_s)
+            if deadline_s <= now_s:
+                late.append(request_id)
         requests = [self._pending.pop(request_id) for request_id in late]
-        self._set_timer(min([deadline_s for _, deadline_s, _ in self._pending.values()], default=math.inf))
-        for deliver, _, timeout_s in requests:
+        self._set_timer(min([deadline_s for _, deadline_s, _, _ in self._pending.values()], default=math.inf))
+        for deliver, _, timeout_s, _ in requests:
             deliver(NoAnswer(f"{self.address}: no answer within {timeout_s:.3g} s"))
 
     def _make_connection(self) -> Connection:
@@ -255,7 +277,7 @@ class Channel:
         self.replies_received += 1
         request = self._pending.pop(request_id, None)
         if request is not None:  # otherwise it has timed out or was cancelled
-            deliver, _, _ = request
+            deliver, _, _, _ = request
             if isinstance(error, (NotLeader, Unavailable)) and self.server_hello.address not in ("", self.address):
                 self.misdirected()
             deliver(body if error is None else error)
@@ -280,7 +302,7 @@ class Channel:
         self._hello_reply = None
         self._set_timer(math.inf)
         pending, self._pending = self._pending, {}
-        for deliver, _, _ in pending.values():
+        for deliver, _, _, _ in pending.values():
             deliver(ConnectionLost(f"{self.address}: {self._lost}"))
         if not self._ended.done():
             self._ended.set_result(None)

@@ -153,6 +153,11 @@ class Connection(asyncio.Protocol):
         return self._queued_bytes + written
 
     @property
+    def in_bytes(self) -> int:
+        """The number of bytes that have arrived of an incomplete frame."""
+        return self._parser.held_bytes
+
+    @property
     def congested(self) -> bool:
         return self._paused_by_transport or self._queued_bytes > WRITE_HIGH_WATER_BYTES
 
