@@ -43,11 +43,12 @@ Each figure is the maximum of up to three runs of `python -m bench.limits`, with
 group, all on two cores of a 2 GHz Xeon. Uncompiled daemons take two to three times as long, and the delays of
 concurrent requests add up.
 
-Two kinds of request can time out on every attempt, and must be split:
+Two kinds of request can need a longer timeout:
 
-- A Redis command, even DEL or EXISTS, has 4 s to read its keys' values. That suffices for a few gigabytes.
-- A transaction across groups stores the list of its shards in each of them, within 5 s. In a cluster with thousands of
-  shards, use hash tags or smaller transactions to stay below about 3,000 shards each.
+- A Redis command, even DEL or EXISTS, has `--redis-timeout` to read its keys' values. The default of 4 s suffices for a
+  few gigabytes.
+- A transaction across groups stores the list of its shards in each of them. Over 10,000 shards, that stalls the groups
+  for seconds, and the client needs a `--timeout` of a minute. Use hash tags to stay below about 3,000 shards.
 """
 
 _KNOWN_DEFECTS = """\

@@ -62,7 +62,7 @@ class Daemons:
 
 
 def scanner_of(here: Any = None, boot: int = 0) -> Scanner:
-    return Scanner(Shards(), random.Random(1), here, Daemons(boot).of[boot])  # type: ignore[arg-type]
+    return Scanner(Shards(), random.Random(1), here, Daemons(boot).of[boot], 4.0)  # type: ignore[arg-type]
 
 
 async def all_of(scanner: Scanner, *options: bytes) -> list[bytes]:
