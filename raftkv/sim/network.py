@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 LATENCY_S_MIN = 0.0005
 WINDOW_BYTES = 256 * 1024
 """So many bytes may be sent before the receiving process has read any of them. More stay in the sender's buffer."""
+SEGMENT_BYTES = 4096
+"""On a link with limited bandwidth, data arrives in parts of this size."""
 SYN_AGAIN_S = (1.0, 3.0, 7.0, 15.0, 31.0)
 """When TCP tries again to connect, in seconds after the first attempt."""
 CONNECT_TIMEOUT_S = 63.0
@@ -59,7 +61,7 @@ class NetworkProfile:
 class Link:
     """The way from one host to another. The way back is a link of its own."""
 
-    __slots__ = ("blocked", "blocked_since", "extra_s", "held", "loss")
+    __slots__ = ("blocked", "blocked_since", "busy_until", "bytes_per_s", "extra_s", "held", "loss")
 
     def __init__(self) -> None:
         self.blocked = 0
@@ -68,6 +70,9 @@ class Link:
         self.extra_s = 0.0
         """Fault: everything takes longer, by between once and twice this time."""
         self.loss = 0.0
+        self.bytes_per_s = 0
+        """The bandwidth, which all connections on this link share; 0 for no limit."""
+        self.busy_until = 0.0
         self.held: dict[Pipe, None] = {}
 
 
@@ -557,6 +562,9 @@ class Network:
             if pipe.tap is not None:
                 pipe.tap(data)
             pipe.unread_bytes += len(data)
+            while pipe.sender_link.bytes_per_s and len(data) > SEGMENT_BYTES:
+                self._transmit(pipe, data[:SEGMENT_BYTES])
+                data = data[SEGMENT_BYTES:]
             if len(data) > 1 and self.rng.random() < self.profile.split:
                 at = self.rng.randrange(1, len(data))
                 self._transmit(pipe, data[:at])
@@ -564,7 +572,10 @@ class Network:
         self._transmit(pipe, data)
 
     def _transmit(self, pipe: Pipe, data: bytes | None) -> None:
-        arrival = self.scheduler.now + self.scheduler.blocked_s + self._latency_s(pipe.sender_link)
+        link, sent_at = pipe.sender_link, self.scheduler.now + self.scheduler.blocked_s
+        if link.bytes_per_s and data:
+            sent_at = link.busy_until = max(sent_at, link.busy_until) + len(data) / link.bytes_per_s
+        arrival = sent_at + self._latency_s(link)
         if arrival < pipe.arrives_at:
             arrival = pipe.arrives_at
         pipe.arrives_at = arrival

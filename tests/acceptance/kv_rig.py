@@ -27,6 +27,7 @@ from typing import Any, Self, TypeVar
 
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV, Value
+from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError
@@ -118,6 +119,7 @@ class Rig(BaseRig[DaemonProcess]):
         coordinators: int = 0,
         coordinator_groups: int = 1,
         level: int = PRESENT.highest,
+        daemon_options: Callable[[DaemonOptions], DaemonOptions] = lambda options: options,
     ) -> None:
         self.seed = seed
         self.shards = shards
@@ -148,6 +150,8 @@ class Rig(BaseRig[DaemonProcess]):
         self._probes = Probes()
         self._context.enter_context(listening(self._probes))
         self.cluster = Cluster(str(seed), scenario, self._probes)
+        for process in self.cluster.daemons:
+            process.options = daemon_options(process.options)
         self.scheduler = self.cluster.world.scheduler
         self.network = self.cluster.world.network
         self.recorder: Recorder = self.cluster.recorder
