@@ -118,13 +118,23 @@ class _Attempt(NamedTuple):
     channel: Channel
     replies_before: int
 
+    @property
+    def is_unanswered(self) -> bool:
+        return not self.channel.closed and self.channel.replies_received == self.replies_before
+
     def look_around(self) -> None:
-        if not self.channel.closed and self.channel.replies_received == self.replies_before:
+        if self.is_unanswered:
             self.replicas.move_on(self.channel.address)
 
     def time_out(self) -> None:
-        if not self.channel.closed and _abort_if_silent(self.channel, self.replies_before):
-            self.replicas.failed(self.channel.address, asyncio.get_running_loop().time(), silent=True)
+        loop = asyncio.get_running_loop()
+        if not self.is_unanswered:
+            return
+        if (until_s := self.channel.transferring_until_s(loop.time())) > loop.time():
+            loop.call_at(until_s, self.time_out)  # also if a blocking client has only now begun to read a large reply
+        else:
+            self.channel.abort("no answer")
+            self.replicas.failed(self.channel.address, loop.time(), silent=True)
 
 
 class Caller:

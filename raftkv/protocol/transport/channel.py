@@ -206,6 +206,11 @@ class Channel:
             self._connection.send(frame)
         return request_id
 
+    def transferring_until_s(self, now_s: float) -> float:
+        """Return until when a large transfer explains the server's silence; that is in the past if none advances."""
+        assert self._connection is not None
+        return self._progress.wait_until_s(self._connection, self._sent_bytes, now_s)
+
     def close(self) -> None:
         if self._connection is not None:
             self._connection.close()
@@ -244,8 +249,8 @@ class Channel:
         now_s = max(self._timer_s, self._loop.time())  # the loop's clock may be a step behind its timers
         late = []
         for request_id, (deliver, deadline_s, timeout_s, until_s) in self._pending.items():
-            if deadline_s <= now_s < until_s and self._connection is not None:
-                deadline_s = min(until_s, self._progress.wait_until_s(self._connection, self._sent_bytes, now_s))
+            if deadline_s <= now_s < until_s:
+                deadline_s = min(until_s, self.transferring_until_s(now_s))
                 self._pending[request_id] = (deliver, deadline_s, timeout_s, until_s)
             if deadline_s <= now_s:
                 late.append(request_id)
