@@ -47,7 +47,7 @@ Two kinds of request can need a longer timeout:
 
 - A Redis command, even DEL or EXISTS, has `--redis-timeout` to read its keys' values. The default of 4 s suffices for a
   few gigabytes.
-- A transaction across groups stores the list of its shards in each of them. Over 10,000 shards, that stalls the groups
+- A transaction across groups stores the list of its shards in each of them. With 10,000 shards, that stalls the groups
   for seconds, and the client needs a `--timeout` of a minute. Use hash tags to stay below about 3,000 shards.
 """
 
