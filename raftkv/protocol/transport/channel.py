@@ -283,9 +283,20 @@ class Channel:
         request = self._pending.pop(request_id, None)
         if request is not None:  # otherwise it has timed out or was cancelled
             deliver, _, _, _ = request
-            if isinstance(error, (NotLeader, Unavailable)) and self.server_hello.address not in ("", self.address):
+            if error is not None and self._suggests_wrong_daemon(error):
                 self.misdirected()
             deliver(body if error is None else error)
+
+    def _suggests_wrong_daemon(self, error: RaftKVError) -> bool:
+        """Whether a daemon that has another address than the dialled one neither serves nor redirects elsewhere.
+
+        The address alone proves nothing, because it may be an alias. A follower that names its leader can also relay.
+        """
+        if self.server_hello.address in ("", self.address):
+            return False
+        if isinstance(error, NotLeader):
+            return error.leader_address in (None, self.address)
+        return isinstance(error, Unavailable)
 
     def _take_interim(self, frame: list[Any]) -> None:
         """An error closes the connection, so that a request never gets the rest of a response that lacks a part."""
