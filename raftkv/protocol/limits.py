@@ -151,8 +151,9 @@ DIAL_TIMEOUT_S = 0.25
 """How long a request waits for a connection to one replica if there are others to ask. After that the dial continues in
 the background. This is for addresses where nothing answers, not even with a refusal, such as that of a container that
 was just stopped."""
-HELLO_TIMEOUT_S = 3.0
-"""A new connection is cut off if its hello doesn't come in this time."""
+HELLO_TIMEOUT_S = 20.0
+"""How long a server, and a client's pool, wait for a whole handshake. In a burst of connections it queues at both ends.
+The limits on strangers bound what the waiting connections use."""
 
 LOGIN_TIMEOUT_S = 10.0
 LOGIN_FAILURES_MAX = 3
@@ -172,5 +173,5 @@ LONG_QUEUE_BYTES = 4 * 1024 * 1024
 """A group that is low on disk space first refuses larger writes of strings, and pushes onto such queues."""
 
 PEER_UNACKED_TIMEOUT_MS = 3_000
-"""A link between Raft peers is given up, and dialled again, when the peer hasn't acknowledged data for so long
+"""A link between Raft peers, or a waiting handshake, is closed when the other host hasn't acknowledged data for so long
 (TCP_USER_TIMEOUT). Otherwise TCP may wait for minutes after a partition, before it tries again."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
 import os
 import random
 import socket
@@ -96,14 +97,19 @@ class Listener:
 
 
 class _Socket:
-    """Stands for the socket of a transport. The only option that it knows is the user timeout."""
+    """Stands for the socket of a transport. It knows only the user timeout, and keep-alive probes within it."""
 
     def __init__(self, transport: SimTransport) -> None:
         self._transport = transport
 
     def setsockopt(self, level: int, option: int, value: int) -> None:
         if level == socket.IPPROTO_TCP and option == getattr(socket, "TCP_USER_TIMEOUT", None):
-            self._transport.user_timeout_s = value / 1000
+            transport = self._transport
+            transport.user_timeout_s = value / 1000 or None
+            if transport.probe_s < value / 1000:
+                transport.network.probe(transport, transport.network.scheduler.now)
+        elif level == socket.IPPROTO_TCP and option == getattr(socket, "TCP_KEEPINTVL", None):
+            self._transport.probe_s = value
 
     def fileno(self) -> int:
         return -1  # there is no descriptor
@@ -163,6 +169,7 @@ class SimTransport(asyncio.Transport):
         """Whether this end is closed, also for the kernel: it takes in and sends nothing more."""
         self.has_read_eof = False
         self.user_timeout_s: float | None = None
+        self.probe_s = math.inf
         self._buffer: deque[bytes] = deque()
         self._buffered_bytes = 0
         self._closing = False
@@ -627,15 +634,33 @@ class Network:
 
     def _give_up(self, pipe: Pipe, since: float) -> None:
         pipe.watched = False
-        if pipe.sender.gone or not pipe.sender.loop.alive:
+        if pipe.sender.gone or not pipe.sender.loop.alive or pipe.sender.user_timeout_s is None:
             return
         unheard = pipe.back_link.blocked > 0 and pipe.back_link.blocked_since <= since
         if unheard or (pipe.held and pipe.held_since <= since):
-            self.on_event("user timeout")
-            pipe.sender.broken(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
-            pipe.lost = True
+            self._time_out(pipe)
         elif pipe.held or pipe.back_link.blocked:
             self._watch(pipe)
+
+    def probe(self, transport: SimTransport, heard_s: float) -> None:
+        """Send keep-alive probes while the user timeout is set. The other host last responded at `heard_s`."""
+        pipe, now = transport.out, self.scheduler.now
+        if transport.gone or not transport.loop.alive or transport.user_timeout_s is None:
+            return
+        is_cut = pipe.lost or pipe.sender_link.blocked or pipe.back_link.blocked
+        if not is_cut and self.interfaces[pipe.receiver.interface.host].on:
+            heard_s = now
+            if pipe.receiver.gone:
+                self.send_reset(transport.into)
+        if now - heard_s >= transport.user_timeout_s:
+            self._time_out(pipe)
+        else:
+            self.scheduler.after(transport.probe_s, self.probe, transport, heard_s)
+
+    def _time_out(self, pipe: Pipe) -> None:
+        self.on_event("user timeout")
+        pipe.sender.broken(TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT)))
+        pipe.lost = True
 
     def _release(self, pipe: Pipe) -> None:
         """Send what a cut has held back, at the time of TCP's next attempt after the link was mended."""

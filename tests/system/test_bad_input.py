@@ -111,19 +111,13 @@ def test_hostile_bytes_are_refused_and_harm_nobody(shared_cluster: Cluster, name
     assert all(process.running for process in shared_cluster.processes)
 
 
-def test_truncated_frames_and_silence_are_cut_off(shared_cluster: Cluster) -> None:
+def test_a_truncated_frame_closes_the_connection(shared_cluster: Cluster) -> None:
     address = shared_cluster.leader(1).address
     with socket.create_connection(parse_address(address)) as connection:
         connection.sendall(HELLO[: len(HELLO) // 2])
         connection.shutdown(socket.SHUT_WR)
         connection.settimeout(HANG_S)
         assert connection.recv(1) == b""
-    with socket.create_connection(parse_address(address)) as connection:
-        connection.settimeout(HANG_S)
-        data = b""
-        while piece := connection.recv(1000):
-            data += piece
-        assert "no handshake" in str(decode_refused(msgpack.unpackb(data[4:])))
 
 
 def test_random_bytes_do_not_hurt(shared_cluster: Cluster) -> None:

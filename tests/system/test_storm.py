@@ -54,14 +54,14 @@ def new_event_loop(new=uvloop.new_event_loop):
 uvloop.new_event_loop = new_event_loop
 """
 """A sitecustomize module. It records the event loop's CPU time between two timers, in a file named by the pid."""
-BUSY_LOOP = """
+SLOW_LOOP = """
 import time, uvloop
 
 def new_event_loop(new=uvloop.new_event_loop):
     def tick():
         until_s = time.monotonic() + 0.05
         while time.monotonic() < until_s:
-            pass
+            {wait}
         loop.call_soon(tick)
     loop = new()
     loop.call_soon(tick)
@@ -69,7 +69,7 @@ def new_event_loop(new=uvloop.new_event_loop):
 
 uvloop.new_event_loop = new_event_loop
 """
-"""A sitecustomize module. Each iteration of the event loop takes 50 ms."""
+"""A sitecustomize module. Each iteration of the event loop takes 50 ms, which it spends in `wait`."""
 
 
 def environment_with(sitecustomize: str, folder: Path) -> dict[str, str]:
@@ -145,24 +145,27 @@ def test_a_storm_of_strangers(port_kind: str, transport: str, tmp_path: Path) ->
         assert worst_bytes < 1.5 * STRANGERS_HELD_BYTES_MAX  # the allocator keeps some freed memory
 
 
-def test_a_busy_daemon_admits_a_burst_of_clients(tmp_path: Path) -> None:
+@pytest.mark.parametrize("wait", ["pass", "time.sleep(0.005)"], ids=["busy", "blocked"])
+def test_a_slow_daemon_admits_a_burst_about_as_fast_as_a_gradual_start(wait: str, tmp_path: Path) -> None:
     files = Authority(tmp_path / "ca").issue("node")
     context = client_context(*files)
     [daemon] = Cluster(tmp_path, groups=0, controllers=1, options=files.options).processes
 
-    async def connect() -> float:
+    async def connect() -> None:
         async with Controllers([daemon.address], ssl=context, timeout_s=HANG_S) as client:
             await client.query()
-            return time.monotonic()
 
-    async def burst() -> list[float]:
-        await connect()
+    async def seconds_to_admit(clients: int, at_once: int) -> float:
         began_s = time.monotonic()
-        return sorted(ended_s - began_s for ended_s in await asyncio.gather(*(connect() for _ in range(100))))
+        for _ in range(clients // at_once):
+            await asyncio.gather(*(connect() for _ in range(at_once)))
+        return time.monotonic() - began_s
 
-    daemon.start(environment=environment_with(BUSY_LOOP, tmp_path))
+    daemon.start(environment=environment_with(SLOW_LOOP.format(wait=wait), tmp_path))
     try:
-        waits_s = asyncio.run(burst())
+        asyncio.run(connect())
+        gradual_s, burst_s = (asyncio.run(seconds_to_admit(100, at_once)) for at_once in (5, 100))
     finally:
         daemon.kill()
-    print(f"the median client waited {waits_s[50]:.1f} s, the last {waits_s[-1]:.1f} s")
+    print(f"five at a time: {gradual_s:.1f} s; all at once: {burst_s:.1f} s")
+    assert burst_s < 2 * gradual_s

@@ -1,21 +1,23 @@
 """`Pool`: the connection pool. It keeps one connection per server, opened on demand and reopened after a failure.
 
-Concurrent requests to a server share one connection attempt, which continues if one of them is cancelled. The pool owns
-the connecting tasks, and `close` ends them.
+Concurrent requests to a server share one connection attempt, which continues if they are cancelled or time out
+(docs/decisions/0037-handshakes.md). The pool owns the connecting tasks, and `close` ends them.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.client.forks import let_go
+from raftkv.protocol.addresses import is_ip_address, parse_address
 from raftkv.protocol.credentials import Credentials, Password
 from raftkv.protocol.errors import BadRequest, ConnectFailed, NotAuthenticated
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.messages import Hello
-from raftkv.protocol.transport.channel import Channel
+from raftkv.protocol.transport.channel import Channel, settle
 
 if TYPE_CHECKING:
     import ssl
@@ -24,6 +26,10 @@ ROTATION_GRACE_S = 3.0
 """How long a client waits for its password file to change after a server has revoked its login.
 
 `raftkv-ctl secret NAME > FILE` revokes the old secret before it writes the new one."""
+
+SHORT_DIALS = 2
+"""How many of a new client's first dials to a host name end when their handshake stalls. The name may be that of a load
+balancer, which sends the next connection to another daemon."""
 
 
 class Pool:
@@ -40,6 +46,8 @@ class Pool:
         """The address of the daemon that forwards requests through this pool, if any."""
         self._channels: dict[str, Channel] = {}
         self._dials: dict[str, asyncio.Task[Channel]] = {}
+        self._waiters: dict[str, list[asyncio.Future[Channel]]] = {}
+        self._short_dials_left = SHORT_DIALS
         self.closed = False
         self.rotation_grace_s = ROTATION_GRACE_S
         self._revoked_s = float("-inf")
@@ -62,7 +70,8 @@ class Pool:
     async def get(self, address: str, *, timeout_s: float) -> Channel:
         """Return the connection to `address`. Dial first if there is none.
 
-        Raise ConnectFailed, or the server's HandshakeRefused or Busy.
+        Raise ConnectFailed, or the server's HandshakeRefused or Busy. A handshake that stalls for CONNECT_TIMEOUT_S
+        also raises ConnectFailed, but continues, so that a later call may get its connection.
         """
         channel = self.ready(address)
         if channel is not None:
@@ -74,9 +83,11 @@ class Pool:
             task = asyncio.get_running_loop().create_task(self._dial(address), name=f"dial {address}")
             self._dials[address] = task
             task.add_done_callback(_retrieve)
+        waiter = _shield(task)
+        self._waiters.setdefault(address, []).append(waiter)
         try:
             async with asyncio.timeout(timeout_s):
-                return await _shield(task)
+                return await waiter
         except TimeoutError:
             raise ConnectFailed(address, f"no connection within {timeout_s:.3g} s") from None
         except asyncio.CancelledError:
@@ -128,6 +139,7 @@ class Pool:
             channel = await self._log_in(address)
         finally:
             self._dials.pop(address, None)
+            self._waiters.pop(address, None)
         self._channels[address] = channel
         channel.on_closed = self._forget
         hello = channel.server_hello
@@ -140,11 +152,12 @@ class Pool:
 
         During the grace period, a refusal is raised as the cause of a ConnectFailed, so that the request is retried.
         """
+        on_stall = None if self._take_short_dial(address) else partial(self._fail_waiters, address)
         while True:
             used = self.credentials
             try:
                 hello = Hello(cluster_id=self.cluster_id, address=self.address, credentials=used)
-                return await Channel.open(address, hello, ssl=self.ssl, timeout_s=CONNECT_TIMEOUT_S)
+                return await Channel.open(address, hello, ssl=self.ssl, timeout_s=CONNECT_TIMEOUT_S, on_stall=on_stall)
             except NotAuthenticated as refusal:
                 if not isinstance(used, Password) or used.reread is None:
                     raise
@@ -162,6 +175,16 @@ class Pool:
                     raise ConnectFailed(address, "the secret was revoked; waiting for a new one") from refusal
                 raise refusal from None
 
+    def _take_short_dial(self, address: str) -> bool:
+        if self.cluster_id or not self._short_dials_left or is_ip_address(parse_address(address)[0]):
+            return False
+        self._short_dials_left -= 1
+        return True
+
+    def _fail_waiters(self, address: str, error: ConnectFailed) -> None:
+        for waiter in self._waiters.pop(address, ()):
+            settle(waiter, error)
+
     def _forget(self, channel: Channel) -> None:
         if channel.revocation is not None:
             self._revoked_s = asyncio.get_running_loop().time()
@@ -174,7 +197,7 @@ def _shield(task: asyncio.Task[Channel]) -> asyncio.Future[Channel]:
     outcome: asyncio.Future[Channel] = task.get_loop().create_future()
 
     def relay(_: object) -> None:
-        if outcome.cancelled() or task.cancelled():
+        if outcome.done() or task.cancelled():
             outcome.cancel()
         elif error := task.exception():
             outcome.set_exception(error)

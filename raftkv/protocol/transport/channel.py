@@ -85,8 +85,9 @@ class Channel:
         *,
         ssl: ssl.SSLContext | None = None,
         timeout_s: float = CONNECT_TIMEOUT_S,
+        on_stall: Callable[[ConnectFailed], None] | None = None,
     ) -> Channel:
-        """Connect and exchange hellos.
+        """Connect and exchange hellos. `dial` describes `timeout_s` and `on_stall`.
 
         Raise ConnectFailed if no connection can be made, or the server's hello doesn't come in time. If the server
         refuses, raise its error.
@@ -101,6 +102,7 @@ class Channel:
             hello_reply,
             ssl=ssl,
             timeout_s=timeout_s,
+            on_stall=on_stall,
         )
         channel.server_hello = hello_reply.result()
         channel.opened_s = channel._loop.time()

@@ -25,6 +25,7 @@ from raftkv.protocol.limits import (
     CONNECTIONS_MAX,
     FRAME_BYTES_MAX,
     HELLO_BYTES_MAX,
+    PEER_UNACKED_TIMEOUT_MS,
     STRANGER_FRAMES_MAX,
     WRITE_HIGH_WATER_BYTES,
     WRITE_LOW_WATER_BYTES,
@@ -48,17 +49,18 @@ KEEPALIVE_PROBES = 3
 KEEPALIVE_PROBE_S = 20
 """After KEEPALIVE_IDLE_S without traffic, TCP sends KEEPALIVE_PROBES probes, KEEPALIVE_PROBE_S apart. So a peer that
 has silently vanished is detected after five minutes."""
+URGENT_PROBE_S = 1
 
 
-def keep_alive(sock: Any) -> None:
+def keep_alive(sock: Any, idle_s: int = KEEPALIVE_IDLE_S, probe_s: int = KEEPALIVE_PROBE_S) -> None:
     """Turn on TCP's keep-alive. Do nothing if the socket is None, as in the simulator."""
     if sock is None:
         return
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
-        ("TCP_KEEPIDLE", KEEPALIVE_IDLE_S),
-        ("TCP_KEEPALIVE", KEEPALIVE_IDLE_S),  # the same on macOS
-        ("TCP_KEEPINTVL", KEEPALIVE_PROBE_S),
+        ("TCP_KEEPIDLE", idle_s),
+        ("TCP_KEEPALIVE", idle_s),  # the same on macOS
+        ("TCP_KEEPINTVL", probe_s),
         ("TCP_KEEPCNT", KEEPALIVE_PROBES),
     ):
         option = getattr(socket, name, None)
@@ -274,6 +276,18 @@ class Connection(asyncio.Protocol):
         option = getattr(socket, "TCP_USER_TIMEOUT", None)
         if sock is not None and option is not None:
             sock.setsockopt(socket.IPPROTO_TCP, option, timeout_ms)
+
+    def probe_host(self, *, is_urgent: bool) -> None:
+        """Make TCP end the connection within seconds if the other host stops responding, or restore the defaults.
+
+        The kernel of a busy or paused process still responds.
+        """
+        sock = self._transport.get_extra_info("socket") if self._transport is not None else None
+        if is_urgent:
+            keep_alive(sock, URGENT_PROBE_S, URGENT_PROBE_S)
+        else:
+            keep_alive(sock)
+        self.set_user_timeout(PEER_UNACKED_TIMEOUT_MS if is_urgent else 0)
 
     def shortage(self, *, is_client: bool) -> str | None:
         """Return why there are too few file descriptors to keep this new connection, or None if there are enough."""

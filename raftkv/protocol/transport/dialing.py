@@ -11,6 +11,7 @@ from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.credentials import KIND_CHALLENGE, ClusterKey, answer_challenge
 from raftkv.protocol.errors import Busy, ConnectFailed, ConnectionLost, NotAuthenticated, TlsRefused
 from raftkv.protocol.frames import KIND, encode_frame
+from raftkv.protocol.limits import HELLO_TIMEOUT_S
 from raftkv.protocol.messages import KIND_REFUSED, Hello, decode_refused, hello_array
 from raftkv.protocol.transport.connection import Connection, OnFrame
 from raftkv.protocol.transport.happy_eyeballs import connect_to_any
@@ -33,6 +34,7 @@ async def dial(
     ssl: ssl.SSLContext | None,
     timeout_s: float,
     via: str = "",
+    on_stall: Callable[[ConnectFailed], None] | None = None,
 ) -> Connection:
     """Connect, send the result of `hello()`, authenticate, and wait for the other end's hello.
 
@@ -42,9 +44,13 @@ async def dial(
     `timeout_s` limits the TCP connection, and then the time without progress. The handshake takes up to three round
     trips, and a limit on their sum would fail every attempt on a slow link or a busy machine.
 
+    With `on_stall`, the handshake may last HELLO_TIMEOUT_S while the server's host responds, because a new one would
+    only queue again. `on_stall` gets the error that would otherwise be raised, after each period without progress.
+
     `via` is an IP address to use instead of resolving the host. The certificate must still be the host's.
     """
     host, port = parse_address(address)
+    loop = asyncio.get_running_loop()
     connection: Connection | None = None
     handshake, is_open = _Handshake(address, factory, hello), False
     try:
@@ -54,16 +60,23 @@ async def dial(
             else:
                 connection = await handshake.connect_with_tls(host, via or host, port, ssl, timeout_s)
         handshake.send_hello(connection)
+        deadline_s, has_stalled = loop.time() + HELLO_TIMEOUT_S, False
         while not hello_reply.done():
             steps = handshake.steps
             await asyncio.wait([hello_reply], timeout=timeout_s)
             if not hello_reply.done() and handshake.steps == steps:
-                raise TimeoutError
+                if on_stall is None or loop.time() >= deadline_s:
+                    raise TimeoutError
+                if not has_stalled:
+                    has_stalled = True
+                    connection.probe_host(is_urgent=True)
+                on_stall(_timed_out(address, connection, timeout_s))
         hello_reply.result()
+        if has_stalled:
+            connection.probe_host(is_urgent=False)
         is_open = True
     except TimeoutError:
-        step = "no connection" if connection is None else "no handshake reply"
-        raise ConnectFailed(address, f"{step} within {timeout_s:g} s") from None
+        raise _timed_out(address, connection, timeout_s) from None
     except OSError as error:
         is_refused = isinstance(error, ConnectionRefusedError)
         raise ConnectFailed(address, os_reason(error), is_refused=is_refused) from None
@@ -77,6 +90,11 @@ async def dial(
         if connection is not None and not is_open:
             connection.abort()
     return connection
+
+
+def _timed_out(address: str, connection: Connection | None, timeout_s: float) -> ConnectFailed:
+    step = "no connection" if connection is None else "no handshake reply"
+    return ConnectFailed(address, f"{step} within {timeout_s:g} s")
 
 
 class _Handshake:

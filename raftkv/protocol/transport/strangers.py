@@ -35,6 +35,8 @@ CONNECTION_BYTES = 8 * 1024
 DESCRIPTORS_SHARE = 4
 """Strangers get at most the limit of open files, divided by this."""
 WARN_AGAIN_S = 600.0
+TLS_HANDSHAKE = 0x16
+"""The first byte of a TLS connection (RFC 8446, 5.1)."""
 
 
 class _Host:
@@ -218,8 +220,11 @@ class Gate(asyncio.BufferedProtocol):
         if self.host is None or not self.is_stranger():
             self.deliver()
         elif not self._strangers.serve_or_queue(self, is_urgent=self._received_bytes <= LOGIN_BYTES):
-            self._is_paused = True
-            self._transport.pause_reading()
+            # Reading on after a ClientHello shows if the dialler times out, which saves the most expensive step.
+            is_client_hello = self._received_bytes == len(self._input) < READ_BYTES and self._input[0] == TLS_HANDSHAKE
+            if not is_client_hello:
+                self._is_paused = True
+                self._transport.pause_reading()
 
     def eof_received(self) -> bool | None:
         return self._protocol.eof_received()

@@ -76,6 +76,14 @@ def test_a_challenge_must_be_answered_in_time(rig: SecureRig) -> None:
     assert type(wire.refusal) is Busy, "the dialler retries, and doesn't take the server for a wrong one"
 
 
+def test_a_silent_connection_is_closed_at_the_handshake_deadline(rig: SecureRig) -> None:
+    wire = wire_to(rig)
+    rig.sleep(HELLO_TIMEOUT_S - 1)
+    assert wire.refusal is None
+    rig.sleep(2)
+    assert "no handshake within 20 s" in str(wire.refusal)
+
+
 def test_a_request_behind_the_hello_runs_as_its_user(rig: SecureRig) -> None:
     user = rig.user("pipelined", "monitor")
     frames = wire_to(rig).send(hello_array(Hello(credentials=user)), STATUS)

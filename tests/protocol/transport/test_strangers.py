@@ -220,3 +220,22 @@ def test_only_a_few_frames_may_be_pipelined_before_login(logs_in: bool) -> None:
         assert (len(frames), isinstance(lost[0], Busy)) == ((100, False) if logs_in else (STRANGER_FRAMES_MAX, True))
 
     run("virtual", main)
+
+
+def test_a_queued_tls_handshake_is_not_served_after_its_dialler_has_left() -> None:
+    async def main() -> None:
+        world = World()
+        clients = first, gone, waiting, flooding = [Client(world) for _ in range(4)]
+        for number, client in enumerate(clients):
+            client.send(b"\x16%d" % number)
+        assert gone.reading, "otherwise the transport would not report the end of the connection"
+        gone.gate.connection_lost(None)
+        flooding.send(bytes(READ_BYTES))
+        assert not flooding.reading
+        await asyncio.sleep(1)
+        assert sorted(data[1:2] for data in world.served) == [b"0", b"2", b"3"]
+        first.send(b"\x16 later input may precede a half-close")
+        waiting.send(b"\x16 so it must be delivered before the end")
+        assert not waiting.reading
+
+    run("virtual", main)
