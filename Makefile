@@ -34,8 +34,8 @@ NEWEST := $(lastword $(PYTHON_VERSIONS))
 PYTEST := $(BIN)/python -m pytest --dist loadgroup --no-loadscope-reorder --durations 10
 COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled"
 KUBERNETES_TOOLS := $(if $(RAFTKV_TEST_KUBECONFIG),,build/kubernetes/bin/etcd)
-# Runs alone; its docstring says why.
-STORM := tests/system/test_storm.py
+# Each runs alone; its docstring says why.
+ALONE := tests/system/test_storm.py tests/nodes/test_drill.py tests/compatibility/test_upgrade_from_0_3_0.py
 
 .PHONY: demo run stop test test-long test-in-process test-daemons test-all test-docker test-release soak
 .PHONY: check check-platforms $(PLATFORM_CHECKS) test-install test-install-servers test-install-client bucket-tools wheel help
@@ -74,8 +74,8 @@ test-release: $(VENV)/.installed-dev
 	$(MAKE) --jobs $(WORKERS) --output-sync test-install check-platforms
 	$(MAKE) bucket-tools chart-tools $(KUBERNETES_TOOLS)
 	$(if $(filter all,$(SEEDS)),$(MAKE) test-long)
-	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'release and cluster and not docker' --ignore $(STORM)
-	$(COMPILED) $(PYTEST) -m release $(STORM)
+	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'release and cluster and not docker' $(ALONE:%=--ignore %)
+	$(COMPILED) $(PYTEST) -m release $(ALONE)
 	$(MAKE) --jobs 2 --output-sync release-containers release-in-process
 
 # These two run together, because the first mostly waits, and the second doesn't mind waiting.

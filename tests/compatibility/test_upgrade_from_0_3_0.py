@@ -1,6 +1,8 @@
 """An operator upgrades a secure cluster of release 0.3.0, rolls it back and upgrades it again, under load.
 
 The load of application_0_3_0.py uses permissions, a watch, a lock and collections, on the SDKs of both releases.
+
+Don't run it beside other clusters. A gateway that is starved of CPU misses the deadline of Redis commands.
 """
 
 import json
@@ -8,6 +10,7 @@ import os
 import re
 import warnings
 from collections import Counter
+from contextlib import contextmanager
 
 import pytest
 import redis
@@ -55,6 +58,31 @@ class SecureOperator(Operator):
         self.settings = security_settings(cluster, pki / "admin.env")
         self.daemon_settings = security_settings(cluster, pki / "hosts" / HOST / "daemon.env")
         self.revoked = []
+        self._old_ports = {daemon.redis_port for daemon in cluster.processes}
+        self._step = "start"
+
+    @contextmanager
+    def step(self, name):
+        self._judge_redis_failures()
+        self._step = name
+        with super().step(name):
+            yield
+        self._judge_redis_failures()
+
+    def start(self, daemons, version=NEW, settings=(), options=()):
+        super().start(daemons, version, settings, options)
+        self._judge_redis_failures()
+        ports = {daemon.redis_port for daemon in daemons}
+        self._old_ports = self._old_ports - ports if version == NEW else self._old_ports | ports
+
+    def _judge_redis_failures(self):
+        """A gateway of 0.3.0 may time out, because it abandons and repeats each handshake that takes a second."""
+        while self.load.redis_failures:
+            failure = self.load.redis_failures.pop(0)
+            version = OLD if failure["port"] in self._old_ports else NEW
+            text = f"step {self._step!r}: a Redis command failed at a gateway of the {version} release: {failure}"
+            assert version == OLD and failure["after_s"] >= REDIS_DEADLINE_S, text
+            warnings.warn(text, stacklevel=1)
 
     def add_user(self, name, version):
         """Return the connection settings of a new user who may write app/."""
@@ -252,6 +280,3 @@ def test_no_request_fails_in_an_upgrade_a_rollback_and_a_second_upgrade(transpor
             check_refused(cluster, login)
         assert not re.findall(r".*(?:rkv_|Traceback).*", logs_of(cluster))
     check_restore(tmp_path / "restored", backups, app, early)
-    for failure in load.redis_failures:  # only a Redis command has a deadline that a slow machine can miss
-        assert failure["after_s"] >= REDIS_DEADLINE_S, load.redis_failures
-        warnings.warn(f"a Redis command timed out: {failure}", stacklevel=1)

@@ -29,7 +29,9 @@ THINK_S = 0.05
 PROGRESS_S = 0.1
 FINAL_TIMEOUT_S = 60.0
 EXPECTED = {"Conflict", "Aborted", "TimeoutError"}
-"""Transactions conflict, an older one aborts a younger lock holder, and some commits are abandoned on purpose."""
+"""Transactions conflict, and some commits are abandoned on purpose. Aborts are judged by their reason."""
+WOUNDED = "it was cancelled or lost its locks"
+"""The reason when an older transaction has aborted a younger lock holder (wound-wait)."""
 
 
 def login():
@@ -81,7 +83,9 @@ async def main(name: str, transactors: int) -> None:
     outcomes = {f"{kind} {status}": count for (kind, status), count in sorted(transactions.outcomes.items())}
     recorder.history.header.update(workload="appends", waits=waits, transactions=outcomes, problems=problems)
     got = {name.removeprefix("client got "): n for name, n in recorder.probes.hits.items() if "client got " in name}
-    recorder.history.header["errors"] = recorder.errors + Counter({name: got[name] for name in got.keys() - EXPECTED})
+    errors = recorder.errors + Counter({name: got[name] for name in got.keys() - EXPECTED})
+    errors.update({f"Aborted: {reason}": n for reason, n in transactions.abort_reasons.items() if reason != WOUNDED})
+    recorder.history.header["errors"] = errors
     sys.stdout.buffer.writelines(f"{line}\n".encode() for line in recorder.history.lines())
 
 

@@ -18,8 +18,10 @@ from tests.system.damage import damage
 from tests.waiting import HANG_S, wait_until
 
 REPAIR_AFTER_S = 6
-OPTIONS = ("--election-timeout", "1", "--snapshot-entries", "200", "--scrub-interval", "15")
+STORAGE_OPTIONS = ("--snapshot-entries", "200", "--scrub-interval", "15")
 """Frequent snapshots write tables, and make new replicas start from a snapshot."""
+OPTIONS = ("--election-timeout", "1", *STORAGE_OPTIONS)
+"""For a drill that shares the machine with other tests."""
 
 
 class Drill:

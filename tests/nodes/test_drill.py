@@ -1,5 +1,8 @@
 """The life of a cluster of nodes, with the manual's commands. The steps share one cluster, and each ends with balanced
-nodes."""
+nodes.
+
+The nodes have the default election timeout, so don't run it beside other clusters.
+"""
 
 import time
 from functools import partial
@@ -8,18 +11,18 @@ from pathlib import Path
 import pytest
 
 from tests.nodes.cluster import NodeCluster, supervised
-from tests.nodes.drill import OPTIONS, Drill
+from tests.nodes.drill import STORAGE_OPTIONS, Drill
 from tests.nodes.network import private_network
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("drill")]  # groups start first, and this takes minutes
+pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.release
 @pytest.mark.timeout(1800)
 def test_cluster_grows_repairs_itself_and_shrinks_under_load(tmp_path: Path) -> None:
     with private_network(5) as network:
-        cluster = NodeCluster(tmp_path, [f"{host}:7000" for host in network.hosts], OPTIONS)
+        cluster = NodeCluster(tmp_path, [f"{host}:7000" for host in network.hosts], STORAGE_OPTIONS)
         with supervised(cluster):
             drill, (a, b, c, d, e) = Drill(network, cluster), cluster.nodes
             start_s = time.monotonic()

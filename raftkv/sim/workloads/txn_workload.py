@@ -23,7 +23,7 @@ from raftkv.client.kv import RaftKV, Value
 from raftkv.client.transactions import Transaction, TxnPhase
 from raftkv.client.txn.coordinators import Driver
 from raftkv.client.txn_status import TxnStatus
-from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
+from raftkv.protocol.errors import Aborted, OutcomeUnknown, RaftKVError
 from raftkv.protocol.txn_messages import State
 from raftkv.sim.check.history import History, Operation, Status, Step
 from raftkv.sim.probes import Probes
@@ -98,6 +98,7 @@ class TxnRecorder:
         self.violate = violate
         self.told: dict[bytes, bool] = {}
         self.outcomes: Counter[tuple[str, Status]] = Counter()
+        self.abort_reasons: Counter[str] = Counter()
         self.lists = [b"l%d" % number for number in range(plan.lists)]
         self.full: list[bytes] = []
         self.room = 0
@@ -120,6 +121,11 @@ class TxnRecorder:
             recorder.history.add(opened.operation(None if status is Status.UNKNOWN else now_ns, status))
         if opened.txid and (status is Status.OK or (status is Status.FAIL and opened.writes)):
             self.tell(opened.txid, status is Status.OK)
+
+    def note_error(self, error: Exception) -> None:
+        self.recorder.probes.hit(f"client got {type(error).__name__}")
+        if isinstance(error, Aborted):
+            self.abort_reasons[error.reason] += 1
 
     def tell(self, txid: bytes, committed: bool) -> None:
         """Record the outcome that was reported to a client. Contradicting an earlier report is a violation."""
@@ -313,7 +319,7 @@ class TxnUser:
                 opened.may_be_committed = True
                 await self._kv.append(key, token)
         except RaftKVError as error:
-            self._recorder.probes.hit(f"client got {type(error).__name__}")
+            self._txns.note_error(error)
             unknown = opened.may_be_committed and (isinstance(error, OutcomeUnknown) or not error.definite)
             self._end(opened, Status.UNKNOWN if unknown else Status.FAIL)
         else:
@@ -374,7 +380,7 @@ class TxnUser:
                 opened.may_be_committed = True
                 await txn.commit()
         except (RaftKVError, TimeoutError) as error:
-            self._recorder.probes.hit(f"client got {type(error).__name__}")
+            self._txns.note_error(error)
             if txn.phase is TxnPhase.OPEN:
                 await txn.abort()
             await self._failed(opened, txn.phase is TxnPhase.UNKNOWN)
@@ -412,7 +418,7 @@ class TxnUser:
         try:
             await self._kv.run_transaction(attempt)
         except RaftKVError as error:
-            self._recorder.probes.hit(f"client got {type(error).__name__}")
+            self._txns.note_error(error)
             await self._failed(opened, isinstance(error, OutcomeUnknown))
             return False
         await self._committed(opened)
