@@ -96,7 +96,7 @@ class Link:
         try:
             self.sock.setsockopt(_socket.IPPROTO_TCP, _socket.TCP_NODELAY, 1)
             if ssl is not None:
-                self.sock = ssl.wrap_socket(self.sock, server_hostname=host)
+                self.sock = getattr(ssl, "reloader", ssl).wrap_socket(self.sock, server_hostname=host)
             expected = KIND_HELLO_REPLY, PROTOCOL_VERSION, role, gid
             hello = pack(client_hello(cluster_id, login, read))
             self.sock.sendall(len(hello).to_bytes(4) + hello)

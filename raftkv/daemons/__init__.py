@@ -42,7 +42,7 @@ Supporting modules:
     service_manager
                   systemd status notifications
     certificate_watch
-                  warns before the TLS certificate expires
+                  reloads the TLS files and the cluster key, and warns before the certificate expires
     last_words    fatal error messages, and whether a restart helps
     claims        detects two processes that claim to be the same replica
     garbage       garbage collector tuning

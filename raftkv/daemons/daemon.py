@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from raftkv.daemons.access.freshness import confirm_table, controllers_are_open, warn_if_exposed
 from raftkv.daemons.access.logins import Logins
 from raftkv.daemons.announcement import announce
-from raftkv.daemons.certificate_watch import certificate_checks, warn_of_expiry
+from raftkv.daemons.certificate_watch import certificate_checks, follow_files, followed_files, warn_of_expiry
 from raftkv.daemons.client_connection import ClientConnection, Handlers, MakeClient
 from raftkv.daemons.controller import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
@@ -268,12 +268,10 @@ class Daemon:
         self._peers.start()
         if options.cluster_key is None:
             warn_if_exposed(options, is_on=False)
-        if options.certificate_expiry is not None:
-            self._tasks.start(warn_of_expiry(options.name, options.certificate_expiry), "certificate-watch")
-        elif options.tls is not None:
-            log.warning(
-                "%s: can't read the dates in --tls-cert and --tls-ca; expiry warnings are disabled", options.name
-            )
+        if followed_files(options):
+            self._tasks.start(follow_files(options.name, options), "follow-files")
+        if options.tls is not None:
+            self._tasks.start(warn_of_expiry(options.name, options.tls), "certificate-watch")
         founding.start()
 
     async def introduce(self) -> None:

@@ -37,6 +37,7 @@ Connections:
     addresses         HOST:PORT parsing
     local_paths       refuses HOST:/PATH where a local path is written
     tls               TLS contexts; tls_policy configures them, and pem_files reads the TLS files, which may be pipes
+    reloading         follows the files of the cluster key and of TLS; tls_reloading builds the new contexts
     bare_tls          the TLS client of one-shot commands, which doesn't import `ssl`
     certificates      certificate expiry dates
     unpatched         threads, locks and `poll` that gevent and eventlet haven't replaced

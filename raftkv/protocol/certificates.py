@@ -17,7 +17,7 @@ from raftkv.protocol.pem_files import PemFile, PemSource, read_pem
 WARNING_S = 30 * 86_400
 """How long before a certificate expires the log and `Status` warn of it."""
 
-_PEM = re.compile(rb"(?ms)^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----\s*$(.*?)^-----END")
+_PEM = re.compile(rb"(?ms)^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----\s*$(.*?)^-----END[A-Z0-9 ]*-*")
 _VERSION, _EXTENSIONS, _UTC_TIME, _KEY_ID = 0xA0, 0xA3, 0x17, 0x80
 _SUBJECT_KEY_ID, _AUTHORITY_KEY_ID = b"\x55\x1d\x0e", b"\x55\x1d\x23"
 
@@ -67,6 +67,11 @@ def expiry_of(cert: PemSource, ca: PemSource) -> Expiry:
             break
         path.append(max(issuers, key=lambda each: each.expiry.unix_s))
     return min((each.expiry for each in path), key=lambda expiry: expiry.unix_s)
+
+
+def certificates_in(file: PemFile) -> frozenset[bytes]:
+    """Return the PEM blocks of a file's certificates, with uniform line endings."""
+    return frozenset(re.sub(rb"\s*\n\s*", b"\n", each[0]) for each in _PEM.finditer(file.data))
 
 
 def _parse(file: PemFile, what: str) -> list[_Certificate]:

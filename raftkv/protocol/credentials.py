@@ -23,6 +23,8 @@ from typing import Any, Final, NamedTuple, Protocol
 from raftkv.protocol.errors import BadRequest, Malformed, NotAuthenticated
 from raftkv.protocol.frames import encode_body, encode_frame, first_fields
 from raftkv.protocol.limits import CLUSTER_KEYS_MAX, NUMBER_MAX, SECRET_BYTES_MAX
+from raftkv.protocol.pem_files import origin_of
+from raftkv.protocol.reloading import Reloader
 from raftkv.protocol.users import name_problem
 
 KIND_CHALLENGE: Final = 4
@@ -87,6 +89,25 @@ class Link(Protocol):
 
     def send(self, frame: bytes) -> None: ...
 
+    def depend_on(self, reloader: Reloader[Any] | None) -> None: ...
+
+
+class KeyFile(NamedTuple):
+    """One version of a key file. `trusted` ends with the `retained` keys, which the file no longer has."""
+
+    path: str
+    trusted: tuple[bytes, ...]
+    retained: tuple[bytes, ...] = ()
+
+    def reload(self, *, retains: bool) -> KeyFile:
+        keys, data, _ = _read_keys(self.path)
+        if data.endswith(keys[-1]) and keys[-1] not in self.trusted and len(keys[-1]) < max(map(len, self.trusted)):
+            raise BadRequest(f"cluster key file {self.path}: the last key seems incomplete; end it with a newline")
+        missing = [each for each in self.trusted if retains and each not in keys]
+        retained = tuple(missing[: CLUSTER_KEYS_MAX - len(keys)])
+        loaded = KeyFile(self.path, (*keys, *retained), retained)
+        return self if loaded == self else loaded
+
 
 class ClusterKey:
     """The cluster key; during a rotation, the old and the new one. Any key that both sides hold is accepted.
@@ -94,19 +115,25 @@ class ClusterKey:
     Daemons override the other members (`daemons/access/node.py`).
     """
 
-    def __init__(self, keys: Sequence[bytes]) -> None:
-        self.keys = tuple(keys)
+    def __init__(self, keys: Sequence[bytes], reloader: Reloader[KeyFile] | None = None) -> None:
+        self._keys = tuple(keys)
+        self.reloader = reloader
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> ClusterKey:
-        """Read a file with one key per line. Empty lines and lines that begin with # are ignored. Raise BadRequest."""
-        try:
-            with open(path, "rb") as file:
-                return cls(_parse_keys(file.read(KEY_FILE_BYTES_MAX + 1)))
-        except (OSError, ValueError) as error:
-            if _LOOKS_LIKE_KEY.search(str(path)) and isinstance(error, FileNotFoundError):
-                raise BadRequest("the cluster key must be given as the path of a file, not as the key itself") from None
-            raise BadRequest(f"cluster key file {path}: {getattr(error, 'strerror', None) or error}") from None
+        """Read a file with one key per line. Empty lines and lines that begin with # are ignored. Raise BadRequest.
+
+        The file is reloaded when it changes, unless it is a pipe.
+        """
+        keys, _, origin = _read_keys(path)
+        key = cls(keys)
+        if origin is not None:
+            key.reloader = Reloader(KeyFile(origin, key.keys), [origin], "the cluster key", "a key")
+        return key
+
+    @property
+    def keys(self) -> tuple[bytes, ...]:
+        return self._keys if self.reloader is None else self.reloader.refresh().trusted
 
     @property
     def ids(self) -> list[str]:
@@ -123,6 +150,7 @@ class ClusterKey:
 
     def proved(self, connection: Link) -> None:
         """Called when this side has sent its proof on `connection`."""
+        connection.depend_on(self.reloader)
 
 
 Credentials = Password | ClusterKey
@@ -176,9 +204,9 @@ class Challenge:
     """The acceptor's side of the proof. Send `frame`, and pass the reply to `verify`."""
 
     def __init__(self, key: ClusterKey, hello: list[object], nonce: bytes) -> None:
-        transcript = _transcript(hello, nonce)
-        self.frame = encode_frame([KIND_CHALLENGE, nonce, [_mac(each, b"acceptor", transcript) for each in key.keys]])
-        self._expected = [_mac(each, b"dialler", transcript) for each in key.keys]
+        transcript, keys = _transcript(hello, nonce), key.keys
+        self.frame = encode_frame([KIND_CHALLENGE, nonce, [_mac(each, b"acceptor", transcript) for each in keys]])
+        self._expected = [_mac(each, b"dialler", transcript) for each in keys]
 
     def verify(self, frame: list[object]) -> None:
         """Raise NotAuthenticated unless the frame proves that the dialler holds one of the keys."""
@@ -217,6 +245,18 @@ def _matches(offered: Any, expected: list[bytes]) -> bool:
 
 def _is_nonce(value: Any) -> bool:
     return type(value) is bytes and len(value) == NONCE_BYTES
+
+
+def _read_keys(path: str | os.PathLike[str]) -> tuple[list[bytes], bytes, str | None]:
+    """Return a file's keys, its content, and where a later version can be read. Raise BadRequest."""
+    try:
+        with open(path, "rb") as file:
+            data = file.read(KEY_FILE_BYTES_MAX + 1)
+            return _parse_keys(data), data, origin_of(os.fsdecode(path), os.fstat(file.fileno()).st_mode)
+    except (OSError, ValueError) as error:
+        if _LOOKS_LIKE_KEY.search(str(path)) and isinstance(error, FileNotFoundError):
+            raise BadRequest("the cluster key must be given as the path of a file, not as the key itself") from None
+        raise BadRequest(f"cluster key file {path}: {getattr(error, 'strerror', None) or error}") from None
 
 
 def _parse_keys(data: bytes) -> list[bytes]:

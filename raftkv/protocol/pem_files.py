@@ -29,12 +29,16 @@ class BadTls(ValueError):
 
 
 class PemFile:
-    """The content of a file. `is_on_disk` means that reading `path` again yields the same."""
+    """The content of a file. `is_on_disk` means that reading `path` again yields the same.
 
-    def __init__(self, path: str, data: bytes, is_on_disk: bool = False) -> None:
+    `origin` is where a later version can be read (`origin_of`).
+    """
+
+    def __init__(self, path: str, data: bytes, is_on_disk: bool = False, origin: str | None = None) -> None:
         self.path = path
         self.data = data
         self.is_on_disk = is_on_disk
+        self.origin = origin
 
     def __str__(self) -> str:
         return self.path
@@ -72,6 +76,7 @@ def read_pem(source: PemSource, option: str) -> PemFile:
         with open(path, "rb") as file:
             mode = os.fstat(file.fileno()).st_mode
             raw = file.read(-1 if stat.S_ISREG(mode) else PIPE_BYTES_MAX + 1)
+        origin = origin_of(path, mode)
     except (OSError, ValueError) as error:
         raise BadTls(f"{option} {path}: {getattr(error, 'strerror', None) or error}") from None
     if len(raw) > PIPE_BYTES_MAX and not stat.S_ISREG(mode):
@@ -79,7 +84,17 @@ def read_pem(source: PemSource, option: str) -> PemFile:
     if not raw and stat.S_ISFIFO(mode):
         raise BadTls(f"{option} {path}: the pipe is empty; its writer failed, or it was already read")
     data = raw.replace(codecs.BOM_UTF8, b"").replace(b"----------BEGIN ", b"-----\n-----BEGIN ")
-    return PemFile(path, data, data == raw and stat.S_ISREG(mode) and not path.startswith(("/dev/stdin", "/dev/fd/")))
+    return PemFile(path, data, data == raw and origin is not None, origin)
+
+
+def origin_of(path: str, mode: int) -> str | None:
+    """Return the absolute path of a file with this `st_mode`; None for a pipe or a descriptor, which are read once.
+
+    Symbolic links stay, because Kubernetes updates a Secret by replacing one.
+    """
+    if not stat.S_ISREG(mode) or path.startswith(("/dev/stdin", "/dev/fd/", "/proc/self/fd/")):
+        return None
+    return path if os.path.isabs(path) else os.path.join(os.getcwd(), path)  # noqa: PTH109, PTH117, PTH118
 
 
 def read_tls_files(

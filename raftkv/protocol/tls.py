@@ -10,43 +10,40 @@ from __future__ import annotations
 import ssl
 from dataclasses import dataclass
 
-from raftkv.protocol.certificates import Expiry, expiry_of
+from raftkv.protocol.certificates import Expiry
 from raftkv.protocol.errors import TlsRefused
 from raftkv.protocol.pem_files import BadTls as BadTls
 from raftkv.protocol.pem_files import PemSource, read_tls_files
-from raftkv.protocol.tls_policy import new_client_context, new_context, reason_text
+from raftkv.protocol.tls_policy import new_server_context, reason_text
+from raftkv.protocol.tls_reloading import Contexts, Files, TlsReloader
 
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """The TLS contexts of a process that both accepts connections and dials."""
+    """The TLS contexts of a process that both accepts connections and dials. Both follow their files."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
-    expiry: Expiry | None = None
-    """None if the dates could not be read."""
+    reloader: TlsReloader
 
     @classmethod
     def load(cls, cert: str, key: str, ca: str, *, clients_optional: bool = False) -> Tls:
         """Make both contexts. The arguments are paths of PEM files. Raise BadTls."""
-        files = read_tls_files(cert, key, ca)
-        contexts = server_context(*files, clients_optional=clients_optional), client_context(*files)
-        own, _, trusted = files
-        assert own is not None
-        try:
-            return cls(*contexts, expiry_of(own, trusted))
-        except ValueError:  # OpenSSL accepts the files, so they must work
-            return cls(*contexts)
+        first = Contexts(Files(*read_tls_files(cert, key, ca)), clients_optional)
+        assert first.server is not None
+        return cls(first.server, first.client, TlsReloader(first))
+
+    @property
+    def expiry(self) -> Expiry | None:
+        """When the certificate in use expires; None if the dates could not be read."""
+        return self.reloader.current.expiry
 
 
 def server_context(
     cert: PemSource | None, key: PemSource | None, ca: PemSource, *, clients_optional: bool = False
 ) -> ssl.SSLContext:
-    """Make the context for `Server.listen`. The arguments are paths of PEM files. Raise BadTls."""
-    context = new_context(ssl.SSLContext, ssl.PROTOCOL_TLS_SERVER, cert, key, ca)
-    context.verify_mode = ssl.CERT_OPTIONAL if clients_optional else ssl.CERT_REQUIRED
-    context.num_tickets = 0  # tickets are for resuming sessions, which nobody does
-    return context
+    """Make a context for `Server.listen` that doesn't follow its files. Raise BadTls."""
+    return new_server_context(ssl.SSLContext, cert, key, ca, clients_optional)
 
 
 def client_context(cert: PemSource | None, key: PemSource | None, ca: PemSource) -> ssl.SSLContext:
@@ -54,8 +51,10 @@ def client_context(cert: PemSource | None, key: PemSource | None, ca: PemSource)
 
     The arguments are paths of PEM files. `cert` and `key` may be None if the daemons run with `--tls-clients optional`.
     Raise BadTls if a file can't be used.
+
+    RaftKV's clients reload the files when they change, unless the program has modified the context.
     """
-    return new_client_context(ssl.SSLContext, cert, key, ca)
+    return TlsReloader(Contexts(Files(*read_tls_files(cert, key, ca)), None)).current.client
 
 
 # What went wrong -------------------------------------------------------------------------------------

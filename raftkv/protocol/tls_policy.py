@@ -6,7 +6,7 @@ slow imports, even `ssl`: the caller supplies the class of the context.
 
 from __future__ import annotations
 
-from _ssl import PROTOCOL_TLS_CLIENT, VERIFY_X509_PARTIAL_CHAIN
+from _ssl import CERT_OPTIONAL, CERT_REQUIRED, PROTOCOL_TLS_CLIENT, PROTOCOL_TLS_SERVER, VERIFY_X509_PARTIAL_CHAIN
 
 from raftkv.protocol.pem_files import BadTls, PemFile, PemSource, read_tls_files
 from raftkv.protocol.signal_errors import Suppress
@@ -26,12 +26,26 @@ def new_client_context(
     context_class: type[ssl.SSLContext], cert: PemSource | None, key: PemSource | None, ca: PemSource
 ) -> ssl.SSLContext:
     """Return a context that requires a server certificate whose subjectAltName has the host. Raise BadTls."""
-    context = new_context(context_class, PROTOCOL_TLS_CLIENT, cert, key, ca)
+    context = _new_context(context_class, PROTOCOL_TLS_CLIENT, cert, key, ca)
     context.hostname_checks_common_name = False
     return context
 
 
-def new_context(
+def new_server_context(
+    context_class: type[ssl.SSLContext],
+    cert: PemSource | None,
+    key: PemSource | None,
+    ca: PemSource,
+    clients_optional: bool,
+) -> ssl.SSLContext:
+    """Return a context that verifies client certificates, and requires one unless `clients_optional`. Raise BadTls."""
+    context = _new_context(context_class, PROTOCOL_TLS_SERVER, cert, key, ca)
+    context.verify_mode = CERT_OPTIONAL if clients_optional else CERT_REQUIRED  # type: ignore[assignment]
+    context.num_tickets = 0  # tickets are for resuming sessions, which nobody does
+    return context
+
+
+def _new_context(
     context_class: type[ssl.SSLContext], protocol: int, cert: PemSource | None, key: PemSource | None, ca: PemSource
 ) -> ssl.SSLContext:
     """Return a context with the settings that clients and servers share. Raise BadTls."""

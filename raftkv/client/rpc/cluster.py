@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from raftkv.client import forks
 from raftkv.client.direct import attempt_timeout_s
-from raftkv.client.rpc.calls import Caller
+from raftkv.client.rpc.calls import Caller, log
 from raftkv.client.rpc.deadlines import as_seconds
 from raftkv.client.rpc.pool import Pool
 from raftkv.client.rpc.retry import Call
@@ -29,6 +29,7 @@ from raftkv.protocol.addresses import parse_addresses
 from raftkv.protocol.credentials import Credentials
 from raftkv.protocol.errors import BadRequest, Expired, Malformed, RaftKVError, ServerError, from_result
 from raftkv.protocol.long_work import note_work
+from raftkv.protocol.reloading import reloaders_of
 from raftkv.protocol.requests.commands import ControlRequest, WriteRequest
 from raftkv.protocol.requests.reads import ReadRequest
 
@@ -94,6 +95,8 @@ class Cluster:
             raise BadRequest("no controller address was given")
         self.timeout_s = _as_timeout(timeout_s, "timeout_s")
         self.addresses = addresses
+        for reloader in reloaders_of(ssl, credentials):
+            reloader.log = reloader.log or log  # a gateway's files are its daemon's
         self._begin(rng if rng is not None else random.SystemRandom(), Pool(ssl, credentials))
         forks.watch(self)
 

@@ -39,6 +39,7 @@ class Handshake:
         connection.on_frame = _refuse_early_frame
         if claim.has_key and logins.key is not None:
             challenge = Challenge(logins.key, frame, logins.entropy(NONCE_BYTES))
+            connection.depend_on(logins.key.reloader)
 
             def on_proof(_: Connection, proof: list[Any]) -> None:
                 connection.on_frame = _refuse_early_frame

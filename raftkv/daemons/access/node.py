@@ -19,7 +19,7 @@ class NodeKey(ClusterKey):
     """The cluster key, for this daemon's own requests and its Raft links."""
 
     def __init__(self, key: ClusterKey, store: Store) -> None:
-        super().__init__(key.keys)
+        super().__init__(key.keys, key.reloader)
         self._store = store
 
     @property
@@ -46,6 +46,7 @@ class ForwardingKey(NodeKey):
         return [*super().to_wire()[:2], self._users_num]
 
     def proved(self, connection: Link) -> None:
+        super().proved(connection)
         self._connections = [*(each for each in self._connections if not each.closing), connection]
         self._announce(connection)  # the table may have changed since the hello
 

@@ -15,6 +15,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raftkv.daemons.certificate_watch import follow_files, followed_files
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.node import seeds
 from raftkv.daemons.node.children import KILL_AFTER_S, Child, Launch
@@ -75,7 +76,7 @@ class _ProvenKey(ClusterKey):
     """Orders start and delete replicas, so their sender must prove the key whatever the authentication mode is."""
 
     def __init__(self, key: ClusterKey, entropy: Callable[[int], bytes]) -> None:
-        super().__init__(key.keys)
+        super().__init__(key.keys, key.reloader)
         self._entropy = entropy
 
     @property
@@ -165,6 +166,8 @@ class NodeDaemon:
         self._tasks.start(self._supervise(), "supervise")
         self._tasks.start(self._keep_reporting(), "report")
         self._tasks.start(self._check_binding(), "check binding")
+        if followed_files(options.shared):
+            self._tasks.start(follow_files(options.name, options.shared), "follow files")
         if self._redis is not None:
             self._tasks.start(self._redis.run(lambda: self.all_children), "redis port")
 

@@ -9,6 +9,7 @@ peer_link       the outbound link from a replica to a Raft peer
 lookup          DNS resolution
 happy_eyeballs  connects to a host with several addresses
 tls_layer       the TLS layer between a transport and a connection
+distrust        closes connections when a CA or a cluster key is removed
 descriptors     limits the file descriptors that clients use in a daemon
 holdings        limits the memory of their buffers
 strangers       limits the CPU, connections and memory used before login

@@ -32,12 +32,14 @@ from raftkv.protocol.limits import (
 )
 from raftkv.protocol.messages import encode_refused
 from raftkv.protocol.transport.descriptors import backlog, shortage
+from raftkv.protocol.transport.distrust import Dependents
 from raftkv.protocol.transport.holdings import NOTED_BYTES_MIN, Holdings
 from raftkv.protocol.transport.listening import listen
 
 if TYPE_CHECKING:
     import ssl
 
+    from raftkv.protocol.reloading import Reloader
     from raftkv.protocol.transport.strangers import Strangers
 
 OnFrame = Callable[["Connection", list[Any]], None]
@@ -147,6 +149,11 @@ class Connection(asyncio.Protocol):
     @property
     def usable(self) -> bool:
         return self._transport is not None and not self.closing
+
+    def depend_on(self, reloader: Reloader[Any] | None) -> None:
+        """Close the transport once a key is removed from this key file, even after a `hand_over`."""
+        if reloader is not None and self._transport is not None:
+            Dependents.of(reloader).add(self._transport)
 
     @property
     def out_bytes(self) -> int:

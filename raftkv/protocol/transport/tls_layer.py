@@ -20,6 +20,8 @@ from typing import Any, cast
 from raftkv.protocol.errors import TlsRefused
 from raftkv.protocol.messages import encode_refused
 from raftkv.protocol.tls import CAME_WITHOUT_TLS, SPEAKS_NO_TLS, SPEAKS_TLS, client_options, refusal
+from raftkv.protocol.tls_reloading import TlsReloader
+from raftkv.protocol.transport.distrust import Dependents
 
 HANDSHAKE_RECORDS = (0x15, 0x16)
 """The first byte of an alert and of a hello of TLS (RFC 8446, 5.1). It distinguishes TLS from plaintext: a RaftKV frame
@@ -65,6 +67,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         self._closing = False
         self._buffered: list[bytes] = []
         self._refusal: TlsRefused | None = None
+        self._dependents: Dependents | None = None
 
     @property
     def is_handshaking(self) -> bool:
@@ -123,6 +126,8 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         if self.is_handshaking and not self._closing and error is None:
             error = ConnectionResetError("the connection was closed during the TLS handshake")
         self._closing = True
+        if self._dependents is not None:
+            self._dependents.discard(self)
         self._connection.connection_lost(self._refusal or error)
 
     # ---- called by the connection
@@ -198,8 +203,15 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     @cached_property
     def _tls(self) -> ssl.SSLObject:
         """Created on first use, so that silent and plaintext connections hold no OpenSSL state."""
-        host = self._host
-        return self._context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
+        host, context = self._host, self._context
+        reloader: TlsReloader | None = getattr(context, "reloader", None)
+        if reloader is not None:
+            reloader.refresh()
+            if asyncio._get_running_loop() is not None:  # the layer also works without one
+                self._dependents = Dependents.of(reloader)
+                self._dependents.add(self)
+            context = (reloader.current.server if host is None else reloader.current.client) or context
+        return context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
 
     def _continue_handshake(self) -> bool:
         """Continue the handshake. Return whether it is complete."""

@@ -33,8 +33,9 @@ from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown
 from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.reloading import REMOVAL_S
 from raftkv.protocol.requests.reads import FOLLOWER_OK
-from raftkv.protocol.tls import client_context, server_context
+from raftkv.protocol.tls import Tls, client_context, server_context
 from raftkv.protocol.transport.connection import Server
 from tests.client.fakes import (
     Asked,
@@ -52,6 +53,7 @@ from tests.client.served import Held, Served
 from tests.client.test_sync import interrupt_caller, interrupt_when
 from tests.client.test_threads import start
 from tests.protocol.certificates import Authority, needs_openssl
+from tests.protocol.reloading import Clock, Pki, install
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S, wait_until
 from tests.wire import APPEND, ReadOp
@@ -214,6 +216,36 @@ def test_tls(long_timeouts: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         stranger = client_context(*Authority(tmp_path / "other").issue("client"))
         with pytest.raises(ValueError, match="certificate verify failed"):
             Link(served.cluster.addresses[0], "controller", 0, b"", stranger)
+    finally:
+        served.stop()
+
+
+@needs_openssl
+def test_write_in_flight_when_a_ca_is_removed_is_resent_and_applied_once(
+    long_timeouts: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    pki, clock = Pki(tmp_path / "pki"), Clock(monkeypatch)
+    tls = Tls.load(*install(tmp_path / "server", pki.new, pki.both))
+    context = client_context(*install(tmp_path / "client", pki.old, pki.both))
+    monkeypatch.setattr(Server, "listen", partial(Server.listen, ssl=tls.server))
+    served = Served()
+    try:
+        with SyncRaftKV(served.cluster.addresses, ssl=context) as kv:
+            kv.put(b"k", b"")
+            held = Held(served, Verb.WRITE)
+            writing = start(lambda: kv.put(b"k", b"x"))
+            held.wait_for(1)
+            install(tmp_path / "client", pki.new, pki.new_ca)
+            clock.wait(REMOVAL_S, context.reloader)
+            held.wait_for(2)
+            held.answer()
+            assert (writing.result(HANG_S), kv.get(b"k")) == (2, (b"x", 2))
+        install(tmp_path / "server", pki.new, pki.new_ca)
+        clock.wait(REMOVAL_S, tls.reloader)
+        Link(served.cluster.groups[1][0].address, "shardkv", 1, b"", context).sock.close()  # with the new certificate
+        (tmp_path / "client" / "ca.pem").unlink()
+        clock.wait(0, context.reloader)
+        assert "can't reload the TLS files" in caplog.text
     finally:
         served.stop()
 

@@ -61,7 +61,7 @@ def certificates_of(answers: Answers) -> list[str]:
         if answer and "certificate_expiry" in answer:
             users.setdefault(Expiry(*answer["certificate_expiry"]), []).append(address)
     return [
-        f"{', '.join(addresses)}: {warning}; renew it, and restart the daemons one at a time"
+        f"{', '.join(addresses)}: {warning}; renew it, and restart any daemon that doesn't reload it"
         for expiry, addresses in sorted(users.items())
         if (warning := expiry.warning(time.time()))
     ]
@@ -78,6 +78,7 @@ def client_certificate(cert: PemSource | None, ca: PemSource | None) -> list[str
     """Return a warning if this client's own TLS certificate, in the file `cert`, expires soon."""
     if not cert or not ca:
         return []
+    cert, ca = (getattr(each, "origin", None) or each for each in (cert, ca))  # a shell reloads its files
     try:
         warning = expiry_of(cert, ca).warning(time.time())
     except ValueError as error:
