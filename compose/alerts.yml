@@ -54,7 +54,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the TLS certificate of {{ $labels.instance }}, or its CA, has {{ $value | humanizeDuration }} left"
-          action: "Run raftkv-ctl status to see which file expires. Renew the certificate, and restart the daemons one at a time"
+          action: "Run raftkv-ctl status to see which file expires. Renew the certificate, and restart any daemon that doesn't reload it"
 
       - alert: RaftKVFailedLogins
         expr: rate(raftkv_auth_failed_logins_total[5m]) > 0.1

@@ -193,7 +193,7 @@ tests:
           - exp_labels: {severity: warning, instance: "a:9000"}
             exp_annotations:
               summary: "the TLS certificate of a:9000, or its CA, has 29d 23h 50m 0s left"
-              action: "Run raftkv-ctl status to see which file expires. Renew the certificate, and restart the daemons one at a time"
+              action: "Run raftkv-ctl status to see which file expires. Renew the certificate, and restart any daemon that doesn't reload it"
 
   - interval: 1m
     name: a client that keeps using a wrong secret, a single typo, and a gap in the audit log

@@ -73,6 +73,11 @@ def test_the_drop_in_passes_the_files_of_raftkv_secure_as_credentials() -> None:
     assert settings("LoadCredential", DROP_IN) == [f"{name}:{INSTALLED / name}" for name in names]
 
 
+def test_the_reloading_drop_in_names_the_installed_files() -> None:
+    drop_in = FOLDER / "secure-reload.conf"
+    assert settings_in("\n".join(settings("Environment", drop_in))) == daemon_settings(INSTALLED)
+
+
 def test_its_numbers_are_those_of_the_daemon() -> None:
     assert [int(text) for text in settings("TimeoutStopSec")] == [STOP_S_MAX + 8]
     assert [int(text) for text in settings("LimitNOFILE")] == [WANTED]

@@ -24,7 +24,7 @@ Next steps:
   1. Copy each new folder in {dir}/hosts to its host, as {installed}. Copy {dir}/ca.key to no host.
   2. Start `raftkv node`, or each hand-started daemon, as a user who can read the folder, and with its settings:
        set -a; . {installed}/daemon.env; set +a
-     With systemd, install deploy/systemd/secure.conf instead."""
+     With systemd, install deploy/systemd/secure-reload.conf instead, and let the group raftkv read the folder."""
 _NEW_CLUSTER_STEPS = """\
   3. Create the cluster and an administrator, with the cluster key:
        . {admin_env}
@@ -42,15 +42,20 @@ For each new folder in {dir}/clients:
   2. Give the client the folder: ca.pem is its RAFTKV_TLS_CA, tls.pem RAFTKV_TLS_CERT, and tls.key RAFTKV_TLS_KEY."""
 _RENEWAL_STEPS = """\
 Next steps:
-  1. Copy each folder in {dir} to its host or client, and restart the nodes or daemons one at a time.
-  2. Delete {old}. The CA and the cluster key are unchanged, and {dir} has them."""
+  1. Copy each folder in {dir} over the files of its host or client.
+  2. Delete {old}. The CA and the cluster key are unchanged, and {dir} has them.
+{reloading}"""
 _ROTATION_STEPS = """\
-Next steps: in each round, copy the folders to their hosts and clients, and restart the nodes or daemons one at a time.
-Finish a round everywhere before you start the next. A client without a certificate needs only the round's ca.pem.
+Next steps: in each round, copy the folders over the files of their hosts and clients. Finish a round everywhere, and
+wait 5 s, before you start the next. A client without a certificate needs only the round's ca.pem.
   1. {dir}/step-1 trusts the old and the new CA and cluster key. Until round 3 is over, use its admin.env.
   2. {dir}/step-2 presents the new certificates.
-  3. {dir} trusts only the new CA and cluster key.
-Then delete {old}, {dir}/step-1 and {dir}/step-2."""
+  3. {dir} trusts only the new CA and cluster key, about 30 s after the copy.
+Then delete {old}, {dir}/step-1 and {dir}/step-2.
+{reloading}"""
+_RELOADING = """\
+Daemons and clients reload the files, and daemons log that. Restart, one at a time, only those that can't: releases up
+to 0.5.0, services with deploy/systemd/secure.conf, and Redis clients that read their files once."""
 
 
 def _parsed(
@@ -126,4 +131,4 @@ def secure(
     if steps:
         paths = {"dir": directory, "old": old or "", "admin_env": directory / layout.ADMIN_ENV}
         quoted = {name: shlex.quote(click.format_filename(path)) for name, path in paths.items()}
-        click.echo("\n" + "\n".join(steps).format(installed=layout.INSTALLED, **quoted))
+        click.echo("\n" + "\n".join(steps).format(installed=layout.INSTALLED, reloading=_RELOADING, **quoted))
