@@ -127,6 +127,7 @@ class Front:
                 connection.on_frame(connection, request)
             return
         challenge = Challenge(key, frame, self._entropy(NONCE_BYTES))
+        connection.depend_on(key.reloader)
 
         def on_proof(_: Connection, proof: list[Any]) -> None:
             challenge.verify(proof)
