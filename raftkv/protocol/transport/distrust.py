@@ -7,6 +7,7 @@ and are resent with their sequence numbers on a new connection, whose handshake 
 from __future__ import annotations
 
 import asyncio
+import random
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -14,8 +15,8 @@ from raftkv.protocol import reloading
 from raftkv.protocol.reloading import Reloader
 
 SPREAD_S = 5.0
-"""Connections are closed one by one over this time. All at once, a leader would lose its links to all followers while
-every client repeats its handshake, which causes elections."""
+"""Connections are closed at random moments within this time. Otherwise a leader would lose its links to all followers
+at once, while every client repeats its handshake."""
 
 
 class Dependents:
@@ -56,9 +57,10 @@ class Dependents:
         removals = self._reloader.removals
         if removals != self._removals:
             self._removals = removals
-            stale = [transport for transport, seen in self._transports.items() if seen < removals]
-            for index, transport in enumerate(stale):
-                self._loop.call_later(SPREAD_S * index / len(stale), _close, transport)
+            rng = random.Random()
+            for transport, seen in list(self._transports.items()):
+                if seen < removals:
+                    self._loop.call_later(rng.uniform(0, SPREAD_S), _close, transport)
         if not all(transport.is_closing() for transport in self._transports):
             self._schedule()
 
