@@ -18,6 +18,7 @@ import raftkv
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.node_records import NODE_PORTS
+from raftkv.protocol.transport.distrust import SPREAD_S
 from tests.cli.clusters import BIN, clean_environment, run
 from tests.nodes.cluster import Node, NodeCluster, loopback_addresses, start, supervised
 from tests.nodes.drill import variables
@@ -155,6 +156,7 @@ def test_certificates_ca_and_key_are_replaced_without_restarts(tmp_path: Path) -
         old_key = ClusterKey(ClusterKey.load(key).keys)
         with (
             load.running(),
+            load.step("all steps", is_planned=True),
             counting(certificate=app, key=admin),
             shell(site),
             raftkv.connect(site.url(**tls_files(rotated / "step-1/clients/app"))) as with_old_certificate,
@@ -183,6 +185,8 @@ def test_certificates_ca_and_key_are_replaced_without_restarts(tmp_path: Path) -
             assert with_old_certificate.get("old") == with_old_key.get("old")  # both now have connections
             with load.step("trust only the new", is_planned=True), site.logged("a CA was removed", "a key was removed"):
                 site.install(rotated)
+            with load.step("connections are closed", is_planned=True):
+                time.sleep(SPREAD_S)
             with pytest.raises(raftkv.TlsRefused, match="rejected our certificate"):
                 wait_until(lambda: with_old_certificate.get("old") and False)
             with pytest.raises(raftkv.NotAuthenticated, match="different cluster keys"):

@@ -50,7 +50,7 @@ Next steps: in each round, copy the folders over the files of their hosts and cl
 wait 5 s, before you start the next. A client without a certificate needs only the round's ca.pem.
   1. {dir}/step-1 trusts the old and the new CA and cluster key. Until round 3 is over, use its admin.env.
   2. {dir}/step-2 presents the new certificates.
-  3. {dir} trusts only the new CA and cluster key, about 30 s after the copy.
+  3. {dir} trusts only the new CA and cluster key, within a minute of the copy.
 Then delete {old}, {dir}/step-1 and {dir}/step-2.
 {reloading}"""
 _RELOADING = """\

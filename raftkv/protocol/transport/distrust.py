@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from raftkv.protocol import reloading
 from raftkv.protocol.reloading import Reloader
 
-SPREAD_S = 5.0
+SPREAD_S = 20.0
 """Connections are closed at random moments within this time. Otherwise a leader would lose its links to all followers
 at once, while every client repeats its handshake."""
 
