@@ -1,4 +1,4 @@
-"""The deadlines that depend on the network, derived from the election timeout (docs/decisions/0057-timeouts.md).
+"""The deadlines that depend on the network, derived from the election timeout (docs/decisions/0056-timeouts.md).
 
 The election timeout is the operator's one statement about the network: it is at least ten round trips, and a failover
 takes up to twice as long. Safety never depends on these deadlines, so daemons may disagree about them.
