@@ -176,7 +176,8 @@ class _Attempt:
         left = [Group(str(gid), "shardkv", gid, at) for gid, at in sorted(self._left.items()) if gid not in known]
         groups = [*needed, *left]
         seen = await gather_ordered([look_at(self._client, group) for group in groups], len(groups))
-        views, level = {}, (seen[0].leader or {}).get("level", 0)
+        controllers = seen[0].leader
+        views, level = {}, 0 if controllers is None else controllers.get("level", 0)
         for group, view in zip(groups, seen, strict=True):
             if view.leader_address is not None:
                 views[group], self._leaders[group] = view, view.leader_address

@@ -98,7 +98,8 @@ class Cursors:
 
     def answer(self, question: Request) -> _SentPosition | None:
         """Reply to another daemon's `resolve`."""
-        position = self._own(parse_int(question[1]) or 0)
+        _, cursor, *_ = question
+        position = self._own(parse_int(cursor) or 0)
         if position is None:
             return None
         wanted, walked = (bits.to_bytes(bits.bit_length() // 8 + 1) for bits in (position.wanted, position.walked))
