@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.replica.readiness import Check
 from raftkv.protocol import reloading
+from raftkv.protocol.addresses import split_address
 from raftkv.protocol.certificates import Expiry
 from raftkv.protocol.reloading import Reloader
 
@@ -43,6 +44,8 @@ def followed_files(options: DaemonOptions) -> list[Reloader[Any]]:
 async def follow_files(name: str, options: DaemonOptions) -> None:
     """Reload the TLS files and the cluster key when they change, and log that, until cancelled."""
     reloaders = followed_files(options)
+    if options.tls is not None:
+        options.tls.reloader.current.host, _ = split_address(options.address)
     for each in reloaders:
         each.log = lambda level, text: log.log(level, "%s: %s", name, text)
     while True:

@@ -85,7 +85,9 @@ class Reloader(Generic[L]):
                 self._due_s = now_s + RETRY_S
                 if str(error) != self._problem:
                     self._problem = str(error)
-                    self._say(logging.WARNING, f"can't reload {self._name}; keeping the previous content: {error}")
+                    kept = f", including {self._item} that was removed" if self.current.retained else ""
+                    text = f"can't reload {self._name}; keeping the previous content{kept}: {error}"
+                    self._say(logging.WARNING, text)
         return self.current
 
     def _check(self, now_s: float) -> None:

@@ -42,6 +42,8 @@ class Contexts:
         kind = _context_class(ssl.SSLContext)
         self.server = None if clients_optional is None else new_server_context(kind, cert, key, ca, clients_optional)
         self.client = new_client_context(kind, cert, key, ca)
+        self.host: str | None = None
+        """The name under which others dial this process. A new certificate must not lose it."""
         self.expiry: Expiry | None = None
         if cert is not None and self.server is not None:
             with suppress(ValueError):  # OpenSSL accepts the files, so they must work
@@ -55,24 +57,29 @@ class Contexts:
         if _contents(files) == _contents(self.files) and retained == self.retained:
             return self
         loaded = Contexts(files, self._clients_optional)
-        if (reason := loaded._refusal()) is not None and self._refusal() is None:
-            raise BadTls(f"--tls-cert {files.cert} fails verification with --tls-ca {files.ca}: {reason}")
-        return Contexts(files, self._clients_optional, retained) if retained else loaded
+        for host in dict.fromkeys((None, self.host)):
+            if (reason := loaded._refusal(host)) is not None and self._refusal(host) is None:
+                raise BadTls(f"--tls-cert {files.cert} fails verification with --tls-ca {files.ca}: {reason}")
+        if retained:
+            loaded = Contexts(files, self._clients_optional, retained)
+        loaded.host = self.host
+        return loaded
 
-    def _refusal(self) -> str | None:
-        """Return why a process with the same files would refuse this one's certificate, apart from its names."""
+    def _refusal(self, host: str | None) -> str | None:
+        """Return why a process with the same files would refuse this one's certificate, at `host` if given."""
         if self.files.cert is None:
             return None
         cert, key, ca = (each and PemFile(each.path, each.data) for each in (self.files.cert, self.files.key, self._ca))
         assert ca is not None
         client = new_client_context(ssl.SSLContext, cert, key, ca)
-        client.check_hostname = False
+        client.check_hostname = host is not None
         if self.server is None:  # a client's certificate need not be valid for a server
             client.verify_mode = ssl.CERT_NONE
         up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
         server = new_server_context(ssl.SSLContext, cert, key, ca, False)
         try:
-            for end in (client.wrap_bio(down, up), server.wrap_bio(up, down, server_side=True)) * 2:
+            ends = client.wrap_bio(down, up, server_hostname=host), server.wrap_bio(up, down, server_side=True)
+            for end in ends * 2:
                 with suppress(ssl.SSLWantReadError):
                     end.do_handshake()
         except ssl.SSLError as error:
@@ -115,7 +122,8 @@ class _FollowsFiles:
     """A context that a program has customized no longer follows its files, because a new one would lack the change."""
 
     def __setattr__(self, name: str, value: object) -> None:
-        self._customize().__setattr__(name, value)
+        if not hasattr(self, name) or getattr(self, name) != value:
+            self._customize().__setattr__(name, value)
 
     def load_cert_chain(self, *arguments: Any, **options: Any) -> None:
         self._customize().load_cert_chain(*arguments, **options)
@@ -125,6 +133,15 @@ class _FollowsFiles:
 
     def set_default_verify_paths(self) -> None:
         self._customize().set_default_verify_paths()
+
+    def set_alpn_protocols(self, protocols: Any) -> None:
+        self._customize().set_alpn_protocols(protocols)
+
+    def set_ciphers(self, ciphers: str) -> None:
+        self._customize().set_ciphers(ciphers)
+
+    def set_ecdh_curve(self, curve: str) -> None:
+        self._customize().set_ecdh_curve(curve)
 
     def _customize(self) -> Any:
         vars(self).pop("reloader", None)

@@ -23,7 +23,7 @@ from raftkv.protocol.reloading import REMOVAL_S, RETRY_S, SETTLE_S, Reloader
 from raftkv.protocol.tls import Tls, client_context
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.connection import Connection, Server
-from tests.protocol.certificates import Files, needs_openssl
+from tests.protocol.certificates import Authority, Files, needs_openssl
 from tests.protocol.loops import both_loops, run, until
 from tests.protocol.reloading import Clock, Pki, install, replace
 from tests.protocol.test_tls import Listening, piped
@@ -65,6 +65,41 @@ def test_expiry_follows_a_renewal_whose_files_arrive_one_by_one(clock: Clock, pk
     install(tmp_path, pki.renewed, pki.old_ca)
     clock.wait(0, tls.reloader)
     assert (tls.expiry.warning(time.time()), tls.reloader.removals, warnings) == (None, 0, [])
+
+
+def test_certificate_of_another_host_is_refused(clock: Clock, tmp_path: Path) -> None:
+    authority = Authority(tmp_path / "authority")
+    tls = Tls.load(*install(tmp_path, authority.issue("own"), authority.cert.read_bytes()))
+    tls.reloader.current.host, warnings = "127.0.0.1", warnings_of(tls.reloader)
+    install(tmp_path, authority.issue("renewed"), authority.cert.read_bytes())
+    clock.wait(2 * SETTLE_S, tls.reloader)
+    renewed = tls.reloader.current
+    assert renewed.server is not tls.server
+    install(tmp_path, authority.issue("other", "DNS:otherhost"), authority.cert.read_bytes())
+    clock.wait(2 * SETTLE_S, tls.reloader)
+    assert tls.reloader.current is renewed and len(warnings) == 1 and "not valid for '127.0.0.1'" in warnings[0]
+
+
+def test_warning_says_that_a_removal_waits_for_usable_files(clock: Clock, pki: Pki, tmp_path: Path) -> None:
+    files = install(tmp_path, pki.new, pki.both)
+    tls = Tls.load(*files)
+    warnings = warnings_of(tls.reloader)
+    replace(files.ca, pki.new_ca)
+    clock.wait(2 * SETTLE_S, tls.reloader)
+    Path(files.key).unlink()
+    clock.wait(2 * REMOVAL_S, tls.reloader)
+    assert trusted(tls) == 2 and "including a CA that was removed" in warnings[-1]
+    install(tmp_path, pki.new, pki.new_ca)
+    clock.wait(2 * SETTLE_S, tls.reloader)
+    assert trusted(tls) == 1
+
+
+def test_only_a_real_modification_stops_reloading(pki: Pki, tmp_path: Path) -> None:
+    context = client_context(*install(tmp_path, pki.old, pki.old_ca))
+    context.check_hostname = True
+    assert reloading.reloaders_of(context)
+    context.set_alpn_protocols(["raftkv"])
+    assert not reloading.reloaders_of(context)
 
 
 def test_symbolic_link_swap_is_followed_after_a_change_of_directory(

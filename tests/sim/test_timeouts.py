@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import replace
 from itertools import product
 from typing import Any, cast
@@ -13,6 +14,7 @@ from raftkv.backup.fetching import Fetcher
 from raftkv.backup.instant import take
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.throttle import Throttle
+from raftkv.client.watch.events import Changes
 from raftkv.daemons.coordinator.cuts import Cuts
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.writes import WriteQueue
@@ -199,6 +201,42 @@ def test_large_value_crosses_a_thin_link_in_one_attempt(request_name: str) -> No
         retries = clerk.kv._cluster.caller.retries
         clerk.do(clerk.kv.put(b"large", value) if request_name == "put" else clerk.kv.get(b"large"), 60)
         assert clerk.kv._cluster.caller.retries == retries
+
+
+@pytest.mark.parametrize("neighbour", ["watch", "short timeout"])
+def test_large_reply_survives_the_timeouts_of_other_requests(neighbour: str) -> None:
+    async def time_out_repeatedly() -> None:
+        while neighbour == "short timeout":
+            with suppress(Timeout):
+                await clerk.kv.with_timeout(1).get(b"small")
+        async with clerk.kv.watch(b"small", keep_waiting=True) as watch:
+            async for _ in watch:
+                pass
+
+    with Rig(3, 0) as rig:
+        clerk = rig.clerk(30)
+        clerk.do(clerk.kv.put(b"large", clerk.rng.randbytes(MIB)))
+        make_thin(rig, clerk, 100_000)
+        clerk.spawn(time_out_repeatedly())
+        rig.sleep(1)
+        assert len(clerk.do(clerk.kv.get(b"large"), 12).value) == MIB
+
+
+def test_watch_delivers_a_large_change_over_a_thin_link() -> None:
+    async def first_changes() -> Changes | None:
+        async with clerk.kv.watch(b"large") as watch:
+            async for event in watch:
+                if isinstance(event, Changes):
+                    return event
+        return None
+
+    with Rig(3, 0) as rig:
+        clerk, writer = rig.clerk(30), rig.clerk(30)
+        make_thin(rig, clerk, 100_000)
+        watching = clerk.spawn(first_changes())
+        rig.sleep(2)
+        writer.do(writer.kv.put(b"large", writer.rng.randbytes(MIB)))
+        assert rig.finish(watching, 15) is not None
 
 
 def test_progress_never_extends_the_clients_timeout() -> None:

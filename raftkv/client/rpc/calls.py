@@ -246,8 +246,9 @@ class Caller:
                 timeout_s, replies_before = max(call.attempt_s(now), 0.001), channel.replies_received
                 call.in_flight = True
                 try:
+                    until_s = call.deadline + call.transfer_s
                     reply = await channel.request(
-                        verb, body, timeout_s=timeout_s, on_interim=call.on_interim, until_s=call.deadline
+                        verb, body, timeout_s=timeout_s, on_interim=call.on_interim, until_s=until_s
                     )
                 except NoAnswer:
                     if timeout_s < call.silence_s:
@@ -404,11 +405,18 @@ def _log_retry(what: str, address: str, error: RaftKVError) -> None:
 
 
 def _abort_if_silent(channel: Channel, replies_before: int) -> bool:
-    """After a timeout without a reply to any request, the connection is half-open, or the server hangs."""
-    is_silent = channel.replies_received == replies_before
-    if is_silent:
-        channel.abort("no answer")
-    return is_silent
+    """After a timeout without a reply to any request, the connection is half-open, or the server hangs.
+
+    A large transfer that advances postpones the verdict.
+    """
+    if channel.replies_received != replies_before:
+        return False
+    loop = asyncio.get_running_loop()
+    if not channel.closed and (until_s := channel.transferring_until_s(loop.time())) > loop.time():
+        loop.call_at(until_s, _abort_if_silent, channel, replies_before)
+        return False
+    channel.abort("no answer")
+    return True
 
 
 def _raise_if_all_refuse(call: Call, replicas: Replicas, error: HandshakeRefused) -> None:

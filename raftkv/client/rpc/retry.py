@@ -133,6 +133,7 @@ class Call:
         "task_deadline",
         "timed_out_attempts",
         "timeout_s",
+        "transfer_s",
         "tried",
         "unknown",
         "unreached",
@@ -173,6 +174,8 @@ class Call:
         self.timed_out_attempts = 0
         self.wait_s = 0.0
         """How long the server may hold an attempt on purpose, as it does with a long poll."""
+        self.transfer_s = 0.0
+        """How long a large reply that keeps arriving may continue past the deadline."""
         self.on_interim: Callable[[Any], None] | None = None
         """Gets the body of each interim reply to an attempt."""
         self.dead_connection_s = -math.inf

@@ -27,6 +27,8 @@ PAUSE_S_MAX = 2.0
 """The pause between two searches for the same group. It doubles while the outage lasts."""
 ANSWER_S = 2.0
 """How long a search waits for each group."""
+SILENCE_S = 20.0
+"""A search closes a connection only after this long without a reply, because slow requests may share it."""
 PROBES_AT_ONCE = 16
 UNUSED_TXID = bytes(ID_BYTES)
 
@@ -111,7 +113,9 @@ async def probe_coordinators(caller: Caller, route: Route) -> None:
 
 
 def search_call(caller: Caller) -> Call:
-    return caller.call("a search for a route", None, is_write=False, timeout_s=ANSWER_S)
+    call = caller.call("a search for a route", None, is_write=False, timeout_s=ANSWER_S)
+    call.wait_s, call.silence_s = ANSWER_S / 4, SILENCE_S  # an attempt then lasts as long as in other reads
+    return call
 
 
 def _ignore(body: Any) -> None:

@@ -30,7 +30,7 @@ class Driver:
     def __init__(self, cluster: Cluster, txid: bytes, gid: int) -> None:
         self._cluster = cluster
         self._txid = txid
-        self.gid = gid
+        self.gid = self._preferred = gid
 
     async def commit(self, call: Call, parts: list[Part]) -> None:
         """Commit the transaction.
@@ -49,7 +49,10 @@ class Driver:
         return await self._cluster.caller.ask(call, self._live_route, request, _resolved)
 
     def _commit_route(self, call: Call) -> Awaitable[Route]:
-        return self._cluster.router.coordinators_route(call, self.gid) if call.unknown else self._live_route(call)
+        if call.unknown:
+            return self._cluster.router.coordinators_route(call, self.gid)
+        self.gid = self._preferred  # it may only have been slow to connect
+        return self._live_route(call)
 
     def _live_route(self, call: Call) -> Awaitable[Route]:
         self.gid = self._cluster.router.live_coordinators(self.gid)

@@ -120,6 +120,7 @@ class Polls:
     ) -> Reply:
         """Poll the group. With `on_interim`, accept interim replies; it must apply each to `state`."""
         call, gid, own_flags = self.call(self.timeout_s), state.gid, self._flags
+        call.transfer_s = max(0.0, self._cluster.timeout_s - self.timeout_s)
         if on_interim is not None:
             call.on_interim = lambda body: on_interim(_interim_reply(body))
             own_flags |= STREAMS
