@@ -2,6 +2,7 @@
 
 A request must succeed within a bound if the controllers, the groups that serve its keys, and any one coordinator group
 work, unless a transaction with a failed group locks those keys. That holds for every kind of client in `CLIENTS`.
+The spacing between snapshots doesn't count towards the bound.
 """
 
 from __future__ import annotations
@@ -118,10 +119,12 @@ class Availability:
         began_s, is_owed, is_over, error = self._scheduler.now, True, False, "no attempt has ended"
 
         def look() -> None:
-            nonlocal is_owed
+            nonlocal is_owed, began_s
             is_owed = not self.is_stopped and self._can_serve(request, self._working(client.is_hasty))
             if is_over or not is_owed:
                 return
+            if request.is_snapshot and self._cluster.spaces_snapshots:
+                began_s += LOOK_S
             if self._scheduler.now - began_s > self._within_s:
                 waited = f"{client.name} (limit {limit_s:.2f} s) waited {self._within_s:g} s for {request.name}"
                 self._cluster.violate(f"RequestsAreServed: {waited}: {error}")

@@ -313,6 +313,10 @@ class Cluster:
         """Return a new client of the controllers. It has the cluster key, if there is one."""
         return Controllers(self.present_controllers(), timeout_s=timeout_s, rng=rng, cluster_key=self.key)
 
+    @property
+    def spaces_snapshots(self) -> bool:
+        return self.world.scheduler.now < self._cuts.spaced_until_s
+
     def note_fault(self) -> None:
         self._cuts.has_seen_fault = True
 

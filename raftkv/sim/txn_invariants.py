@@ -71,14 +71,18 @@ class CutInvariant:
     def __init__(self) -> None:
         self.registered: dict[int, None] = {}
         self.has_seen_fault = False
+        self.spaced_until_s = 0.0
+        """Until when some group refuses cuts, so that they pause writes for only a small share of the time."""
 
     def check(self, process: DaemonProcess) -> None:
         role = None if process.daemon is None else process.daemon.role
         if isinstance(role, ControllerRole):
             self.registered |= dict.fromkeys(role.machine.coordinators)
-        elif isinstance(role, CoordinatorRole) and role._cuts is not None and role._cuts._is_running:
-            gid = process.options.gid
-            if min(takewhile(gid.__ne__, self.registered), default=gid) < gid and not self.has_seen_fault:
+        elif isinstance(role, CoordinatorRole) and (cuts := role._cuts) is not None:
+            gid, spacing_s = process.options.gid, cuts._next_s - cuts._loop.time()
+            self.spaced_until_s = max(self.spaced_until_s, process.world.scheduler.now + spacing_s)
+            may_cut = self.has_seen_fault or min(takewhile(gid.__ne__, self.registered), default=gid) >= gid
+            if cuts._is_running and not may_cut:
                 violated("OneGroupMakesCuts", f"coordinator group {gid} makes one")
 
 

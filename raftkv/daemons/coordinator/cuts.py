@@ -79,6 +79,8 @@ class Cuts:
         self._waiting: list[Reader] = []
         self._silent: set[int] = set()
         """The other coordinator groups that are left out of cuts until they answer again."""
+        self._round_trips_s = 0.0
+        """How long the rounds of this cut have taken, without the time spent on groups that didn't answer."""
         self._is_running = False
         self._next_s = 0.0
         self._problem = ""
@@ -134,12 +136,11 @@ class Cuts:
 
     async def _cut(self, tokens: list[bytes]) -> list[int]:
         """Have the groups pin a consistent state for these readers, and return the gid of each shard's group."""
-        asked_s = self._loop.time()
-        cut = self._rng.randbytes(ID_BYTES)
+        cut, self._round_trips_s = self._rng.randbytes(ID_BYTES), 0.0
         gids = await self._find_groups()
         others = await self._find_coordinators()
         began_s = self._loop.time()
-        step_s = min(PAUSE_S + PAUSE_ROUND_TRIPS * (began_s - asked_s), self._limit_s())
+        step_s = min(PAUSE_S + PAUSE_ROUND_TRIPS * self._round_trips_s, self._limit_s())
         asked: list[int] = []
         try:
             try:
@@ -240,15 +241,19 @@ class Cuts:
         A late request goes on in the background, so that the next cut knows which replica is unresponsive.
         """
         answers: dict[int, Any] = {gid: Busy(f"{GroupId(role, gid)} did not answer in time") for gid in requests}
+        asked_s = answered_s = self._loop.time()
 
         async def record(gid: int) -> None:
+            nonlocal answered_s
             try:
                 answers[gid] = await requests[gid]()
+                answered_s = self._loop.time()
             except RaftKVError as error:
                 answers[gid] = error
 
         if requests:
             await asyncio.wait([self._groups.start(record(gid), "cut") for gid in requests], timeout=timeout_s)
+        self._round_trips_s += answered_s - asked_s
         return dict(answers)
 
 
