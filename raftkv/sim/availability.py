@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import NamedTuple
@@ -21,7 +22,7 @@ from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.errors import RaftKVError, WrongType
 from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL, RANGES_LEVEL
 from raftkv.protocol.node_records import CONTROLLER, COORDINATOR, GroupId
 from raftkv.sim.cluster import Cluster
@@ -111,7 +112,7 @@ class Availability:
             return Request(f"a commit of {pair}", partial(_commit, pair, rng.randbytes(1)), pair)
         if kind < 0.7:
             key = rng.choice(sorted(_locked(self._working(False))) or keys)
-            return Request(f"a get of {key!r}", lambda kv: kv.get(key), [key])
+            return Request(f"a get of {key!r}", partial(_get, key), [key])
         return Request(f"a put of {key!r}", lambda kv: kv.put(key, b""), [key])
 
     async def _serve(self, client: Client, kv: RaftKV, request: Request, limit_s: float) -> None:
@@ -179,6 +180,11 @@ def _locked(working: Working) -> dict[bytes, list[int]]:
                 for key in (*prepared.reads, *(key for key, _ in prepared.writes)):
                     locked.setdefault(key, []).extend(prepared.shards)
     return locked
+
+
+async def _get(key: bytes, kv: RaftKV) -> None:
+    with suppress(WrongType):  # a workload's key may hold a collection
+        await kv.get(key)
 
 
 async def _snapshot(kv: RaftKV) -> None:
