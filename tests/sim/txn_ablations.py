@@ -106,13 +106,13 @@ def path_changed_on_retry(patch: pytest.MonkeyPatch) -> None:
             if left_s < attempt_s:
                 return await run(self)
             self._call = self._cluster.caller.call(self._call.what, None, is_write=True, timeout_s=attempt_s)
-            self._coordinators = None
+            self._driver = None
             with contextlib.suppress(OutcomeUnknown, Timeout, Expired):
                 try:
                     return await self._at_one_group()
                 except _SeveralGroups:
-                    self._coordinators = await self._find_coordinators()
-                    return await self._at_coordinators()
+                    self._driver = await self._find_driver()
+                    return await self._driver.commit(self._call, self._parts)
 
     patch.setattr(Commit, "run", forgetful)
 
@@ -121,9 +121,9 @@ def abort_reported_before_its_tombstone(patch: pytest.MonkeyPatch) -> None:
     """A leader that times out or steps down takes missing votes for a no."""
     timed_out, abandon = Ballot._timed_out, OpenTransactions.abandon
 
-    def report_first(self: Ballot) -> None:
+    def report_first(self: Ballot, timeout_s: float) -> None:
         self._txn.refuse(Aborted("it has timed out"))
-        timed_out(self)
+        timed_out(self, timeout_s)
 
     def report_all(self: OpenTransactions) -> None:
         for txn in self.by_txid.values():

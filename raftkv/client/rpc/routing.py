@@ -474,32 +474,31 @@ class Router:
         assert latest is not None
         maps = [*(self._earlier[num] for num in sorted(self._earlier)), latest]
         owners = {each.owner(shard): each for each in maps for shard in sorted(missing)}
-
-        async def ask(group: Replicas) -> None:
-            served = await served_shards(self._caller, Route(latest.num, group), missing, self.level)
-            assert self._map is not None
-            for shard in served if self._map.num == latest.num else ():
-                if latest.owner(shard) == group.gid:
-                    self._holders.pop(shard, None)
-                else:
-                    self._holders[shard] = self.replicas(owners[group.gid], group.gid)
-            missing.difference_update(served)
-            if not missing:
-                raise _AllFound
-
         others = [self.replicas(each, gid) for gid, each in owners.items() if gid not in (silent_gid, NO_GROUP)]
         with contextlib.suppress(_AllFound):
-            await gather_ordered(map(ask, others), len(others))
+            await gather_ordered([self._ask_owner(group, latest, missing) for group in others], len(others))
+
+    async def _ask_owner(self, group: Replicas, latest: ShardMap, missing: set[int]) -> None:
+        served = await served_shards(self._caller, Route(latest.num, group), missing, self.level)
+        assert self._map is not None
+        if self._map.num == latest.num:
+            for shard in served:
+                if latest.owner(shard) == group.gid:
+                    self._holders.pop(shard, None)
+                else:  # its addresses may have changed meanwhile
+                    self._holders[shard] = self._groups.get(group.gid) or self._departed.get(group.gid) or group
+        missing.difference_update(served)
+        if not missing:
+            raise _AllFound
 
     def _probe_coordinators(self, gid: int) -> None:
         """Check in the background whether a coordinator group has recovered or moved."""
+        self._searches.start(GroupId(COORDINATOR, gid), partial(self._probe, gid))
 
-        async def probe() -> None:
-            await self.refresh_addresses(search_call(self._caller))
-            if gid in self._coordinators:
-                await probe_coordinators(self._caller, Route(LATEST, self._coordinators[gid]))
-
-        self._searches.start(GroupId(COORDINATOR, gid), probe)
+    async def _probe(self, gid: int) -> None:
+        await self.refresh_addresses(search_call(self._caller))
+        if gid in self._coordinators:
+            await probe_coordinators(self._caller, Route(LATEST, self._coordinators[gid]))
 
     async def _find(self, call: Call, gid: int) -> Replicas | None:
         """Return the replicas of a group, or None if neither the latest map nor one of those before it has the group.

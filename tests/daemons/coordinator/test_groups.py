@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.client.txn_status import TxnStatus
 from raftkv.machines.txids import txid_ms
-from raftkv.protocol.errors import Busy, RaftKVError, Timeout
+from raftkv.protocol.errors import RaftKVError, Timeout
 from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
 from raftkv.protocol.txn_messages import State
 from raftkv.sim.cluster import Group
@@ -137,12 +137,13 @@ def test_the_other_groups_work_while_one_is_down_and_all_work_once_it_is_declare
         clerk.do(snapshot())
         kill(rig.second)
         outcomes = dict(clerk.do(commit()) for _ in range(10))
-        assert outcomes == {txid: txid[-1] % 2 == 0 for txid in outcomes} and len(set(outcomes.values())) == 2
-        assert clerk.do(clerk.kv.txn_status(max(outcomes, key=outcomes.get))) is TxnStatus.COMMITTED
+        assert all(outcomes.values()) and {txid[-1] % 2 for txid in outcomes} == {0, 1}
+        assert {clerk.do(clerk.kv.txn_status(txid)) for txid in outcomes} == {TxnStatus.COMMITTED}
+        unused = max(outcomes)[:-2] + b"\0\1"
         with pytest.raises(Timeout, match="coordinator group 2"):
-            clerk.do(clerk.kv.txn_status(min(outcomes, key=outcomes.get)))
-        with pytest.raises(Busy, match="coordinator group 2"):
-            clerk.do(snapshot())
+            clerk.do(clerk.kv.txn_status(unused))
+        assert clerk.do(clerk.kv.resolve_txn(unused)) is TxnStatus.ABORTED
+        clerk.do(snapshot())
 
         clerk.do(clerk.controllers.give_up_lost(clerk.do(clerk.controllers.foresee_loss([2], role="coordinator"))))
         rig.cluster.groups.remove(rig.second)
@@ -151,5 +152,4 @@ def test_the_other_groups_work_while_one_is_down_and_all_work_once_it_is_declare
         txid = clerk.do(clerk.kv.transaction().begin()).txid
         assert txid_ms(txid) <= rig.controllers_machine().losses(0).coordinators[2], "the client's time is stale"
         outcomes = [clerk.do(commit()) for _ in range(10)]
-        failed = [txid[-1] % 2 for txid, is_committed in outcomes if not is_committed]
-        assert failed in ([], [1]), "only a commit that the client has still sent to the lost group"
+        assert all(is_committed for _, is_committed in outcomes)

@@ -162,9 +162,13 @@ def script_of_a_reader(gateway: Gateway, source: bytes) -> Any:
     command = admitted(request)
     command.lockable = ()
     program = Program([Step(0, request, sha_of(source), source)], resp3=False, grants=None, is_logged_in=False)
-    job = WorkerJob(program, [command], {}, CancelScope(0.0), _set)
-    job.first_conflict_s = float("-inf")
-    (effect,) = gateway.clerk.do(gateway._run(job))
+
+    async def run() -> Any:
+        job = WorkerJob(program, [command], {}, CancelScope(0.0), _set)
+        job.first_conflict_s = float("-inf")
+        return await gateway._run(job)
+
+    (effect,) = gateway.clerk.do(run())
     return decoded(effect.reply)[0]
 
 
