@@ -13,6 +13,7 @@ from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.protocol.node_records import COORDINATOR
+from raftkv.sim.availability import Availability
 from raftkv.sim.outages import Outage
 from tests.sim.ablations import Ablation
 from tests.sim.backup_ablations import HISTORY, LISTS, late_decisions
@@ -113,6 +114,7 @@ def other_group_is_asked_for_its_record(patch):
         await settle(self, min(others, default=coordinators), txns, dict.fromkeys(named, ()))
 
     patch.setattr(InDoubtTransactions, "_settle", settle_elsewhere)
+    patch.setattr(Availability, "start", lambda _: None)  # it would end the run before the outcomes are compared
 
 
 def other_coordinators_left_out(patch):

@@ -132,11 +132,11 @@ LIKELY_SEEDS = {
     "delta without deletes": 4,
     "any coordinator group makes cuts": 4,
     "cancelled dials are forgotten": 6,
-    "no search at a leaderless destination": 2,
     "snapshot stays with dead coordinators": 5,
     "cut needs all coordinator groups": 3,
     "only the driver recovers votes": 2,
-    "commit of a left-out group is pinned": 3,
+    "another group is asked for its record": 5,
+    "commit with an unknown outcome moves": 2,
 }
 """Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""
 
