@@ -150,7 +150,7 @@ HANDSHAKE_S_MAX = 4 * CONNECT_TIMEOUT_S
 DIAL_TIMEOUT_S = 0.25
 """How long a request waits for a connection to one replica if there are others to ask. After that the dial continues in
 the background. This is for addresses where nothing answers, not even with a refusal, such as that of a container that
-was just stopped."""
+was just stopped. A client that is short of CPU waits longer, because more handshakes would only slow it further."""
 HELLO_TIMEOUT_S = 20.0
 """How long a server, and a client's pool, wait for a whole handshake. In a burst of connections it queues at both ends.
 The limits on strangers bound what the waiting connections use."""

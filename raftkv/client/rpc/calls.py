@@ -229,7 +229,8 @@ class Caller:
                 if channel is None:
                     dial_s = DIAL_TIMEOUT_S if len(replicas.addresses) > 1 else CONNECT_TIMEOUT_S
                     try:
-                        channel = await self.pool.get(address, timeout_s=min(dial_s, call.deadline - now))
+                        limit_s = min(CONNECT_TIMEOUT_S, call.deadline - now)
+                        channel = await self.pool.get(address, timeout_s=limit_s, soft_timeout_s=dial_s)
                     except Busy:  # unlike the refusal of a request, this may come from a follower
                         replicas.failed(address, loop.time(), silent=False)
                         raise

@@ -31,6 +31,10 @@ SHORT_DIALS = 2
 """How many of a new client's first dials to a host name end when their handshake stalls. The name may be that of a load
 balancer, which sends the next connection to another daemon."""
 
+SOFT_TICKS = 10
+"""A soft timeout is a chain of this many timers, so it lasts at least as many iterations of the event loop. A handshake
+with TLS and a cluster key needs about eight."""
+
 
 class Pool:
     """The connections of one client.
@@ -67,11 +71,13 @@ class Pool:
         channel = self._channels.get(address)
         return channel if channel is not None and not channel.closed else None
 
-    async def get(self, address: str, *, timeout_s: float) -> Channel:
+    async def get(self, address: str, *, timeout_s: float, soft_timeout_s: float | None = None) -> Channel:
         """Return the connection to `address`. Dial first if there is none.
 
         Raise ConnectFailed, or the server's HandshakeRefused or Busy. A handshake that stalls for CONNECT_TIMEOUT_S
         also raises ConnectFailed, but continues, so that a later call may get its connection.
+
+        `soft_timeout_s` is a second limit, which doesn't count the delays of this process's own event loop.
         """
         channel = self.ready(address)
         if channel is not None:
@@ -85,11 +91,13 @@ class Pool:
             task.add_done_callback(_retrieve)
         waiter = _shield(task)
         self._waiters.setdefault(address, []).append(waiter)
+        if soft_timeout_s is not None:
+            _count_down(waiter, _timed_out(address, soft_timeout_s), soft_timeout_s / SOFT_TICKS, SOFT_TICKS)
         try:
             async with asyncio.timeout(timeout_s):
                 return await waiter
         except TimeoutError:
-            raise ConnectFailed(address, f"no connection within {timeout_s:.3g} s") from None
+            raise _timed_out(address, timeout_s) from None
         except asyncio.CancelledError:
             current = asyncio.current_task()
             if not task.cancelled() or (current is not None and current.cancelling()):
@@ -190,6 +198,17 @@ class Pool:
             self._revoked_s = asyncio.get_running_loop().time()
         if self._channels.get(channel.address) is channel:
             del self._channels[channel.address]
+
+
+def _timed_out(address: str, timeout_s: float) -> ConnectFailed:
+    return ConnectFailed(address, f"no connection within {timeout_s:.3g} s")
+
+
+def _count_down(waiter: asyncio.Future[Channel], error: ConnectFailed, tick_s: float, ticks: int) -> None:
+    if not ticks:
+        settle(waiter, error)
+    elif not waiter.done():
+        waiter.get_loop().call_later(tick_s, _count_down, waiter, error, tick_s, ticks - 1)
 
 
 def _shield(task: asyncio.Task[Channel]) -> asyncio.Future[Channel]:

@@ -68,8 +68,8 @@ def test_a_joint_deadline_is_the_latest_of_its_members() -> None:
 def test_nothing_is_sent_after_cancellation_during_the_dial(monkeypatch: pytest.MonkeyPatch) -> None:
     scope, get = CancelScope(float("inf")), Pool.get
 
-    async def dial(pool: Pool, address: str, *, timeout_s: float) -> Channel:
-        channel = await get(pool, address, timeout_s=timeout_s)
+    async def dial(pool: Pool, address: str, **timeouts: float) -> Channel:
+        channel = await get(pool, address, **timeouts)
         if channel.server_hello.role == "shardkv":
             scope.cancel()
         return channel

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 
 import pytest
 
 from raftkv.client.rpc.pool import SHORT_DIALS, Pool
 from raftkv.protocol.errors import ConnectFailed
-from raftkv.protocol.limits import CONNECT_TIMEOUT_S, HELLO_TIMEOUT_S, PEER_UNACKED_TIMEOUT_MS
+from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_TIMEOUT_S, HELLO_TIMEOUT_S, PEER_UNACKED_TIMEOUT_MS
 from raftkv.protocol.transport.connection import KEEPALIVE_PROBE_S
 from raftkv.sim.network import SimTransport
 from tests.acceptance.kv_rig import Clerk, Rig
@@ -67,6 +68,35 @@ def test_a_partition_ends_a_waiting_handshake(rig: Rig) -> None:
     rig.revive(rig.servers[0])
     rig.sleep(NOTICED_S)
     clerk.do(pool.get(address, timeout_s=0.1))
+
+
+def test_a_client_that_is_short_of_cpu_dials_no_further_replicas(rig: Rig) -> None:
+    clerk, leader = rig.clerk(), rig.leader()
+    clerk.do(clerk.kv.get("k"))
+    cluster = clerk.kv._cluster
+    cluster.pool.keep_only(())
+    retries, began_s = cluster.caller.retries, rig.now
+
+    async def get_beside_other_work() -> None:
+        loop = clerk.process.loop
+        get = loop.create_task(clerk.kv.get("k"))
+        while not cluster.pool.ready(leader.options.address):
+            loop.spend(DIAL_TIMEOUT_S / 3)
+            await asyncio.sleep(0)
+        await get
+
+    clerk.do(get_beside_other_work())
+    assert rig.now - began_s > 1.5 * DIAL_TIMEOUT_S
+    assert (cluster.caller.retries, len(connections_of(clerk))) == (retries, 1)
+
+
+def test_an_idle_client_waits_only_for_the_soft_timeout(rig: Rig) -> None:
+    clerk, began_s = rig.clerk(), rig.now
+    rig.end(rig.servers[0], "pause")
+    with pytest.raises(ConnectFailed, match=r"no connection within 0\.25 s"):
+        clerk.do(Pool().get(rig.servers[0].options.address, timeout_s=1, soft_timeout_s=DIAL_TIMEOUT_S))
+    assert rig.now - began_s == pytest.approx(DIAL_TIMEOUT_S, rel=0.05)
+    rig.revive(rig.servers[0])
 
 
 def test_a_new_client_redials_a_name_that_may_be_a_load_balancer(rig: Rig) -> None:
