@@ -48,7 +48,7 @@ Two kinds of request can need a longer timeout:
 - A Redis command, even DEL or EXISTS, has `--redis-timeout` to read its keys' values. The default of 4 s suffices for a
   few gigabytes.
 - A transaction across groups stores the list of its shards in each of them. With 10,000 shards, that stalls the groups
-  for seconds, and the client needs a `--timeout` of a minute. Use hash tags to stay below about 3,000 shards.
+  for seconds, and on busy machines the client needs a `--timeout` of a minute. Hash tags reduce the number of shards.
 """
 
 _KNOWN_DEFECTS = """\
