@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar, final
 
 from raftkv.client.direct import FirstAttempt
-from raftkv.client.rpc.pool import Pool
+from raftkv.client.rpc.pool import Pool, after_soft_timeout
 from raftkv.client.rpc.replicas import Replicas
 from raftkv.client.rpc.retry import Call, Step, brief
 from raftkv.protocol.error_texts import is_out_of_space
@@ -228,14 +228,14 @@ class Caller:
                     channel = None
                 if channel is None:
                     dial_s = DIAL_TIMEOUT_S if len(replicas.addresses) > 1 else CONNECT_TIMEOUT_S
+                    limit_s = min(CONNECT_TIMEOUT_S, max(dial_s, call.timeout_s / 4), call.deadline - now)
                     try:
-                        limit_s = min(CONNECT_TIMEOUT_S, call.deadline - now)
                         channel = await self.pool.get(address, timeout_s=limit_s, soft_timeout_s=dial_s)
                     except Busy:  # unlike the refusal of a request, this may come from a follower
                         replicas.failed(address, loop.time(), silent=False)
                         raise
                     except asyncio.CancelledError:
-                        loop.call_at(now + dial_s, self._check_dial, replicas, address)
+                        after_soft_timeout(now + dial_s - loop.time(), partial(self._check_dial, replicas, address))
                         raise
                     now = loop.time()
                     if call.task_deadline is not None and now >= call.task_deadline.deadline_s:
@@ -252,7 +252,7 @@ class Caller:
                         verb, body, timeout_s=timeout_s, on_interim=call.on_interim, until_s=until_s
                     )
                 except NoAnswer:
-                    if timeout_s < call.silence_s:
+                    if timeout_s < call.silence_s and (channel.in_flight or not call.is_search):
                         loop.call_later(call.silence_s - timeout_s, _abort_if_silent, channel, replies_before)
                     elif _abort_if_silent(channel, replies_before):
                         call.dead_connection_s = loop.time()
@@ -386,11 +386,12 @@ class Caller:
         self.retries += 1
         if call.last_error is not None and _logger.getEffectiveLevel() <= logging.DEBUG:
             _log_retry(call.what, address, call.last_error)
+        is_repeated = address in call.visited  # a follower read skips suspect replicas, so it may never visit all
         call.visited.add(address)
         now = loop.time()
         if step == "redirect" and not any_replica and replicas.pick(now) not in call.visited:
             return
-        if step == "redirect" and any_replica and not call.visited.issuperset(replicas.addresses):
+        if step == "redirect" and any_replica and not is_repeated and not call.visited.issuperset(replicas.addresses):
             return
         call.visited.clear()
         pause_s = min(call.next_backoff_s(), call.deadline - now)

@@ -7,7 +7,7 @@ Concurrent requests to a server share one connection attempt, which continues if
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -92,7 +92,7 @@ class Pool:
         waiter = _shield(task)
         self._waiters.setdefault(address, []).append(waiter)
         if soft_timeout_s is not None:
-            _count_down(waiter, _timed_out(address, soft_timeout_s), soft_timeout_s / SOFT_TICKS, SOFT_TICKS)
+            after_soft_timeout(soft_timeout_s, partial(settle, waiter, _timed_out(address, soft_timeout_s)))
         try:
             async with asyncio.timeout(timeout_s):
                 return await waiter
@@ -200,15 +200,17 @@ class Pool:
             del self._channels[channel.address]
 
 
+def after_soft_timeout(delay_s: float, callback: Callable[[], None], ticks: int = SOFT_TICKS) -> None:
+    """Like `call_later`, but the event loop's own delays don't count."""
+    if ticks:
+        tick_s = delay_s / ticks
+        asyncio.get_running_loop().call_later(tick_s, after_soft_timeout, delay_s - tick_s, callback, ticks - 1)
+    else:
+        callback()
+
+
 def _timed_out(address: str, timeout_s: float) -> ConnectFailed:
     return ConnectFailed(address, f"no connection within {timeout_s:.3g} s")
-
-
-def _count_down(waiter: asyncio.Future[Channel], error: ConnectFailed, tick_s: float, ticks: int) -> None:
-    if not ticks:
-        settle(waiter, error)
-    elif not waiter.done():
-        waiter.get_loop().call_later(tick_s, _count_down, waiter, error, tick_s, ticks - 1)
 
 
 def _shield(task: asyncio.Task[Channel]) -> asyncio.Future[Channel]:

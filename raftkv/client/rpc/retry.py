@@ -121,6 +121,7 @@ class Call:
         "denial",
         "first",
         "in_flight",
+        "is_search",
         "is_write",
         "key",
         "last_error",
@@ -181,6 +182,8 @@ class Call:
         self.dead_connection_s = -math.inf
         self.silence_s = 0.0
         """How long a connection must be silent before it is aborted, if that is longer than an attempt."""
+        self.is_search = False
+        """A search grants `silence_s` only to a connection that other requests are using."""
         self.asked_gid = 0
         self.silent_gid = 0
         self.backoff_s = BACKOFF_S_MIN
@@ -248,7 +251,7 @@ class Call:
         """Return a request whose answer this one needs, such as that for the shard map. It has the same deadline."""
         now = self.deadline - self.timeout_s
         call = Call(name, None, is_write=False, now=now, timeout_s=self.timeout_s, rng=self._rng)
-        call.silence_s = self.silence_s
+        call.silence_s, call.is_search = self.silence_s, self.is_search
         return call
 
     def next_backoff_s(self) -> float:

@@ -28,7 +28,7 @@ PAUSE_S_MAX = 2.0
 ANSWER_S = 2.0
 """How long a search waits for each group."""
 SILENCE_S = 20.0
-"""A search closes a connection only after this long without a reply, because slow requests may share it."""
+"""A search closes a shared connection only after this long without a reply, because the other requests may be slow."""
 PROBES_AT_ONCE = 16
 UNUSED_TXID = bytes(ID_BYTES)
 
@@ -115,6 +115,7 @@ async def probe_coordinators(caller: Caller, route: Route) -> None:
 def search_call(caller: Caller) -> Call:
     call = caller.call("a search for a route", None, is_write=False, timeout_s=ANSWER_S)
     call.wait_s, call.silence_s = ANSWER_S / 4, SILENCE_S  # an attempt then lasts as long as in other reads
+    call.is_search = True
     return call
 
 

@@ -250,3 +250,54 @@ def test_stale_routes_do_not_make_one_group_need_coordinators(stale, make):
             assert route.replicas.gid == 1 and now() - started < 0.1
 
     with_cluster(run, make)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_busy_client_does_not_spend_its_timeout_on_one_dial(seed):
+    async def run(cluster):
+        async with client(cluster, 1.0, seed) as kv:
+            await kv.get(KEY)
+            old, *others = cluster.groups[1]
+            for server in others:
+                await kv._cluster.pool.get(server.address, timeout_s=1)
+            silence(old)
+            old.requests[-1].connection.abort()
+            cluster.leaders[1] = others[0]
+            await asyncio.sleep(0.01)
+            get = asyncio.ensure_future(kv.get(KEY))
+            while not get.done():
+                asyncio.get_running_loop().spend(0.05)
+                await asyncio.sleep(0)
+            assert get.exception() is None
+
+    with_cluster(run)
+
+
+def test_a_search_replaces_an_idle_connection_that_is_half_open():
+    async def run(cluster):
+        cluster.shard_map = cluster.make_map(1, (1,) * 4)
+        async with client(cluster, 30) as kv:
+            await kv.get(KEY)
+            source = cluster.leaders[1]
+            broken = source.requests[-1].connection
+            source.rules.insert(0, lambda asked: asked.connection is broken)
+            cluster.move_all_to(2)
+            for server in cluster.groups[2]:
+                server.stop()
+            await kv._cluster.router.renew_map_time(kv._cluster.call("the new map"))
+            assert await time_until_served(lambda: kv.get(KEY), 30) < 3
+
+    with_cluster(run, Recent)
+
+
+def test_follower_reads_back_off_while_a_replica_is_down_and_the_others_refuse():
+    async def run(cluster):
+        async with RaftKV(cluster.addresses, reads="follower", timeout_s=2, rng=random.Random(1)) as kv:
+            await kv.get(KEY)
+            cluster.groups[1][0].stop()
+            cluster.everywhere(1, on_verb(Verb.READ, refusing(NotLeader(None))))
+            with pytest.raises(Timeout):
+                await kv.get(KEY)
+            assert len(cluster.asked(Verb.READ)) < 60
+
+    with_cluster(run)

@@ -70,7 +70,8 @@ def test_a_partition_ends_a_waiting_handshake(rig: Rig) -> None:
     clerk.do(pool.get(address, timeout_s=0.1))
 
 
-def test_a_client_that_is_short_of_cpu_dials_no_further_replicas(rig: Rig) -> None:
+@pytest.mark.parametrize("cancels", [False, True])
+def test_a_client_that_is_short_of_cpu_dials_no_further_replicas(rig: Rig, cancels: bool) -> None:
     clerk, leader = rig.clerk(), rig.leader()
     clerk.do(clerk.kv.get("k"))
     cluster = clerk.kv._cluster
@@ -79,11 +80,14 @@ def test_a_client_that_is_short_of_cpu_dials_no_further_replicas(rig: Rig) -> No
 
     async def get_beside_other_work() -> None:
         loop = clerk.process.loop
-        get = loop.create_task(clerk.kv.get("k"))
+        gets = [loop.create_task(clerk.kv.get("k"))]
         while not cluster.pool.ready(leader.options.address):
             loop.spend(DIAL_TIMEOUT_S / 3)
             await asyncio.sleep(0)
-        await get
+            if cancels and len(gets) == 1:
+                gets[0].cancel()
+            gets.append(loop.create_task(clerk.kv.get("k")))
+        await asyncio.gather(*gets[cancels:])
 
     clerk.do(get_beside_other_work())
     assert rig.now - began_s > 1.5 * DIAL_TIMEOUT_S
