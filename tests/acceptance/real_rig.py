@@ -84,8 +84,8 @@ class Ways(Pool):
     def ready(self, address: str) -> Channel | None:
         return super().ready(self._way(address))
 
-    async def get(self, address: str, *, timeout_s: float) -> Channel:
-        return await super().get(self._way(address), timeout_s=timeout_s)
+    async def get(self, address: str, **timeouts: Any) -> Channel:
+        return await super().get(self._way(address), **timeouts)
 
     def keep_only(self, addresses: Collection[str]) -> None:
         super().keep_only([self._way(address) for address in addresses])

@@ -37,10 +37,10 @@ def test_login_that_the_leader_refuses_is_not_reported_as_a_timeout(monkeypatch:
             pool = client._cluster.pool
             get = type(pool).get
 
-            async def refuse_at_leader(self, address: str, *, timeout_s: float):
+            async def refuse_at_leader(self, address: str, **timeouts: float):
                 if address == leader.address:
                     raise NotAuthenticated("wrong secret")
-                return await get(self, address, timeout_s=timeout_s)
+                return await get(self, address, **timeouts)
 
             monkeypatch.setattr(type(pool), "get", refuse_at_leader)
             with pytest.raises(NotAuthenticated, match="wrong secret"):
