@@ -28,40 +28,37 @@ from setuptools.command.build_ext import build_ext
 
 PACKAGES = ("raft", "machines", "machines/collections", "machines/control", "machines/group")
 MODULES = (
-    "storage/disk", "storage/engine", "storage/memory", "storage/rocks", "storage/store", "storage/wal",
-    "storage/wal_format", "storage/disk_waits", "storage/read_plan",
-    "storage/fetches", "storage/rocks_index", "storage/rocks_readers", "storage/tombstones", "storage/direct_writes",
-    "protocol/long_work", "protocol/move_messages", "daemons/replica/delays", "daemons/shardkv/throttle",
-    "protocol/frames", "protocol/item_count", "protocol/messages", "protocol/raft_codec", "protocol/txn_messages",
-    "protocol/part_lists", "protocol/request_codec", "daemons/dispatch",
-    "protocol/users", "protocol/watch_messages", "protocol/transport/connection", "protocol/transport/peer_link",
-    "protocol/transport/channel", "client/rpc/calls", "client/rpc/replicas", "client/rpc/retry",
-    "client/rpc/routing", "client/ranges/groups", "client/txn/commit", "client/txn/coordinators",
-    "client/rpc/pool", "client/txn/locking", "client/txn/advisory_locks",
+    "storage/disk", "storage/engine", "storage/memory", "storage/rocks/engine", "storage/store", "storage/wal/log",
+    "storage/wal/format", "storage/disk_waits", "storage/read_plan", "storage/fetches", "storage/rocks/index",
+    "storage/rocks/readers", "storage/rocks/tombstones", "storage/direct_writes", "protocol/runtime/long_work",
+    "protocol/replies/migration", "daemons/replica/delays", "daemons/shardkv/migration/throttle", "protocol/frames",
+    "protocol/item_count", "protocol/messages", "protocol/raft_codec", "protocol/replies/transactions",
+    "protocol/part_lists", "protocol/request_codec", "daemons/dispatch", "protocol/users", "protocol/replies/watches",
+    "protocol/transport/connection", "protocol/transport/peer_link", "protocol/transport/channel", "client/rpc/calls",
+    "client/rpc/replicas", "client/rpc/retry", "client/rpc/routing", "client/ranges/groups", "client/txn/commit",
+    "client/txn/coordinators", "client/rpc/pool", "client/txn/locking", "client/txn/advisory_locks",
     "daemons/client_connection", "daemons/histogram", "daemons/service", "daemons/metrics/meters",
     "daemons/access/checks", "daemons/access/logins", "daemons/inspection/slow_log", "daemons/inspection/traces",
-    "daemons/replica/applying", "daemons/replica/compaction", "daemons/replica/prefetch",
-    "daemons/replica/reads", "daemons/replica/timeline",
-    "daemons/replica/peers/directory", "daemons/replica/peers/hello", "daemons/replica/peers/transport",
-    "daemons/replica/replica", "daemons/replica/waiting", "daemons/replica/writes",
-    "daemons/shardkv/advisory_locks", "daemons/shardkv/lock_waits", "daemons/shardkv/role",
-    "daemons/shardkv/decisions", "daemons/shardkv/transactions", "daemons/shardkv/lock_queues",
-    "daemons/shardkv/lookups", "daemons/shardkv/serving", "daemons/shardkv/writes", "daemons/shardkv/reads",
-    "daemons/shardkv/exports", "daemons/shardkv/watches", "daemons/shardkv/watch_starts", "daemons/shardkv/polls",
-    "daemons/shardkv/parked_polls", "daemons/shardkv/watch_progress", "daemons/shardkv/slice_queue",
+    "daemons/replica/applying", "daemons/replica/compaction", "daemons/replica/prefetch", "daemons/replica/reads",
+    "daemons/replica/timeline", "daemons/replica/peers/directory", "daemons/replica/peers/hello",
+    "daemons/replica/peers/transport", "daemons/replica/replica", "daemons/replica/waiting", "daemons/replica/writes",
+    "daemons/shardkv/advisory_locks", "daemons/shardkv/lock_waits", "daemons/shardkv/role", "daemons/shardkv/decisions",
+    "daemons/shardkv/transactions", "daemons/shardkv/lock_queues", "daemons/shardkv/lookups", "daemons/shardkv/serving",
+    "daemons/shardkv/writes", "daemons/shardkv/reads", "daemons/shardkv/migration/exports",
+    "daemons/shardkv/watches/requests", "daemons/shardkv/watches/starts", "daemons/shardkv/watches/polls",
+    "daemons/shardkv/watches/parked_polls", "daemons/shardkv/watches/progress", "daemons/shardkv/slice_queue",
     "daemons/coordinator/broadcasts", "daemons/coordinator/locations", "daemons/coordinator/open_transactions",
     "daemons/coordinator/voting", "daemons/coordinator/two_phase_commit", "daemons/coordinator/outages",
-    "daemons/coordinator/commit_gate", "daemons/failpoints", "daemons/group_calls",
-    "daemons/redis/admission", "daemons/redis/connection", "daemons/redis/pipeline", "daemons/redis/table",
-    "daemons/redis/commands/expiry", "daemons/redis/commands/strings",
-    "daemons/redis/execution/command", "daemons/redis/execution/executor", "daemons/redis/execution/jobs",
-    "daemons/redis/execution/local", "daemons/redis/execution/queues", "daemons/redis/execution/router",
-    "daemons/redis/execution/view", "daemons/redis/execution/edits", "daemons/redis/execution/operations",
-    "daemons/redis/execution/plans", "daemons/redis/commands/collections/hashes",
+    "daemons/coordinator/commit_gate", "daemons/failpoints", "daemons/group_calls", "daemons/redis/admission",
+    "daemons/redis/connection", "daemons/redis/pipeline", "daemons/redis/table", "daemons/redis/commands/expiry",
+    "daemons/redis/commands/strings", "daemons/redis/execution/command", "daemons/redis/execution/executor",
+    "daemons/redis/execution/jobs", "daemons/redis/execution/local", "daemons/redis/execution/queues",
+    "daemons/redis/execution/router", "daemons/redis/execution/view", "daemons/redis/execution/edits",
+    "daemons/redis/execution/operations", "daemons/redis/execution/plans", "daemons/redis/commands/collections/hashes",
     "daemons/redis/commands/collections/lists", "daemons/redis/commands/collections/sorted_sets",
     "daemons/redis/session/multi", "daemons/redis/session/pauses", "daemons/redis/session/state",
-    "daemons/redis/wire/parser",
-    "salvage/uncertainty", "sim/disk", "sim/next_release", "sim/nodes/machine", "sim/process",
+    "daemons/redis/wire/parser", "salvage/uncertainty", "sim/disk", "sim/next_release", "sim/nodes/machine",
+    "sim/process",
 )  # fmt: skip
 """Includes every module that subclasses a compiled class, because an interpreted class can't."""
 NEVER_ON_THE_WAY = "raftkv/raft/invariants.py"
@@ -174,7 +171,7 @@ class BuildInParallel(build_ext):
         packages: dict[str, list[Extension]] = {}
         for shim in shims:
             packages.setdefault(shim.name.rpartition(".")[0], []).append(shim)
-        cpus = runpy.run_path("raftkv/protocol/cpus.py")["usable_cpus"]()  # the package isn't on the path yet
+        cpus = runpy.run_path("raftkv/protocol/runtime/cpus.py")["usable_cpus"]()  # the package isn't on the path yet
         with ThreadPoolExecutor(cpus) as pool:
             objects = pool.map(partial(self.compile_unit, library), translation_units(library.sources))
             built_shims = pool.map(self.build_shims, packages.values())

@@ -20,7 +20,7 @@ from bench.common import (
     wait_idle,
 )
 from bench.native import Result, Workload
-from raftkv.protocol.cpus import usable_cpus
+from raftkv.protocol.runtime.cpus import usable_cpus
 
 SHARDS = 12
 """Which one, two and four groups divide evenly."""

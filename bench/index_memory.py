@@ -17,8 +17,8 @@ from pathlib import Path
 from bench.common import key_of, parser_of
 from raftkv.machines.rows import KIND_VALUE, Incarnation, pack_value, shard_prefix
 from raftkv.storage.engine import write_through_stalls
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.rocks_table import TableReader
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.table import TableReader
 
 SIZES = ((16, 100), (16, 1_000), (64, 1_000), (16, 10_000))
 BATCH = 1_000

@@ -16,7 +16,7 @@ import msgpack
 
 from raftkv.machines.nodes import operations
 from raftkv.machines.nodes.planner import plan
-from raftkv.protocol.node_messages import Departure, Repair, Report
+from raftkv.protocol.replies.nodes import Departure, Repair, Report
 from raftkv.protocol.typed import unpack
 from tests.machines.nodes.large import LargeCluster
 

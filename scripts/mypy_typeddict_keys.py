@@ -1,7 +1,7 @@
 """A mypy plugin that rejects an unknown TypedDict key in `record.get("key")` and `"key" in record`.
 
 mypy itself checks only `record["key"]`, even if the TypedDict is final or closed. Optional fields of the status reply
-(raftkv/protocol/status.py) are read in the other two ways, where a misspelled one would silently count as absent.
+(raftkv/protocol/replies/status.py) are read in the other two ways, where a misspelled one would count as absent.
 """
 
 from collections.abc import Callable

@@ -21,7 +21,7 @@ from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-CPUS = "raftkv/protocol/cpus.py"
+CPUS = "raftkv/protocol/runtime/cpus.py"
 SOURCES = ["raftkv/__init__.py", CPUS, "raftkv/raft/__init__.py", "raftkv/raft/core.py", "raftkv/raft/invariants.py"]
 
 MYPYC = """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -53,10 +54,10 @@ THREAD_MAKERS = {
 }
 THREADS_ALLOWED = {
     "storage/disk.py",
-    "storage/rocks.py",
-    "storage/writeback.py",
+    "storage/rocks/engine.py",
+    "storage/rocks/writeback.py",
     "protocol/transport/lookup.py",
-    "protocol/native_thread.py",
+    "protocol/runtime/native_thread.py",
     "daemons/log_writer.py",
     "client/direct.py",
     "client/hedging.py",
@@ -147,6 +148,11 @@ def test_the_source_keeps_to_the_architecture() -> None:
     assert problems == []
 
 
+def test_no_folder_has_more_than_32_modules() -> None:
+    sizes = Counter(path.parent.relative_to(ROOT).as_posix() for path in modules())
+    assert {folder: size for folder, size in sizes.items() if size > 32} == {}
+
+
 @pytest.mark.parametrize(
     ("name", "code", "finding"),
     [
@@ -154,7 +160,7 @@ def test_the_source_keeps_to_the_architecture() -> None:
         ("machines/x.py", "from time import monotonic", "machines is sans-I/O and imports time"),
         ("raft/x.py", "from raftkv.storage import wal", "raft imports storage"),
         ("client/x.py", "from raftkv.daemons.replica.replica import Replica", "client imports daemons"),
-        ("client/x.py", "import raftkv.storage.wal", "client imports storage"),
+        ("client/x.py", "import raftkv.storage.wal.log", "client imports storage"),
         ("daemons/x.py", "import asyncio\nasyncio.create_task(f())", "nobody keeps the task of this create_task"),
         ("daemons/x.py", "loop.create_task(f())", "nobody keeps the task of this create_task"),
         ("client/x.py", "tasks: set[asyncio.Task]\nfor task in tasks: task.cancel()", "no reproducible order"),

@@ -32,7 +32,7 @@ from bench.compare.sdk_loads import PACKAGES
 from bench.compare.sdk_systems import SdkSystem
 from bench.compare.systems import Etcd, System
 from bench.compare.table import figures_tables, ratios_table
-from raftkv.protocol.cpus import usable_cpus
+from raftkv.protocol.runtime.cpus import usable_cpus
 
 WORKLOADS = ("put-get", "native", *native_systems.OPERATIONS, "txn", "scan", *sdk_systems.WATCH_OPERATIONS, "summary")
 SUMMARY = (

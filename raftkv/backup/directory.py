@@ -234,7 +234,7 @@ class Directory:
                 ) from None
 
     def _engine(self, group: GroupFiles, directory: Path) -> StorageEngine:
-        from raftkv.storage.rocks import RocksEngine  # writing a stream must not need rocksdict
+        from raftkv.storage.rocks.engine import RocksEngine  # writing a stream must not need rocksdict
 
         directory.mkdir()
         for part in group.parts:

@@ -28,8 +28,8 @@ from raftkv.protocol.errors import BadRequest, Denied, Expired, NotAuthenticated
 from raftkv.protocol.levels import BACKUP_LEVEL, MORE_COORDINATORS_LEVEL, PRESENT
 from raftkv.protocol.messages import ConfigReply
 from raftkv.protocol.node_records import COORDINATOR, GroupId
+from raftkv.protocol.replies.restores import CLOSED
 from raftkv.protocol.requests.backups import IDLE_S, BackupDescribe, BackupDrop, BackupGoOn, BackupHalt, BackupPrepare
-from raftkv.protocol.restores import CLOSED
 
 TRIES_MAX = 5
 REST = 10

@@ -23,13 +23,13 @@ from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
 from raftkv.protocol.messages import ConfigReply, decode_config_reply
+from raftkv.protocol.replies.restores import Restore
+from raftkv.protocol.replies.status import StatusReply
+from raftkv.protocol.replies.transactions import decode_decide_reply
 from raftkv.protocol.requests.backups import BackupRequest
 from raftkv.protocol.requests.cluster import LATEST_CONFIG
 from raftkv.protocol.requests.commands import RestoreRequest, TxnRequest
-from raftkv.protocol.restores import Restore
-from raftkv.protocol.status import StatusReply
 from raftkv.protocol.timeouts import PAUSE_S_MIN, pause_s
-from raftkv.protocol.txn_messages import decode_decide_reply
 from raftkv.protocol.users import User
 
 ANSWER_SHARE = 0.8

@@ -33,7 +33,7 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Unavailable, VersionMismatch, show_value
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
-from raftkv.protocol.restores import Restore
+from raftkv.protocol.replies.restores import Restore
 
 GAP_MS = 1 << 30
 """How far the restored cluster's map time is above the backup's, at least. Its versions are 2^40 above by that."""

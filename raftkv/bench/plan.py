@@ -91,7 +91,7 @@ class Plan:
 @cache
 def _context(paths: tuple[str | None, ...], texts: tuple[str, ...]) -> ssl.SSLContext:
     """Return the TLS context, the same for all clients of a process."""
-    from raftkv.protocol.pem_files import PemFile
+    from raftkv.protocol.security.pem_files import PemFile
     from raftkv.protocol.tls import client_context
 
     cert, key, ca = (path and PemFile(path, text.encode("latin-1")) for path, text in zip(paths, texts, strict=True))

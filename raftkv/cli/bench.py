@@ -29,9 +29,9 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, 
 from raftkv.cli.output.printers import note
 from raftkv.cli.session import TIMEOUT_S_DEFAULT
 from raftkv.cli.written_path import WrittenPath
-from raftkv.protocol.cpus import usable_cpus
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import VALUE_BYTES_MAX
+from raftkv.protocol.runtime.cpus import usable_cpus
 
 F = TypeVar("F", bound=Callable[..., Any])
 

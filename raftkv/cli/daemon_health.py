@@ -19,13 +19,13 @@ from raftkv.cli.tls_files import client_ssl
 from raftkv.daemons.replica.readiness import CONFIGURATION
 from raftkv.protocol.addresses import format_address, is_any_host, parse_address
 from raftkv.protocol.errors import BadRequest, NotLeader, RaftKVError, TlsRefused
-from raftkv.protocol.node_messages import NOT_INITIALIZED
 from raftkv.protocol.node_records import GroupId
+from raftkv.protocol.replies.nodes import NOT_INITIALIZED
 
 if TYPE_CHECKING:
     import ssl
 
-    from raftkv.protocol.status import HealthReply
+    from raftkv.protocol.replies.status import HealthReply
 
 ANSWER_TIMEOUT_S = 5.0
 

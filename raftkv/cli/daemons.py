@@ -27,7 +27,7 @@ from raftkv.daemons.options import (
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import BadRequest, Malformed
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
-from raftkv.protocol.node_messages import Supervision
+from raftkv.protocol.replies.nodes import Supervision
 from raftkv.protocol.timeouts import ELECTION_TIMEOUT_MS_DEFAULT, REDIS_S_DEFAULT
 from raftkv.protocol.typed import unpack
 

@@ -224,7 +224,7 @@ _DAEMON = (
         f"{NO_ERROR}a watcher that is further behind gets a reset",
     ),
     Limit(
-        "daemons.shardkv.polls.PARKED_BYTES_MAX",
+        "daemons.shardkv.watches.polls.PARKED_BYTES_MAX",
         "total size of the lists of shards in waiting watchers' requests",
         "*busy:* too many watchers wait for migrating shards",
     ),

@@ -101,7 +101,7 @@ def interrupted(session: Session, call: Call) -> str:
     if advice is not None:
         return f"{call}: interrupted; {advice}"
     if call.command.writes and made is not None:
-        from raftkv.cli.commands.admin.migration_wait import WAIT_ADVICE
+        from raftkv.cli.commands.admin.shards.migration_wait import WAIT_ADVICE
 
         return f"{call}: interrupted; configuration {made} was committed, and {WAIT_ADVICE}"
     if call.command.writes and session.unsettled_at_interrupt:

@@ -85,7 +85,7 @@ def try_first(arguments: Sequence[str]) -> dict[str, Any] | None:
 
     resume(first)
     if settings["ssl"] is not None:
-        from raftkv.protocol.bare_tls import complete
+        from raftkv.protocol.security.bare_tls import complete
 
         complete(settings["ssl"])
     return settings if first.address else None
@@ -162,7 +162,7 @@ def _tls(cert: str | None, key: str | None, ca: str | None) -> ssl.SSLContext | 
         raise ValueError("no CA")
     for path in (cert, key, ca):
         _decline_pipe(path)
-    from raftkv.protocol.bare_tls import bare_client_context
+    from raftkv.protocol.security.bare_tls import bare_client_context
 
     return bare_client_context(cert, key, ca)
 

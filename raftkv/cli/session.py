@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from raftkv.client.snapshots import Snapshot
     from raftkv.client.transactions import Transaction
     from raftkv.client.values import Value
-    from raftkv.protocol.pem_files import PemSource
+    from raftkv.protocol.security.pem_files import PemSource
 
 OUTCOMES_KEPT = 1_000
 """A session remembers the outcomes of this many of its own transactions, for `Txn status`."""

@@ -12,7 +12,7 @@ from raftkv.cli.exit_codes import UsageError
 if TYPE_CHECKING:
     import ssl
 
-    from raftkv.protocol.pem_files import PemFile
+    from raftkv.protocol.security.pem_files import PemFile
     from raftkv.protocol.tls import Tls
 
 TLS_OPTIONS = {
@@ -34,7 +34,7 @@ def client_tls(cert: str | None, key: str | None, ca: str | None) -> ClientTls:
     paths = (None, None, ca) if ca and not cert and not key else _all_or_none(cert, key, ca)
     if paths is None:
         return ClientTls()
-    from raftkv.protocol.pem_files import read_tls_files
+    from raftkv.protocol.security.pem_files import read_tls_files
     from raftkv.protocol.tls import BadTls, client_context
 
     try:

@@ -19,8 +19,8 @@ from msgpack import Packer, unpackb
 from raftkv import __version__
 from raftkv.protocol.addresses import is_ip_address, split_address
 from raftkv.protocol.limits import DIAL_TIMEOUT_S, FRAME_BYTES_MAX, LOCK_WAIT_S_MAX, PROTOCOL_VERSION
-from raftkv.protocol.native_thread import NativeThread
-from raftkv.protocol.signal_errors import is_from_signal_handler
+from raftkv.protocol.runtime.native_thread import NativeThread
+from raftkv.protocol.runtime.signal_errors import is_from_signal_handler
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

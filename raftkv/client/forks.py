@@ -15,7 +15,7 @@ import weakref
 from contextlib import AbstractContextManager
 from typing import Protocol
 
-from raftkv.protocol.unpatched import thread
+from raftkv.protocol.runtime.unpatched import thread
 
 
 class Forked(Protocol):

@@ -9,7 +9,7 @@ from __future__ import annotations
 from _queue import Empty, SimpleQueue
 
 from raftkv.client.direct import NOT_LEADER, UNAVAILABLE, answer_in, leader_in
-from raftkv.protocol.native_thread import NativeThread
+from raftkv.protocol.runtime.native_thread import NativeThread
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -32,7 +32,7 @@ from raftkv.protocol.errors import (
 )
 
 if TYPE_CHECKING:
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.replies.status import StatusReply
 
 ASKED_AT_ONCE = 64
 ROUNDS_MAX = 50

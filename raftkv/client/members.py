@@ -26,7 +26,7 @@ from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.node_records import COORDINATOR, GroupId
 
 if TYPE_CHECKING:
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.replies.status import StatusReply
 
 POLLS_MAX = 4
 """How often a command polls a silent replica before it fails because of it. A poll waits only a second for a new

@@ -31,8 +31,8 @@ from raftkv.client.txn.scanned import ScanOptions
 from raftkv.client.values import Value, Values, as_key, as_keys
 from raftkv.protocol.errors import Aborted, Conflict, Interrupted, RaftKVError, Unavailable
 from raftkv.protocol.requests.reads import TYPED
-from raftkv.protocol.signal_errors import is_from_signal_handler
-from raftkv.protocol.unpatched import green_library
+from raftkv.protocol.runtime.signal_errors import is_from_signal_handler
+from raftkv.protocol.runtime.unpatched import green_library
 
 if TYPE_CHECKING:
     from raftkv.client.sync_watch import SyncKeptKey

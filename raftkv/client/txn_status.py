@@ -15,8 +15,8 @@ from raftkv.client.txn.coordinators import Driver, coordinators_of, status_at
 from raftkv.machines.txids import is_txid, txid_ms
 from raftkv.protocol.errors import BadRequest, OutcomeUnknown, RaftKVError, Timeout, Unavailable
 from raftkv.protocol.frames import first_fields
+from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.reads import NO_FLAGS, ReadOutcome
-from raftkv.protocol.txn_messages import State
 
 SHARDS_AT_ONCE = 16
 NO_TXID = "a transaction id must be 16 bytes, of which the first 8 are a timestamp"

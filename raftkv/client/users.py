@@ -26,9 +26,9 @@ from raftkv.protocol.errors import BadRequest, NoAnswer, NotAuthenticated, RaftK
 from raftkv.protocol.levels import PRESENT, USERS_LEVEL
 from raftkv.protocol.limits import HANDSHAKE_S_MAX
 from raftkv.protocol.messages import ConfigReply, decode_config_reply
+from raftkv.protocol.replies.status import StatusReply
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.cluster import LATEST_CONFIG, GetHealth, GetStatus, ListUsers
-from raftkv.protocol.status import StatusReply
 from raftkv.protocol.users import Mode, Outcome, name_problem, names_of
 
 ANSWER_TIMEOUT_S = 1.0

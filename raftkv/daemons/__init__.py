@@ -16,7 +16,7 @@
 
 The three roles, and their helpers:
 
-    controller    serves and updates the shard map
+    controller/   serves and updates the shard map
     shardkv/      serves shards
     coordinator/  coordinates transactions that span groups
     map_follower  polls the controllers for the shard map
@@ -24,7 +24,6 @@ The three roles, and their helpers:
     join_addresses
                   keeps a group reachable that joined with wrong addresses
     control       submits a group's command to the controllers
-    announcement  announces a replacement controller's address to all groups
     group_calls   sends requests to the leader of another group
     redis/        the Redis gateway of a shardkv
 
@@ -32,13 +31,11 @@ Nodes:
 
     node/         `raftkv node`, which runs the daemons that the controllers assign to a machine
     supervised    a daemon's connection to its node
-    reconciler    places and repairs replicas, on the controllers' leader
 
 Supporting modules:
 
     options       validated daemon options
-    logs, log_writer, audit_file
-                  non-blocking logging; the file of `--audit-log`
+    logs          non-blocking logging, through log_writer
     service_manager
                   systemd status notifications
     certificate_watch

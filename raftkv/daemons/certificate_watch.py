@@ -12,10 +12,10 @@ import time
 from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.replica.readiness import Check
-from raftkv.protocol import reloading
 from raftkv.protocol.addresses import split_address
-from raftkv.protocol.certificates import Expiry
-from raftkv.protocol.reloading import Reloader
+from raftkv.protocol.security import reloading
+from raftkv.protocol.security.certificates import Expiry
+from raftkv.protocol.security.reloading import Reloader
 
 if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING
 
 from raftkv.daemons.access.freshness import confirm_table, controllers_are_open, warn_if_exposed
 from raftkv.daemons.access.logins import Logins
-from raftkv.daemons.announcement import announce
 from raftkv.daemons.certificate_watch import certificate_checks, follow_files, followed_files, warn_of_expiry
 from raftkv.daemons.client_connection import ClientConnection, Handlers, MakeClient
-from raftkv.daemons.controller import ControllerRole
+from raftkv.daemons.controller.announcement import announce
+from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.dispatch import Dispatcher
 from raftkv.daemons.failpoints import Failpoints
@@ -48,12 +48,12 @@ from raftkv.machines.kv import KvMachine
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT, Release
+from raftkv.protocol.replies.status import StatusReply
 from raftkv.protocol.requests.backups import BackupRequest
 from raftkv.protocol.requests.cluster import ChangeMembers, Forwards, GetHealth, GetStatus, Transfer, UsersRequest
 from raftkv.protocol.requests.gateway import GatewayRequest
 from raftkv.protocol.requests.inspection import InspectClients, InspectEvents, InspectSlow
 from raftkv.protocol.requests.nodes import DialBack, ForwardRedis
-from raftkv.protocol.status import StatusReply
 from raftkv.protocol.transport.connection import Server
 from raftkv.protocol.transport.holdings import Holdings
 from raftkv.protocol.users import MONITOR

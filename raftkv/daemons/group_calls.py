@@ -34,8 +34,8 @@ from raftkv.protocol.errors import (
 from raftkv.protocol.levels import RELAYING_LEVEL
 from raftkv.protocol.limits import MEMBERS_MAX
 from raftkv.protocol.messages import Hello
-from raftkv.protocol.node_messages import NOT_INITIALIZED
 from raftkv.protocol.node_records import GroupId
+from raftkv.protocol.replies.nodes import NOT_INITIALIZED
 from raftkv.protocol.request_codec import encode, in_relay
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.timeouts import ANSWER_S

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv.protocol.node_messages import Fault
+from raftkv.protocol.replies.nodes import Fault
 from raftkv.raft.errors import SafetyViolation
 from raftkv.storage.errors import DAMAGE_ERRORS, StorageError
 

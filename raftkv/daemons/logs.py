@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 
-from raftkv.daemons.audit_file import AuditFile
+from raftkv.daemons.access.audit_file import AuditFile
 from raftkv.daemons.log_writer import LogWriter
 
 STDERR = 2

@@ -38,8 +38,8 @@ from raftkv.machines.users import UserTable
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable, WrongPeer
 from raftkv.protocol.levels import MAP_DELTAS_LEVEL, USERS_LEVEL, VOTES_LEVEL
 from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX
-from raftkv.protocol.losses import NOTHING_LOST
 from raftkv.protocol.messages import ConfigReply, Hello, decode_config_reply
+from raftkv.protocol.replies.losses import NOTHING_LOST
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.cluster import FetchUsers, GetConfig
 from raftkv.protocol.transport.channel import Channel

@@ -19,14 +19,14 @@ from raftkv.protocol.timeouts import (
     REDIS_S_MAX,
 )
 from raftkv.raft.config import LEASE_MS_MAX
-from raftkv.storage.wal import SEGMENT_BYTES
+from raftkv.storage.wal.log import SEGMENT_BYTES
 
 if TYPE_CHECKING:
     import ssl
 
-    from raftkv.protocol.certificates import Expiry
     from raftkv.protocol.credentials import ClusterKey
-    from raftkv.protocol.node_messages import Supervision
+    from raftkv.protocol.replies.nodes import Supervision
+    from raftkv.protocol.security.certificates import Expiry
     from raftkv.protocol.tls import Tls
 
 SNAPSHOT_BYTES_DEFAULT = 16 * 1024 * 1024

@@ -22,7 +22,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftkv import __version__
-from raftkv.daemons import audit_file, garbage, stalls
+from raftkv.daemons import garbage, stalls
+from raftkv.daemons.access import audit_file
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.failpoints import from_environment
@@ -38,7 +39,7 @@ from raftkv.raft import core
 from raftkv.raft.errors import SafetyViolation
 from raftkv.storage.disk import OsDisk, Worker
 from raftkv.storage.errors import StorageError
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 
 if TYPE_CHECKING:
     from raftkv.daemons.metrics.collector import MetricsServer

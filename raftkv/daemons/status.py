@@ -1,4 +1,4 @@
-"""Builds a daemon's reply to STATUS, whose fields `protocol/status.py` describes."""
+"""Builds a daemon's reply to STATUS, whose fields `protocol/replies/status.py` describes."""
 
 from __future__ import annotations
 
@@ -7,7 +7,14 @@ from dataclasses import dataclass
 from pathlib import PurePath
 from typing import TYPE_CHECKING
 
-from raftkv.protocol.status import HealthReply, MembershipStatus, PeerStatus, RaftStatus, RoleStatus, StatusReply
+from raftkv.protocol.replies.status import (
+    HealthReply,
+    MembershipStatus,
+    PeerStatus,
+    RaftStatus,
+    RoleStatus,
+    StatusReply,
+)
 
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Logins

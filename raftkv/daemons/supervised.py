@@ -15,7 +15,7 @@ from raftkv.daemons.last_words import fault_of
 from raftkv.daemons.replica.readiness import CONFIGURATION
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.status import plan_waits_for
-from raftkv.protocol.node_messages import ChildMessage, LeaderView, ReplicaStatus
+from raftkv.protocol.replies.nodes import ChildMessage, LeaderView, ReplicaStatus
 from raftkv.protocol.typed import encodable
 from raftkv.raft.membership import NOBODY
 

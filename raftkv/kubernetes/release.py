@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.kubernetes.api import Kubernetes, Pod, StatefulSet
 from raftkv.kubernetes.nodes import Nodes, NotYet, Waits
-from raftkv.protocol.node_messages import DECOMMISSIONED, DECOMMISSIONED_EMPTY, NOT_INITIALIZED
+from raftkv.protocol.replies.nodes import DECOMMISSIONED, DECOMMISSIONED_EMPTY, NOT_INITIALIZED
 
 log = logging.getLogger(__name__)
 

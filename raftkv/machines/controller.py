@@ -80,9 +80,9 @@ from raftkv.machines.users import UserTable
 from raftkv.protocol import errors
 from raftkv.protocol.levels import DELETED_GROUPS_LEVEL
 from raftkv.protocol.limits import COORDINATORS_MAX
-from raftkv.protocol.losses import Loss, Losses
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, GroupId, GroupState, PermitChange
-from raftkv.protocol.restores import CLOSED, Restore
+from raftkv.protocol.replies.losses import Loss, Losses
+from raftkv.protocol.replies.restores import CLOSED, Restore
 from raftkv.protocol.typed import unpack
 from raftkv.protocol.users import Mode
 from raftkv.raft.entry import Entry, EntryKind

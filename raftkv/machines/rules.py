@@ -64,9 +64,9 @@ from raftkv.protocol.limits import (
     TXN_RANGES_MAX,
     VALUE_BYTES_MAX,
 )
-from raftkv.protocol.long_work import note_work
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, Change, PermitChange
 from raftkv.protocol.parts import Part, ScannedRange
+from raftkv.protocol.runtime.long_work import note_work
 from raftkv.protocol.typed import unpack
 from raftkv.protocol.users import (
     ADMIN,

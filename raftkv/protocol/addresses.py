@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import _socket
 
-from raftkv.protocol.signal_errors import Suppress
+from raftkv.protocol.runtime.signal_errors import Suppress
 
 TYPE_CHECKING = False  # importing typing takes milliseconds
 if TYPE_CHECKING:

@@ -23,8 +23,8 @@ from typing import Any, Final, NamedTuple, Protocol
 from raftkv.protocol.errors import BadRequest, Malformed, NotAuthenticated
 from raftkv.protocol.frames import encode_body, encode_frame, first_fields
 from raftkv.protocol.limits import CLUSTER_KEYS_MAX, NUMBER_MAX, SECRET_BYTES_MAX
-from raftkv.protocol.pem_files import origin_of
-from raftkv.protocol.reloading import Reloader
+from raftkv.protocol.security.pem_files import origin_of
+from raftkv.protocol.security.reloading import Reloader
 from raftkv.protocol.users import name_problem
 
 KIND_CHALLENGE: Final = 4

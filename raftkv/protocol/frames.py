@@ -18,7 +18,7 @@ from msgspec.msgpack import Encoder
 from raftkv.protocol.errors import BadRequest, Malformed, TooLarge
 from raftkv.protocol.item_count import UNCOUNTED_BYTES_MAX, check_item_count
 from raftkv.protocol.limits import ARRAY_LEN_MAX, FRAME_BYTES_MAX, MAP_LEN_MAX
-from raftkv.protocol.long_work import note_work
+from raftkv.protocol.runtime.long_work import note_work
 
 KIND: Final = 0
 """The position of a message's kind in its array."""

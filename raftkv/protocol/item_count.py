@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.long_work import note_work
+from raftkv.protocol.runtime.long_work import note_work
 
 ITEMS_MAX: Final = 1024 * 1024
 """The items at all depths. The largest valid request, a batch of operations on a collection, has about half as many."""

@@ -33,9 +33,9 @@ from raftkv.protocol.limits import (
     REPLICA_MAX,
     STORE_NUMBER_MAX,
 )
-from raftkv.protocol.losses import NOTHING_LOST, Losses, decode_losses, encode_losses
 from raftkv.protocol.raft_codec import decode_membership
-from raftkv.protocol.restores import NO_RESTORE, Restore, decode_restore
+from raftkv.protocol.replies.losses import NOTHING_LOST, Losses, decode_losses, encode_losses
+from raftkv.protocol.replies.restores import NO_RESTORE, Restore, decode_restore
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 

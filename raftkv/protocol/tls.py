@@ -10,12 +10,12 @@ from __future__ import annotations
 import ssl
 from dataclasses import dataclass
 
-from raftkv.protocol.certificates import Expiry
 from raftkv.protocol.errors import TlsRefused
-from raftkv.protocol.pem_files import BadTls as BadTls
-from raftkv.protocol.pem_files import PemSource, read_tls_files
-from raftkv.protocol.tls_policy import new_server_context, reason_text
-from raftkv.protocol.tls_reloading import Contexts, Files, TlsReloader
+from raftkv.protocol.security.certificates import Expiry
+from raftkv.protocol.security.pem_files import BadTls as BadTls
+from raftkv.protocol.security.pem_files import PemSource, read_tls_files
+from raftkv.protocol.security.tls_policy import new_server_context, reason_text
+from raftkv.protocol.security.tls_reloading import Contexts, Files, TlsReloader
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,11 +42,11 @@ from raftkv.storage.errors import (
     WrittenLater,
 )
 from raftkv.storage.identity import Identity, check_identity
-from raftkv.storage.rocks_manifest import read_tables
+from raftkv.storage.rocks.manifest import read_tables
 from raftkv.storage.store import APPLIED_KEY, ROW_VERSION, Store
-from raftkv.storage.wal import Wal, WalState
-from raftkv.storage.wal_format import BLOCK_BYTES, Bad, decode_segment_header
-from raftkv.storage.wal_mark import MARK_FILE, read_mark
+from raftkv.storage.wal.format import BLOCK_BYTES, Bad, decode_segment_header
+from raftkv.storage.wal.log import Wal, WalState
+from raftkv.storage.wal.mark import MARK_FILE, read_mark
 
 _UNDECODABLE = (UnknownRowFormat, ValueError, TypeError, LookupError, AssertionError, struct.error)
 """What decoding raises for wrong bytes with a valid checksum. A later release's rows are not among those, because it

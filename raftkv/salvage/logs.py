@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from raftkv.raft.actions import HardState
 from raftkv.raft.entry import Entry
-from raftkv.storage.wal_format import (
+from raftkv.storage.wal.format import (
     BLOCK_BYTES,
     Bad,
     NotUnderstood,

@@ -25,7 +25,7 @@ from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import CONFIG_NUM_KEY, MAP_TIME_KEY, RECORD_PREFIX, config_key, prefix_end, unpack_u64
 from raftkv.machines.shard_map import ShardMap
-from raftkv.protocol.losses import NOTHING_LOST, Losses
+from raftkv.protocol.replies.losses import NOTHING_LOST, Losses
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.halt import Halt
 from raftkv.salvage import metadata

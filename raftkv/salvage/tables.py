@@ -21,9 +21,9 @@ from raftkv.salvage.holes import EVERYTHING, Holes, only
 from raftkv.storage.disk import FILL_BYTES
 from raftkv.storage.engine import Range, StorageEngine, write_through_stalls
 from raftkv.storage.errors import Corruption, EngineFailed, EngineUnreadable
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.rocks_manifest import LiveTable, current_manifest, encode_manifest, read_manifest
-from raftkv.storage.rocks_table import Row, TableReader
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.manifest import LiveTable, current_manifest, encode_manifest, read_manifest
+from raftkv.storage.rocks.table import Row, TableReader
 from raftkv.storage.store import read_applied
 
 ROWS_AT_ONCE = 4_096

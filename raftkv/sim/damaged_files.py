@@ -13,7 +13,7 @@ from raftkv.sim.disk import Media, MediaFile
 from raftkv.storage.engine import Range
 from raftkv.storage.errors import EngineUnreadable
 from raftkv.storage.memory import STATE_FILE, MemoryEngine, with_bad_block
-from raftkv.storage.wal_format import (
+from raftkv.storage.wal.format import (
     BATCH_HEADER_BYTES,
     BLOCK_BYTES,
     Bad,
@@ -22,7 +22,7 @@ from raftkv.storage.wal_format import (
     decode_batch_header,
     decode_segment_header,
 )
-from raftkv.storage.wal_mark import MARK_FILE, Mark
+from raftkv.storage.wal.mark import MARK_FILE, Mark
 
 NO_ROWS: Range = (b"", b"")
 """The range of a block that is never read, such as one under a range delete."""

@@ -25,8 +25,8 @@ from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import Result
 from raftkv.machines.rows import DATA_END, DATA_PREFIX, prefix_end
-from raftkv.protocol import long_work
 from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.runtime import long_work
 from raftkv.raft.entry import Entry
 from raftkv.sim.cold_reads import ColdReads
 from raftkv.sim.commands import Requeued

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from itertools import takewhile
 
-from raftkv.daemons.controller import ControllerRole
+from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.group.locks import unpack_outcome

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from raftkv.raft.actions import HardState
 from raftkv.raft.membership import Membership
 from raftkv.storage.errors import DirectoryDamaged, StateLost
-from raftkv.storage.wal import WalState
+from raftkv.storage.wal.log import WalState
 
 
 @dataclass(frozen=True, slots=True)

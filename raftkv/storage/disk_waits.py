@@ -12,7 +12,7 @@ from collections.abc import Callable
 from time import perf_counter
 from typing import Final, final
 
-from raftkv.protocol.long_work import PROGRESS_BYTES, note_work
+from raftkv.protocol.runtime.long_work import PROGRESS_BYTES, note_work
 
 WAIT_S_MIN: Final = 0.0001
 WATCHED_READS: Final = 256

@@ -19,10 +19,10 @@ from raftkv.storage.disk import Disk, join, name_of
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.errors import UNREADABLE, Corruption, Damaged, SnapshotDamaged
 from raftkv.storage.inspection import Damage, OnRead
-from raftkv.storage.kept_log import read_segment
-from raftkv.storage.wal import Wal
-from raftkv.storage.wal_format import BLOCK_BYTES
-from raftkv.storage.wal_recovery import Segment
+from raftkv.storage.wal.format import BLOCK_BYTES
+from raftkv.storage.wal.kept_log import read_segment
+from raftkv.storage.wal.log import Wal
+from raftkv.storage.wal.recovery import Segment
 
 log = logging.getLogger("raftkv.storage.integrity")
 

@@ -54,10 +54,10 @@ from raftkv.storage.errors import (
 from raftkv.storage.identity import NODE_FILE, Identity, check_identity, mint
 from raftkv.storage.inspection import Damage, OnRead
 from raftkv.storage.integrity import DAMAGED_FILE, ENGINES, Integrity, LiveEngine
-from raftkv.storage.kept_log import KeptLog
-from raftkv.storage.wal import SEGMENT_BYTES, Wal, WalState
-from raftkv.storage.wal_format import LogStart
-from raftkv.storage.wal_recovery import Replay, recover
+from raftkv.storage.wal.format import LogStart
+from raftkv.storage.wal.kept_log import KeptLog
+from raftkv.storage.wal.log import SEGMENT_BYTES, Wal, WalState
+from raftkv.storage.wal.recovery import Replay, recover
 
 APPLIED_KEY = b"\x00applied"
 HALT_KEY = b"\x00halt"

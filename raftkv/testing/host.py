@@ -36,7 +36,7 @@ from raftkv.protocol.timeouts import ELECTION_TIMEOUT_MS_MIN
 from raftkv.protocol.transport.descriptors import raise_limit
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.errors import StorageError
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from raftkv.testing import TIMEOUT_S
 
 log = logging.getLogger(__name__)

@@ -39,7 +39,7 @@ from raftkv.sim.check.linearizability import check_linearizability
 from raftkv.sim.cluster import ALL_KEYS
 from raftkv.sim.probes import Probes
 from raftkv.sim.recorder import Recorder
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from tests.acceptance.rigs import (
     BASE_SEED,
     CLERK_TIMEOUT_S,

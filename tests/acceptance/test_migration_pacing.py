@@ -8,7 +8,7 @@ import itertools
 import pytest
 
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.shardkv.moves import Moves
+from raftkv.daemons.shardkv.migration.moves import Moves
 from raftkv.machines.commands.migration import ImportChunk
 from raftkv.machines.group import exports
 from raftkv.machines.slots import shard_of

@@ -23,7 +23,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
-from raftkv.protocol.restores import NO_RESTORE
+from raftkv.protocol.replies.restores import NO_RESTORE
 from tests.backup.sources import READ_ALL, Source, filling
 from tests.machines.streams import spoil
 from tests.machines.support import ADDRESSES, Client, Replica, config_command, kv_replica

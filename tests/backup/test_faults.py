@@ -22,7 +22,7 @@ import pytest
 from raftkv.backup.instant import Copy, Instant
 from raftkv.backup.manifest import Manifest, decode_manifest
 from raftkv.backup.requests import BackupClient
-from raftkv.cli.commands.admin import backup as backup_command
+from raftkv.cli.commands.admin.backups import backup as backup_command
 from raftkv.cli.programs import main
 from tests.system.test_backups import KEPT
 

@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.backup.directory import Directory
 from raftkv.backup.errors import BackupError
-from raftkv.cli.commands.admin.backup_table import parse_timestamp
+from raftkv.cli.commands.admin.backups.table import parse_timestamp
 from raftkv.cli.programs import main
 from tests.backup.test_files import Files, add
 

@@ -17,7 +17,7 @@ from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.group.participants import NO
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.txn_messages import State
+from raftkv.protocol.replies.transactions import State
 from raftkv.salvage.copies import Workspace
 from raftkv.salvage.findings import examine
 from raftkv.salvage.sources import Source

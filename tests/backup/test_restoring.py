@@ -14,7 +14,7 @@ from raftkv.backup.throttle import Throttle
 from raftkv.machines.records import Pair
 from raftkv.machines.results import OK
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.restores import NO_RESTORE
+from raftkv.protocol.replies.restores import NO_RESTORE
 from tests.client.fakes import Asked, FakeCluster
 from tests.virtual import run_virtual
 

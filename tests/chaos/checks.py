@@ -21,7 +21,7 @@ from raftkv.protocol.requests.reads import FOLLOWER_OK
 from raftkv.protocol.transport.channel import Channel
 from raftkv.sim.check.tokens import show
 from raftkv.sim.txn_invariants import decisions_differ, locks_left
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from tests.chaos.cluster import COORDINATORS, ChaosCluster, Daemon
 from tests.system.engines import engine_dir, misplaced, unequal
 from tests.waiting import attempts

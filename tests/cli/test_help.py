@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.cli.command_table import CommandTable
-from raftkv.cli.commands.admin.migration_wait import UPGRADE_WAIT_S
+from raftkv.cli.commands.admin.shards.migration_wait import UPGRADE_WAIT_S
 from raftkv.cli.help import help_text, overview
 from raftkv.cli.programs import command_table
 from tests.cli.clusters import run

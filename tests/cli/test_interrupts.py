@@ -40,7 +40,7 @@ program()
         ("raftkv.cli.programs", "raftkv_kv", ["get", "k"]),
         ("raftkv.cli.commands.data.kv", "raftkv_kv", ["get", "k"]),
         ("raftkv.client.kv", "raftkv_kv", ["get", "k"]),
-        ("raftkv.cli.commands.admin.status", "raftkv_ctl", ["status"]),
+        ("raftkv.cli.commands.admin.status.command", "raftkv_ctl", ["status"]),
         ("click", "raftkv", ["local", "status"]),
         ("raftkv.cli.local.cluster", "raftkv", ["local", "status"]),
         ("raftkv.daemons.options", "raftkv", ["controller"]),

@@ -42,10 +42,10 @@ from raftkv.client.settings import CLIENT_KEYS, OUTPUTS
 from raftkv.machines.commands.keys import KeyWrite
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol import errors, levels
-from raftkv.protocol.bare_tls import bare_client_context, complete
 from raftkv.protocol.limits import KEY_BYTES_MAX
 from raftkv.protocol.messages import Verb, encode_refused
 from raftkv.protocol.requests.reads import FOLLOWER_OK
+from raftkv.protocol.security.bare_tls import bare_client_context, complete
 from raftkv.protocol.tls import client_context, server_context
 from raftkv.protocol.transport.connection import Server
 from tests.cli.clusters import clean_environment
@@ -122,11 +122,14 @@ ALLOWED = {
     *("raftkv", "raftkv.cli", "raftkv.cli.interrupts", "raftkv.cli.main", "raftkv.cli.quick"),
     *("raftkv.client", "raftkv.client.direct", "raftkv.client.settings", "raftkv.machines", "raftkv.machines.slots"),
     *("raftkv.client.access", "raftkv.protocol", "raftkv.protocol.addresses", "raftkv.protocol.limits"),
-    *("raftkv.protocol.signal_errors", "raftkv.protocol.native_thread", "raftkv.protocol.unpatched", "select"),
-    *("_queue", "raftkv.client.hedging"),
+    *(f"raftkv.protocol.runtime.{name}" for name in ("signal_errors", "native_thread", "unpatched")),
+    *("raftkv.protocol.runtime", "select", "_queue", "raftkv.client.hedging"),
 }
 """What a one-shot command may import besides msgpack and the parser of its settings. Measure before you add to it."""
-ALLOWED_WITH_TLS = {"_ssl", "raftkv.protocol.bare_tls", "raftkv.protocol.pem_files", "raftkv.protocol.tls_policy"}
+ALLOWED_WITH_TLS = {
+    *("_ssl", "raftkv.protocol.security"),
+    *(f"raftkv.protocol.security.{name}" for name in ("bare_tls", "pem_files", "tls_policy")),
+}
 
 LIST_IMPORTS = """
 import msgpack, {parser}

@@ -19,7 +19,7 @@ import pexpect
 import pytest
 
 from raftkv.backup.directory import Directory
-from raftkv.cli.commands.admin.backup_table import parse_shards
+from raftkv.cli.commands.admin.backups.table import parse_shards
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.salvage.findings import Findings
 from raftkv.storage.disk import OsDisk

@@ -31,9 +31,9 @@ from raftkv.protocol.messages import (
     encode_reply,
     request_in,
 )
+from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.reads import Exists, Get, ReadOutcome, ReadShards, Scan, ScanShards
 from raftkv.protocol.transport.connection import Connection, Server
-from raftkv.protocol.txn_messages import State
 from tests.protocol.request_samples import decoded
 from tests.virtual import run_virtual
 from tests.wire import APPEND, APPEND_IF, CAS, DELETE, PUT, CoordinateOp, ReadOp

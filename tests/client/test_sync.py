@@ -14,9 +14,10 @@ import pytest
 
 from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.client.sync_transactions import SyncTransaction
-from raftkv.protocol import errors, unpatched
+from raftkv.protocol import errors
 from raftkv.protocol.errors import Interrupted, Timeout, Unavailable
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.runtime import unpatched
 from tests.client.fakes import drop, on_verb
 from tests.client.served import Served
 from tests.client.txn_fakes import TxnCluster, key_at

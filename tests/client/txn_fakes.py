@@ -23,7 +23,7 @@ from raftkv.machines.shard_states import ShardEvent, ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.txn_messages import State
+from raftkv.protocol.replies.transactions import State
 from raftkv.storage.engine import Overlay
 from tests.client.fakes import Asked, FakeCluster, FakeServer, with_cluster
 from tests.machines.support import Replica, config_command, map_time_command, read_key

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from raftkv.cli.commands.admin.node_report import members
-from raftkv.protocol.node_messages import Overview
+from raftkv.cli.commands.admin.nodes.report import members
+from raftkv.protocol.replies.nodes import Overview
 from tests.cli.clusters import Ran
 from tests.compatibility.procedure import MISSED_DEADLINE, check_release, release
 from tests.nodes.cluster import Node, NodeCluster, loopback_addresses, summary_of, supervised

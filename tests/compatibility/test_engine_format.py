@@ -13,7 +13,10 @@ from tests.compatibility.old_release import old_environment
 
 WRITE = """
 import asyncio, random, sys
-from raftkv.storage.rocks import RocksEngine
+try:
+    from raftkv.storage.rocks.engine import RocksEngine
+except ModuleNotFoundError:  # up to 0.5.0
+    from raftkv.storage.rocks import RocksEngine
 
 async def main(directory, copy, seed):
     rng = random.Random(seed)
@@ -35,7 +38,10 @@ asyncio.run(main(sys.argv[1], sys.argv[2], int(sys.argv[3])))
 
 READ = """
 import hashlib, json, sys
-from raftkv.storage.rocks import RocksEngine
+try:
+    from raftkv.storage.rocks.engine import RocksEngine
+except ModuleNotFoundError:  # up to 0.5.0
+    from raftkv.storage.rocks import RocksEngine
 
 engine = RocksEngine(sys.argv[1])
 rows = list(engine.scan(b"", b"z"))

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons.audit_file import AuditFile, problem
+from raftkv.daemons.access.audit_file import AuditFile, problem
 from raftkv.daemons.logs import AuditHandler, JsonFormatter
 from tests.waiting import HANG_S
 

@@ -33,13 +33,13 @@ from raftkv.protocol.item_count import UNCOUNTED_BYTES_MAX
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.messages import Hello, Verb, encode_hello, encode_request, hello_array
 from raftkv.protocol.raft_codec import decode_raft, encode_raft
+from raftkv.protocol.replies.watches import PollQuery
 from raftkv.protocol.request_codec import declared_requests, encode
 from raftkv.protocol.requests.coordinators import CoordinateCommit
 from raftkv.protocol.requests.reads import Query
 from raftkv.protocol.requests.watches import WatchPoll
 from raftkv.protocol.transport.connection import Server, _Accepted
 from raftkv.protocol.users import ADMIN, WRITE, Mode, User
-from raftkv.protocol.watch_messages import PollQuery
 from tests import wire as op
 from tests.daemons.access.rig import KEY, packed, read, relayed
 from tests.daemons.access.test_operations import NODES, TXID, WITHOUT_CLUSTER, WRITERS, samples

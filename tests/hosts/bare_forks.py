@@ -11,7 +11,7 @@ from pathlib import Path
 
 import raftkv
 from raftkv.client import direct
-from raftkv.protocol import native_thread, unpatched
+from raftkv.protocol.runtime import native_thread, unpatched
 from raftkv.protocol.transport import lookup
 from tests.waiting import HANG_S
 

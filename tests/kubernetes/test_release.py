@@ -13,7 +13,7 @@ from raftkv.kubernetes import release
 from raftkv.kubernetes.api import Pod, StatefulSet, parse_pod
 from raftkv.kubernetes.nodes import Nodes, NotYet
 from raftkv.kubernetes.release import Release, Values
-from raftkv.protocol.node_messages import DECOMMISSIONED, DECOMMISSIONED_EMPTY, NOT_INITIALIZED
+from raftkv.protocol.replies.nodes import DECOMMISSIONED, DECOMMISSIONED_EMPTY, NOT_INITIALIZED
 
 START_S = 6
 CRASHES = "crashes"

@@ -19,7 +19,7 @@ from raftkv.protocol.levels import PRESENT
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.engine import Overlay, StorageEngine
 from raftkv.storage.memory import MemoryEngine
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from tests.machines.streams import (
     controller_entries,
     coordinator_entries,

@@ -11,10 +11,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from raftkv.cli.commands.admin.node_report import NodeReport, leaders, members
+from raftkv.cli.commands.admin.nodes.report import NodeReport, leaders, members
 from raftkv.client.admin import nodes as sdk
 from raftkv.client.controllers import Controllers
-from raftkv.protocol.node_messages import NodeSummary, Overview
+from raftkv.protocol.replies.nodes import NodeSummary, Overview
 from tests.cli.clusters import Ran, clean_environment, run
 from tests.compiled import DAEMONS_ENVIRONMENT
 from tests.ports import free_base_port

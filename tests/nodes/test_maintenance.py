@@ -14,14 +14,14 @@ from contextlib import suppress
 import pytest
 import redis
 
-from raftkv.cli.commands.admin.node_report import members
+from raftkv.cli.commands.admin.nodes.report import members
 from raftkv.client.kv import RaftKV
 from raftkv.kubernetes import nodes as hook
 from raftkv.kubernetes.api import Pod
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.limits import LOGIN_TIMEOUT_S
-from raftkv.protocol.node_messages import DECOMMISSIONED, DECOMMISSIONED_EMPTY
 from raftkv.protocol.node_records import NODE_PORTS, SHARDKV
+from raftkv.protocol.replies.nodes import DECOMMISSIONED, DECOMMISSIONED_EMPTY
 from raftkv.protocol.tls import client_context
 from tests.cli.clusters import run
 from tests.nodes.cluster import Node, NodeCluster, loopback_addresses, start, summary_of, supervised

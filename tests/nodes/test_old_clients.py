@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.commands.admin.node_report import members
+from raftkv.cli.commands.admin.nodes.report import members
 from tests.compatibility.old_release import COMMITS, old_command, old_environment
 from tests.nodes.cluster import NodeCluster, loopback_addresses, start, summary_of, supervised
 from tests.waiting import wait_until

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.protocol import reloading
-from raftkv.protocol.reloading import Reloader
+from raftkv.protocol.security import reloading
+from raftkv.protocol.security.reloading import Reloader
 from raftkv.protocol.transport import distrust
 from tests.protocol.certificates import Authority, Files
 

@@ -2,9 +2,9 @@
 
 import msgpack
 
-from raftkv.protocol.node_messages import ChildReport, Creation, Departure, Origin, Repair, Report
 from raftkv.protocol.node_records import Node
 from raftkv.protocol.parts import Part, ScannedRange
+from raftkv.protocol.replies.nodes import ChildReport, Creation, Departure, Origin, Repair, Report
 from raftkv.protocol.request_codec import RequestKinds, decode
 from raftkv.protocol.requests import (
     backups,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.protocol.certificates import Expiry, expiry_of
+from raftkv.protocol.security.certificates import Expiry, expiry_of
 from raftkv.protocol.tls import Tls
 from tests.protocol.certificates import Authority, needs_openssl, openssl
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.protocol.cpus import usable_cpus
+from raftkv.protocol.runtime.cpus import usable_cpus
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="affinity and cgroups are Linux features")
 

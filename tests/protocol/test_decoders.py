@@ -12,10 +12,12 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftkv.protocol import messages, move_messages, txn_messages
+from raftkv.protocol import messages
 from raftkv.protocol.errors import BadVersion, Malformed
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.raft_codec import RAFT_KINDS, decode_raft
+from raftkv.protocol.replies import migration as move_messages
+from raftkv.protocol.replies import transactions as txn_messages
 from tests.protocol.request_samples import decoded
 from tests.protocol.test_frames import values
 

@@ -13,9 +13,9 @@ from raftkv.protocol import limits, messages
 from raftkv.protocol.errors import BadVersion, Malformed, NotLeader, WrongPeer
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.levels import GROUND
-from raftkv.protocol.losses import Loss, Losses
 from raftkv.protocol.messages import Hello, Verb
-from raftkv.protocol.restores import Restore
+from raftkv.protocol.replies.losses import Loss, Losses
+from raftkv.protocol.replies.restores import Restore
 from raftkv.raft.level import Level
 from tests.protocol.test_frames import values
 

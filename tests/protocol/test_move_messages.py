@@ -11,7 +11,13 @@ from hypothesis import strategies as st
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.frames import decode_body, encode_body
 from raftkv.protocol.messages import Verb, decode_request, encode_request
-from raftkv.protocol.move_messages import ATTEMPT_MAX, CURSOR_BYTES_MAX, ShardPage, decode_list_reply, decode_page_reply
+from raftkv.protocol.replies.migration import (
+    ATTEMPT_MAX,
+    CURSOR_BYTES_MAX,
+    ShardPage,
+    decode_list_reply,
+    decode_page_reply,
+)
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.migration import ShardChanges, ShardFreeze, ShardList, ShardPull, ShardRelease
 from tests.protocol.request_samples import decoded

@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.protocol import reloading
 from raftkv.protocol.credentials import ClusterKey, new_secret
 from raftkv.protocol.errors import ConnectionLost, TlsRefused
 from raftkv.protocol.limits import CLUSTER_KEYS_MAX
 from raftkv.protocol.messages import Hello
-from raftkv.protocol.reloading import REMOVAL_S, RETRY_S, SETTLE_S, Reloader
+from raftkv.protocol.security import reloading
+from raftkv.protocol.security.reloading import REMOVAL_S, RETRY_S, SETTLE_S, Reloader
 from raftkv.protocol.tls import Tls, client_context
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.connection import Connection, Server

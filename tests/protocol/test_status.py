@@ -12,10 +12,10 @@ import pytest
 
 from raftkv.client.admin.status import poll_status, responding
 from raftkv.daemons.status import PUBLIC_STATUS
-from raftkv.protocol import status
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.member_messages import MemberOp
-from raftkv.protocol.status import AuthStatus, StatusReply
+from raftkv.protocol.replies import status
+from raftkv.protocol.replies.status import AuthStatus, StatusReply
 from tests.daemons.coordinator.rig import TxnClient, TxnRig
 
 ROOT = Path(__file__).parents[2]
@@ -128,7 +128,7 @@ def test_source_requests_status_only_through_the_typed_module() -> None:
 
 
 PROGRAM = """
-from raftkv.protocol.status import StatusReply
+from raftkv.protocol.replies.status import StatusReply
 
 def read(reply: StatusReply, optional: StatusReply | None) -> list[object]:
     return [

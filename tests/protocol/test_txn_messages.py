@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.protocol import txn_messages as txn
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.messages import Verb, encode_request
+from raftkv.protocol.replies import transactions as txn
+from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.commands import TxnRequest
-from raftkv.protocol.txn_messages import State
 from tests.protocol.request_samples import decoded
 from tests.wire import CoordinateOp
 

@@ -6,7 +6,7 @@ import msgpack
 import pytest
 
 from raftkv.protocol.errors import Malformed
-from raftkv.protocol.node_messages import ChildMessage, Fault, LeaderView, ReplicaStatus
+from raftkv.protocol.replies.nodes import ChildMessage, Fault, LeaderView, ReplicaStatus
 from raftkv.protocol.typed import decode, unpack
 
 

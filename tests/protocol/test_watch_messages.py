@@ -9,7 +9,7 @@ import pytest
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX, SHARDS_MAX, WATCH_LISTED_SHARDS_MAX, WATCH_WAIT_MS_MAX
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.watch_messages import EXACT, Filter, PollQuery, bitmap
+from raftkv.protocol.replies.watches import EXACT, Filter, PollQuery, bitmap
 from tests.protocol.request_samples import decoded
 from tests.wire import WatchOp
 

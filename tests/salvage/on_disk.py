@@ -25,7 +25,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.machines.slots import shard_of
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.identity import Identity
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from raftkv.storage.store import Store
 from raftkv.testing import host
 from tests.waiting import HANG_S
@@ -72,7 +72,7 @@ def data(tmp_path_factory: pytest.TempPathFactory, tmp_path: Path, monkeypatch: 
         with (
             patch.object(host, "WAL_SEGMENT_BYTES", 64 << 10),
             patch.object(host.Host, "_exit", pytest.fail),
-            patch("raftkv.storage.wal.MARK_INTERVAL_S", 2 * HANG_S),  # only a slow run would write a durability mark
+            patch("raftkv.storage.wal.log.MARK_INTERVAL_S", 2 * HANG_S),  # only a slow run would write a mark
         ):
             asyncio.run(asyncio.wait_for(_make(folder), HANG_S))
         for flushed in folder.glob("*/flushed"):

@@ -34,7 +34,7 @@ from raftkv.salvage.survivors import machine_of
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.engine import Overlay
 from raftkv.storage.identity import Identity
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from raftkv.storage.store import Store
 from tests import wire as op
 from tests.machines.support import CLUSTER_ID, Client

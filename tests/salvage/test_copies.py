@@ -18,7 +18,7 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import CONFIG_NUM_KEY, MAP_TIME_KEY, META_END, META_PREFIX, config_key
 from raftkv.raft.level import Level
 from raftkv.storage.store import APPLIED_KEY, MEMBERSHIP_KEY
-from raftkv.storage.wal_format import BLOCK_BYTES, decode_segment_header
+from raftkv.storage.wal.format import BLOCK_BYTES, decode_segment_header
 from tests.salvage import on_disk
 from tests.salvage.on_disk import FLUSHED, PAIRS, identity_of, pairs_in, salvage, store_of, unchanged
 

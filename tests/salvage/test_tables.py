@@ -18,9 +18,9 @@ from raftkv.backup.directory import Directory
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.salvage.running import Request, run
 from raftkv.salvage.tables import merge, oldest_first, repair
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.rocks_manifest import read_tables
-from raftkv.storage.wal_mark import Mark
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.manifest import read_tables
+from raftkv.storage.wal.mark import Mark
 from tests.salvage import replicas
 from tests.salvage.directories import SHARDS
 from tests.salvage.on_disk import is_reported, salvage, unchanged

@@ -15,11 +15,11 @@ import rocksdict
 
 from raftkv.salvage.holes import EVERYTHING, Holes
 from raftkv.salvage.tables import merge, oldest_first, repair
-from raftkv.storage import rocks
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.rocks_manifest import LiveTable, read_tables
-from raftkv.storage.rocks_table import TableReader
-from raftkv.storage.table_check import check_tables
+from raftkv.storage.rocks import engine as rocks
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.manifest import LiveTable, read_tables
+from raftkv.storage.rocks.table import TableReader
+from raftkv.storage.rocks.table_check import check_tables
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.long

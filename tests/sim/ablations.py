@@ -34,10 +34,12 @@ from raftkv.raft.messages import AppendReply
 from raftkv.raft.reads import Reads
 from raftkv.raft.replication import Replication
 from raftkv.sim.scenario import Scenario, load, parse
-from raftkv.storage import wal, wal_format, wal_recovery
 from raftkv.storage.checkpoint import SNAPSHOT_ID_BYTES, Checkpoint, Manifest, describe
 from raftkv.storage.disk import Disk, DiskFile
 from raftkv.storage.store import Store
+from raftkv.storage.wal import format as wal_format
+from raftkv.storage.wal import log as wal
+from raftkv.storage.wal import recovery as wal_recovery
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 

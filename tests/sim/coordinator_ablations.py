@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.client.ranges import pins
 from raftkv.client.rpc.routing import Router
-from raftkv.daemons import controller
+from raftkv.daemons.controller import role as controller
 from raftkv.daemons.coordinator.registration import Registration
 from raftkv.protocol.levels import VOTES_LEVEL
 from tests.sim.ablations import Ablation

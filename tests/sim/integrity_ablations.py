@@ -17,12 +17,13 @@ from raftkv.raft.following import Following
 from raftkv.raft.messages import AppendEntries, VoteReply
 from raftkv.raft.transfer import Transfer
 from raftkv.sim.scenario import Scenario
-from raftkv.storage import wal_mark, wal_recovery
 from raftkv.storage.checkpoint import SNAPSHOT_ID_BYTES, Checkpoint, Manifest, Receiver, describe
 from raftkv.storage.errors import EngineFailed
 from raftkv.storage.integrity import Integrity
 from raftkv.storage.store import EngineCopy, Store
-from raftkv.storage.wal import Wal
+from raftkv.storage.wal import mark as wal_mark
+from raftkv.storage.wal import recovery as wal_recovery
+from raftkv.storage.wal.log import Wal
 from tests.sim.ablations import Ablation, Patch, scenario
 
 

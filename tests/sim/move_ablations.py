@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.shardkv.move_pages import Copier, Pass, _Proposed
-from raftkv.daemons.shardkv.moves import Moves
+from raftkv.daemons.shardkv.migration.moves import Moves
+from raftkv.daemons.shardkv.migration.pages import Copier, Pass, _Proposed
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.migration import ExportRelease, ImportChunk, ImportInstall
 from raftkv.machines.commands.replicated import AdvanceClusterTime

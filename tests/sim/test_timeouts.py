@@ -21,9 +21,9 @@ from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.protocol import timeouts
 from raftkv.protocol.errors import Timeout, Unavailable
 from raftkv.protocol.levels import PRESENT
-from raftkv.protocol.status import StatusReply
+from raftkv.protocol.replies.status import StatusReply
+from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.transport.progress import STALL_S
-from raftkv.protocol.txn_messages import State
 from raftkv.sim.cluster import redis_address
 from raftkv.sim.workloads.redis_user import Gateways
 from tests.acceptance.kv_rig import Clerk, Rig

@@ -33,7 +33,7 @@ from raftkv.machines.group.participants import Participants
 from raftkv.machines.results import EXPIRED
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Aborted, Expired, OutcomeUnknown, Timeout
-from raftkv.protocol.txn_messages import State
+from raftkv.protocol.replies.transactions import State
 from raftkv.sim.scenario import Scenario
 from tests.machines.transaction_rules import (
     decision_acknowledged_without_the_shard,

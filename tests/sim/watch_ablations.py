@@ -12,8 +12,8 @@ import pytest
 from raftkv.client.transactions import Transaction
 from raftkv.client.watch import stream
 from raftkv.client.watch.polls import Polls
-from raftkv.daemons.shardkv.watch_progress import WatchProgress
-from raftkv.daemons.shardkv.watches import Watches
+from raftkv.daemons.shardkv.watches.progress import WatchProgress
+from raftkv.daemons.shardkv.watches.requests import Watches
 from raftkv.machines.group.history import KIND, LEFT, UNKNOWN, History
 from raftkv.machines.group.watch_reads import WatchReads
 from raftkv.sim.scenario import Scenario, load

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 from raftkv.raft.actions import HardState
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.membership import Membership
-from raftkv.storage.wal import Wal, WalState
-from raftkv.storage.wal_format import SECTOR_BYTES
+from raftkv.storage.wal.format import SECTOR_BYTES
+from raftkv.storage.wal.log import Wal, WalState
 from tests.storage.fake_disk import FakeDisk, PowerLost
 from tests.waiting import HANG_S
 

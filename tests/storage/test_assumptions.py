@@ -15,15 +15,16 @@ from raftkv.backup.manifest import GroupFiles
 from raftkv.machines import rows
 from raftkv.protocol.limits import TXN_BYTES_MAX
 from raftkv.salvage.holes import EVERYTHING
-from raftkv.storage import rocks, rocks_table
 from raftkv.storage.checkpoint import Part
 from raftkv.storage.errors import Corruption
 from raftkv.storage.inspection import sections_of
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.rocks_manifest import current_manifest, read_manifest, read_tables
-from raftkv.storage.rocks_table import TableReader
+from raftkv.storage.rocks import engine as rocks
+from raftkv.storage.rocks import table as rocks_table
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.manifest import current_manifest, read_manifest, read_tables
+from raftkv.storage.rocks.table import TableReader
+from raftkv.storage.rocks.table_check import digest
 from raftkv.storage.store import APPLIED_KEY
-from raftkv.storage.table_check import digest
 from tests.storage.helpers import run
 from tests.waiting import wait_until
 

@@ -10,7 +10,7 @@ from raftkv.raft.membership import Membership
 from raftkv.storage.boot import Applied, Restart, reconcile
 from raftkv.storage.errors import DirectoryDamaged, StateLost
 from raftkv.storage.store import APPLIED_KEY
-from raftkv.storage.wal import WalState
+from raftkv.storage.wal.log import WalState
 from tests.storage.helpers import MEMBERS, entries, entry, run, settle
 from tests.storage.store_helpers import Machine
 

@@ -19,7 +19,7 @@ import pytest
 from raftkv.storage import disk as disk_module
 from raftkv.storage.disk import BULK_LANE, WAL_LANE, Disk, Job, OsDisk
 from raftkv.storage.errors import DirectoryInUse, DiskFailed
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from tests.storage.fake_disk import FakeDisk, PowerLost
 from tests.storage.helpers import run, settle
 from tests.waiting import HANG_S
@@ -284,7 +284,7 @@ def test_a_full_device_is_an_error_with_its_number() -> None:
 
 WRITER = """
 import asyncio, sys
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 
 async def main():
     engine = RocksEngine(sys.argv[1], write_buffer_bytes=1 << 17)

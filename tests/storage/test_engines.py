@@ -20,13 +20,13 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
-from raftkv.protocol import long_work
-from raftkv.storage import rocks
+from raftkv.protocol.runtime import long_work
 from raftkv.storage.engine import HEAD_BYTES, Overlay, Range, StorageEngine, write_through_stalls
 from raftkv.storage.errors import EngineFailed, EngineUnreadable, WriteStall
 from raftkv.storage.memory import MemoryBacking, MemoryEngine
 from raftkv.storage.read_plan import BLOCK, HEAD, VALUE
-from raftkv.storage.rocks import RECENT_BYTES_MAX, RECENT_ROWS_MAX, RocksEngine
+from raftkv.storage.rocks import engine as rocks
+from raftkv.storage.rocks.engine import RECENT_BYTES_MAX, RECENT_ROWS_MAX, RocksEngine
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.helpers import run
 from tests.virtual import run_virtual
@@ -599,7 +599,7 @@ def test_a_stall_is_waited_for_by_the_writer_alone() -> None:
 FULL = """
 import asyncio, os, resource, signal, sys
 from raftkv.storage.errors import EngineFailed
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 
 async def main():
     engine = RocksEngine(sys.argv[1], write_buffer_bytes=1 << 20)

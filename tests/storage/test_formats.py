@@ -15,7 +15,7 @@ from raftkv.storage.checkpoint import Manifest, Part
 from raftkv.storage.engine import Changes
 from raftkv.storage.errors import Corruption, FormatTooNew
 from raftkv.storage.identity import Identity
-from raftkv.storage.wal_format import (
+from raftkv.storage.wal.format import (
     BATCH_HEADER_BYTES,
     BLOCK_BYTES,
     Bad,

@@ -7,11 +7,11 @@ from contextlib import closing
 
 import pytest
 
-from raftkv.storage import rocks
 from raftkv.storage.engine import Hints, Run
 from raftkv.storage.errors import WriteStall
 from raftkv.storage.read_plan import VALUE
-from raftkv.storage.rocks import RUN_ROWS_MIN, RocksEngine
+from raftkv.storage.rocks import engine as rocks
+from raftkv.storage.rocks.engine import RUN_ROWS_MIN, RocksEngine
 from tests.storage.helpers import run
 
 

@@ -16,12 +16,14 @@ import pytest
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.last_words import ForGood
 from raftkv.raft.actions import HardState
-from raftkv.storage import rocks, rocks_inspector, table_check
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.errors import CheckFailed, Damaged, EngineFailed, SnapshotDamaged, StateLost
 from raftkv.storage.inspection import Damage, sections_of
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.rocks_inspector import RocksInspector
+from raftkv.storage.rocks import engine as rocks
+from raftkv.storage.rocks import inspector as rocks_inspector
+from raftkv.storage.rocks import table_check
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.inspector import RocksInspector
 from raftkv.storage.store import Store
 from tests.storage.helpers import MEMBERS, SEGMENT_BYTES, append, entry, run
 from tests.storage.store_helpers import IDENTITY, Machine

@@ -9,8 +9,8 @@ import pytest
 from raftkv.raft.actions import HardState
 from raftkv.raft.entry import Entry
 from raftkv.storage.errors import Corruption
-from raftkv.storage.kept_log import FREE_BYTES_MIN, KeptLog
-from raftkv.storage.wal import Wal
+from raftkv.storage.wal.kept_log import FREE_BYTES_MIN, KeptLog
+from raftkv.storage.wal.log import Wal
 from tests.seeds import seeds
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.helpers import DIRECTORY, MEMBERS, append, entries, entry, open_wal, reset, run, settle

@@ -8,8 +8,8 @@ import pytest
 
 from raftkv.storage.engine import Reach
 from raftkv.storage.errors import WriteStall
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.tombstones import SAMPLE_STRIDE
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.tombstones import SAMPLE_STRIDE
 
 KEYS = [b"k%04d" % number for number in range(2_000)]
 

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 import rocksdict
 
-from raftkv.storage import rocks
 from raftkv.storage.errors import Corruption
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.rocks_manifest import current_manifest, read_tables
-from raftkv.storage.table_check import listed_tables
+from raftkv.storage.rocks import engine as rocks
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.manifest import current_manifest, read_tables
+from raftkv.storage.rocks.table_check import listed_tables
 from tests.storage.helpers import run
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.storage import rocks
 from raftkv.storage.children import threads_named
-from raftkv.storage.rocks import BLOOM_BITS_PER_KEY, RocksEngine
+from raftkv.storage.rocks import engine as rocks
+from raftkv.storage.rocks.engine import BLOOM_BITS_PER_KEY, RocksEngine
 from tests.storage.helpers import run
 
 FORMAT = {

@@ -8,11 +8,12 @@ from contextlib import closing
 
 import pytest
 
-from raftkv.storage import rocks, rocks_readers
 from raftkv.storage.engine import ScanHint
 from raftkv.storage.read_plan import BLOCK, HEAD, MISS, VALUE
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.rocks_table import TableReader
+from raftkv.storage.rocks import engine as rocks
+from raftkv.storage.rocks import readers as rocks_readers
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.table import TableReader
 from tests.storage.helpers import run
 from tests.waiting import HANG_S, wait_until
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.storage import rocks_sizes
 from raftkv.storage.errors import CheckFailed
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.rocks_inspector import RocksInspector
+from raftkv.storage.rocks import sizes as rocks_sizes
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.inspector import RocksInspector
 
 PREFIXES = (b"aaaa", b"bbbb", b"cccc", b"dddd", b"eeee", b"ffff", b"gggg", b"hhhh", b"iiii")
 RANGES = [(prefix, prefix + b"\xff") for prefix in PREFIXES]

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.rocks_table import TableReader
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.table import TableReader
 
 Rows = dict[bytes, bytes | None]
 

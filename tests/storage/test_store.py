@@ -36,7 +36,7 @@ from raftkv.storage.errors import (
     StorageError,
 )
 from raftkv.storage.identity import Identity
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from raftkv.storage.store import APPLIED_KEY, Store
 from tests.storage.helpers import MEMBERS, SEGMENT_BYTES, entries, entry, run, settle
 from tests.storage.store_helpers import IDENTITY, Machine, stream
@@ -679,7 +679,7 @@ REPLICA = """
 import asyncio, sys
 from raftkv.raft.actions import HardState
 from raftkv.storage.disk import OsDisk
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from raftkv.storage.store import Store
 from tests.storage.helpers import MEMBERS, entry
 from tests.storage.store_helpers import IDENTITY

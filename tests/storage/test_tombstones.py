@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.storage import tombstones
 from raftkv.storage.engine import Reach
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.tombstones import PROBE_COST, SAMPLE_STRIDE, Tombstones
+from raftkv.storage.rocks import tombstones
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.tombstones import PROBE_COST, SAMPLE_STRIDE, Tombstones
 
 KEYS = [b"k%04d" % number for number in range(1000)]
 
@@ -19,7 +19,7 @@ KEYS = [b"k%04d" % number for number in range(1000)]
 @pytest.fixture
 def engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RocksEngine]:
     """An engine that has sampled each of the deleted KEYS."""
-    monkeypatch.setattr("raftkv.storage.rocks.SAMPLE_STRIDE", 1)
+    monkeypatch.setattr("raftkv.storage.rocks.engine.SAMPLE_STRIDE", 1)
     engine = RocksEngine(str(tmp_path), compacts=False)
     engine.write(dict.fromkeys(KEYS, b"v"))
     asyncio.run(engine.flush())

@@ -12,8 +12,8 @@ from raftkv.raft.actions import HardState
 from raftkv.raft.membership import Membership
 from raftkv.storage.disk import TEMPORARY_SUFFIX, Job
 from raftkv.storage.errors import Corruption, DiskFailed
-from raftkv.storage.wal import Wal
-from raftkv.storage.wal_format import SECTOR_BYTES
+from raftkv.storage.wal.format import SECTOR_BYTES
+from raftkv.storage.wal.log import Wal
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.helpers import (
     DIRECTORY,

@@ -10,11 +10,11 @@ from contextlib import contextmanager
 import pytest
 
 from raftkv.raft.actions import HardState
-from raftkv.storage import wal, wal_recovery
 from raftkv.storage.disk import DiskFile
 from raftkv.storage.errors import Corruption, FormatTooNew
-from raftkv.storage.wal import WalState
-from raftkv.storage.wal_format import (
+from raftkv.storage.wal import log as wal
+from raftkv.storage.wal import recovery as wal_recovery
+from raftkv.storage.wal.format import (
     BATCH_HEADER_BYTES,
     BLOCK_BYTES,
     SECTOR_BYTES,
@@ -23,6 +23,7 @@ from raftkv.storage.wal_format import (
     decode_batch,
     decode_segment_header,
 )
+from raftkv.storage.wal.log import WalState
 from tests.seeds import some
 from tests.storage.fake_disk import FakeDisk
 from tests.storage.helpers import (

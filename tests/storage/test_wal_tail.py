@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.raft.actions import HardState
 from raftkv.storage.errors import Corruption
-from raftkv.storage.wal_mark import Mark, read_mark
+from raftkv.storage.wal.mark import Mark, read_mark
 from tests.storage.fake_disk import FakeDisk, PowerLost
 from tests.storage.helpers import DIRECTORY, MEMBERS, append, entries, entry, open_wal, reset, run, settle
 from tests.storage.test_wal_recovery import FIRST, SECOND, batch_positions, written

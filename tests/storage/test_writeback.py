@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.storage.rocks import RocksEngine
-from raftkv.storage.writeback import PIECE_BYTES, Writeback
+from raftkv.storage.rocks.engine import RocksEngine
+from raftkv.storage.rocks.writeback import PIECE_BYTES, Writeback
 from tests.storage.helpers import run
 from tests.waiting import HANG_S
 

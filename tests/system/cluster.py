@@ -18,7 +18,7 @@ from pathlib import Path
 from ssl import SSLContext
 from typing import Any
 
-from raftkv.cli.commands.admin.migration_wait import wait_for_level
+from raftkv.cli.commands.admin.shards.migration_wait import wait_for_level
 from raftkv.client.controllers import Controllers
 from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.machines.slots import shard_of

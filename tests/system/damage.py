@@ -2,7 +2,7 @@
 
 import json
 
-from raftkv.storage.wal_format import SECTOR_BYTES
+from raftkv.storage.wal.format import SECTOR_BYTES
 from tests.ports import free_port
 from tests.system.cluster import Process
 

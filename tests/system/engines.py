@@ -21,7 +21,7 @@ from raftkv.salvage.sources import Source
 from raftkv.salvage.survivors import machine_of
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.engine import StorageEngine
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from raftkv.storage.store import Store, read_applied
 
 Rows = dict[bytes, bytes]

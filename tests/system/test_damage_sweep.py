@@ -22,8 +22,8 @@ from raftkv.cli.exit_codes import LocalFailure
 from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.requests.backups import BackupDescribe, BackupHalt, BackupPrepare
 from raftkv.storage.disk import OsDisk
-from raftkv.storage.rocks_manifest import read_tables
-from raftkv.storage.wal_mark import read_mark
+from raftkv.storage.rocks.manifest import read_tables
+from raftkv.storage.wal.mark import read_mark
 from tests.salvage.on_disk import is_reported, pairs_in, salvage
 from tests.seeds import BASE_SEED, SHARE
 from tests.storage.test_wal_recovery import batch_positions

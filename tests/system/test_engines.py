@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from tests.system.cluster import Cluster, running
 from tests.system.engines import engine_dir, rows_of, unequal
 from tests.waiting import wait_until

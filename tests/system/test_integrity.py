@@ -11,7 +11,7 @@ from contextlib import closing
 
 import pytest
 
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from tests.compatibility.old_release import old_environment
 from tests.ports import free_port
 from tests.seeds import some

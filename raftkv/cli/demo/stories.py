@@ -22,7 +22,7 @@ from raftkv.client.admin.status import STATUS_TIMEOUT_S, leader_of, poll_status
 from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.status import StatusReply
+from raftkv.protocol.replies.status import StatusReply
 
 T = TypeVar("T")
 

@@ -42,7 +42,7 @@ from raftkv.client.admin.status import UNFORMED, poll_status
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.replies.status import StatusReply
 
 STOP_TIMEOUT_S = 15.0
 LOCK_FILE = "local.lock"

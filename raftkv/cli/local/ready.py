@@ -14,8 +14,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftkv.cli.commands.admin.migration_wait import wait_for_level
-from raftkv.cli.commands.admin.status import coordinators_of
+from raftkv.cli.commands.admin.shards.migration_wait import wait_for_level
+from raftkv.cli.commands.admin.status.command import coordinators_of
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.local.admission import admit, can_admit, place_of
 from raftkv.cli.local.security import Access
@@ -25,7 +25,7 @@ from raftkv.client.admin.status import UNFORMED, leader_of, poll_status
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.replies.status import StatusReply
 
 STATUS_TIMEOUT_S = 2.0
 LOG_DIRECTORY = "logs"

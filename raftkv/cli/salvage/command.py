@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftkv.cli.commands.admin.backup_table import parse_shards
+from raftkv.cli.commands.admin.backups.table import parse_shards
 from raftkv.cli.daemons import option
 from raftkv.protocol.local_paths import check_backup_directory
 

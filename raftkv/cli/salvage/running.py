@@ -18,8 +18,8 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.scratch import scratch_directory
 from raftkv.backup.stream import write_stream
 from raftkv.cli import interrupts
-from raftkv.cli.commands.admin.backup_errors import os_error_text, termination_as_interrupt
-from raftkv.cli.commands.admin.backup_files import path_text
+from raftkv.cli.commands.admin.backups.errors import os_error_text, termination_as_interrupt
+from raftkv.cli.commands.admin.backups.files import path_text
 from raftkv.cli.commands.progress import byte_progress, progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import printable, ranges, shards_text
@@ -33,7 +33,7 @@ from raftkv.salvage.findings import Findings, examine
 from raftkv.salvage.holders import Condition
 from raftkv.storage.disk import FILL_BYTES, OsDisk
 from raftkv.storage.errors import DiskFailed, StorageError
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 
 STREAM = "-"
 NO_BACKUP = "no backup was made"

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 async def _top(session: Session, call: Call) -> Result:
-    from raftkv.cli.commands.admin.status import cluster_health
+    from raftkv.cli.commands.admin.status.command import cluster_health
     from raftkv.cli.top.screen import monitor
     from raftkv.cli.top.view import View
 

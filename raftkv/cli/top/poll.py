@@ -13,8 +13,8 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, cast
 
-from raftkv.cli.commands.admin.replica_health import replicas_of
-from raftkv.cli.commands.admin.status import cluster_health
+from raftkv.cli.commands.admin.status.command import cluster_health
+from raftkv.cli.commands.admin.status.replica_health import replicas_of
 from raftkv.cli.output.results import ClusterHealth, ReplicaHealth
 from raftkv.client.admin.events import ClusterEvent, EventFeed
 from raftkv.client.admin.nodes import overview
@@ -25,8 +25,8 @@ from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
-    from raftkv.protocol.node_messages import Overview
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.replies.nodes import Overview
+    from raftkv.protocol.replies.status import StatusReply
 
 POLL_TIMEOUT_S = 1.0
 """How long one daemon may take to answer before it counts as down: a stopped one must not stop the display."""

@@ -14,7 +14,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftkv.cli.commands.admin.events import local_time, sentence
-from raftkv.cli.commands.admin.node_report import cells_of, needed_columns, summary
+from raftkv.cli.commands.admin.nodes.report import cells_of, needed_columns, summary
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.migration_progress import summary_lines
@@ -23,7 +23,7 @@ from raftkv.cli.top.poll import Group, Sample, group_of, rates, shard_loads
 from raftkv.client.admin.events import ClusterEvent
 from raftkv.client.admin.shard_load import ShardLoad
 from raftkv.client.admin.status import UNFORMED
-from raftkv.protocol.node_messages import Overview
+from raftkv.protocol.replies.nodes import Overview
 
 SORTS = ("group", "state", "lag", "rate", "ms")
 KEYS = "q quit  ? help  e events  s sort  p pause  ↑ ↓ scroll"

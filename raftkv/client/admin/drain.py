@@ -18,8 +18,8 @@ from raftkv.machines.nodes.operations import is_named
 from raftkv.machines.nodes.permits import why_needed
 from raftkv.protocol.errors import BadRequest, Busy, OutcomeUnknown, RaftKVError, Unavailable, show_value
 from raftkv.protocol.levels import PERMITS_LEVEL
-from raftkv.protocol.node_messages import Overview, ReplicaSummary
 from raftkv.protocol.node_records import CONTROLLERS
+from raftkv.protocol.replies.nodes import Overview, ReplicaSummary
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers

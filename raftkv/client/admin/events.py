@@ -15,7 +15,7 @@ from raftkv.protocol.requests.inspection import InspectEvents
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
-    from raftkv.protocol.inspect_messages import EventsReply
+    from raftkv.protocol.replies.inspection import EventsReply
 
 OVERLAP_S = 5.0
 """Consecutive polls overlap by this much, because a request takes time to arrive."""

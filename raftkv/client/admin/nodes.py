@@ -14,8 +14,8 @@ from raftkv.client.rpc.routing import LATEST
 from raftkv.machines.nodes.operations import check_creation
 from raftkv.machines.placement import canonical, canonical_zone, host_of
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable
-from raftkv.protocol.node_messages import Creation, Departure, Description, Overview, Repair
 from raftkv.protocol.node_records import CONTROLLER, Node
+from raftkv.protocol.replies.nodes import Creation, Departure, Description, Overview, Repair
 from raftkv.protocol.requests.nodes import (
     CreateCluster,
     Decommission,

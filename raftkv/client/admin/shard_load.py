@@ -13,7 +13,7 @@ from raftkv.protocol.errors import Unavailable
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.replies.status import StatusReply
 
 POLL_TIMEOUT_S = 2.0
 

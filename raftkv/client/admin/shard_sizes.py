@@ -11,7 +11,7 @@ from raftkv.client.admin.shard_load import Layout, poll_layout
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.tasks import gather_ordered
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
-from raftkv.protocol.inspect_messages import LARGEST_KEYS, SizeReply
+from raftkv.protocol.replies.inspection import LARGEST_KEYS, SizeReply
 from raftkv.protocol.requests.inspection import InspectSizes
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 from raftkv.protocol.errors import Denied, HandshakeRefused, NotAuthenticated, NotLeader, RaftKVError
 
 if TYPE_CHECKING:
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.replies.status import StatusReply
 
 STATUS_TIMEOUT_S = 3.0
 """How long a replica may take to respond before it counts as down."""

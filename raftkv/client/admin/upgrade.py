@@ -15,7 +15,7 @@ from raftkv.protocol.levels import GROUND, too_old
 from raftkv.raft.level import Level
 
 if TYPE_CHECKING:
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.replies.status import StatusReply
 
 REFUSES = "refuses this client, because it has an old user table or another cluster key"
 

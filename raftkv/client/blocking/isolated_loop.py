@@ -15,9 +15,9 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from raftkv.protocol.signal_errors import Suppress
+from raftkv.protocol.runtime.signal_errors import Suppress
+from raftkv.protocol.runtime.unpatched import select
 from raftkv.protocol.transport.happy_eyeballs import connect_to
-from raftkv.protocol.unpatched import select
 
 REPORTS_MAX = 10_000
 """How many log records and spans may wait for the end of a call. Beyond that, the oldest are dropped."""

@@ -23,9 +23,9 @@ from raftkv.client.blocking.waiting import Flag, caller_id
 from raftkv.client.ranges.scan import PendingReport
 from raftkv.client.rpc.cluster import last_write
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, Unavailable
-from raftkv.protocol.native_thread import NativeThread
-from raftkv.protocol.signal_errors import Suppress
-from raftkv.protocol.unpatched import green_library, thread
+from raftkv.protocol.runtime.native_thread import NativeThread
+from raftkv.protocol.runtime.signal_errors import Suppress
+from raftkv.protocol.runtime.unpatched import green_library, thread
 
 T = TypeVar("T")
 

@@ -26,9 +26,9 @@ from raftkv.machines.results import RETURNED
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, ServerError, Unavailable, show
 from raftkv.protocol.levels import INCR_LEVEL
-from raftkv.protocol.signal_errors import Suppress, is_from_signal_handler
+from raftkv.protocol.runtime.signal_errors import Suppress, is_from_signal_handler
+from raftkv.protocol.runtime.unpatched import green_library, select
 from raftkv.protocol.transport.connection import keep_alive
-from raftkv.protocol.unpatched import green_library, select
 
 if TYPE_CHECKING:
     from raftkv.client.blocking.runner import Runner

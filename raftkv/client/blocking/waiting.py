@@ -16,8 +16,8 @@ from importlib import import_module
 from time import monotonic
 from typing import Any
 
-from raftkv.protocol.signal_errors import Suppress
-from raftkv.protocol.unpatched import green_library, thread
+from raftkv.protocol.runtime.signal_errors import Suppress
+from raftkv.protocol.runtime.unpatched import green_library, thread
 
 
 def caller_id() -> int:

@@ -22,7 +22,7 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Busy, Denied, Malformed, RaftKVError, Unavailable
-from raftkv.protocol.lock_messages import HOLD_INTERVAL_S, SETTLE_S, HeldLock, Process, Stop, decode_lock, safe_text
+from raftkv.protocol.replies.locks import HOLD_INTERVAL_S, SETTLE_S, HeldLock, Process, Stop, decode_lock, safe_text
 from raftkv.protocol.requests.inspection import InspectHold, InspectHolder, InspectLocks, InspectRequest
 
 HOLDER_WITHIN: Final = 1 / 10

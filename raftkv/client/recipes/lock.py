@@ -22,7 +22,7 @@ from raftkv.client.watch.polls import TICK_SLACK_S, WAIT_S_MAX
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, LockTimeout, VersionMismatch, show
 from raftkv.protocol.limits import ID_BYTES
-from raftkv.protocol.lock_messages import HOLDER_ID_BYTES
+from raftkv.protocol.replies.locks import HOLDER_ID_BYTES
 from raftkv.protocol.requests.reads import NO_FLAGS
 from raftkv.protocol.requests.watches import WatchTurn
 

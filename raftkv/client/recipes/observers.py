@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from raftkv.client.watch.events import Changes, Event, Reset, Synced
 from raftkv.protocol.errors import BadRequest, show
-from raftkv.protocol.lock_messages import HOLDER_ID_BYTES, holder_id_of
+from raftkv.protocol.replies.locks import HOLDER_ID_BYTES, holder_id_of
 
 
 class Leader(NamedTuple):

@@ -38,7 +38,7 @@ from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_TIMEOUT_S
 from raftkv.protocol.messages import decode_reply
 from raftkv.protocol.request_codec import encode, in_relay
 from raftkv.protocol.requests.base import Request
-from raftkv.protocol.signal_errors import Suppress
+from raftkv.protocol.runtime.signal_errors import Suppress
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.dialing import os_reason
 

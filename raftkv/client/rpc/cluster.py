@@ -28,10 +28,10 @@ from raftkv.machines.results import CODE, OK, RETURNED
 from raftkv.protocol.addresses import parse_addresses
 from raftkv.protocol.credentials import Credentials
 from raftkv.protocol.errors import BadRequest, Expired, Malformed, RaftKVError, ServerError, from_result
-from raftkv.protocol.long_work import note_work
-from raftkv.protocol.reloading import reloaders_of
 from raftkv.protocol.requests.commands import ControlRequest, WriteRequest
 from raftkv.protocol.requests.reads import ReadRequest
+from raftkv.protocol.runtime.long_work import note_work
+from raftkv.protocol.security.reloading import reloaders_of
 
 if TYPE_CHECKING:
     import ssl

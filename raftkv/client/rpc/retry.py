@@ -312,7 +312,7 @@ class Call:
 
 def is_uninitialized(tried: tuple[Tried, ...]) -> bool:
     """Whether all addresses are nodes that wait for `init`. One such node may just have lost its disk."""
-    from raftkv.protocol.node_messages import NOT_INITIALIZED
+    from raftkv.protocol.replies.nodes import NOT_INITIALIZED
 
     return bool(tried) and all(one.ending == NOT_INITIALIZED for one in tried)
 

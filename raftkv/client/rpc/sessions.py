@@ -15,8 +15,8 @@ import random
 from collections import deque
 
 from raftkv.protocol.limits import ID_BYTES
-from raftkv.protocol.signal_errors import Suppress
-from raftkv.protocol.unpatched import thread
+from raftkv.protocol.runtime.signal_errors import Suppress
+from raftkv.protocol.runtime.unpatched import thread
 
 WINDOW = 64
 """The maximum distance between the next sequence number and the oldest one in flight. It is a quarter of the number of

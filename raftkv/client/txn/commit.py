@@ -31,8 +31,8 @@ from raftkv.protocol.errors import (
     WrongGroup,
 )
 from raftkv.protocol.parts import Part
+from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.commands import TxnRequest
-from raftkv.protocol.txn_messages import State
 
 RESOLVE_SHARE = 0.25
 """The share of a commit's timeout that is reserved for resolving its outcome, in case the reply is lost."""

@@ -15,8 +15,8 @@ from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.retry import Call
 from raftkv.protocol.errors import Aborted, Expired, Malformed
 from raftkv.protocol.parts import Part
+from raftkv.protocol.replies.transactions import State, decode_state_reply
 from raftkv.protocol.requests.coordinators import CoordinateCommit, CoordinateResolve, CoordinateStatus
-from raftkv.protocol.txn_messages import State, decode_state_reply
 
 
 def coordinators_of(txid: bytes, gids: Sequence[int]) -> int:

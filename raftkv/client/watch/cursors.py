@@ -16,7 +16,7 @@ import msgpack
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.item_count import check_item_count
 from raftkv.protocol.limits import GID_MAX, NUMBER_MAX, SHARDS_MAX
-from raftkv.protocol.watch_messages import bitmap
+from raftkv.protocol.replies.watches import bitmap
 
 PLAIN: Final = "w1."
 COMPRESSED: Final = "wz1."

@@ -22,9 +22,9 @@ from raftkv.machines.collections.events import EVENTS
 from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, Unavailable
 from raftkv.protocol.frames import first_fields
+from raftkv.protocol.replies.watches import COLLECTION, CURRENT, DELETE, EXPIRE, GONE, PUT, RESET, RESUMES, STREAMS, TTL
 from raftkv.protocol.requests.reads import FOLLOWER_OK
 from raftkv.protocol.requests.watches import WatchPoll, WatchRequest, WatchStart
-from raftkv.protocol.watch_messages import COLLECTION, CURRENT, DELETE, EXPIRE, GONE, PUT, RESET, RESUMES, STREAMS, TTL
 
 T = TypeVar("T")
 Unlisted = list[tuple[int, bytes | None]]

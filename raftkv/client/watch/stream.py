@@ -31,8 +31,8 @@ from raftkv.client.watch.sharing import Poller
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, Unavailable, WrongCluster, WrongPeer, show
 from raftkv.protocol.limits import WATCH_LISTED_SHARDS_MAX
+from raftkv.protocol.replies.watches import CONFIRMED, CURRENT, EXACT, GONE, PARTIAL, RESET
 from raftkv.protocol.requests.reads import KEYS_ONLY
-from raftkv.protocol.watch_messages import CONFIRMED, CURRENT, EXACT, GONE, PARTIAL, RESET
 
 QUEUED_EVENTS_MAX: Final = 8
 """No poll begins while so many events are queued. The polls in flight still add theirs."""

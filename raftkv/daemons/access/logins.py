@@ -15,7 +15,7 @@ from raftkv.daemons.access.audit import AuditLog
 from raftkv.daemons.access.node import ForwardingKey
 from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, Unavailable, show
-from raftkv.protocol.node_messages import NEEDS_KEY
+from raftkv.protocol.replies.nodes import NEEDS_KEY
 from raftkv.protocol.users import (
     ADMIN,
     BY_PREFIX,
@@ -33,7 +33,7 @@ from raftkv.protocol.users import (
 if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions
     from raftkv.machines.users import UserTable
-    from raftkv.protocol.status import AuthStatus
+    from raftkv.protocol.replies.status import AuthStatus
     from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.access")

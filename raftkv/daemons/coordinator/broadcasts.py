@@ -24,10 +24,10 @@ from raftkv.machines.txids import txid_ms
 from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import Aborted, Busy, Malformed, RaftKVError, Unavailable, WrongGroup
 from raftkv.protocol.parts import Part
+from raftkv.protocol.replies.transactions import decode_decide_reply, decode_vote_reply
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.requests.commands import TxnRequest
 from raftkv.protocol.timeouts import ANSWER_S, vote_work_s
-from raftkv.protocol.txn_messages import decode_decide_reply, decode_vote_reply
 
 ASKS_AT_ONCE = 128
 """How many requests may be in flight to a group whose leader isn't known, or whose connection is congested."""

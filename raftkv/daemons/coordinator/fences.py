@@ -19,7 +19,7 @@ from raftkv.machines.coordinator import TxnState
 from raftkv.machines.group.participants import YES
 from raftkv.machines.results import Result
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.txn_messages import State
+from raftkv.protocol.replies.transactions import State
 
 
 class Fences:

@@ -16,8 +16,8 @@ from raftkv.machines.coordinator import TxnState
 from raftkv.machines.group.participants import YES
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import RaftKVError, WrongGroup
+from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.reads import NO_FLAGS, ReadOutcome
-from raftkv.protocol.txn_messages import State
 
 
 class LostCoordinators:

@@ -11,7 +11,7 @@ from raftkv.daemons.coordinator.outages import Outages
 from raftkv.machines.coordinator import TxnState
 from raftkv.protocol.errors import Aborted, BadRequest, Busy, OutcomeUnknown, RaftKVError
 from raftkv.protocol.parts import Part
-from raftkv.protocol.txn_messages import State
+from raftkv.protocol.replies.transactions import State
 
 OPEN_MAX = 4_096
 """How many transactions may be in progress at once, not counting those that wait for a group that is down."""

@@ -37,6 +37,8 @@ from raftkv.protocol import timeouts
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import ConfigReply
+from raftkv.protocol.replies.status import CoordinatorStatus, TransactionStatus
+from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.coordinators import (
     CoordinateCommit,
     CoordinateDefer,
@@ -47,9 +49,7 @@ from raftkv.protocol.requests.coordinators import (
     CoordinateSnapshot,
     CoordinateStatus,
 )
-from raftkv.protocol.status import CoordinatorStatus, TransactionStatus
 from raftkv.protocol.transport.channel import Channel
-from raftkv.protocol.txn_messages import State
 from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.coordinator")

@@ -14,7 +14,7 @@ from raftkv.machines.collections.editor import generation_of
 from raftkv.machines.group.keyspace import SKIPS_MAX, key_of, row_range
 from raftkv.machines.rows import KIND_PAGE, owner_id, prefix_end
 from raftkv.machines.slots import hash_tag
-from raftkv.protocol.inspect_messages import LARGEST_KEYS, SizeReply
+from raftkv.protocol.replies.inspection import LARGEST_KEYS, SizeReply
 from raftkv.storage.engine import ScanHint
 from raftkv.storage.read_plan import ReadPlan
 

@@ -11,7 +11,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
-from raftkv.protocol.inspect_messages import Event
+from raftkv.protocol.replies.inspection import Event
 
 if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from raftkv.machines.group.key_samples import KeySample
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Busy
-from raftkv.protocol.inspect_messages import HOT_KEYS_MAX, HotKey, HotReply
+from raftkv.protocol.replies.inspection import HOT_KEYS_MAX, HotKey, HotReply
 from raftkv.protocol.requests.inspection import InspectHot
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from raftkv.daemons.access.logins import name_of
-from raftkv.protocol.inspect_messages import CLIENTS_MAX, ClientsReply, ConnectedClient, EventsReply
+from raftkv.protocol.replies.inspection import CLIENTS_MAX, ClientsReply, ConnectedClient, EventsReply
 from raftkv.protocol.requests.inspection import InspectClients, InspectEvents, InspectSlow
 
 if TYPE_CHECKING:

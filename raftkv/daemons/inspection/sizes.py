@@ -9,12 +9,12 @@ from typing import Final
 from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.inspection.census import Census
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.shardkv.move_room import disk_room
+from raftkv.daemons.shardkv.migration.room import disk_room
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
-from raftkv.protocol.inspect_messages import RoomReply, SizeReply
+from raftkv.protocol.replies.inspection import RoomReply, SizeReply
 from raftkv.protocol.requests.inspection import InspectSizes
 from raftkv.storage.errors import StorageError
 from raftkv.storage.store import Store

@@ -13,9 +13,9 @@ from raftkv.daemons.access.logins import Login, name_of
 from raftkv.daemons.inspection.traces import Clock, Trace
 from raftkv.daemons.replica.timeline import PENDING, Timeline
 from raftkv.protocol.errors import BY_CODE
-from raftkv.protocol.inspect_messages import SlowReply, SlowRequest
 from raftkv.protocol.limits import KEY_BYTES_MAX
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.replies.inspection import SlowReply, SlowRequest
 from raftkv.protocol.users import NODE
 
 if TYPE_CHECKING:

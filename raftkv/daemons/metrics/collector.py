@@ -12,7 +12,8 @@ from contextlib import suppress
 from typing import Any
 
 from raftkv import __version__
-from raftkv.daemons.controller import ControllerRole
+from raftkv.daemons.controller.reconciler import Reconciler
+from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.daemon import Daemon
 from raftkv.daemons.histogram import Histogram
@@ -20,7 +21,6 @@ from raftkv.daemons.logs import audit_log, lines_lost
 from raftkv.daemons.metrics.exposition import Labels, metrics_handler, probe_answer
 from raftkv.daemons.metrics.http_server import Answer, HttpServer
 from raftkv.daemons.metrics.meters import MeteredEngine, Meters
-from raftkv.daemons.reconciler import Reconciler
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.machines.coordinator import TxnState
 from raftkv.machines.shard_states import ShardState

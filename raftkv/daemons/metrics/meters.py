@@ -21,7 +21,7 @@ from raftkv.daemons.inspection.traces import Clock
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.transport.connection import Connection
 from raftkv.storage.disk import DiskFile, Done, OsDisk
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 
 LAG_PERIOD_S = 0.5
 """How often it is measured how late the event loop runs its timers."""

@@ -13,6 +13,6 @@
     metrics    its probes, metrics and Prometheus service discovery
     process    the operating-system process: signals, ports, exit status; init_process is a container's PID 1
 
-The other ends are `daemons/supervised.py`, in each child, and `daemons/reconciler.py`, in the controllers' leader.
-A node decides nothing about placement, and never imports the storage engine.
+The other ends are `daemons/supervised.py`, in each child, and `daemons/controller/reconciler.py`, in the
+controllers' leader. A node decides nothing about placement, and never imports the storage engine.
 """

@@ -13,8 +13,8 @@ from typing import Final, Protocol
 from raftkv.daemons.node.directory import DOWN_SUFFIX, NodeDirectory, Recorded
 from raftkv.daemons.node.hangs import Activity, Silence
 from raftkv.daemons.options import BadOptions, DaemonOptions
-from raftkv.protocol.node_messages import ChildMessage, ChildReport, Fault, ReplicaStatus
 from raftkv.protocol.node_records import Assignment
+from raftkv.protocol.replies.nodes import ChildMessage, ChildReport, Fault, ReplicaStatus
 from raftkv.protocol.typed import encodable
 from raftkv.raft.membership import NOBODY
 from raftkv.storage.errors import StorageError

@@ -19,8 +19,8 @@ import msgpack
 
 from raftkv.machines.placement import canonical
 from raftkv.protocol.errors import Malformed
-from raftkv.protocol.node_messages import Fault
 from raftkv.protocol.node_records import NODE_ID_BYTES, Assignment, NodeState
+from raftkv.protocol.replies.nodes import Fault
 from raftkv.protocol.typed import unpack
 from raftkv.storage.disk import TEMPORARY_SUFFIX, Disk, join
 from raftkv.storage.errors import FormatTooNew, StorageError

@@ -13,7 +13,7 @@ from typing import Final, cast
 
 from raftkv.protocol.addresses import format_address
 from raftkv.protocol.limits import CLOSE_TIMEOUT_S, CONFIRM_S, LOGIN_TIMEOUT_S
-from raftkv.protocol.node_messages import END_OF_INPUT, TUNNEL_HEADER, Origin
+from raftkv.protocol.replies.nodes import END_OF_INPUT, TUNNEL_HEADER, Origin
 from raftkv.protocol.transport.connection import keep_alive
 from raftkv.protocol.transport.descriptors import shortage
 

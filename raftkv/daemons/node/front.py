@@ -38,8 +38,8 @@ from raftkv.protocol.messages import (
     encode_reply,
     request_in,
 )
-from raftkv.protocol.node_messages import NEEDS_KEY, NOT_INITIALIZED
 from raftkv.protocol.node_records import CONTROLLER
+from raftkv.protocol.replies.nodes import NEEDS_KEY, NOT_INITIALIZED
 from raftkv.protocol.request_codec import RequestKinds, decode
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.requests.nodes import DescribeNode, StartController

@@ -22,8 +22,8 @@ import msgpack
 from raftkv.daemons.node.hangs import Activity, activity_of
 from raftkv.daemons.options import DaemonOptions
 from raftkv.protocol.errors import Malformed
-from raftkv.protocol.node_messages import ChildMessage, Fault, ReplicaStatus
 from raftkv.protocol.node_records import CONTROLLER
+from raftkv.protocol.replies.nodes import ChildMessage, Fault, ReplicaStatus
 from raftkv.protocol.typed import unpack
 
 SUPERVISION_VARIABLE: Final = "RAFTKV_SUPERVISION"

@@ -34,7 +34,6 @@ from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailab
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import Hello, decode_config_reply
-from raftkv.protocol.node_messages import DECOMMISSIONED, DECOMMISSIONED_EMPTY, Description, Duties, Orders, Report
 from raftkv.protocol.node_records import (
     CONTROLLER,
     CONTROLLER_SLOT,
@@ -48,6 +47,7 @@ from raftkv.protocol.node_records import (
     NodeState,
     slot_address,
 )
+from raftkv.protocol.replies.nodes import DECOMMISSIONED, DECOMMISSIONED_EMPTY, Description, Duties, Orders, Report
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.requests.cluster import GetConfig
 from raftkv.protocol.requests.nodes import NodeReport, StartController

@@ -8,7 +8,6 @@ from raftkv.daemons.options import BadOptions, DaemonOptions
 from raftkv.machines.placement import canonical, is_local
 from raftkv.machines.rules import is_address
 from raftkv.protocol.addresses import format_address, is_any_host, parse_address
-from raftkv.protocol.node_messages import Supervision
 from raftkv.protocol.node_records import (
     CONTROLLER,
     METRICS_PORT,
@@ -18,6 +17,7 @@ from raftkv.protocol.node_records import (
     Assignment,
     slot_address,
 )
+from raftkv.protocol.replies.nodes import Supervision
 from raftkv.storage.disk import join
 
 

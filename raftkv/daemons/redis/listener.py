@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from raftkv.daemons.replica.readiness import Check
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
-    from raftkv.protocol.node_messages import Origin
+    from raftkv.protocol.replies.nodes import Origin
     from raftkv.protocol.transport.holdings import Holdings
     from raftkv.protocol.transport.strangers import Strangers
     from raftkv.storage.store import Store

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.protocol.credentials import ClusterKey
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.replies.status import StatusReply
 
 REFRESH_S = 1.0
 """How often each of the other daemons is asked for its status, if they are few."""

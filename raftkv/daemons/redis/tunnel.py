@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import cast
 
-from raftkv.protocol.node_messages import END_OF_INPUT, TUNNEL_HEADER, Origin
+from raftkv.protocol.replies.nodes import END_OF_INPUT, TUNNEL_HEADER, Origin
 
 
 class Tunnel(asyncio.Protocol):

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 from weakref import WeakValueDictionary
 
-from raftkv.protocol import long_work
+from raftkv.protocol.runtime import long_work
 from raftkv.raft.actions import Send
 from raftkv.raft.core import Raft
 

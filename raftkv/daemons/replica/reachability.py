@@ -18,7 +18,7 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable, WrongPeer
 from raftkv.protocol.levels import DIAL_BACK_LEVEL
-from raftkv.protocol.node_messages import Unreachable
+from raftkv.protocol.replies.nodes import Unreachable
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.nodes import DialBack
 from raftkv.protocol.transport.channel import Channel

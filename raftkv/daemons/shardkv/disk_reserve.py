@@ -22,7 +22,7 @@ from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.disk_demands import Demand, Demands
-from raftkv.daemons.shardkv.move_room import disk_room
+from raftkv.daemons.shardkv.migration.room import disk_room
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import Command
@@ -30,7 +30,7 @@ from raftkv.machines.kv import KvMachine
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import CONSUMERS_LEVEL
-from raftkv.protocol.move_messages import DiskRoom, decode_room_reply
+from raftkv.protocol.replies.migration import DiskRoom, decode_room_reply
 from raftkv.protocol.requests.migration import PausePops, ShardRoom
 from raftkv.storage.store import Store
 

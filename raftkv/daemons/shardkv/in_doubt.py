@@ -23,8 +23,8 @@ from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL
+from raftkv.protocol.replies.transactions import State, decode_states_reply
 from raftkv.protocol.requests.coordinators import CoordinateDoubt, CoordinateRecover
-from raftkv.protocol.txn_messages import State, decode_states_reply
 from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.doubts")

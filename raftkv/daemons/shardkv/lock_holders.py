@@ -9,7 +9,7 @@ from collections.abc import Container
 from typing import Final, NamedTuple
 
 from raftkv.protocol.limits import WATCH_POLLS_MAX
-from raftkv.protocol.lock_messages import Holder, Process
+from raftkv.protocol.replies.locks import Holder, Process
 
 DESCRIPTIONS_MAX: Final = WATCH_POLLS_MAX
 """Each holder also watches its key, so a daemon is not meant to have more of them."""

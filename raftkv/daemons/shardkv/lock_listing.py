@@ -16,7 +16,7 @@ from raftkv.daemons.access.logins import name_of
 from raftkv.daemons.client_connection import ClientConnection, Handlers
 from raftkv.daemons.shardkv.lock_holders import Description
 from raftkv.daemons.shardkv.serving import Serving
-from raftkv.daemons.shardkv.watches import Watches
+from raftkv.daemons.shardkv.watches.requests import Watches
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.group.keyspace import SKIPS_MAX
 from raftkv.machines.group.shards import Shard
@@ -25,7 +25,7 @@ from raftkv.machines.records import Found
 from raftkv.machines.rows import expiry_key, prefix_end, split_expiry_key
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Busy, RaftKVError
-from raftkv.protocol.lock_messages import (
+from raftkv.protocol.replies.locks import (
     HOLDER_ID_BYTES,
     LISTED_BYTES_MAX,
     LISTED_MAX,

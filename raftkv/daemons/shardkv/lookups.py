@@ -18,6 +18,7 @@ from raftkv.machines.records import Found
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest, Locked, WrongGroup, WrongType
 from raftkv.protocol.limits import SCAN_BYTES_MAX
+from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.reads import (
     KEYS_ONLY,
     TYPED,
@@ -33,7 +34,6 @@ from raftkv.protocol.requests.reads import (
     Scan,
     ScanShards,
 )
-from raftkv.protocol.txn_messages import State
 from raftkv.storage.engine import RowSource
 
 

@@ -22,20 +22,20 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.disk_reserve import DiskReserve
-from raftkv.daemons.shardkv.exports import ExportRequests
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.daemons.shardkv.lock_listing import LockListing
 from raftkv.daemons.shardkv.lock_waits import LockWaits
-from raftkv.daemons.shardkv.moves import Moves
-from raftkv.daemons.shardkv.outgoing_sizes import OutgoingSizes
+from raftkv.daemons.shardkv.migration.exports import ExportRequests
+from raftkv.daemons.shardkv.migration.moves import Moves
+from raftkv.daemons.shardkv.migration.outgoing_sizes import OutgoingSizes
+from raftkv.daemons.shardkv.migration.throttle import WriteThrottle
 from raftkv.daemons.shardkv.pins import Pins
 from raftkv.daemons.shardkv.purges import Purges
 from raftkv.daemons.shardkv.reads import ReadRequests
 from raftkv.daemons.shardkv.reaper import reap_orphans
 from raftkv.daemons.shardkv.serving import Serving
-from raftkv.daemons.shardkv.throttle import WriteThrottle
 from raftkv.daemons.shardkv.transactions import Transactions
-from raftkv.daemons.shardkv.watches import Watches
+from raftkv.daemons.shardkv.watches.requests import Watches
 from raftkv.daemons.shardkv.writes import WriteRequests
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.codec import GROUP_COMMANDS
@@ -47,13 +47,13 @@ from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddress
 from raftkv.machines.commands.transactions import TxnSweep
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import show
+from raftkv.protocol.replies.status import ShardKvStatus
 from raftkv.protocol.requests.cluster import CloseShards
 from raftkv.protocol.requests.commands import RestoreRequest, TxnRequest, WriteRequest
 from raftkv.protocol.requests.inspection import InspectHot, InspectSizes
 from raftkv.protocol.requests.migration import PausePops, ShardRequest
 from raftkv.protocol.requests.pins import PinRequest
 from raftkv.protocol.requests.watches import WatchRequest
-from raftkv.protocol.status import ShardKvStatus
 from raftkv.storage.store import Store
 
 log = logging.getLogger(__name__)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable, WrongGroup
-from raftkv.protocol.restores import CLOSED
+from raftkv.protocol.replies.restores import CLOSED
 
 
 class Serving:

@@ -14,8 +14,8 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.lock_waits import LockWaits
+from raftkv.daemons.shardkv.migration.throttle import WriteThrottle
 from raftkv.daemons.shardkv.serving import Serving
-from raftkv.daemons.shardkv.throttle import WriteThrottle
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.replicated import AdvanceClusterTime
 from raftkv.machines.commands.transactions import (

@@ -12,9 +12,9 @@ from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.shardkv.lock_queues import LockQueues
 from raftkv.daemons.shardkv.lock_waits import LockWaits
+from raftkv.daemons.shardkv.migration.throttle import WriteThrottle
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.daemons.shardkv.slice_queue import SliceQueue
-from raftkv.daemons.shardkv.throttle import WriteThrottle
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Clear, DeleteIf, DeleteSlice, Operate, ShardWrite
 from raftkv.machines.kv import KvMachine

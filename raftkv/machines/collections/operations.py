@@ -26,7 +26,7 @@ import msgpack
 from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Budget
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import ID_BYTES, VALUE_BYTES_MAX
-from raftkv.protocol.long_work import note_work
+from raftkv.protocol.runtime.long_work import note_work
 
 Operation = list[Any]
 

@@ -12,7 +12,7 @@ from typing import Any, Final, final
 import msgpack
 
 from raftkv.protocol.errors import TooLarge
-from raftkv.protocol.long_work import note_work
+from raftkv.protocol.runtime.long_work import note_work
 
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 WORK_BYTES_MAX: Final = 32 * 1024 * 1024

@@ -16,7 +16,7 @@ from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Pages, empty_n
 from raftkv.machines.collections.tree import Tree
 from raftkv.machines.counters import incremented
 from raftkv.protocol.errors import BadCounter
-from raftkv.protocol.long_work import note_work
+from raftkv.protocol.runtime.long_work import note_work
 
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 SMALL_MEMBERS_MAX: Final = 128

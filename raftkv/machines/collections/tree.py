@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Final, final
 
 from raftkv.machines.collections.pages import CHILD_BYTES, ENTRY_BYTES, Node, Pages, empty_node
-from raftkv.protocol.long_work import note_work
+from raftkv.protocol.runtime.long_work import note_work
 
 # These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
 PAGE_BYTES_MAX: Final = 1_024

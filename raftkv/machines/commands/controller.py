@@ -198,7 +198,7 @@ class SetGroupAddresses(ControlCommand, tag=74):
     members: list[tuple[Number, str]]
 
 
-# ---- backups and restores (`group/restores.py`); `protocol/restores.py` describes the fields
+# ---- backups and restores (`group/restores.py`); `protocol/replies/restores.py` describes the fields
 
 
 class RestoreBegin(AdminCommand, tag=76):

@@ -13,7 +13,7 @@ from msgspec import Meta
 from raftkv.machines.commands.base import Command
 from raftkv.protocol.fields import Gid, Number, ShardNumber
 from raftkv.protocol.limits import ARRAY_LEN_MAX
-from raftkv.protocol.move_messages import ATTEMPT_MAX
+from raftkv.protocol.replies.migration import ATTEMPT_MAX
 
 Attempt = Annotated[int, Meta(ge=1, le=ATTEMPT_MAX)]
 Row = tuple[Annotated[bytes, Meta(min_length=1)], bytes | None]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import msgpack
 
 from raftkv.machines.rows import LOSS_PREFIX, LOST_COORDINATORS_KEY, loss_key, prefix_end, unpack_u64
-from raftkv.protocol.losses import Loss, Losses, loss_from_wire
+from raftkv.protocol.replies.losses import Loss, Losses, loss_from_wire
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine

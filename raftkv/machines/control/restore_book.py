@@ -11,7 +11,7 @@ from raftkv.machines.commands.maintenance import FLOOR_MS_MAX
 from raftkv.machines.results import OK, Result, bad_request
 from raftkv.machines.rows import RESTORE_KEY
 from raftkv.machines.sessions import SESSION_LIFETIME_MS
-from raftkv.protocol.restores import NO_RESTORE, RESTORE_IS_OVER, Restore
+from raftkv.protocol.replies.restores import NO_RESTORE, RESTORE_IS_OVER, Restore
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine

@@ -16,8 +16,8 @@ from raftkv.machines.rows import Incarnation, ShardMeta
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardEvent, ShardState
 from raftkv.protocol.levels import FENCES_LEVEL
-from raftkv.protocol.losses import NO_LOSS, Loss
-from raftkv.protocol.restores import CLOSED
+from raftkv.protocol.replies.losses import NO_LOSS, Loss
+from raftkv.protocol.replies.restores import CLOSED
 
 if TYPE_CHECKING:
     from raftkv.machines.group.exports import Exports

@@ -27,14 +27,14 @@ import msgpack
 from msgspec.msgpack import Encoder
 
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
-from raftkv.protocol.watch_messages import DELETE, PUT
+from raftkv.protocol.replies.watches import DELETE, PUT
 
 LEFT: Final = 16
 ARRIVED: Final = 17
 CLEARED: Final = 18
 DISCARDED: Final = 19
 RESTORED: Final = 20
-"""The kinds of markers. Those of changes, in `protocol/watch_messages.py`, are below LEFT."""
+"""The kinds of markers. Those of changes, in `protocol/replies/watches.py`, are below LEFT."""
 
 ENTRY_POSITIONS: Final = 1 << 20
 UNKNOWN: Final = -1

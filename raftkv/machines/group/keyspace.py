@@ -52,8 +52,8 @@ from raftkv.machines.rows import (
 from raftkv.protocol import errors
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
-from raftkv.protocol.long_work import note_work
-from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, PUT, TTL
+from raftkv.protocol.replies.watches import COLLECTION, DELETE, EXPIRE, PUT, TTL
+from raftkv.protocol.runtime.long_work import note_work
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN
 from raftkv.storage.engine import Reach, Run
 

@@ -84,8 +84,8 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.machines.sweeps import sweep
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.levels import VOTES_LEVEL
-from raftkv.protocol.long_work import note_work
 from raftkv.protocol.parts import Part, Write
+from raftkv.protocol.runtime.long_work import note_work
 
 if TYPE_CHECKING:
     from raftkv.machines.group.collection_writes import CollectionWrites

@@ -86,7 +86,7 @@ from raftkv.storage.engine import ScanHint
 from raftkv.storage.read_plan import VALUE, NotCached, ReadPlan
 
 if TYPE_CHECKING:
-    from raftkv.protocol.watch_messages import PollQuery
+    from raftkv.protocol.replies.watches import PollQuery
     from raftkv.storage.engine import RowSource
 
 SINGLE_PAGES_MAX: Final = 6

@@ -29,7 +29,7 @@ from raftkv.machines.revisions import revision_after
 from raftkv.machines.rows import RESTORE_KEY
 from raftkv.machines.shard_states import ShardEvent
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.restores import RESTORE_IS_OVER
+from raftkv.protocol.replies.restores import RESTORE_IS_OVER
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace

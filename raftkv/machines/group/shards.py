@@ -51,7 +51,7 @@ from raftkv.machines.rows import (
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardEvent, ShardState, next_state
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
-from raftkv.protocol.losses import NO_LOSS, Loss
+from raftkv.protocol.replies.losses import NO_LOSS, Loss
 
 if TYPE_CHECKING:
     from raftkv.storage.engine import Overlay, StorageEngine

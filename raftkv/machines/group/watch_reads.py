@@ -26,8 +26,8 @@ from raftkv.machines.group.history import (
 from raftkv.machines.group.keyspace import SKIPS_MAX
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.limits import WATCH_REPLY_BYTES_MAX
+from raftkv.protocol.replies.watches import CURRENT, GONE, PARTIAL, PUT, RESET, RESUMES, TTL, PollQuery
 from raftkv.protocol.requests.reads import KEYS_ONLY
-from raftkv.protocol.watch_messages import CURRENT, GONE, PARTIAL, PUT, RESET, RESUMES, TTL, PollQuery
 
 if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace

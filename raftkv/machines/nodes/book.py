@@ -15,7 +15,6 @@ import msgpack
 from raftkv.machines.nodes.table import Table
 from raftkv.machines.rows import NODE_TABLE_PREFIX, prefix_end
 from raftkv.protocol.addresses import split_address
-from raftkv.protocol.long_work import ITEM_BYTES, note_work
 from raftkv.protocol.node_records import (
     NODE_PORTS,
     SHARDKV,
@@ -31,6 +30,7 @@ from raftkv.protocol.node_records import (
     PermitChange,
     Policy,
 )
+from raftkv.protocol.runtime.long_work import ITEM_BYTES, note_work
 from raftkv.protocol.typed import unpack
 
 if TYPE_CHECKING:

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 
 from raftkv.machines.nodes.facts import Facts, GroupFacts, NodeFacts, ReplicaFacts, repair_delay_s
 from raftkv.machines.nodes.steps import Step, Wait
-from raftkv.protocol.node_messages import Fault
 from raftkv.protocol.node_records import (
     NODES_MAX,
     SHARDKV,
@@ -21,6 +20,7 @@ from raftkv.protocol.node_records import (
     NodeState,
     Policy,
 )
+from raftkv.protocol.replies.nodes import Fault
 from raftkv.raft.membership import NOBODY, Membership
 
 

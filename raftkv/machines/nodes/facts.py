@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 
 from raftkv.machines.nodes.table import Table
 from raftkv.machines.placement import canonical, canonical_zone, host_of
-from raftkv.protocol.node_messages import ChildReport, Fault, LeaderView, ReplicaStatus, Report
 from raftkv.protocol.node_records import Assignment, AssignmentState, GroupId, GroupState, Node, NodeState, Policy
+from raftkv.protocol.replies.nodes import ChildReport, Fault, LeaderView, ReplicaStatus, Report
 from raftkv.raft.membership import Membership
 
 SILENT_S: Final = 5.0

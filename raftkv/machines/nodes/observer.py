@@ -25,9 +25,9 @@ from raftkv.machines.nodes.facts import (
     repair_delay_s,
 )
 from raftkv.machines.nodes.table import Table
-from raftkv.protocol.long_work import ITEM_BYTES, note_work
-from raftkv.protocol.node_messages import ChildReport, ReplicaStatus, Report
 from raftkv.protocol.node_records import Assignment, AssignmentState, Group, GroupId, GroupState, Node, NodeState
+from raftkv.protocol.replies.nodes import ChildReport, ReplicaStatus, Report
+from raftkv.protocol.runtime.long_work import ITEM_BYTES, note_work
 from raftkv.raft.membership import Membership
 
 ELECTION_GAP_S: Final = 10.0

@@ -20,7 +20,6 @@ from raftkv.machines.shard_map import GROUPS_MAX
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import BadRequest, show_value
 from raftkv.protocol.limits import SHARDS_MAX
-from raftkv.protocol.node_messages import Creation, Departure, Repair
 from raftkv.protocol.node_records import (
     CONTROLLERS,
     NODE_ID_BYTES,
@@ -36,11 +35,12 @@ from raftkv.protocol.node_records import (
     NodeState,
     Policy,
 )
+from raftkv.protocol.replies.nodes import Creation, Departure, Repair
 
 REPAIR_AFTER_MS_MIN: Final = 1_000
 REPAIR_AFTER_MS_MAX: Final = 30 * 86_400_000
 MOVES_AT_ONCE: Final = 4
-"""How many shards a group receives at a time, as in `daemons/shardkv/moves.py`."""
+"""How many shards a group receives at a time, as in `daemons/shardkv/migration/moves.py`."""
 _ZONE: Final = re.compile(r"[\w.-]{0,63}", re.ASCII)
 
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 
 from raftkv.machines.nodes.facts import Facts, GroupFacts, NodeFacts, ReplicaFacts, low_space
 from raftkv.machines.nodes.scaling import is_scaled
-from raftkv.protocol.node_messages import Fault, GroupSummary, NodeSummary, Overview, ReplicaSummary
 from raftkv.protocol.node_records import AssignmentState, GroupState, NodeState
+from raftkv.protocol.replies.nodes import Fault, GroupSummary, NodeSummary, Overview, ReplicaSummary
 
 
 def overview(facts: Facts, waits: Iterable[str], time_ms: int) -> Overview:

@@ -13,7 +13,6 @@ from typing import Final
 from raftkv.machines.nodes.facts import Facts, has_room
 from raftkv.machines.nodes.steps import Step, Wait
 from raftkv.machines.nodes.table import Table
-from raftkv.protocol.node_messages import NodeSummary, Overview, ReplicaSummary
 from raftkv.protocol.node_records import (
     SHARDKV,
     AssignmentState,
@@ -24,6 +23,7 @@ from raftkv.protocol.node_records import (
     Permit,
     PermitChange,
 )
+from raftkv.protocol.replies.nodes import NodeSummary, Overview, ReplicaSummary
 
 PERMIT_S: Final = 60.0
 """How long a permit lasts. An election among the controllers extends it."""

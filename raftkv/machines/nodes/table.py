@@ -9,7 +9,6 @@ from functools import cached_property
 from typing import Final, TypeVar
 
 from raftkv.machines.placement import canonical
-from raftkv.protocol.node_messages import Duties
 from raftkv.protocol.node_records import (
     CONTROLLERS,
     Assignment,
@@ -23,6 +22,7 @@ from raftkv.protocol.node_records import (
     Permit,
     Policy,
 )
+from raftkv.protocol.replies.nodes import Duties
 
 DECISIONS_MAX: Final = 20
 """How many of the latest decisions the table keeps."""

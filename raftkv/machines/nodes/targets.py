@@ -13,8 +13,8 @@ from itertools import islice
 from typing import Final
 
 from raftkv.machines.nodes.facts import FREE_BYTES_MIN, Facts, NodeFacts, repair_delay_s
-from raftkv.protocol.long_work import ITEM_BYTES, note_work
 from raftkv.protocol.node_records import CONTROLLER, CONTROLLER_SLOT, SHARDKV, SLOTS_MAX, AssignmentState, NodeState
+from raftkv.protocol.runtime.long_work import ITEM_BYTES, note_work
 
 REASONS_SHOWN: Final = 4
 

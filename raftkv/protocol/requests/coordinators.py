@@ -1,4 +1,4 @@
-"""COORDINATE requests to the coordinators. A `state` in a reply is a `txn_messages.State`.
+"""COORDINATE requests to the coordinators. A `state` in a reply is a `State` of `replies/transactions.py`.
 
 A request that has only a `txid` needs no permission on a key, because other users' transaction IDs are secret.
 """

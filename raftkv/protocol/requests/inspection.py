@@ -1,7 +1,7 @@
 """INSPECT requests: operators' questions to one daemon. Since release 0.4.0.
 
 Nothing is logged, so no cluster version is needed. Any replica answers from its own state, except that only a group's
-leader answers about named locks. `inspect_messages.py` and `lock_messages.py` have the replies.
+leader answers about named locks. `replies/inspection.py` and `replies/locks.py` have the replies.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from msgspec import Meta
 
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.fields import Key, Need
-from raftkv.protocol.inspect_messages import SAMPLE_MS_MAX
-from raftkv.protocol.lock_messages import SEARCH_MS_MAX
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.replies.inspection import SAMPLE_MS_MAX
+from raftkv.protocol.replies.locks import SEARCH_MS_MAX
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.users import MONITOR, READ, USER, WRITE
 

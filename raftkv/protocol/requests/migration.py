@@ -1,4 +1,7 @@
-"""SHARD requests, most of which a migration's destination sends to the source. `move_messages.py` has the replies."""
+"""SHARD requests, most of which a migration's destination sends to the source.
+
+`replies/migration.py` has the replies.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from msgspec import Meta
 
 from raftkv.protocol.fields import Gid, Number, Positive, ShardNumber
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.move_messages import ATTEMPT_MAX, BATCH_BYTES_MAX, CURSOR_BYTES_MAX
+from raftkv.protocol.replies.migration import ATTEMPT_MAX, BATCH_BYTES_MAX, CURSOR_BYTES_MAX
 from raftkv.protocol.requests.base import Request
 
 Cursor = Annotated[bytes, Meta(max_length=CURSOR_BYTES_MAX)]

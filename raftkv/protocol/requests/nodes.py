@@ -1,4 +1,4 @@
-"""NODES requests: the steps of `init`, the nodes' reports, and operators' commands. `node_messages.py` has the records.
+"""NODES requests: the steps of `init`, the nodes' reports, and operators' commands. `replies/nodes.py` has the records.
 
 Whatever listens at a node's address answers DESCRIBE and START. Any daemon answers `DialBack` and
 `ForwardRedis`. Only the controllers' leader answers the others.
@@ -11,7 +11,7 @@ from typing import Self, get_type_hints
 
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.node_messages import Creation, Departure, Origin, Repair, Report
+from raftkv.protocol.replies.nodes import Creation, Departure, Origin, Repair, Report
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.requests.cluster import AdminRequest
 from raftkv.protocol.typed import decode

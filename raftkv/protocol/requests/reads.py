@@ -220,7 +220,7 @@ def _cap_page(request: PageRead | Range) -> None:
 class ReadOutcome(ReadRequest, tag=3):
     """Reply: [state, revision] of a transaction in the shard, or nil. No key is needed, because txids are secret.
 
-    The `txn_messages.State` is BEGUN if the transaction holds locks here. The gid of its coordinators then follows.
+    The `State` is BEGUN if the transaction holds locks here. The gid of its coordinators then follows.
     """
 
     label = "txn_status"

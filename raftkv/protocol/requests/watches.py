@@ -1,4 +1,4 @@
-"""WATCH requests to a shard group. `protocol/watch_messages.py` has their flags and the constants of their replies.
+"""WATCH requests to a shard group. `protocol/replies/watches.py` has their flags and the constants of their replies.
 
 A *position* is a point in a group's history of changes, and is the same at all replicas (`machines/group/history.py`).
 """

@@ -39,7 +39,7 @@ from raftkv.protocol.transport.listening import listen
 if TYPE_CHECKING:
     import ssl
 
-    from raftkv.protocol.reloading import Reloader
+    from raftkv.protocol.security.reloading import Reloader
     from raftkv.protocol.transport.strangers import Strangers
 
 OnFrame = Callable[["Connection", list[Any]], None]

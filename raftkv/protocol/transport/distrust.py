@@ -11,8 +11,8 @@ import random
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from raftkv.protocol import reloading
-from raftkv.protocol.reloading import Reloader
+from raftkv.protocol.security import reloading
+from raftkv.protocol.security.reloading import Reloader
 
 SPREAD_S = 20.0
 """Connections are closed at random moments within this time. Otherwise a leader would lose its links to all followers

@@ -12,7 +12,7 @@ import socket
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftkv.protocol.unpatched import green_library
+from raftkv.protocol.runtime.unpatched import green_library
 
 PAUSE_S = 0.1
 """The delay between attempts: longer than a round trip, but much shorter than the connect timeout."""

@@ -20,9 +20,9 @@ import time
 from functools import partial
 from typing import Any
 
-from raftkv.protocol import unpatched
 from raftkv.protocol.addresses import is_ip_address
-from raftkv.protocol.native_thread import NativeThread
+from raftkv.protocol.runtime import unpatched
+from raftkv.protocol.runtime.native_thread import NativeThread
 
 KEPT_S = 1.0
 """How long a result is cached, for callers that timed out shortly before it arrived and then retry."""

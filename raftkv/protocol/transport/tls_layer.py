@@ -19,8 +19,8 @@ from typing import Any, cast
 
 from raftkv.protocol.errors import TlsRefused
 from raftkv.protocol.messages import encode_refused
+from raftkv.protocol.security.tls_reloading import TlsReloader
 from raftkv.protocol.tls import CAME_WITHOUT_TLS, SPEAKS_NO_TLS, SPEAKS_TLS, client_options, refusal
-from raftkv.protocol.tls_reloading import TlsReloader
 from raftkv.protocol.transport.distrust import Dependents
 
 HANDSHAKE_RECORDS = (0x15, 0x16)

@@ -33,7 +33,7 @@ from raftkv.sim.scenario import draw
 from raftkv.sim.workloads.redis_user import Gateways
 
 if TYPE_CHECKING:
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.replies.status import StatusReply
     from raftkv.sim.cluster import Cluster
 
 TIMEOUT_S = 2.0

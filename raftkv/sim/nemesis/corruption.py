@@ -13,7 +13,7 @@ from raftkv.sim.nemesis.table import Undo, fault, lasting, long_enough
 from raftkv.sim.process import DaemonProcess
 from raftkv.sim.scenario import draw
 from raftkv.storage.memory import STATE_FILE, Write
-from raftkv.storage.wal_format import BATCH_HEADER_BYTES, BATCH_MAGIC, BLOCK_BYTES
+from raftkv.storage.wal.format import BATCH_HEADER_BYTES, BATCH_MAGIC, BLOCK_BYTES
 
 JUDGED_S = 2.0
 """Within this time a replica that came back with old data has heard from its leader whether it may stay."""

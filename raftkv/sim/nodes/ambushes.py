@@ -10,9 +10,8 @@ from itertools import combinations
 
 from raftkv.client.admin import nodes
 from raftkv.client.controllers import Controllers
-from raftkv.daemons.controller import ControllerRole
+from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.node.directory import DOWN_SUFFIX
-from raftkv.protocol.node_messages import Report
 from raftkv.protocol.node_records import (
     CONTROLLERS,
     SHARDKV,
@@ -23,6 +22,7 @@ from raftkv.protocol.node_records import (
     NodeState,
     initial_assignments,
 )
+from raftkv.protocol.replies.nodes import Report
 from raftkv.sim.loop import SimLoop
 from raftkv.sim.network import cut_between
 from raftkv.sim.nodes.faults import Script, Stage, Until, add_machine, script

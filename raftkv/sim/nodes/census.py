@@ -14,8 +14,8 @@ from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.nodes.facts import SILENT_S
 from raftkv.machines.nodes.table import Table
-from raftkv.protocol.node_messages import Fault, ReplicaStatus, Report
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, AssignmentState, GroupId
+from raftkv.protocol.replies.nodes import Fault, ReplicaStatus, Report
 from raftkv.raft.invariants import violated
 from raftkv.raft.membership import Membership
 from raftkv.sim.invariants import HELD, GroupInvariants

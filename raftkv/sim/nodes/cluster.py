@@ -5,12 +5,12 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from raftkv.daemons.controller import ControllerRole
+from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.last_words import fault_of
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.options import HEARTBEAT_MS_MAX, HEARTBEATS_PER_TIMEOUT_MIN, DaemonOptions
-from raftkv.protocol.node_messages import Duties, Fault
 from raftkv.protocol.node_records import CONTROLLER, COORDINATOR, SHARDKV, GroupState
+from raftkv.protocol.replies.nodes import Duties, Fault
 from raftkv.sim.auth.credentials import SeededKey
 from raftkv.sim.cluster import PORT, Cluster, Group, redis_address
 from raftkv.sim.nodes import convergence

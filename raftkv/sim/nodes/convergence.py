@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from raftkv.daemons.controller import ControllerRole
+from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.node.directory import DAMAGED_SUFFIX
 from raftkv.daemons.node.redis_port import INTERVAL_S
 from raftkv.machines.nodes.scaling import coordinators_for

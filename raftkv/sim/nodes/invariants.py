@@ -12,12 +12,11 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.controller.reconciler import Reconciler
 from raftkv.daemons.node.directory import DAMAGED_SUFFIX
-from raftkv.daemons.reconciler import Reconciler
 from raftkv.machines.nodes.steps import MembersRequest, Transfers
 from raftkv.machines.nodes.table import Table
 from raftkv.protocol.levels import NODES_LEVEL
-from raftkv.protocol.node_messages import Orders, Report
 from raftkv.protocol.node_records import (
     CONTROLLERS,
     COORDINATOR,
@@ -31,6 +30,7 @@ from raftkv.protocol.node_records import (
     NodeState,
     PermitChange,
 )
+from raftkv.protocol.replies.nodes import Orders, Report
 from raftkv.raft.invariants import violated
 from raftkv.sim.probes import DECISIONS
 

@@ -17,8 +17,8 @@ from raftkv.daemons.node.node import NodeDaemon
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.supervised import replica_status
-from raftkv.protocol.node_messages import ChildMessage, ReplicaStatus
 from raftkv.protocol.node_records import GroupId
+from raftkv.protocol.replies.nodes import ChildMessage, ReplicaStatus
 from raftkv.sim.disk import Directory, Media, MediaFile, SimDisk
 from raftkv.sim.loop import Clock, SimLoop
 from raftkv.sim.network import Interface

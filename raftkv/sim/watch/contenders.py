@@ -16,7 +16,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.client.recipes.lock import Lock
 from raftkv.client.watch.events import Change
 from raftkv.protocol.errors import Conflict, LockLost, LockTimeout
-from raftkv.protocol.lock_messages import Process
+from raftkv.protocol.replies.locks import Process
 from raftkv.sim.scenario import draw
 from raftkv.sim.watch.oracle import Oracle
 

@@ -24,7 +24,7 @@ from raftkv.client.transactions import Transaction, TxnPhase
 from raftkv.client.txn.coordinators import Driver
 from raftkv.client.txn_status import TxnStatus
 from raftkv.protocol.errors import Aborted, OutcomeUnknown, RaftKVError
-from raftkv.protocol.txn_messages import State
+from raftkv.protocol.replies.transactions import State
 from raftkv.sim.check.history import History, Operation, Status, Step
 from raftkv.sim.probes import Probes
 from raftkv.sim.scenario import TxnPlan, draw

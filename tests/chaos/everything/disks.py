@@ -13,8 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.storage.rocks_manifest import read_listing
-from raftkv.storage.wal_format import SECTOR_BYTES
+from raftkv.storage.rocks.manifest import read_listing
+from raftkv.storage.wal.format import SECTOR_BYTES
 from tests.chaos.faults import LOOK_S
 from tests.chaos.members import replace_in_place, replaceable_group
 from tests.storage.test_wal_recovery import batch_positions

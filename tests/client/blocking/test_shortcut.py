@@ -28,13 +28,14 @@ from raftkv.client.sync import SyncRaftKV
 from raftkv.machines import results
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
-from raftkv.protocol import errors, messages, unpatched
+from raftkv.protocol import errors, messages
 from raftkv.protocol.credentials import Password
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown
 from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.messages import Hello, Verb
-from raftkv.protocol.reloading import REMOVAL_S
 from raftkv.protocol.requests.reads import FOLLOWER_OK
+from raftkv.protocol.runtime import unpatched
+from raftkv.protocol.security.reloading import REMOVAL_S
 from raftkv.protocol.tls import Tls, client_context, server_context
 from raftkv.protocol.transport.connection import Server
 from tests.client.fakes import (

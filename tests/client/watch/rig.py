@@ -7,7 +7,7 @@ from typing import Any
 
 from raftkv.client.kv import RaftKV
 from raftkv.client.watch.events import Change, Changes, Event, Progress, Reset, Synced
-from raftkv.daemons.shardkv.watches import Watches
+from raftkv.daemons.shardkv.watches.requests import Watches
 from raftkv.machines.slots import shard_of
 from raftkv.sim.cluster import Group, shards_of
 from raftkv.sim.process import DaemonProcess

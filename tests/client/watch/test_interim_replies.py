@@ -10,10 +10,10 @@ from raftkv.client.watch.cursors import decode_token
 from raftkv.client.watch.events import Change, Changes, Progress
 from raftkv.client.watch.polls import WAIT_S_MAX
 from raftkv.client.watch.sharing import BUSY_REPLIES_MIN
-from raftkv.daemons.shardkv import polls
+from raftkv.daemons.shardkv.watches import polls
 from raftkv.protocol.limits import WATCH_INTERIM_CHANGES_MAX
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.watch_messages import STREAMS
+from raftkv.protocol.replies.watches import STREAMS
 from tests.acceptance.rigs import Raw
 from tests.client.watch.rig import KEYS, Watcher, WatchRig, watches_of
 from tests.wire import WatchOp

@@ -21,9 +21,9 @@ from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Busy, OutcomeUnknown, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.replies.transactions import State, decode_state_reply
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.requests.commands import TxnRequest
-from raftkv.protocol.txn_messages import State, decode_state_reply
 from raftkv.sim.cluster import COORDINATORS_GID, Group, shards_of
 from raftkv.sim.process import DaemonProcess
 from tests.acceptance.kv_rig import Clerk, Rig

@@ -8,7 +8,7 @@ from raftkv.client.txn_status import TxnStatus
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import RaftKVError, Timeout
 from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
-from raftkv.protocol.txn_messages import State
+from raftkv.protocol.replies.transactions import State
 from raftkv.sim.cluster import Group
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig
 

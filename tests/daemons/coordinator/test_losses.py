@@ -9,7 +9,7 @@ from raftkv.machines.commands.controller import RegisterCoordinators
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, BadRequest
 from raftkv.protocol.levels import VOTES_LEVEL
-from raftkv.protocol.txn_messages import State
+from raftkv.protocol.replies.transactions import State
 from raftkv.sim.cluster import COORDINATORS_GID
 from raftkv.sim.invariants import GroupInvariants
 from raftkv.sim.process import DaemonProcess

@@ -19,7 +19,7 @@ from raftkv.daemons.group_calls import GroupCalls
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Busy, RaftKVError
 from raftkv.protocol.levels import PRESENT
-from raftkv.protocol.txn_messages import State
+from raftkv.protocol.replies.transactions import State
 from raftkv.sim.check.history import Status
 from raftkv.sim.cluster import Group
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels

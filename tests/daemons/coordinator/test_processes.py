@@ -20,7 +20,7 @@ from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Aborted, Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import Hello, Verb
-from raftkv.protocol.txn_messages import State, decode_state_reply
+from raftkv.protocol.replies.transactions import State, decode_state_reply
 from tests.cli.clusters import LocalCluster, run
 from tests.protocol.request_samples import decoded
 from tests.waiting import HANG_S, wait_until

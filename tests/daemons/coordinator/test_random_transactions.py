@@ -16,7 +16,7 @@ import pytest
 from raftkv.daemons.failpoints import NAMES
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Conflict, RaftKVError, WrongGroup
-from raftkv.protocol.txn_messages import State, decode_state_reply
+from raftkv.protocol.replies.transactions import State, decode_state_reply
 from raftkv.sim.check.history import Kind, Operation, Status, Step
 from raftkv.sim.check.transactions import check_transactions
 from raftkv.sim.cluster import shards_of

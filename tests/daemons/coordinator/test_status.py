@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftkv.client import txn_status
-from raftkv.protocol.txn_messages import State
+from raftkv.protocol.replies.transactions import State
 from tests.daemons.coordinator.rig import TxnClient, TxnRig
 
 pytestmark = pytest.mark.long

@@ -32,7 +32,7 @@ from raftkv.protocol.errors import (
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 from raftkv.protocol.messages import Verb
-from raftkv.protocol.txn_messages import State
+from raftkv.protocol.replies.transactions import State
 from raftkv.sim.cluster import COORDINATORS_GID, shards_of
 from tests.acceptance.rigs import Raw, Task
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels, check_outcome

@@ -25,8 +25,8 @@ from raftkv.protocol.errors import Aborted, Conflict, Expired
 from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.timeouts import VOTES_S_MIN
-from raftkv.protocol.txn_messages import State
 from raftkv.raft.entry import EntryKind
 from raftkv.sim.cluster import COORDINATORS_GID, Group, shards_of
 from raftkv.sim.process import DaemonProcess

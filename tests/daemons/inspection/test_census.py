@@ -12,7 +12,7 @@ from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import KIND_PAGE, Incarnation, ShardMeta, owner_id, pack_u64, pack_value
 from raftkv.machines.shard_states import ShardState
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 
 SHARD = Shard(0, ShardMeta(ShardState.SERVING, Incarnation(1, 0), 0, 0, 0), 3)
 KEYSPACE = KvMachine(1).keyspace

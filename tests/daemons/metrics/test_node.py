@@ -20,8 +20,8 @@ from raftkv.daemons.node.node import NodeDaemon
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.nodes.permits import PERMIT_S
-from raftkv.protocol.node_messages import Orders, ReplicaStatus
 from raftkv.protocol.node_records import AssignmentState, GroupId, NodeState, initial_assignments
+from raftkv.protocol.replies.nodes import Orders, ReplicaStatus
 from raftkv.raft.membership import NOBODY
 from raftkv.storage.disk import OsDisk
 from tests.cli.clusters import run

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.daemons.replica import catch_up
 from raftkv.raft.messages import AppendEntries, AppendReply, InstallSnapshot, Message, SnapshotReply
-from raftkv.storage.kept_log import KeptLog
+from raftkv.storage.wal.kept_log import KeptLog
 from tests.daemons.rig import Rig
 from tests.virtual import run_virtual
 

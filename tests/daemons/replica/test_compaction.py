@@ -12,7 +12,7 @@ from raftkv.daemons.replica import compaction
 from raftkv.daemons.replica.compaction import ENTRIES_PER_ITERATION, REST_BYTES_MIN, Compaction
 from raftkv.daemons.tasks import Tasks
 from raftkv.storage.disk import OsDisk
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from tests.virtual import run_virtual
 from tests.waiting import HANG_S
 

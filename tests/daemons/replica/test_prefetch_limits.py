@@ -14,7 +14,7 @@ from raftkv.machines.group.read_plans import PageLoader
 from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.engine import ScanHint
 from raftkv.storage.read_plan import HEAD, VALUE, ReadPlan
-from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 from tests.storage.helpers import run
 
 ROW_BYTES = 200_000

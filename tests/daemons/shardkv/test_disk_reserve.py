@@ -15,8 +15,8 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.commands.keys import Delete, Operate, Put
 from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.protocol.error_texts import is_out_of_space
-from raftkv.protocol.move_messages import DiskRoom
 from raftkv.protocol.parts import Part
+from raftkv.protocol.replies.migration import DiskRoom
 from raftkv.protocol.requests.migration import PausePops
 from tests.daemons.rig import CLIENT, Rig
 from tests.virtual import run_virtual

@@ -7,9 +7,9 @@ from raftkv.cli.output.forms import Forms, width_of
 from raftkv.client.recipes import holders
 from raftkv.daemons.shardkv import lock_holders, lock_listing
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.lock_messages import HeldLock, Process
-from raftkv.protocol.lock_messages import Holder as Described
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.replies.locks import HeldLock, Process
+from raftkv.protocol.replies.locks import Holder as Described
 from raftkv.protocol.requests.inspection import InspectHold
 from tests.client.lock_rig import Holder, replicated, rig  # noqa: F401
 from tests.daemons.access.rig import KEY, SecureRig

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftkv.daemons.shardkv.watches import TICK_S
+from raftkv.daemons.shardkv.watches.requests import TICK_S
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import LockTimeout, VersionMismatch
 from tests.client.lock_rig import TTL_S, replicated, rig, spy  # noqa: F401

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.daemons.replica.delays import BASE_PERIOD_MS, TARGET_MS, QueueingDelay
-from raftkv.daemons.shardkv.move_pacing import MEASURED_S, NormalLoad
+from raftkv.daemons.shardkv.migration.pacing import MEASURED_S, NormalLoad
 
 
 def test_only_latency_above_the_base_is_pressure():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.daemons.shardkv.outgoing_sizes import REFRESH_S, RETRY_S
+from raftkv.daemons.shardkv.migration.outgoing_sizes import REFRESH_S, RETRY_S
 from raftkv.machines.slots import shard_of
 from raftkv.storage.errors import CheckFailed
 from raftkv.storage.memory import MemoryEngine

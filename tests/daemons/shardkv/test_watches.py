@@ -9,12 +9,13 @@ import pytest
 
 from raftkv.client.watch.cursors import decode_token
 from raftkv.client.watch.stream import GONE_REASON
-from raftkv.daemons.shardkv import polls, watches
+from raftkv.daemons.shardkv.watches import polls
+from raftkv.daemons.shardkv.watches import requests as watches
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, RaftKVError, Unavailable
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.replies.watches import CONFIRMED, EXACT, GONE
 from raftkv.protocol.requests.reads import FOLLOWER_OK
-from raftkv.protocol.watch_messages import CONFIRMED, EXACT, GONE
 from tests.acceptance.rigs import Raw
 from tests.client.watch.rig import KEYS, LOG_BYTES, WatchRig, watches_of
 from tests.wire import TXN_DECIDE, TXN_PREPARE, WatchOp

@@ -30,7 +30,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.levels import FENCES_LEVEL, PRESENT
-from raftkv.protocol.watch_messages import COLLECTION, DELETE, EXPIRE, PUT, TTL
+from raftkv.protocol.replies.watches import COLLECTION, DELETE, EXPIRE, PUT, TTL
 from tests import wire as op
 from tests.machines.support import ADDRESSES, Client, Replica, config_command, one_group
 

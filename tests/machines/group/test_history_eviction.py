@@ -4,7 +4,7 @@ import pytest
 
 from raftkv.machines.group.history import ENTRY_POSITIONS, History
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_MIN
-from raftkv.protocol.watch_messages import PUT
+from raftkv.protocol.replies.watches import PUT
 
 
 @pytest.mark.parametrize("bytes_max", [WATCH_HISTORY_BYTES_MIN, 20_000])

@@ -17,8 +17,8 @@ from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.replies.watches import DELETE
 from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, Range
-from raftkv.protocol.watch_messages import DELETE
 from raftkv.storage.engine import Overlay, Reach
 from raftkv.storage.memory import MemoryEngine
 from tests import wire as op

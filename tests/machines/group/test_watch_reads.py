@@ -12,9 +12,9 @@ from raftkv.machines.group.watch_reads import EXAMINED_MAX, LISTED_MAX, Batch
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.limits import FRAME_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.messages import encode_reply
+from raftkv.protocol.replies.watches import CURRENT, DELETE, EXACT, GONE, PARTIAL, RESUMES, PollQuery
 from raftkv.protocol.requests.reads import KEYS_ONLY
 from raftkv.protocol.requests.watches import WatchPoll
-from raftkv.protocol.watch_messages import CURRENT, DELETE, EXACT, GONE, PARTIAL, RESUMES, PollQuery
 from raftkv.storage.engine import Reach
 from tests import wire as op
 from tests.machines.group.test_history import Group, commit, put

@@ -11,7 +11,6 @@ from raftkv.machines.nodes.scaling import coordinators_for
 from raftkv.machines.nodes.table import Table
 from raftkv.machines.nodes.targets import Targets
 from raftkv.protocol.levels import PRESENT
-from raftkv.protocol.node_messages import ChildReport, LeaderView, ReplicaStatus, Report
 from raftkv.protocol.node_records import (
     CONTROLLERS,
     COORDINATOR,
@@ -24,6 +23,7 @@ from raftkv.protocol.node_records import (
     Policy,
     initial_assignments,
 )
+from raftkv.protocol.replies.nodes import ChildReport, LeaderView, ReplicaStatus, Report
 from raftkv.raft.membership import Membership, Seat
 from tests.machines.nodes.model import store_of
 

@@ -12,7 +12,8 @@ from raftkv.machines.nodes import operations
 from raftkv.machines.nodes.facts import ClusterFacts
 from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.planner import plan
-from raftkv.protocol.node_messages import (
+from raftkv.protocol.node_records import COORDINATOR, SHARDKV, AssignmentState, GroupId, GroupState, Node, PermitChange
+from raftkv.protocol.replies.nodes import (
     ChildReport,
     Creation,
     Departure,
@@ -22,7 +23,6 @@ from raftkv.protocol.node_messages import (
     ReplicaStatus,
     Report,
 )
-from raftkv.protocol.node_records import COORDINATOR, SHARDKV, AssignmentState, GroupId, GroupState, Node, PermitChange
 from raftkv.protocol.requests.cluster import RemoveReplica
 from raftkv.raft.membership import Membership, Seat
 from tests.machines.support import Controllers

@@ -7,8 +7,8 @@ import pytest
 from raftkv.machines.nodes import operations, permits
 from raftkv.machines.nodes.overview import overview
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.node_messages import Departure, Fault
 from raftkv.protocol.node_records import SHARDKV, Node, NodeState
+from raftkv.protocol.replies.nodes import Departure, Fault
 from tests.machines.nodes.model import DELAY_S, Model
 
 GIB = 1 << 30

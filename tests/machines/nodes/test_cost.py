@@ -11,9 +11,9 @@ import pytest
 
 from raftkv.machines.nodes import leaders, operations
 from raftkv.machines.nodes.planner import plan
-from raftkv.protocol import long_work
-from raftkv.protocol.node_messages import Departure, Repair
 from raftkv.protocol.node_records import SHARDKV, Change, Group, GroupState
+from raftkv.protocol.replies.nodes import Departure, Repair
+from raftkv.protocol.runtime import long_work
 from tests.machines.nodes.large import LargeCluster
 
 GROUPS_PER_NODE = 4

@@ -9,8 +9,8 @@ import pytest
 from raftkv.machines.nodes import operations, permits
 from raftkv.machines.nodes.overview import overview
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.node_messages import Repair
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, AssignmentState, GroupId
+from raftkv.protocol.replies.nodes import Repair
 from tests.machines.nodes.model import DELAY_S, Model
 
 

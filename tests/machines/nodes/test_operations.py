@@ -6,8 +6,8 @@ import pytest
 
 from raftkv.machines.nodes import operations
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.node_messages import Creation, Departure, Repair
 from raftkv.protocol.node_records import Node, NodeState
+from raftkv.protocol.replies.nodes import Creation, Departure, Repair
 from tests.machines.nodes.large import LargeCluster
 from tests.machines.nodes.model import Model
 

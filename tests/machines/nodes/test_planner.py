@@ -12,8 +12,8 @@ from raftkv.machines.nodes.facts import FREE_BYTES_MIN
 from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.overview import overview
 from raftkv.machines.nodes.planner import plan
-from raftkv.protocol.node_messages import Fault, Repair
 from raftkv.protocol.node_records import CONTROLLERS, SHARDKV, AssignmentState, GroupId, NodeState
+from raftkv.protocol.replies.nodes import Fault, Repair
 from raftkv.raft.membership import FIRST_GIVEN
 from tests.machines.nodes.model import DELAY_S, Model
 from tests.virtual import count_calls

@@ -14,14 +14,14 @@ from msgspec import structs
 
 from raftkv.client.admin import drain, nodes
 from raftkv.client.rpc import calls
-from raftkv.daemons import controller
+from raftkv.daemons.controller import role as controller
+from raftkv.daemons.controller.reconciler import Reconciler
 from raftkv.daemons.coordinator import broadcasts
 from raftkv.daemons.node import children, directory, node
 from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded
 from raftkv.daemons.node.front import Front
 from raftkv.daemons.node.hangs import Activity, Silence
 from raftkv.daemons.node.redis_port import RedisPort
-from raftkv.daemons.reconciler import Reconciler
 from raftkv.daemons.redis import pipeline
 from raftkv.daemons.redis.execution import executor, router
 from raftkv.daemons.replica import reachability
@@ -49,8 +49,8 @@ from raftkv.machines.nodes.facts import Facts, GroupFacts, ReplicaFacts
 from raftkv.machines.nodes.observer import Observer
 from raftkv.machines.nodes.targets import Targets
 from raftkv.protocol.errors import NotLeader
-from raftkv.protocol.node_messages import Fault
 from raftkv.protocol.node_records import AssignmentState, Change, GroupState
+from raftkv.protocol.replies.nodes import Fault
 from raftkv.protocol.requests.nodes import NodeReport
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.peer_link import PeerLink

@@ -16,7 +16,7 @@ from raftkv.client.settings import age_text
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
-    from raftkv.protocol.inspect_messages import ClientsReply
+    from raftkv.protocol.replies.inspection import ClientsReply
 
 HOSTS_SHOWN = 3
 

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, Option
 from raftkv.cli.commands.admin.arguments import parse_gids, parse_groups, parse_number
-from raftkv.cli.commands.admin.backup_table import BACKUP, BACKUPS, RESTORE
+from raftkv.cli.commands.admin.backups.table import BACKUP, BACKUPS, RESTORE
 from raftkv.cli.commands.admin.clients import CLIENTS
 from raftkv.cli.commands.admin.events import EVENTS
 from raftkv.cli.commands.admin.hot import HOT
-from raftkv.cli.commands.admin.nodes_table import NODE_COMMANDS
-from raftkv.cli.commands.admin.shards_table import BALANCE, BY, DURATION, SHARDS
+from raftkv.cli.commands.admin.nodes.table import NODE_COMMANDS
+from raftkv.cli.commands.admin.shards.table import BALANCE, BY, DURATION, SHARDS
 from raftkv.cli.commands.admin.slow import SLOW
 from raftkv.cli.commands.admin.users_table import USER_COMMANDS
 from raftkv.cli.commands.admin.verify import VERIFY
@@ -37,8 +37,8 @@ async def join(session: Session, call: Call) -> Result:
     """Add groups to the shard map, so that shards migrate to them. Their addresses are checked first."""
     groups = await _joining_groups(session, call, call.words)
     from raftkv.cli.commands.admin.join_check import check_join, imbalance_of, silence_note
-    from raftkv.cli.commands.admin.node_notes import note_scale, policy_of
-    from raftkv.cli.commands.admin.redundancy import warn_after_change
+    from raftkv.cli.commands.admin.nodes.notes import note_scale, policy_of
+    from raftkv.cli.commands.admin.status.redundancy import warn_after_change
 
     client = session.controllers(call.options)
     timeout_s = session.timeout_s(call.options)
@@ -81,7 +81,7 @@ async def leave(session: Session, call: Call) -> Result:
 
     --force removes even the last group, with all data. --lost declares groups lost after their disks are gone.
     """
-    from raftkv.cli.commands.admin.node_notes import note_scale, policy_of
+    from raftkv.cli.commands.admin.nodes.notes import note_scale, policy_of
 
     if "salvaged" in call.options and not call.options.get("lost"):
         raise UsageError("Leave: --salvaged needs --lost")
@@ -130,7 +130,7 @@ async def move(session: Session, call: Call) -> Result:
 
 async def wait(session: Session, call: Call) -> Result:
     """Wait until every shard is served by its owner."""
-    from raftkv.cli.commands.admin.migration_wait import wait_for_all
+    from raftkv.cli.commands.admin.shards.migration_wait import wait_for_all
 
     await wait_for_all(session.controllers(call.options), str(call), session.timeout_s(call.options))
     return Done()
@@ -151,7 +151,7 @@ async def _finish(
     to group 2`. `also` are further shards to wait for, and `joined` the addresses of new groups.
     """
     if not call.options.get("no_wait"):
-        from raftkv.cli.commands.admin.migration_wait import wait_for_change, wait_for_level
+        from raftkv.cli.commands.admin.shards.migration_wait import wait_for_change, wait_for_level
 
         client = session.controllers(call.options)
         session.config_made = None if unchanged else config_num
@@ -172,7 +172,7 @@ async def _finish(
 
 async def _what_moved(session: Session, call: Call, config_num: int, shard: int | None) -> Result:
     """Return the result of a change that has succeeded, with its moves unless they can't be read."""
-    from raftkv.cli.commands.admin.migration_wait import moves_of
+    from raftkv.cli.commands.admin.shards.migration_wait import moves_of
     from raftkv.protocol.errors import RaftKVError
 
     session.config_made = config_num
@@ -194,7 +194,7 @@ async def plan(session: Session, call: Call) -> Result:
     if change == "balance":
         if words:
             raise UsageError("Plan Balance takes no groups: usage: Plan Balance --by size|load")
-        from raftkv.cli.commands.admin.balancing import plan_balance
+        from raftkv.cli.commands.admin.shards.balancing import plan_balance
 
         return await plan_balance(session, call)
     if change not in ("join", "leave"):
@@ -227,8 +227,8 @@ async def query(session: Session, call: Call) -> Result:
 
 async def status(session: Session, call: Call) -> Result:
     """Return the health of the whole cluster."""
-    from raftkv.cli.commands.admin.notices import client_certificate
-    from raftkv.cli.commands.admin.status import cluster_health
+    from raftkv.cli.commands.admin.status.command import cluster_health
+    from raftkv.cli.commands.admin.status.notices import client_certificate
 
     settings, timeout_s = session.settings, session.timeout_s(call.options)
     health = await cluster_health(session.controllers(call.options), settings.controllers, timeout_s)

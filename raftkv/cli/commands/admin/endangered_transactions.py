@@ -18,7 +18,7 @@ from raftkv.client.losses import Forecast
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
-    from raftkv.protocol.status import LockStatus, StatusReply
+    from raftkv.protocol.replies.status import LockStatus, StatusReply
 
 TRANSACTIONS_SHOWN_MAX: Final = 20
 KEYS_SHOWN_MAX: Final = 10

@@ -16,7 +16,7 @@ from raftkv.client.settings import parse_seconds
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
-    from raftkv.protocol.inspect_messages import HotReply
+    from raftkv.protocol.replies.inspection import HotReply
 
 DURATION_S_DEFAULT = 3.0
 KEYS_DEFAULT = 10
@@ -52,7 +52,7 @@ async def _hot(session: Session, call: Call) -> Result:
     from raftkv.cli.commands.progress import progress
     from raftkv.client.admin.inspection import inspect_all
     from raftkv.client.admin.status import STATUS_TIMEOUT_S
-    from raftkv.protocol.inspect_messages import SAMPLE_MS_MAX
+    from raftkv.protocol.replies.inspection import SAMPLE_MS_MAX
     from raftkv.protocol.requests.inspection import InspectHot
 
     duration_s = call.options.get("duration", DURATION_S_DEFAULT)

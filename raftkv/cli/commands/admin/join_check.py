@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.cli.commands.admin.redundancy import Placement, voters_of
-from raftkv.cli.commands.admin.replica_health import view_of
+from raftkv.cli.commands.admin.status.redundancy import Placement, voters_of
+from raftkv.cli.commands.admin.status.replica_health import view_of
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.output.forms import ranges
 from raftkv.cli.output.results import count
@@ -21,7 +21,7 @@ from raftkv.client.tasks import gather_ordered
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
     from raftkv.machines.shard_map import ShardMap
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.replies.status import StatusReply
 
 CHECK_TIMEOUT_S = 0.8
 EXCESS_MAX = 0.25

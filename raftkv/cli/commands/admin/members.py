@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.cli.command_table import Call
-from raftkv.cli.commands.admin.node_notes import warn_of_balancing
-from raftkv.cli.commands.admin.redundancy import Voter, voter, voters_of, warn_after_change
+from raftkv.cli.commands.admin.nodes.notes import warn_of_balancing
+from raftkv.cli.commands.admin.status.redundancy import Voter, voter, voters_of, warn_after_change
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, exit_code_of
 from raftkv.cli.output.printers import note
@@ -31,7 +31,7 @@ from raftkv.protocol.member_messages import MANAGED, MemberOp
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
     from raftkv.client.controllers import Controllers
-    from raftkv.protocol.status import StatusReply
+    from raftkv.protocol.replies.status import StatusReply
 
 POLL_S = 0.2
 TRANSFER_RETRY_S = 3.0

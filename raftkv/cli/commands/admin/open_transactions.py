@@ -13,7 +13,7 @@ from raftkv.client.admin.status import STATUS_TIMEOUT_S, leaders_of, poll_status
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
-    from raftkv.protocol.status import LockStatus, TransactionStatus
+    from raftkv.protocol.replies.status import LockStatus, TransactionStatus
 
 
 async def open_transactions(client: Controllers, timeout_s: float) -> Transactions:

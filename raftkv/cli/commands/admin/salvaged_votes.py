@@ -12,7 +12,7 @@ from raftkv.backup.contents import Contents
 from raftkv.backup.directory import Directory
 from raftkv.backup.errors import BackupError
 from raftkv.backup.lost_votes import Voters, approved, commit_approved
-from raftkv.cli.commands.admin.backup_errors import errors_with_advice
+from raftkv.cli.commands.admin.backups.errors import errors_with_advice
 from raftkv.cli.commands.admin.endangered_transactions import find_endangered
 from raftkv.cli.commands.progress import byte_progress
 from raftkv.cli.exit_codes import LocalFailure, exit_code_of

@@ -15,7 +15,7 @@ from raftkv.client.settings import age_text
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
-    from raftkv.protocol.inspect_messages import SlowReply, SlowRequest
+    from raftkv.protocol.replies.inspection import SlowReply, SlowRequest
 
 REQUESTS_DEFAULT = 20
 SYNC_AGE_S_MAX = 600

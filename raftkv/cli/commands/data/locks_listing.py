@@ -13,7 +13,7 @@ from raftkv.cli.output.results import Survey, count
 from raftkv.client.recipes.holders import SILENT_MS, GroupLocks, holder_text, list_locks
 from raftkv.client.settings import age_text
 from raftkv.protocol.errors import BadRequest, Busy, Denied
-from raftkv.protocol.lock_messages import HeldLock, Stop
+from raftkv.protocol.replies.locks import HeldLock, Stop
 
 if TYPE_CHECKING:
     from raftkv.client.kv import RaftKV

@@ -71,7 +71,7 @@ async def keep(session: Session, call: Call) -> Result:
 
 async def locks(session: Session, call: Call) -> Result:
     from raftkv.cli.commands.data.locks_listing import survey
-    from raftkv.protocol.lock_messages import SEARCH_MS_MAX
+    from raftkv.protocol.replies.locks import SEARCH_MS_MAX
 
     search_s = call.options.get("search", SEARCH_S_DEFAULT)
     if search_s * 1000 > SEARCH_MS_MAX:

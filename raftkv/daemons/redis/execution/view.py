@@ -24,7 +24,7 @@ from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.protocol.error_texts import IS_DAMAGED
 from raftkv.protocol.errors import BadRequest, TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from raftkv.protocol.long_work import note_work
+from raftkv.protocol.runtime.long_work import note_work
 
 TOO_LONG = f"ERR string exceeds maximum allowed size ({VALUE_BYTES_MAX} bytes)"
 KEY_TOO_LONG = f"ERR key exceeds maximum allowed size ({KEY_BYTES_MAX} bytes)"

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import NOT_AN_INT, SYNTAX, Refusal
-from raftkv.protocol.long_work import note_work
+from raftkv.protocol.runtime.long_work import note_work
 
 PATTERN_BYTES_MAX = 16 * 1024
 """How long a pattern may be: twice the longest key."""

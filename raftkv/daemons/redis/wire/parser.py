@@ -14,7 +14,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raftkv.protocol.long_work import note_work
+from raftkv.protocol.runtime.long_work import note_work
 
 BULK_BYTES_MAX: Final = 16 * 1024 * 1024
 """How long one argument may be: far more than a value may. So a command can refuse a value that is too large, and the

@@ -11,7 +11,7 @@ import re
 from typing import Any, Final
 
 from raftkv.protocol.credentials import SECRET_PREFIX
-from raftkv.protocol.long_work import note_work
+from raftkv.protocol.runtime.long_work import note_work
 
 
 class Status(bytes):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
-from raftkv.cli.commands.admin.migration_display import SOURCES_POLL_S_MAX, Estimates, Frame, Tracker
-from raftkv.cli.commands.admin.status import cluster_health
+from raftkv.cli.commands.admin.shards.migration_display import SOURCES_POLL_S_MAX, Estimates, Frame, Tracker
+from raftkv.cli.commands.admin.status.command import cluster_health
 from raftkv.cli.output.results import MoveHealth
 from raftkv.machines.shard_map import ShardMap
 from tests.cli.commands.admin.test_migration_wait import AFTER, GROUPS, Moving, leader, moving

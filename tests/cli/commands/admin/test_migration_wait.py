@@ -15,9 +15,9 @@ import pytest
 from prompt_toolkit.output import DummyOutput
 
 from raftkv.cli.command_table import parse
-from raftkv.cli.commands.admin import migration_wait
-from raftkv.cli.commands.admin.migration_wait import wait_for_change
-from raftkv.cli.commands.admin.status import cluster_health
+from raftkv.cli.commands.admin.shards import migration_wait
+from raftkv.cli.commands.admin.shards.migration_wait import wait_for_change
+from raftkv.cli.commands.admin.status.command import cluster_health
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.oneshot import interrupted, run_one
 from raftkv.cli.script import Script

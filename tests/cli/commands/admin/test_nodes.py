@@ -14,10 +14,10 @@ import pytest
 from rich.console import Console
 
 from raftkv.cli.command_table import parse
-from raftkv.cli.commands.admin import nodes as commands
-from raftkv.cli.commands.admin.node_report import NodeReport
-from raftkv.cli.commands.admin.notices import disks_of
-from raftkv.cli.commands.admin.status import cluster_health
+from raftkv.cli.commands.admin.nodes import commands
+from raftkv.cli.commands.admin.nodes.report import NodeReport
+from raftkv.cli.commands.admin.status.command import cluster_health
+from raftkv.cli.commands.admin.status.notices import disks_of
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.oneshot import execute, interrupted
 from raftkv.cli.session import Settings
@@ -30,9 +30,9 @@ from raftkv.client.admin.upgrade import releases
 from raftkv.client.losses import foresee
 from raftkv.protocol.errors import BadRequest, NotLeader, Unavailable
 from raftkv.protocol.member_messages import MANAGED
-from raftkv.protocol.node_messages import GroupSummary, NodeSummary, Overview, ReplicaSummary
 from raftkv.protocol.node_records import CONTROLLERS as CONTROLLER_GROUP
 from raftkv.protocol.node_records import Decision, GroupId, GroupState, Node, Policy
+from raftkv.protocol.replies.nodes import GroupSummary, NodeSummary, Overview, ReplicaSummary
 from raftkv.protocol.requests.nodes import GetOverview, NodesRequest
 from tests.cli.commands.admin.test_ctl import CONTROLLERS, healthy, run
 from tests.cli.commands.admin.test_members import World

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.cli.commands.admin.status import cluster_health
+from raftkv.cli.commands.admin.status.command import cluster_health
 from raftkv.cli.output.results import ClusterHealth
 from raftkv.client.admin.past_owners import LOOK_BACK_MAX, look_back
 from raftkv.machines.shard_map import ShardMap

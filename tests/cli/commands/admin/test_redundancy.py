@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv.cli.commands.admin.join_check import imbalance_of
-from raftkv.cli.commands.admin.redundancy import NO_GROUP_JOINED, Voter, redundancy_warnings
+from raftkv.cli.commands.admin.status.redundancy import NO_GROUP_JOINED, Voter, redundancy_warnings
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.output.health_forms import HEALTH
 from raftkv.cli.output.results import ClusterHealth, ReplicaHealth

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.cli.commands.admin.shard_report import ShardReport, ShardRow, size_causes
-from raftkv.cli.commands.admin.shards_table import SHARDS
+from raftkv.cli.commands.admin.shards.report import ShardReport, ShardRow, size_causes
+from raftkv.cli.commands.admin.shards.table import SHARDS
 from raftkv.cli.output.forms import width_of
 from raftkv.client.admin.inspection import inspect
 from raftkv.client.admin.shard_load import ShardLoad, loads_between

@@ -17,7 +17,7 @@ from raftkv.daemons.redis.wire.globs import Glob, scan_options
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import NOT_A_FLOAT, OK, SYNTAX, Refusal, format_double
 from raftkv.machines.collections.operations import LENGTH, OPERATIONS, Operation
-from raftkv.protocol.long_work import note_work
+from raftkv.protocol.runtime.long_work import note_work
 
 T = TypeVar("T")
 

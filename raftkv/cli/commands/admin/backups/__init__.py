@@ -1,0 +1,8 @@
+"""Backup, Backups and Restore.
+
+table            their command table entries
+backup, restore  Backup and Restore
+listing          Backups
+files            a backup's path, bucket or stream, and its key counts
+errors           reports failures with advice
+"""

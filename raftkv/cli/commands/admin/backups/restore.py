@@ -1,0 +1,366 @@
+"""Implements `raftkv-ctl Restore`: a full restore, selected keys or shards, users, or verification."""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftkv.backup.contents import Contents
+from raftkv.backup.directory import Advance, Directory, read_manifest
+from raftkv.backup.errors import BackupError
+from raftkv.backup.manifest import Manifest
+from raftkv.backup.outcomes import ask_outcomes
+from raftkv.backup.restoring import (
+    Gauge,
+    Mark,
+    Restoring,
+    bring_back,
+    cancel,
+    check_target,
+    floor_of,
+    level_of,
+    refuse_collections,
+    wait_until_open,
+)
+from raftkv.backup.scratch import scratch_directory
+from raftkv.backup.stream import StreamReader, open_stream
+from raftkv.backup.throttle import Throttle
+from raftkv.cli.command_table import Call
+from raftkv.cli.commands.admin.backups.errors import Advise, errors_with_advice
+from raftkv.cli.commands.admin.backups.files import (
+    bucket_argument,
+    count_contents,
+    is_bucket,
+    path_argument,
+    stream_descriptor,
+)
+from raftkv.cli.commands.progress import byte_progress, progress
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
+from raftkv.cli.output.forms import ranges, shards_text
+from raftkv.cli.output.printers import note
+from raftkv.cli.output.results import Done, Result, count, size_text
+from raftkv.cli.server_packages import missing_packages
+from raftkv.cli.words import show_word
+from raftkv.client.users import check_level
+from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated
+from raftkv.protocol.levels import COLLECTIONS_LEVEL
+from raftkv.protocol.users import Mode
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
+
+BAR_STEPS = 1_000
+KEYS_SHOWN = 20
+SOME_KEYS_RESTORED = "some keys may have been restored; it is safe to run the command again"
+CLOSED = "the cluster stays closed: run the same command to resume, or `raftkv-ctl Restore --cancel` to reopen it empty"
+OPENING = "the restore has ended, and each group reopens once the controllers notify it"
+AT_NEEDS_A_PLACE = "Restore: --at selects among the backups in a directory or bucket; it can't be used with one backup"
+SOME_USERS_RESTORED = "some users may have been restored; it is safe to run the command again"
+
+
+class _Source(NamedTuple):
+    """A backup whose manifest has been read. `load` puts its files into `directory` if need be, and verifies them."""
+
+    manifest: Manifest
+    directory: Directory
+    load: Callable[[Advance], Awaitable[None]]
+    cleanup: AsyncExitStack
+    is_stream: bool = False
+
+    async def open(self) -> Contents:
+        """Verify all files against the manifest, and open them."""
+        with byte_progress("Reading", self.manifest.size_bytes) as advance:
+            await self.load(advance)
+        return self.cleanup.enter_context(self.directory.contents(self.manifest))
+
+
+async def restore(session: Session, call: Call) -> Result:
+    _check_options(call)
+    with errors_with_advice(session, call, "the temporary directory ($TMPDIR)") as advise:
+        if call.options.get("cancel"):
+            return await _cancel(session, call, advise)
+        if problem := missing_packages("reading a backup", ("rocksdict",)):
+            raise BackupError(problem)
+        async with AsyncExitStack() as cleanup:
+            source = await _find(session, call, cleanup)
+            if not call.options.get("only_users"):
+                _check_shards(session, call, source.manifest)
+            if call.options.get("check"):
+                return await _check(await source.open(), call)
+            if call.options.get("users") or call.options.get("only_users"):
+                await _check_may_add_users(session, call)
+            if call.options.get("only_users"):
+                advise(SOME_USERS_RESTORED)
+                summary, users = await _restore_users(session, call, await source.open())
+                return Done(
+                    {"summary": f"{summary} as of {source.manifest.made}", "made": source.manifest.made, **users}
+                )
+            if "only" in call.options or "shards" in call.options:
+                return await _restore_selected(session, call, await source.open(), advise)
+            return await _restore_all(session, call, source, advise)
+
+
+def _check_options(call: Call) -> None:
+    given = {option.key for option in call.command.options} & call.options.keys()
+    if "cancel" in given and len(given) > 1:
+        raise UsageError("Restore: --cancel can't be combined with other options")
+    if "cancel" not in given and not call.words:
+        raise UsageError("Restore: specify the backup: its directory or s3:// URL, or - for standard input")
+    if "only_users" in given and given - {"only_users", "at"}:
+        raise UsageError("Restore: --only-users can't be combined with other options, except --at")
+    if "users" in given and given & {"check", "only", "shards"}:
+        raise UsageError("Restore: --users is for a full restore; --only-users restores the users alone")
+    if "only" not in given and ("into" in given or ("overwrite" in given and "shards" not in given)):
+        raise UsageError('Restore: --into and --overwrite need --only PREFIX; --only "" selects all keys')
+
+
+def _check_shards(session: Session, call: Call, manifest: Manifest) -> None:
+    """Raise BackupError if the backup lacks shards that the call needs. Warn of other gaps in a salvaged backup."""
+    everything = range(len(manifest.places))
+    wanted = set(call.options.get("shards", everything))
+    if max(wanted) not in everything:
+        raise BackupError(f"there is no shard {max(wanted)}: the backup has shards {ranges(everything)}")
+    if manifest.salvage is None:
+        return
+    stale, missing, omitted = (sorted(wanted.intersection(shards)) for shards in manifest.salvage)
+    held = ranges(sorted(set(everything).difference(manifest.salvage.missing, manifest.salvage.omitted)))
+    is_full_restore = not call.options.keys() & {"shards", "only", "check"}
+    if (omitted and is_full_restore) or ("shards" in call.options and (missing or omitted)):
+        raise BackupError(f"this backup was salvaged, and has only some shards: select from them with --shards {held}")
+    remarks = [
+        *([f"it lacks {shards_text([*missing, *omitted])}"] if missing or omitted else []),
+        *([f"the latest writes to {shards_text(stale)} may be missing"] if stale else []),
+        *(["so may any key ranges that the salvage reported as damaged"] if stale else []),
+    ]
+    note(f"{session.settings.program}: {call}: {'; '.join(['this backup was salvaged', *remarks])}")
+
+
+async def _find(session: Session, call: Call, cleanup: AsyncExitStack) -> _Source:
+    """Read the manifest of the backup that the command names."""
+    if is_bucket(call):
+        return await _find_in_bucket(session, call, cleanup)
+    path, at_ms = path_argument(call), call.options.get("at")
+    if call.words[0] != b"-" and stat.S_ISDIR(path.stat().st_mode):
+        directory = Directory(path)
+        directory.latest()  # raises if there is no backup, before a lock file is created
+        await cleanup.enter_async_context(directory.reading())
+        manifest = directory.latest(at_ms)
+        return _Source(manifest, directory, partial(directory.verify, manifest), cleanup)
+    if at_ms is not None:
+        raise UsageError(AT_NEEDS_A_PLACE)
+    if call.words[0] == b"-":
+        stream = StreamReader(stream_descriptor(session, call, sys.stdin, "standard input"), "standard input")
+    elif ".json" in (path.suffix, path.resolve().suffix):
+        manifest, directory = read_manifest(path), Directory(path.resolve().parent)
+        await cleanup.enter_async_context(directory.reading())
+        return _Source(manifest, directory, partial(directory.verify, manifest), cleanup)
+    else:
+        descriptor = await open_stream(path)
+        cleanup.callback(os.close, descriptor)
+        stream = StreamReader(descriptor, str(path))
+    manifest = await stream.announced()
+    unpacked = _scratch(cleanup, manifest, "unpack the stream")
+    return _Source(manifest, unpacked, partial(stream.unpack, manifest, unpacked), cleanup, is_stream=True)
+
+
+async def _find_in_bucket(session: Session, call: Call, cleanup: AsyncExitStack) -> _Source:
+    bucket, name = bucket_argument(session, call, may_name_manifest=True)
+    if name and "at" in call.options:
+        raise UsageError(AT_NEEDS_A_PLACE)
+    lease = await cleanup.enter_async_context(AsyncExitStack())
+    manifest = await lease.enter_async_context(bucket.reading(name, call.options.get("at")))
+    directory = _scratch(cleanup, manifest, "download the backup")
+
+    async def load(advance: Advance) -> None:
+        async with lease:
+            await bucket.download(manifest, directory, advance)
+
+    return _Source(manifest, directory, load, cleanup)
+
+
+def _scratch(cleanup: AsyncExitStack, manifest: Manifest, purpose: str) -> Directory:
+    directory = Directory(cleanup.enter_context(scratch_directory()))
+    if directory.free_bytes < manifest.size_bytes:
+        raise BackupError(
+            f"not enough disk space in {directory.path.parent} to {purpose} ({size_text(manifest.size_bytes)}): set "
+            "TMPDIR to another directory"
+        )
+    return directory
+
+
+async def _check(contents: Contents, call: Call) -> Result:
+    manifest = contents.manifest
+    keys, expiring, size_bytes = await count_contents(
+        contents, call.options.get("only", b""), call.options.get("shards")
+    )
+    summary = (
+        f"{count(keys, 'key')} ({expiring} expiring, {size_text(size_bytes)}) as of {manifest.made}, "
+        f"of cluster {manifest.cluster_id}"
+    )
+    found = {"keys": keys, "expiring": expiring, "bytes": size_bytes, "users": len(contents.users)}
+    summary += f", with {count(len(contents.users), 'user')}" if contents.users else ""
+    found["salvaged"] = manifest.salvage is not None
+    return Done({"summary": summary, "made": manifest.made, "cluster_id": manifest.cluster_id, **found})
+
+
+async def _restore_all(session: Session, call: Call, source: _Source, advise: Advise) -> Result:
+    manifest = source.manifest
+    async with session.own_backup_client(call.options) as client:
+        await check_target(client, session.kv(call.options))
+        # A directory or bucket is verified first, so that a damaged one changes nothing. A stream may take hours to
+        # read, so the cluster is closed to clients first.
+        verified = None if source.is_stream else await source.open()
+        if manifest.level >= COLLECTIONS_LEVEL and (level := await level_of(client)) < COLLECTIONS_LEVEL:
+            verified = verified or await source.open()
+            await refuse_collections(verified.pairs(), level)
+        try:
+            advise(CLOSED)
+            restoring = await Restoring.begin(client, manifest.id, floor_of(manifest, int(time.time() * 1000)))
+        except (BackupError, BadRequest, Denied, NotAuthenticated):
+            advise("")
+            raise
+        contents = verified or await source.open()
+        added, users = "", dict[str, int]()
+        if contents.users and not call.options.get("users"):
+            note(
+                f"{session.settings.program}: {call}: the backup has {count(len(contents.users), 'user')}, which only "
+                "--users restores; to add them afterwards, run the command with --only-users"
+            )
+        _note_requeued(session, call, contents)
+        shard, key, before, page = restoring.mark
+        if before or page:
+            note(f"{session.settings.program}: {call}: resuming after {count(before, 'key')}")
+        throttle = Throttle(call.options.get("rate", 0))
+        try:
+            with progress("Restore", BAR_STEPS, counted=False) as show:
+                gauge, began_s = Gauge(manifest, shard), time.monotonic()
+
+                def advance(mark: Mark) -> None:
+                    done = int(BAR_STEPS * gauge.share(mark.shard, restoring.stored_bytes))
+                    rate = int(restoring.stored_bytes / max(time.monotonic() - began_s, 0.001))
+                    show(done, f"{count(mark.pairs, 'key')}, {size_text(rate)}/s")
+
+                await restoring.fill(contents.pairs(start=(shard, key)), throttle, advance)
+            if call.options.get("users"):  # before the cluster opens, so that the same command resumes it
+                added, users = await _restore_users(session, call, contents)
+            advise("all keys are restored; if `raftkv-ctl Status` reports the cluster as closed, run the command again")
+            await restoring.complete()
+        except (BackupError, BadRequest):  # another client has ended the restore
+            advise("")
+            raise
+        advise(OPENING)
+        await wait_until_open(client)
+    keys = restoring.mark.pairs
+    summary = f"{count(keys, 'key')}{added and f' and {added}'} as of {manifest.made}"
+    return Done({"summary": summary, "made": manifest.made, "keys": keys, **users})
+
+
+def _note_requeued(session: Session, call: Call, contents: Contents) -> None:
+    requeued = contents.requeued(call.options.get("only", b""), call.options.get("shards"))
+    for is_dropped, fate in (
+        (False, "put back, so that jobs may run twice"),
+        (True, "left out, because the key has another type"),
+    ):
+        if keys := [each.key for each in requeued if each.is_dropped == is_dropped]:
+            note(
+                f"{session.settings.program}: {call}: {count(len(keys), 'element')} of unacknowledged blocking pops "
+                f"{fate}: {_keys_text(set(keys))}"
+            )
+
+
+def _keys_text(keys: set[bytes]) -> str:
+    more = f" and {len(keys) - KEYS_SHOWN} more" if len(keys) > KEYS_SHOWN else ""
+    return " ".join(map(show_word, sorted(keys)[:KEYS_SHOWN])) + more
+
+
+async def _check_may_add_users(session: Session, call: Call) -> None:
+    async with session.own_backup_client(call.options) as client:
+        check_level((await client.standing()).level.number)
+        await client.users()  # raises unless the client is an admin
+
+
+async def _restore_users(session: Session, call: Call, contents: Contents) -> tuple[str, dict[str, int]]:
+    """Create the backup's users. Return the text for the summary, and the fields for JSON."""
+    async with session.own_backup_client(call.options) as client:
+        added, lagging = await client.add_users(contents.users)
+        mode = Mode((await client.standing()).auth_mode)
+    kept = len(contents.users) - added
+    notes = {
+        "the backup has no users": not contents.users,
+        f"{count(kept, 'user')} already existed, and stayed unchanged": kept,
+        "restored users have the secrets and permissions of the backup, even revoked ones; check `Users`": added,
+        f"not yet applied by {', '.join(lagging)}": lagging,
+        f"the authentication mode stays {mode.name.lower()}; `Auth on` enforces permissions": added and mode != Mode.ON,
+    }
+    for text in (text for text, applies in notes.items() if applies):
+        note(f"{session.settings.program}: {call}: {text}")
+    return count(added, "user"), {"users": added, "users_kept": kept}
+
+
+async def _restore_selected(session: Session, call: Call, contents: Contents, advise: Advise) -> Result:
+    only: bytes = call.options.get("only", b"")
+    shards: frozenset[int] | None = call.options.get("shards")
+    if shards is not None:
+        await _ask_outcomes(session, call, contents, shards)
+    async with session.own_backup_client(call.options) as client:
+        level = (await client.standing()).level.number
+    if level < COLLECTIONS_LEVEL <= contents.manifest.level:
+        await refuse_collections(contents.pairs(only, shards=shards), level)
+    _note_requeued(session, call, contents)
+    into: bytes = call.options.get("into", only)
+    pairs = (pair._replace(key=into + pair.key[len(only) :]) for _, pair in contents.pairs(only, shards=shards))
+    stored: Counter[bool] = Counter()
+    incomplete: set[bytes] = set()
+    advise(SOME_KEYS_RESTORED)
+    with progress("Restore", None, counted=False) as show:
+
+        def done(is_stored: bool) -> None:
+            stored[is_stored] += 1
+            show(stored.total(), count(stored.total(), "key"))
+
+        throttle = Throttle(call.options.get("rate", 0))
+        try:
+            await bring_back(
+                session.kv(call.options), pairs, throttle, done, incomplete, overwrite="overwrite" in call.options
+            )
+        finally:
+            if incomplete:
+                advise(f"these collections may be incomplete: {_keys_text(incomplete)}; run the command again")
+    made = contents.manifest.made
+    if incomplete:
+        advise("")
+        raise BackupError(
+            f"{count(stored[True], 'key')} restored, but these collections are incomplete, because other clients "
+            f"changed them before their restore had finished: {_keys_text(incomplete)}; stop those clients, delete the "
+            "collections, and run the command again"
+        )
+    if not stored and "only" in call.options:
+        raise LocalFailure(f"{call}: no key in the backup of {made} begins with {show_word(only)}", ExitCode.NOT_FOUND)
+    kept = f"; {count(stored[False], 'key')} left as found, which --overwrite replaces" if stored[False] else ""
+    summary = f"{count(stored[True], 'key')} as of {made}{kept}"
+    return Done({"summary": summary, "made": made, "keys": stored[True], "kept": stored[False]})
+
+
+async def _ask_outcomes(session: Session, call: Call, contents: Contents, shards: frozenset[int]) -> None:
+    async with session.own_backup_client(call.options) as client:
+        now_ms = (await client.standing()).map_time_ms
+    for txid, keys in await ask_outcomes(session.kv(call.options), contents, shards, now_ms):
+        note(
+            f"{session.settings.program}: {call}: the cluster no longer knows the outcome of transaction {txid.hex()}, "
+            f"so its writes are not restored: {' '.join(map(show_word, keys))}"
+        )
+
+
+async def _cancel(session: Session, call: Call, advise: Advise) -> Result:
+    async with session.own_backup_client(call.options) as client:
+        await cancel(client)
+        advise(OPENING)
+        await wait_until_open(client)
+    return Done()

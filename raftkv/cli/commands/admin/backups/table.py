@@ -1,0 +1,197 @@
+"""The command table entries of `Backup`, `Backups` and `Restore`. Their handlers are imported lazily."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from raftkv.cli.command_table import Argument, Call, Command, Option, parse_bytes, parse_count
+from raftkv.cli.output.forms import Forms, printable
+from raftkv.cli.output.results import Result, size_text
+from raftkv.protocol.limits import SHARDS_MAX
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
+
+RATE_MIN = 64 << 10
+_RATE = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,3})?) ?(?:([kmg])i?)?b?(?:/s)?", re.ASCII | re.IGNORECASE)
+_SHARDS = re.compile(r"([0-9]{1,9})(?:-([0-9]{1,9}))?")
+_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?(?:Z|[+-]\d\d:\d\d)", re.ASCII)
+_UNITS = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
+
+_SUMMARY = Forms(
+    plain=lambda done: [f"OK {done.fields['summary']}"] if done.fields else ["OK"],
+    json=lambda done: {"ok": True, **done.fields},
+)
+
+
+def parse_rate(text: str) -> int:
+    """Convert a rate such as `500k`, `20M` or `1G` to bytes per second; 0 means no limit. Raises ValueError."""
+    found = _RATE.fullmatch(text)
+    rate = float(found[1]) * _UNITS[(found[2] or "").lower()] if found else -1
+    if rate != 0 and rate < RATE_MIN:
+        raise ValueError(
+            f"{text!r} is not a valid rate; use bytes per second (at least 64k), such as 20M, or 0 for no limit"
+        )
+    return int(rate)
+
+
+def parse_shards(text: str) -> frozenset[int]:
+    """Convert a list such as `3,5-7` to shard numbers. Raises ValueError."""
+    shards: set[int] = set()
+    for part in text.split(","):
+        found = _SHARDS.fullmatch(part.strip())
+        first, last = (int(found[1]), int(found[2] or found[1])) if found else (0, -1)
+        if not first <= last < SHARDS_MAX:
+            raise ValueError(f"{text!r} is not a list of shards; use numbers below {SHARDS_MAX}, such as 3,5-7")
+        shards.update(range(first, last + 1))
+    return frozenset(shards)
+
+
+def parse_timestamp(text: str) -> int:
+    """Convert an RFC 3339 time to Unix milliseconds. Raises ValueError.
+
+    A time without a fraction includes its whole second, because that is how the times of backups are printed.
+    """
+    from datetime import datetime
+
+    with suppress(ValueError):
+        if found := _TIMESTAMP.fullmatch(text.upper()):
+            moment = datetime.fromisoformat(found[0])
+            whole_ms = int(moment.replace(microsecond=0).timestamp()) * 1000
+            return whole_ms + (moment.microsecond // 1000 if found[1] else 999)
+    raise ValueError(
+        f"{text!r} is not a time with an offset; write it like 2027-01-31T09:30:00Z or 2027-01-31T10:30:00+01:00"
+    )
+
+
+def _backup_line(backup: Mapping[str, Any]) -> list[str]:
+    return [f"{backup['made']}  {size_text(backup['bytes']):>11}  {printable(backup['manifest'].encode())}"]
+
+
+async def _list(session: Session, call: Call) -> Result:
+    from raftkv.cli.commands.admin.backups.listing import list_backups
+
+    return await list_backups(session, call)
+
+
+async def _back_up(session: Session, call: Call) -> Result:
+    from raftkv.cli.commands.admin.backups.backup import back_up
+
+    return await back_up(session, call)
+
+
+async def _restore(session: Session, call: Call) -> Result:
+    from raftkv.cli.commands.admin.backups.restore import restore
+
+    return await restore(session, call)
+
+
+def _rate(default: str) -> Option:
+    return Option(
+        ("--rate",),
+        "rate limit in bytes per second, such as 20M; 0 for no limit",
+        parse_rate,
+        "RATE",
+        default,
+        variable=False,
+    )
+
+
+BACKUP = Command(
+    "Backup",
+    "save a consistent snapshot of all keys",
+    _back_up,
+    (Argument("DIR", completes="files"),),
+    (
+        Option(("--keep",), "retention: keep only the last N backups in DIR", parse_count, "N", variable=False),
+        _rate("64M"),
+    ),
+    "DIR is a directory, s3://BUCKET/PREFIX, or - for standard output. For a bucket, set AWS_ACCESS_KEY_ID,\n"
+    "AWS_SECRET_ACCESS_KEY, AWS_REGION and, unless it is at Amazon, AWS_ENDPOINT_URL.\n"
+    "The backup is online: reads continue, and writes pause briefly. Backups are incremental: only files that DIR\n"
+    "lacks are transferred, so the same command also resumes an interrupted backup.\n"
+    "All groups send at once, and --rate limits their total.\n"
+    "A stream is always a full backup: set -o pipefail; raftkv-ctl backup - | zstd > all.tar.zst",
+    ("Backup /backups/kv", "Backup /backups/kv --keep 7 --rate 20M", "Backup s3://backups/kv --keep 288"),
+    forms=_SUMMARY,
+    topic="Maintenance",
+)
+
+BACKUPS = Command(
+    "Backups",
+    "list the backups in a directory or bucket",
+    _list,
+    (Argument("PLACE", completes="files"),),
+    (),
+    "PLACE is a directory or s3://BUCKET/PREFIX. Prints one line per backup, oldest first: its time in UTC, its size\n"
+    "including shared files, and its manifest. Needs no cluster, and verifies no files: `Restore --check` does.\n"
+    "Exit code 1 if a manifest can't be read.",
+    ("Backups /backups/kv", "Backups s3://backups/kv -o json"),
+    forms=Forms(plain=_backup_line, json=dict),
+    topic="Maintenance",
+)
+
+RESTORE = Command(
+    "Restore",
+    "restore a backup, or some of its keys",
+    _restore,
+    (Argument("BACKUP", required=False, completes="files"),),
+    (
+        Option(
+            ("--at",), "use the newest backup that is not later than this", parse_timestamp, "TIMESTAMP", variable=False
+        ),
+        Option(("--check",), "only verify the backup and summarise its contents; needs no cluster", variable=False),
+        Option(
+            ("--only",),
+            "restore only keys that begin with PREFIX, using ordinary writes",
+            parse_bytes,
+            "PREFIX",
+            variable=False,
+            if_empty="restores all keys of the backup; the explicit form is --shards with all its shards",
+        ),
+        Option(
+            ("--shards",),
+            "restore only these shards of the backup, using ordinary writes",
+            parse_shards,
+            "3,5-7",
+            variable=False,
+        ),
+        Option(
+            ("--into",),
+            "with --only: replace that prefix with this PREFIX",
+            parse_bytes,
+            "PREFIX",
+            variable=False,
+            if_empty="removes the prefix from the restored keys; omit it to keep their names",
+        ),
+        Option(("--overwrite",), "with --only or --shards: overwrite existing keys", variable=False),
+        Option(("--users",), "also create the backup's users that don't exist, with their secrets", variable=False),
+        Option(("--only-users",), "like --users, but restore no keys", variable=False),
+        Option(("--cancel",), "cancel an unfinished restore and reopen the cluster, empty", variable=False),
+        _rate("0"),
+    ),
+    "Restores into an empty cluster with any number of groups, replicas and shards. With --only or --shards, restores\n"
+    "selected keys into a cluster that is in use, and deletes none. --shards refills a group's shards after\n"
+    "`Leave --lost`.\n"
+    "BACKUP is a backup directory or s3://BUCKET/PREFIX (its latest backup is used), a backup-NUMBER.json there, a\n"
+    "file written by `Backup -`, or - for standard input. Streams and buckets are copied to $TMPDIR first.\n"
+    "TIMESTAMP is in RFC 3339 with an offset, as `Backups` prints it.\n"
+    "The cluster is closed to clients until a full restore completes. Run the same command to resume an\n"
+    "interrupted restore.\n"
+    "Users are restored only on request, because a backup may hold secrets that were revoked since. Existing users\n"
+    "and the authentication mode never change.",
+    (
+        "Restore /backups/kv",
+        "Restore /backups/kv --users",
+        "Restore /backups/kv/backup-000007.json --check",
+        "Restore /backups/kv --only user:7: --into old:user:7:",
+        "Restore /backups/kv --shards 3,5",
+        "Restore s3://backups/kv --at 2027-01-31T09:30:00Z",
+    ),
+    writes=True,
+    forms=_SUMMARY,
+    topic="Maintenance",
+)

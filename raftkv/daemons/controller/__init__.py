@@ -1,0 +1,6 @@
+"""The controller role: serves and updates the shard map.
+
+role          the request handlers
+reconciler    places and repairs replicas on a cluster of nodes
+announcement  announces a replacement controller's address to all groups
+"""

@@ -1,0 +1,12 @@
+"""The records in replies. `requests/` declares the requests.
+
+status        the fields of the status reply
+migration     the replies in a shard migration
+transactions  the replies to transaction requests
+inspection    shard sizes, hot keys, slow requests and clients
+watches       the flags and reply codes of watches
+locks         the holder of a named lock
+nodes         nodes' reports and orders, and what operators see of them
+restores      the progress of a restore
+losses        groups and shards that were declared lost
+"""

@@ -1,0 +1,105 @@
+"""The one definition of the TLS policy: the protocol version, the trusted CAs, and the check of the host name.
+
+This module never prompts for a passphrase, and never trusts the system's CAs. One-shot commands import it, so it avoids
+slow imports, even `ssl`: the caller supplies the class of the context.
+"""
+
+from __future__ import annotations
+
+from _ssl import CERT_OPTIONAL, CERT_REQUIRED, PROTOCOL_TLS_CLIENT, PROTOCOL_TLS_SERVER, VERIFY_X509_PARTIAL_CHAIN
+
+from raftkv.protocol.runtime.signal_errors import Suppress
+from raftkv.protocol.security.pem_files import BadTls, PemFile, PemSource, read_tls_files
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import ssl
+    from ssl import SSLError
+else:
+    from _ssl import SSLError
+
+TLS_1_3 = 0x0304
+"""The protocol's own version number. `_ssl` has only a private name for it, which any Python release may change."""
+
+
+def new_client_context(
+    context_class: type[ssl.SSLContext], cert: PemSource | None, key: PemSource | None, ca: PemSource
+) -> ssl.SSLContext:
+    """Return a context that requires a server certificate whose subjectAltName has the host. Raise BadTls."""
+    context = _new_context(context_class, PROTOCOL_TLS_CLIENT, cert, key, ca)
+    context.hostname_checks_common_name = False
+    return context
+
+
+def new_server_context(
+    context_class: type[ssl.SSLContext],
+    cert: PemSource | None,
+    key: PemSource | None,
+    ca: PemSource,
+    clients_optional: bool,
+) -> ssl.SSLContext:
+    """Return a context that verifies client certificates, and requires one unless `clients_optional`. Raise BadTls."""
+    context = _new_context(context_class, PROTOCOL_TLS_SERVER, cert, key, ca)
+    context.verify_mode = CERT_OPTIONAL if clients_optional else CERT_REQUIRED  # type: ignore[assignment]
+    context.num_tickets = 0  # tickets are for resuming sessions, which nobody does
+    return context
+
+
+def _new_context(
+    context_class: type[ssl.SSLContext], protocol: int, cert: PemSource | None, key: PemSource | None, ca: PemSource
+) -> ssl.SSLContext:
+    """Return a context with the settings that clients and servers share. Raise BadTls."""
+    if (cert is None) != (key is None):
+        raise BadTls("--tls-cert and --tls-key must be given together")
+    cert, key, ca = read_tls_files(cert, key, ca)
+    context = context_class(protocol)
+    context.minimum_version = TLS_1_3  # type: ignore[assignment]
+    # An intermediate CA in --tls-ca is trusted by itself: with its root, all that the root vouches for would come in.
+    context.verify_flags |= VERIFY_X509_PARTIAL_CHAIN
+    if cert is not None and key is not None:
+        _load_certificate(context, cert, key)
+    _trust(context, ca, "--tls-ca")
+    return context
+
+
+def _load_certificate(context: ssl.SSLContext, cert: PemFile, key: PemFile) -> None:
+    is_encrypted = False
+
+    def no_passphrase() -> str:
+        nonlocal is_encrypted
+        is_encrypted = True
+        return ""
+
+    try:
+        cert.pass_to(lambda chain: key.pass_to(lambda path: context.load_cert_chain(chain, path, no_passphrase)))
+    except SSLError as error:
+        reason = getattr(error, "reason", None) or str(error)
+        _trust(type(context)(context.protocol), cert, "--tls-cert")
+        if reason in _MISMATCHES:
+            raise BadTls(f"--tls-key {key}: the key does not match the certificate in --tls-cert {cert}") from None
+        if is_encrypted:
+            raise BadTls(f"--tls-key {key}: the key is encrypted; a daemon can't prompt for a passphrase") from None
+        if reason in _WEAK:
+            raise BadTls(f"--tls-cert {cert}: too weak for OpenSSL ({reason_text(reason)})") from None
+        problem = _MALFORMED if b"PRIVATE KEY-----" in key.data else "the file contains no PEM private key"
+        raise BadTls(f"--tls-key {key}: {problem}") from None
+
+
+_MALFORMED = "the file has a malformed PEM block; check that it is complete, unindented, and has its line breaks"
+_MISMATCHES = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
+_WEAK = ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK")
+
+
+def _trust(context: ssl.SSLContext, file: PemFile, option: str) -> None:
+    """Have the context trust the certificates in a file. Raise BadTls if there is none, or one is malformed."""
+    with Suppress(SSLError):
+        file.pass_to(context.load_verify_locations)
+        if context.cert_store_stats()["x509"] > 0:  # 0: revocation lists only
+            return
+    problem = _MALFORMED if b"CERTIFICATE-----" in file.data else "the file contains no PEM certificate"
+    raise BadTls(f"{option} {file}: {problem}") from None
+
+
+def reason_text(reason: str) -> str:
+    """Convert OpenSSL's name of an error to text."""
+    return reason.replace("_", " ").lower()
