@@ -2,7 +2,10 @@
 
     process       the operating-system process: event loop, signals, exit status
     lifecycle     the signals and exit statuses that daemons and nodes share
-    daemon        assembles store, peers, replica and role
+    daemon        what lasts for the process: store, state machine, listeners and peers
+    member        what lasts from the group's bootstrap on: the replica and the role
+    context       what a member gives its role
+    unformed      the answers before the bootstrap
     founding      a replica's first start: the cluster ID and its first membership
     status        the reply to STATUS
     service       serves client and peer connections
@@ -20,6 +23,8 @@ The three roles, and their helpers:
     shardkv/      serves shards
     coordinator/  coordinates transactions that span groups
     map_follower  polls the controllers for the shard map
+    controller_view
+                  what a replica has heard from them
     map_deltas    sends a polling group only what has changed in the shard map
     join_addresses
                   keeps a group reachable that joined with wrong addresses

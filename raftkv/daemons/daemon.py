@@ -1,7 +1,7 @@
-"""The daemon lifecycle: assembles store, peers, replica and role, in the same way for every role.
+"""The daemon: what lasts for the whole process, such as the store, the listeners and the peers.
 
-The daemon opens the store, listens, waits for its group to bootstrap, and then participates in it. (Only a new group
-bootstraps, once all its replicas have connected.) On shutdown the daemon transfers leadership, finishes in-flight
+The daemon opens the store, listens, waits for its group to bootstrap, and then constructs its `Member`. (Only a new
+group bootstraps, once all its replicas have connected.) On shutdown the daemon transfers leadership, finishes in-flight
 requests and closes. Sockets and time come from the running loop and files from the `Disk`, so the simulator runs the
 same code.
 """
@@ -12,16 +12,13 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING
 
-from raftkv.daemons.access.freshness import confirm_table, controllers_are_open, warn_if_exposed
+from raftkv.daemons.access.freshness import warn_if_exposed
 from raftkv.daemons.access.logins import Logins
 from raftkv.daemons.certificate_watch import certificate_checks, follow_files, followed_files, warn_of_expiry
 from raftkv.daemons.client_connection import ClientConnection, Handlers, MakeClient
-from raftkv.daemons.controller.announcement import announce
-from raftkv.daemons.controller.role import ControllerRole
-from raftkv.daemons.coordinator.role import CoordinatorRole
+from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.dispatch import Dispatcher
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.founding import Founding
@@ -30,36 +27,30 @@ from raftkv.daemons.inspection.requests import InspectRequests
 from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.inspection.traces import Clock
 from raftkv.daemons.last_words import DataDamaged, ForGood, last_words
+from raftkv.daemons.member import Member, Role, RoleMachine
 from raftkv.daemons.options import ELECTION_TIMEOUT_MS_FOR_LEASES, DaemonOptions
-from raftkv.daemons.relay import Relay
-from raftkv.daemons.replica.backups import Backups
-from raftkv.daemons.replica.lag_probe import LagProbe
-from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers.peers import Peers
-from raftkv.daemons.replica.reachability import Reachability
 from raftkv.daemons.replica.readiness import DOUBTFUL, Check, readiness
 from raftkv.daemons.replica.replica import Replica
-from raftkv.daemons.replica.scrub import Scrub
 from raftkv.daemons.service import Service
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.status import PUBLIC_STATUS, StatusReporter
 from raftkv.daemons.tasks import Tasks
+from raftkv.daemons.unformed import unformed_handlers, unformed_status
+from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT, Release
 from raftkv.protocol.replies.status import StatusReply
-from raftkv.protocol.requests.backups import BackupRequest
-from raftkv.protocol.requests.cluster import ChangeMembers, Forwards, GetHealth, GetStatus, Transfer, UsersRequest
+from raftkv.protocol.requests.cluster import Forwards, GetHealth, GetStatus, UsersRequest
 from raftkv.protocol.requests.gateway import GatewayRequest
 from raftkv.protocol.requests.inspection import InspectClients, InspectEvents, InspectSlow
 from raftkv.protocol.requests.nodes import DialBack, ForwardRedis
 from raftkv.protocol.transport.connection import Server
 from raftkv.protocol.transport.holdings import Holdings
 from raftkv.protocol.users import MONITOR
-from raftkv.raft.config import RaftConfig
-from raftkv.raft.core import Raft
-from raftkv.raft.membership import FIRST_GIVEN
 from raftkv.storage.disk import Disk
 from raftkv.storage.engine import EngineFactory
 from raftkv.storage.errors import EngineFailed, StorageError
@@ -74,8 +65,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-PINNED_LOGS = 4
-"""The log may grow to so many times its usual limit while a follower still needs its entries."""
 HANDOVER_TIMEOUT_S = 2.0
 """How long a leader that stops waits for its successor."""
 DRAIN_TIMEOUT_S = 3.0
@@ -86,8 +75,6 @@ INTRODUCTION_S_MAX = 0.5
 """How long a daemon that starts waits for the first answers of the other replicas."""
 POLL_S = 0.005
 """How often a daemon that starts or stops checks the condition that it waits for."""
-
-Role = ControllerRole | ShardKvRole | CoordinatorRole
 
 
 class Daemon:
@@ -121,10 +108,8 @@ class Daemon:
         self._open_read_only = open_read_only
         self.strangers = strangers
         self._probes_lag = probes_lag
-        self._lag_probe: LagProbe | None = None
         self._launch_worker = launch_worker
         self._release = release
-        self._make_kv = make_kv
         self._make_client = make_client
         self.options = options
         self._pid = pid
@@ -139,15 +124,18 @@ class Daemon:
         self._tasks = Tasks(self._task_crashed)
         self._started_s = self._loop.time()
         self._store: Store | None = None
-        self._role: Role
+        self.machine: RoleMachine = (
+            make_kv(options.gid)
+            if options.role == "shardkv"
+            else (ShardMapMachine() if options.role == "controller" else CoordinatorMachine())
+        )
+        self._view = ControllerView(options.name)
         self._server: Server | None = None
         self._holdings = Holdings()
         self._redis: RedisListener | None = None
         self._stopping = False
-        self.replica: Replica | None = None
-        self.scrub: Scrub | None = None
-        self.reachability: Reachability | None = None
-        """Only under a node."""
+        self.member: Member | None = None
+        """None until the group has bootstrapped."""
 
     # ---- start
 
@@ -157,6 +145,44 @@ class Daemon:
         Raise StorageError if the data can't be used, and OSError if the daemon can't listen at an address. If that is
         the address for Redis clients, the error has it as `filename`.
         """
+        options, machine = self.options, self.machine
+        store = await self._open_store()
+        self.logins = Logins(options, store, machine.users)
+        if isinstance(machine, KvMachine):
+            self.logins.locked_keys = machine.participants.locked_keys
+        self._peers = Peers(
+            options,
+            store,
+            self._rng,
+            self._tasks,
+            formed=not store.is_fresh,
+            on_formed=lambda membership, hello: founding.group_formed(membership, hello),
+            fatal=lambda text: self._fatal(text if isinstance(text, ForGood) else ForGood(text)),
+        )
+        founding: Founding = Founding(options, store, self._peers, self._tasks, self._rng, self._begin)
+        handlers = self._own_handlers() | unformed_handlers(options, machine, self._tasks)
+        self._dispatcher = Dispatcher(options.name, handlers, machine.codec, self.logins, None)
+        self._service: Service = Service(
+            self._peers, self._dispatcher, options.name, self.logins, self.slow_log, self._make_client
+        )
+        self._service.on_controller = self._view.controller_is_at
+        self._reporter = StatusReporter(
+            options, store, self._peers, self._service, self.logins, self._pid, self._started_s
+        )
+        await self._listen(store)
+        if not store.is_fresh:
+            self.events.add("member", f"{self.events.own_place} has restarted with its data")
+            self._begin()
+        self._peers.start()
+        if options.cluster_key is None:
+            warn_if_exposed(options, is_on=False)
+        if followed_files(options):
+            self._tasks.start(follow_files(options.name, options), "follow-files")
+        if options.tls is not None:
+            self._tasks.start(warn_of_expiry(options.name, options.tls), "certificate-watch")
+        founding.start()
+
+    async def _open_store(self) -> Store:
         options = self.options
         cluster_id = b"" if options.supervision is None else options.supervision.cluster_id
         store = Store.open(
@@ -183,58 +209,27 @@ class Daemon:
             store.require_key(options.cluster_key is not None)
         elif store.identity.requires_key and options.cluster_key is None:
             self._fatal(ForGood(f"{options.name}: the cluster requires authentication; start with --cluster-key"))
-        if options.role == "controller":
-            self._role = ControllerRole(options, store, self._tasks)
-        elif options.role == "coordinator":
-            self._role = CoordinatorRole(options, store, self._tasks, self._rng, self._failpoints)
-        else:
-            machine = self._make_kv(options.gid)
-            self._role = ShardKvRole(options, store, machine, self._tasks, self._rng, self._failpoints)
-        self.logins = Logins(options, store, self._role.machine.users)
-        if isinstance(self._role, ShardKvRole):
-            self.logins.locked_keys = self._role.machine.participants.locked_keys
-        self._peers = Peers(
-            options,
-            store,
-            self._rng,
-            self._tasks,
-            formed=not store.is_fresh,
-            on_formed=lambda membership, hello: founding.group_formed(membership, hello),
-            fatal=lambda text: self._fatal(text if isinstance(text, ForGood) else ForGood(text)),
-        )
-        founding: Founding = Founding(options, store, self._peers, self._tasks, self._rng, self._begin)
-        self._members = Members(options, store, self._peers, self._tasks)
-        kv_machine = self._role.machine if isinstance(self._role, ShardKvRole) else None
-        self._backups = Backups(options.name, store, self._tasks, kv_machine, store.free_bytes)
+        return store
+
+    def _own_handlers(self) -> Handlers:
         inspect = InspectRequests(
-            options, self.slow_log, self.events, lambda: self._service.clients, lambda: self.gateway
+            self.options, self.slow_log, self.events, lambda: self._service.clients, lambda: self.gateway
         )
-        handlers: Handlers = {
+        return {
             GetStatus: self._status,
             GetHealth: self._health,
             Forwards: self._forwards,
             UsersRequest: self._refuse_users,
-            Transfer: self._transfer,
-            ChangeMembers: self._members.change,
-            BackupRequest: self._backups.handle,
             GatewayRequest: self._gateway,
-            DialBack: self._dial_back,
+            DialBack: self._refuse_dial_back,
             ForwardRedis: self._forward_redis,
             InspectSlow: inspect.slow,
             InspectEvents: inspect.events,
             InspectClients: inspect.clients,
-            **self._role.handlers,
         }
-        self._relay = Relay(options, store, self.logins, self._tasks)
-        dispatcher = Dispatcher(options.name, handlers, self._role.machine.codec, self.logins, self._relay)
-        self._service: Service = Service(
-            self._peers, dispatcher, options.name, self.logins, self.slow_log, self._make_client
-        )
-        self._reporter = StatusReporter(
-            options, store, self._peers, self._service, self.logins, self._pid, self._started_s
-        )
-        if not isinstance(self._role, ControllerRole):
-            self._service.on_controller = self._role.controller_is_at
+
+    async def _listen(self, store: Store) -> None:
+        options = self.options
         host, port = parse_address(options.listen)
         expected = options.peers[options.replica]
         if options.advertise is None and port != parse_address(expected)[1]:
@@ -262,17 +257,6 @@ class Daemon:
                 self._server.close()
             store.close()
             raise
-        if not store.is_fresh:
-            self.events.add("member", f"{self.events.own_place} has restarted with its data")
-            self._begin()
-        self._peers.start()
-        if options.cluster_key is None:
-            warn_if_exposed(options, is_on=False)
-        if followed_files(options):
-            self._tasks.start(follow_files(options.name, options), "follow-files")
-        if options.tls is not None:
-            self._tasks.start(warn_of_expiry(options.name, options.tls), "certificate-watch")
-        founding.start()
 
     async def introduce(self) -> None:
         """Wait until each of the other replicas has answered or can't be reached, but at most INTRODUCTION_S_MAX.
@@ -285,11 +269,11 @@ class Daemon:
     async def _listen_to_redis(self, store: Store) -> None:
         from raftkv.daemons.redis.listener import RedisListener
 
-        assert isinstance(self._role, ShardKvRole)
+        assert isinstance(self.machine, KvMachine)
         rng = random.Random(self._disk.entropy(16))
         self._redis = RedisListener(
             self.options,
-            self._role,
+            self.machine,
             store,
             self.logins,
             self.slow_log,
@@ -309,93 +293,28 @@ class Daemon:
             self._tasks.start(sharing, "redis-port")
 
     def _begin(self) -> None:
-        """Begin to take part in the group: make the `Replica` from the stored state, and start it."""
-        store = self._store
-        options = self.options
-        assert store is not None and store.membership is not None
-        raft = Raft(
-            RaftConfig(
-                replica=store.identity.number,
-                election_timeout_ms_min=options.election_timeout_ms,
-                election_timeout_ms_max=2 * options.election_timeout_ms,
-                heartbeat_ms=options.heartbeat_ms,
-                lease_reads=options.reads == "lease",
-                pin_log_bytes_max=PINNED_LOGS * options.snapshot_bytes,
-            ),
-            random.Random(self._rng.getrandbits(64)),
-            int(self._loop.time() * 1000),
-            hard_state=store.hard_state,
-            start_index=store.start_index,
-            start_term=store.start_term,
-            start_membership=store.membership,
-            entries=store.entries,
-            applied_index=store.applied.index,
-            stamp_ms=store.applied.stamp_ms,
-            is_doubtful=store.wal.is_doubtful,
-        )
-        store.entries = []
-        replica = Replica(
-            name=options.name,
-            raft=raft,
-            store=store,
-            machine=self._role.machine,
-            send=self._peers.transport.send,
-            address_of=self._peers.directory.address_of,
-            lagging=self._peers.versions.lagging,
-            tasks=self._tasks,
+        """Take part in the group from now on."""
+        self.member = member = Member(
+            self.options,
+            self.store,
+            self.machine,
+            peers=self._peers,
+            logins=self.logins,
+            view=self._view,
             events=self.events,
+            tasks=self._tasks,
+            rng=self._rng,
+            failpoints=self._failpoints,
             fatal=self._fatal,
-            snapshot_bytes=options.snapshot_bytes,
-            snapshot_entries=options.snapshot_entries,
-            snapshot_bytes_per_s=options.snapshot_bytes_per_s,
-            lease_reads=options.reads == "lease",
+            probes_lag=self._probes_lag,
         )
-        replica.on_role = self._role_changed
-        replica.on_applied = self._applied
-        replica.on_regressed = self._peers.inbound.regressed
-        replica.known_by_all = self._peers.versions.known_by_all
-        replica.peer_supports = self._peers.versions.supports
+        self.slow_log.timeline = timeline = member.replica.timeline
+        timeline.on_sync = self.slow_log.add_sync
         if self._clock is not None:
-            replica.timeline.use_real_clock(self._clock)
-        replica.timeline.on_sync = self.slow_log.add_sync
-        self.slow_log.timeline = replica.timeline
-        self.replica = replica
-        self._members.replica = self._relay.replica = self._backups.replica = replica
-        self._peers.attach(replica)
-        self._role.attach(replica)
-        self.logins.applied()
-        replica.start()
-        self._tasks.start(store.wal.keep_marking(), "log-mark")
-        self.scrub = Scrub(replica, replica.snapshots, options.scrub_interval_s, options.scrub_bytes_per_s)
-        self._tasks.start(self.scrub.run(), "scrub")
-        if options.cluster_key is not None:
-            self._tasks.start(self._confirm_users(replica), "confirm-users")
-        if options.supervision is not None:
-            self.reachability = Reachability(options, replica, self._tasks)
-            self._tasks.start(self.reachability.run(), "reachability")
-        if self._probes_lag:
-            self._lag_probe = LagProbe(replica, options.election_timeout_ms)
-            self._tasks.start(self._lag_probe.run(), "lag-probe")
-        if isinstance(self._role, ControllerRole) and store.identity.number >= FIRST_GIVEN:
-            self._tasks.start(announce(options, store, self._role.replicas), "announcement")
-
-    def _applied(self) -> None:
-        self.logins.applied()
-        self._role.applied()
-
-    async def _confirm_users(self, replica: Replica) -> None:
-        role, options = self._role, self.options
-        is_open = (
-            role.is_initialized
-            if isinstance(role, ControllerRole)
-            else partial(controllers_are_open, options, self.store)
-        )
-        await confirm_table(self.logins, replica, is_open)
-        warn_if_exposed(options, is_on=self.logins.is_on)
-
-    def _role_changed(self, role: str, term: int, leader: int | None) -> None:
-        self._members.role_changed(role)
-        self._role.role_changed(role, term, leader)
+            timeline.use_real_clock(self._clock)
+        self._dispatcher.replace(self._own_handlers() | member.handlers, member.relay)
+        if self._redis is not None and isinstance(member.role, ShardKvRole):
+            self._redis.gateway.local.role = member.role
 
     # ---- end
 
@@ -426,19 +345,20 @@ class Daemon:
 
     async def _disconnect(self) -> None:
         self._stopping = True
-        replica = self.replica
+        member = self.member
         if self._server is not None:
-            self._role.stop()
+            if member is not None:
+                member.role.stop()
+                member.relay.close()
             self._service.close()
             self.logins.audit.flush()
             self._peers.transport.close()
-            self._relay.close()
             if self._redis is not None:
                 await self._redis.close()
             await self._tasks.cancel_all()
-            if replica is not None:
-                replica.stop()
-                replica.snapshots.close()
+            if member is not None:
+                member.replica.stop()
+                member.replica.snapshots.close()
             self._server.close()
             await asyncio.sleep(0)  # let the farewells leave
 
@@ -482,7 +402,7 @@ class Daemon:
 
     def status(self, shows_secrets: bool = True) -> StatusReply:
         """Return the answer to a STATUS request. Without `shows_secrets` it has no keys and no transaction IDs."""
-        of_role = self._role.status(shows_secrets)
+        of_role = unformed_status(self.options.role) if self.role is None else self.role.status(shows_secrets)
         status = self._reporter.report(self.replica, self.readiness(), of_role, self._loop.time())
         if self._redis is not None and self.options.supervision is not None and self._redis.is_able:
             status["takes_redis"] = True
@@ -492,19 +412,19 @@ class Daemon:
         """Return the checks that say whether this replica can do its part. Each has what is wrong, or None."""
         if not self.serving:
             return [Check("started", "it is stopping" if self._stopping else "the data directory is being opened")]
-        role = self._role
-        config_num = role.machine.config_num if isinstance(role, ShardKvRole) else None
+        config_num = self.machine.config_num if isinstance(self.machine, KvMachine) else None
+        lag_probe = None if self.member is None else self.member.lag_probe
         waits_for = ", ".join(f"{peer} at {self.options.peers[peer]}" for peer in self._peers.bootstrap.missing())
         return [
             *certificate_checks(self.options.certificate_expiry),
             *readiness(
-                self.replica, waits_for, self._loop.time(), config_num, self._peers.bootstrap.admission, self._lag_probe
+                self.replica, waits_for, self._loop.time(), config_num, self._peers.bootstrap.admission, lag_probe
             ),
         ]
 
     @property
     def serving(self) -> bool:
-        """Whether the daemon has started and isn't stopping yet. Only then may `store` and `role` be used."""
+        """Whether the daemon has started and isn't stopping yet. Only then may `store` be used."""
         return self._server is not None and not self._stopping
 
     @property
@@ -513,8 +433,12 @@ class Daemon:
         return self._store
 
     @property
-    def role(self) -> Role:
-        return self._role
+    def replica(self) -> Replica | None:
+        return None if self.member is None else self.member.replica
+
+    @property
+    def role(self) -> Role | None:
+        return None if self.member is None else self.member.role
 
     @property
     def connections(self) -> int:
@@ -534,24 +458,13 @@ class Daemon:
         """The number of Redis clients that wait in a blocking command."""
         return 0 if self._redis is None else sum(session.is_blocked for session in self._redis.gateway.sessions)
 
-    def _transfer(self, client: ClientConnection, request_id: int, request: Transfer) -> None:
-        target = request.target
-        if self.replica is None:
-            raise Unavailable("the group has not bootstrapped yet")
-        voters = self.replica.raft.membership.voters
-        voter = next((voter for voter in voters if self._peers.directory.replica_id_of(voter) == target), target)
-        self.replica.transfer(None if target < 0 else voter)
-        client.reply(request_id, [])
-
     def _gateway(self, client: ClientConnection, request_id: int, request: GatewayRequest) -> None:
         if self._redis is None:
             raise BadRequest(f"{self.options.name} does not serve Redis clients: it runs without --redis-listen")
         client.reply(request_id, self._redis.gateway.bus.handle(request))
 
-    def _dial_back(self, client: ClientConnection, request_id: int, request: DialBack) -> None:
-        if self.reachability is None:
-            raise Unavailable("this daemon is not a member of a group that nodes run")
-        self.reachability.dial_back(client, request_id)
+    def _refuse_dial_back(self, client: ClientConnection, request_id: int, request: DialBack) -> None:
+        raise Unavailable("this daemon is not a member of a group that nodes run")
 
     def _forward_redis(self, client: ClientConnection, request_id: int, request: ForwardRedis) -> None:
         if self._redis is None or not self._redis.is_able or self._stopping or client.login.users_num >= 0:

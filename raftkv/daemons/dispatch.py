@@ -18,7 +18,7 @@ from raftkv.machines.commands.base import Command, Invalid
 from raftkv.machines.commands.controller import ControlCommand
 from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.commands.transactions import TxnCommand
-from raftkv.protocol.errors import BadRequest, Malformed, NotAuthenticated, RaftKVError, from_result
+from raftkv.protocol.errors import BadRequest, Malformed, NotAuthenticated, RaftKVError, Unavailable, from_result
 from raftkv.protocol.fields import Operation
 from raftkv.protocol.limits import LOGIN_FAILURES_MAX
 from raftkv.protocol.messages import Verb
@@ -27,6 +27,8 @@ from raftkv.protocol.requests.base import Request
 from raftkv.protocol.requests.cluster import Forwards
 from raftkv.protocol.requests.commands import ControlRequest, TxnRequest, WriteRequest
 from raftkv.protocol.requests.reads import Queue
+
+NOT_BOOTSTRAPPED: Final = "the group has not bootstrapped yet"
 
 _RELAY: Final = int(Verb.RELAY)
 _NO_COMMANDS: Final[dict[int, type[Command]]] = {}
@@ -40,19 +42,29 @@ _CARRIED: Final[dict[type[Request], type[Command]]] = {
 
 @final
 class Dispatcher:
-    """Serves the requests of all clients of one daemon. `codec` is that of its state machine."""
+    """Serves the requests of all clients of one daemon. `codec` is that of its state machine.
 
-    def __init__(self, name: str, handlers: Handlers, codec: Codec, logins: Logins, relay: Relay) -> None:
+    There is no `relay` before the group has bootstrapped.
+    """
+
+    def __init__(self, name: str, handlers: Handlers, codec: Codec, logins: Logins, relay: Relay | None) -> None:
         self._name = name
         self._codec = codec
         self._logins = logins
-        self._relay = relay
         self._requests = RequestKinds()
+        kinds: list[type[Operation]] = [*declared_requests(), *codec.kinds.values()]
+        self._guarded = frozenset([kind for kind in kinds if kind.needs_key or kind.is_audited or kind in COMMITS])
+        """The classes that need attention even if their connection may do everything."""
+        self.replace(handlers, relay)
+
+    def replace(self, handlers: Handlers, relay: Relay | None) -> None:
+        """Use these from now on, also for the connections that are open."""
+        codec = self._codec
+        self._relay = relay
         self._verbs = {_RELAY, *[int(kind.verb) for kind in handlers]}
         self._handlers: dict[object, Handler] = {}
         """The handler of each class of request or command. A request has that of its nearest base class."""
-        requests = declared_requests()
-        for request in requests:
+        for request in declared_requests():
             for parent in reversed(request.__mro__):
                 if parent in handlers:
                     self._handlers[request] = handlers[parent]
@@ -62,9 +74,6 @@ class Dispatcher:
                 carried = {number: kind for number, kind in codec.kinds.items() if issubclass(kind, base)}
                 self._commands[int(carrier.verb)] = carried
                 self._handlers.update(dict.fromkeys(carried.values(), handlers[carrier]))
-        kinds: list[type[Operation]] = [*requests, *codec.kinds.values()]
-        self._guarded = frozenset([kind for kind in kinds if kind.needs_key or kind.is_audited or kind in COMMITS])
-        """The classes that need attention even if their connection may do everything."""
 
     def dispatch(self, client: ClientConnection, request_id: int, verb: int, body: list[Any]) -> None:
         """Call the request's handler, forward it to the leader, or refuse it."""
@@ -94,9 +103,12 @@ class Dispatcher:
                 raise from_result(operation.refusal)
             if is_relayed and kind is Forwards:
                 raise BadRequest("FORWARDS can't be relayed")  # it would apply to the relay's own connection
-            if is_relayed and self._relay.is_needed():
-                self._relay.forward(client, request_id, verb, body)
-                return
+            if is_relayed:
+                if self._relay is None:
+                    raise Unavailable(NOT_BOOTSTRAPPED)
+                if self._relay.is_needed():
+                    self._relay.forward(client, request_id, verb, body)
+                    return
             handler = self._handlers.get(type(operation) if raw is None else kind)
             if handler is None:
                 raise BadRequest(f"{self._name} does not support this {Verb(verb).name} operation")

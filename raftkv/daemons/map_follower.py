@@ -14,17 +14,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Mapping
 from typing import TYPE_CHECKING
 
+from raftkv.daemons.context import Context
 from raftkv.daemons.control import control, known_controllers
+from raftkv.daemons.controller_view import TermView
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.map_deltas import KnownMap, decode_map
-from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import propose, raise_level
-from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.addresses import Addresses
 from raftkv.machines.commands.base import NO_SESSION, Command
 from raftkv.machines.commands.controller import ControlCommand, SetGroupAddresses
@@ -37,15 +36,12 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.machines.users import UserTable
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable, WrongPeer
 from raftkv.protocol.levels import MAP_DELTAS_LEVEL, USERS_LEVEL, VOTES_LEVEL
-from raftkv.protocol.limits import TIMESTAMP_AHEAD_MS_MAX
 from raftkv.protocol.messages import ConfigReply, Hello, decode_config_reply
-from raftkv.protocol.replies.losses import NOTHING_LOST
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.cluster import FetchUsers, GetConfig
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.users import Mode
 from raftkv.raft.membership import Membership
-from raftkv.storage.store import Store
 
 if TYPE_CHECKING:
     import ssl
@@ -76,7 +72,6 @@ CONFIG_BYTES_AT_ONCE = 8 * 1024
 """These limit the configurations in one entry, which blocks the event loop for about a microsecond per byte."""
 QUIET_S = 10.0
 """After this time without an answer the log says, once, that no controller answers."""
-HEARD_OF_MAX = 16
 LOCATING_LEVEL = 1
 """The level from which on the log says where members live, and the controllers keep a copy of that."""
 
@@ -84,90 +79,43 @@ Answer = tuple[ShardMap, ConfigReply]
 
 
 class ControllerPolls(ABC):
-    """Keeps asking the controllers while this replica leads its group; if one fails, it asks the next.
+    """Polls the controllers during one leader term, and keeps the view up to date. If one fails, it asks the next.
 
-    - `map_time_ms` is the latest map time that it has heard of since this replica leads; 0 before the first.
-    - `coordinators` has the addresses of each group of coordinators, by gid.
-    - `losses` says which groups were given up as lost.
-    - `next_level` is the controllers' level while this group is at an earlier one, else 0.
-    - `level_waits_for` says in words for people why the group can't go to that level yet; None if nothing prevents it.
-
-    `addresses` is what the group's log says of where others live.
+    `addresses` and `users` belong to the group's state machine.
     """
 
-    def __init__(
-        self, options: DaemonOptions, store: Store, addresses: Addresses, users: UserTable, rng: random.Random
-    ) -> None:
+    def __init__(self, context: Context, addresses: Addresses, users: UserTable) -> None:
+        options, replica, view = context.options, context.replica, context.view
         self._name = options.name
         self._options = options
         self._ssl = options.client_ssl
-        self._store = store
+        self._replica = replica
+        self._store = store = replica.store
+        self._view = view
+        self._term = view.term
         self._addresses = addresses
         self._users = users
         self._hello = named_client(options, store)
         self._calls = GroupCalls(self._hello, "controller", ssl=options.client_ssl)
-        self._heard_of: dict[str, None] = {}
-        """The addresses of controllers that have made themselves known, the latest last."""
         self._told: Hashable = None
         """What this leader has told the controllers last of where its group lives; None if nothing yet."""
         self._base: KnownMap | None = None
         """The latest map received on the current connection, if that controller sends deltas."""
-        self._rng = rng
+        self._rng = context.rng
         self._loop = asyncio.get_running_loop()
-        self.map_time_ms = 0
-        self._heard_s = 0.0
-        """When `map_time_ms` was last raised, in loop time."""
-        self._is_cut_off = False
-        """Whether no controller has answered this leader for QUIET_S."""
-        self.coordinators: dict[int, tuple[str, ...]] = {}
-        self.losses = NOTHING_LOST
-        self.replica: Replica | None = None
-        self.next_level = 0
-        self.level_waits_for: str | None = None
-
-    def time_now_ms(self) -> int:
-        """Estimate the present cluster time, even while no controller answers. Safety must not depend on it."""
-        if not self.map_time_ms:
-            return 0
-        return self.map_time_ms + int((self._loop.time() - self._heard_s) * 1000)
-
-    def check_timestamp(self, timestamp_ms: int, logged_ms: int) -> None:
-        """Raise Unavailable if a client's timestamp is so far ahead that its session or outcome would never be swept.
-
-        `logged_ms` is the cluster time in the group's log. The error is transient, because this leader may be the one
-        that is behind. A leader that has never reached a controller can't tell, and must keep serving.
-        """
-        if timestamp_ms <= logged_ms + TIMESTAMP_AHEAD_MS_MAX or (self._is_cut_off and not self.map_time_ms):
-            return
-        now_ms = max(logged_ms, self.time_now_ms())
-        if timestamp_ms > now_ms + TIMESTAMP_AHEAD_MS_MAX:
-            raise Unavailable(
-                f"the timestamp of the write or transaction ID, {timestamp_ms} ms, is in the future: cluster time at "
-                f"{self._name} is {now_ms} ms; timestamps must come from the controllers, not from a local clock"
-            )
-
-    def controller_is_at(self, address: str) -> None:
-        """Take note that a controller has said where it lives. All that were known may have moved."""
-        self._heard_of.pop(address, None)
-        self._heard_of[address] = None
-        if len(self._heard_of) > HEARD_OF_MAX:
-            del self._heard_of[next(iter(self._heard_of))]
 
     def _controllers(self) -> tuple[str, ...]:
-        return tuple(dict.fromkeys((*known_controllers(self._options, self._store), *self._heard_of)))
+        return tuple(dict.fromkeys((*known_controllers(self._options, self._store), *self._view.heard_of)))
 
-    def stop(self) -> None:
-        """Close the connections. `follow` must have been cancelled before."""
+    def close(self) -> None:
+        """Close the connections, and drop what was heard in this term. `follow` must have been cancelled before."""
         self._calls.close()
-        self.level_waits_for = None  # only a leader updates it
+        self._view.term = TermView()
 
     async def follow(self) -> None:
         """Keep asking the controllers, and act on their answers, until cancelled."""
-        self._told = None
-        self.map_time_ms = self.next_level = 0
         loop = self._loop
         heard_s = loop.time()
-        self._is_cut_off = False
         turn = self._rng.randrange(len(self._addresses.controllers or self._options.controllers))
         while True:
             controllers = self._controllers()
@@ -180,14 +128,14 @@ class ControllerPolls(ABC):
                     while True:
                         await self._poll(channel)
                         heard_s = loop.time()
-                        if self._is_cut_off:
+                        if self._term.is_cut_off:
                             log.info("%s: the controllers are responding again", self._name)
-                            self._is_cut_off = False
+                            self._term.is_cut_off = False
                 finally:
                     channel.close()
             except (RaftKVError, OSError) as error:
-                if loop.time() - heard_s > QUIET_S and not self._is_cut_off:
-                    self._is_cut_off = True
+                if loop.time() - heard_s > QUIET_S and not self._term.is_cut_off:
+                    self._term.is_cut_off = True
                     where = ", ".join(controllers)
                     log.warning("%s: no controller is responding at %s: %s", self._name, where, error)
             await asyncio.sleep(RETRY_S * (0.5 + self._rng.random()))
@@ -211,11 +159,11 @@ class ControllerPolls(ABC):
             raise Malformed(f"invalid response to a CONFIG request: {error}") from None
         if num == -1 and reply.level.number >= MAP_DELTAS_LEVEL:
             self._base = received
-        if reply.map_time_ms > self.map_time_ms:
-            self.map_time_ms = reply.map_time_ms
-            self._heard_s = self._loop.time()
-        self.coordinators = reply.coordinators
-        self.losses = reply.losses
+        if reply.map_time_ms > self._term.map_time_ms:
+            self._term.map_time_ms = reply.map_time_ms
+            self._term.heard_s = self._loop.time()
+        self._view.coordinators = reply.coordinators
+        self._view.losses = reply.losses
         return received.shard_map, reply
 
     async def _follow_level(self, reply: ConfigReply) -> None:
@@ -223,20 +171,19 @@ class ControllerPolls(ABC):
 
         If that has to wait, note why.
         """
-        assert self.replica is not None
         level = reply.level
         if level.number <= self._store.level.number:
-            self.next_level, self.level_waits_for = 0, None
+            self._term.next_level, self._term.level_waits_for = 0, None
             return
-        self.next_level = level.number
+        self._term.next_level = level.number
         try:
-            self.replica.check_level(level)  # first, so that nothing is logged while a replica is away, maybe for days
+            self._replica.check_level(level)  # first, so that nothing is logged while a replica is away, maybe for days
             await self._prepare_level(reply)
-            await raise_level(self.replica, level)
-            self.level_waits_for = None
+            await raise_level(self._replica, level)
+            self._term.level_waits_for = None
         except Unavailable as error:
-            if self.level_waits_for != str(error):
-                self.level_waits_for = str(error)
+            if self._term.level_waits_for != str(error):
+                self._term.level_waits_for = str(error)
                 log.warning("%s: can't upgrade to cluster version %d yet: %s", self._name, level.number, error)
 
     async def _follow_users(self, channel: Channel, reply: ConfigReply) -> None:
@@ -250,8 +197,7 @@ class ControllerPolls(ABC):
 
         Each leader does so once, and again when the membership or the group's `standing` has changed.
         """
-        assert self.replica is not None
-        raft = self.replica.raft
+        raft = self._replica.raft
         seats = seats_of(raft.membership)
         level = min(self._store.level.number, reply.level.number)
         if not seats or level < LOCATING_LEVEL or raft.membership_index > raft.commit_index:
@@ -285,15 +231,14 @@ class ControllerPolls(ABC):
         """Do what must be done before the group's level is raised. Raise Unavailable while that isn't possible."""
 
     async def _log(self, command: Command) -> None:
-        assert self.replica is not None
-        await propose(self.replica, command)
+        await propose(self._replica, command)
 
 
 class MapFollower(ControllerPolls):
     """Learns the shard map for a group that serves shards: logs each new configuration, and map time when it is due."""
 
-    def __init__(self, options: DaemonOptions, store: Store, machine: KvMachine, rng: random.Random) -> None:
-        super().__init__(options, store, machine.shards.addresses, machine.users, rng)
+    def __init__(self, context: Context, machine: KvMachine) -> None:
+        super().__init__(context, machine.shards.addresses, machine.users)
         self._machine = machine
 
     async def _poll(self, channel: Channel) -> None:
@@ -340,9 +285,8 @@ class MapFollower(ControllerPolls):
 
         The log of a new group has no addresses until it raises its cluster version, which needs all of its replicas.
         """
-        assert self.replica is not None
         gid, peers = self._options.gid, self._options.peers
-        if self._told is not None or seats_of(self.replica.raft.membership) or reply.level.number < LOCATING_LEVEL:
+        if self._told is not None or seats_of(self._replica.raft.membership) or reply.level.number < LOCATING_LEVEL:
             return
         if gid in latest.groups and set(latest.groups[gid]).isdisjoint(peers.values()):
             await self._control(SetGroupAddresses(*NO_SESSION, "shardkv", gid, 1, sorted(peers.items())), reply)

@@ -26,7 +26,6 @@ from raftkv.protocol.errors import (
     Unavailable,
 )
 from raftkv.protocol.transport.channel import Channel
-from raftkv.storage.store import Store
 
 ANSWER_TIMEOUT_S = 10.0
 """How long the leader may take: longer than a request waits for a lock."""
@@ -37,24 +36,22 @@ RELAYED_MAX = 1_000
 class Relay:
     """Forwards the requests inside RELAYs from one replica to the leader of its group."""
 
-    def __init__(self, options: DaemonOptions, store: Store, logins: Logins, tasks: Tasks) -> None:
-        self._hello = named_client(options, store, logins.forwarding_key)
+    def __init__(self, options: DaemonOptions, replica: Replica, logins: Logins, tasks: Tasks) -> None:
+        self._replica = replica
+        self._hello = named_client(options, replica.store, logins.forwarding_key)
         self._ssl = options.client_ssl
         self._tasks = tasks
         self._channels: dict[tuple[str, int], Channel] = {}
         self._dialling: dict[tuple[str, int], asyncio.Lock] = {}
         self._under_way = 0
-        self.replica: Replica | None = None
 
     def is_needed(self) -> bool:
         """Whether another replica has to answer. A leader handles the request itself."""
-        return self.replica is None or not self.replica.is_leader
+        return not self._replica.is_leader
 
     def forward(self, client: ClientConnection, request_id: int, verb: int, body: list[object]) -> None:
         """Send a checked request to the leader as it has arrived, with any fields that this release ignores."""
-        if self.replica is None:
-            raise Unavailable("the group has not bootstrapped yet")
-        refusal = self.replica.not_leader()
+        refusal = self._replica.not_leader()
         if refusal.leader_address is None:
             raise refusal
         if self._under_way >= RELAYED_MAX:

@@ -21,7 +21,7 @@ from raftkv.raft.membership import NOBODY
 
 if TYPE_CHECKING:
     from raftkv.daemons.daemon import Daemon
-    from raftkv.daemons.replica.replica import Replica
+    from raftkv.daemons.member import Member
 
 STATUS_S: Final = 0.25
 TEXT_CHARACTERS_MAX: Final = 400
@@ -38,26 +38,26 @@ def replica_status(daemon: Daemon) -> ReplicaStatus:
         store.level.number,
         problem and encodable(problem[:TEXT_CHARACTERS_MAX]),
         store.integrity.damage is not None,
-        _leader_view(daemon, replica) if replica is not None and is_established else None,
+        _leader_view(daemon.member) if daemon.member is not None and is_established else None,
         NOBODY if replica is None or replica.raft.leader is None else replica.raft.leader,
         daemon.redis is not None and daemon.redis.wants_shared,
         daemon.redis is not None and daemon.redis.has_shared,
     )
 
 
-def _leader_view(daemon: Daemon, replica: Replica) -> LeaderView:
-    raft = replica.raft
+def _leader_view(member: Member) -> LeaderView:
+    replica, raft, role = member.replica, member.replica.raft, member.role
     index = raft.membership_index if raft.membership_index <= raft.commit_index else -1
     unheard = tuple(raft.node.plans.unheard(replica.now_ms()))
     view = LeaderView(raft.committed_membership.encode(), index, unheard, plan_waits_for(replica))
-    if daemon.reachability is not None:
-        view = view._replace(unreachable=daemon.reachability.unreachable())
-    if isinstance(daemon.role, CoordinatorRole) and daemon.role.registration.waits_for:
-        view = view._replace(waits_for=f"it can't register yet: {daemon.role.registration.waits_for}")
-    if not isinstance(daemon.role, ShardKvRole):
+    if member.reachability is not None:
+        view = view._replace(unreachable=member.reachability.unreachable())
+    if isinstance(role, CoordinatorRole) and role.leader is not None and role.leader.follower.registration.waits_for:
+        view = view._replace(waits_for=f"it can't register yet: {role.leader.follower.registration.waits_for}")
+    if not isinstance(role, ShardKvRole):
         return view
-    view = view._replace(refusal=daemon.role.reserve.refusal)
-    machine = daemon.role.machine
+    view = view._replace(refusal="" if role.leader is None else role.leader.reserve.refusal)
+    machine = role.machine
     shards = machine.shards
     is_settled = shards.here.keys() == shards.serving.keys() == shards.ours and not machine.imports.releases
     return view._replace(

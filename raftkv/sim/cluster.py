@@ -146,7 +146,7 @@ class Group:
 def shards_of(process: DaemonProcess) -> KvMachine:
     """Return the state machine of a running replica, which knows the shards of its group and serves their keys."""
     assert process.daemon is not None
-    machine = process.daemon._role.machine
+    machine = process.daemon.machine
     assert isinstance(machine, KvMachine)
     return machine
 
@@ -534,7 +534,7 @@ class Cluster:
         """
         controllers = self.groups[0].processes[0].daemon
         assert controllers is not None
-        machine = controllers._role.machine
+        machine = controllers.machine
         assert isinstance(machine, ShardMapMachine)
         if len(machine.coordinators) < len(self.coordinator_groups) and machine.level >= VOTES_LEVEL:
             return f"only the coordinator groups {list(machine.coordinators)} have registered"

@@ -137,7 +137,7 @@ def _deadlines(process: DaemonProcess, replica: Replica) -> dict[str, float]:
     """Return the time limit, in seconds, of each liveness invariant that the replica has yet to satisfy."""
     limits_s = {}
     leader = replica.raft.leader
-    if replica.store.wal.is_doubtful and (leader is None or replica.peer_supports(leader, LOG_END_LEVEL)):
+    if replica.store.wal.is_doubtful and (leader is None or replica.peers.supports(leader, LOG_END_LEVEL)):
         limits_s["DoubtEnds"] = RECOVERY_S_MAX
     if replica.store.integrity.damage is None:
         if engine_of(replica).bad_block and process.checks_tables:

@@ -78,7 +78,8 @@ class CutInvariant:
         role = None if process.daemon is None else process.daemon.role
         if isinstance(role, ControllerRole):
             self.registered |= dict.fromkeys(role.machine.coordinators)
-        elif isinstance(role, CoordinatorRole) and (cuts := role._cuts) is not None:
+        elif isinstance(role, CoordinatorRole) and role.leader is not None:
+            cuts = role.leader.cuts
             gid, spacing_s = process.options.gid, cuts._next_s - cuts._loop.time()
             self.spaced_until_s = max(self.spaced_until_s, process.world.scheduler.now + spacing_s)
             may_cut = self.has_seen_fault or min(takewhile(gid.__ne__, self.registered), default=gid) >= gid

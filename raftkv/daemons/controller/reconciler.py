@@ -10,12 +10,14 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.context import Context
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import caught_up, propose
@@ -66,7 +68,6 @@ from raftkv.protocol.requests.nodes import (
 )
 from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
-from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.reconciler")
 
@@ -85,42 +86,44 @@ class _Reporter(NamedTuple):
     heard_s: float
 
 
-class Reconciler:
-    """Handles the verb NODES in a controller. `decisions` counts the changes that this process has made."""
+@dataclass(slots=True)
+class Totals:
+    """`decisions` counts the changes that a controller has made in all its terms as the leader."""
 
-    def __init__(self, options: DaemonOptions, store: Store, machine: ShardMapMachine, tasks: Tasks) -> None:
-        self.replica: Replica | None = None
-        self.decisions = 0
-        self._options = options
-        self._store = store
+    decisions: int = 0
+
+
+class Reconciler:
+    """The reconciler of one leader term, whose `tasks` run its loop."""
+
+    def __init__(self, context: Context, machine: ShardMapMachine, totals: Totals, tasks: Tasks) -> None:
+        self._options = options = context.options
+        self._replica = context.replica
+        self._store = store = context.replica.store
         self._machine = machine
+        self._totals = totals
         self._tasks = tasks
+        self._answering = context.tasks
+        """The tasks that owe a reply, and so must outlive the term."""
         self._loop = asyncio.get_running_loop()
         hello = named_client(options, store)
         self._calls = {
             role: GroupCalls(hello, role, ssl=options.client_ssl) for role in (CONTROLLER, COORDINATOR, SHARDKV)
         }
-        self._running: asyncio.Task[None] | None = None
         self._observer: Observer | None = None
-        """Set while this replica leads, once it has applied the entries of earlier terms."""
+        """Set once this leader has applied the entries of earlier terms, until its term ends."""
         self._reporters: dict[bytes, _Reporter] = {}
-        self._asking: dict[GroupId, asyncio.Task[None]] = {}
+        self._asking: set[GroupId] = set()
         self._refusals: dict[GroupId, str] = {}
         self._settled_at: dict[int, int] = {}
         """For each hand-started group, the configuration whose migrations it has completed."""
         self._changing = asyncio.Lock()
         self._wake = asyncio.Event()
+        if options.supervision is not None:
+            tasks.start(self._run(), "reconciler")
 
-    def role_changed(self, role: str) -> None:
-        self.stop()
-        if role == "leader" and self._options.supervision is not None:
-            self._running = self._tasks.start(self._run(), "reconciler")
-
-    def stop(self) -> None:
-        for task in filter(None, (self._running, *self._asking.values())):
-            task.cancel()
-        self._running = self._observer = None
-        self._reporters, self._asking, self._refusals = {}, {}, {}
+    def close(self) -> None:
+        self._observer = None
         for calls in self._calls.values():
             calls.close()
 
@@ -144,10 +147,9 @@ class Reconciler:
     # ---- the loop
 
     async def _run(self) -> None:
-        assert self.replica is not None
         while self._observer is None:
             try:
-                await caught_up(self.replica)
+                await caught_up(self._replica)
                 self._observer = Observer(self._loop.time())
             except RaftKVError:
                 await asyncio.sleep(BUSY_INTERVAL_S)
@@ -198,26 +200,20 @@ class Reconciler:
         return self._leading().observe(table, cluster, self._loop.time())
 
     def _leading(self) -> Observer:
-        if self.replica is None:
-            raise Unavailable("this controller is waiting for the other controllers to start")
-        if not self.replica.is_leader:
-            raise self.replica.not_leader()
-        if self._observer is None:
-            raise Busy("the controllers have just elected a leader")
+        if self._observer is None or not self._replica.is_leader:
+            raise not_reconciling(self._replica)
         return self._observer
 
     async def _commit(self, revision: int, config_num: int, change: Change | PermitChange) -> None:
-        assert self.replica is not None
         if isinstance(change, PermitChange):
-            await propose(self.replica, UpdatePermits(revision, msgpack.packb(change)))
+            await propose(self._replica, UpdatePermits(revision, msgpack.packb(change)))
         else:
-            await propose(self.replica, UpdateNodeTable(revision, config_num, msgpack.packb(change)))
-        self.decisions += 1
+            await propose(self._replica, UpdateNodeTable(revision, config_num, msgpack.packb(change)))
+        self._totals.decisions += 1
         self._record(f"decision {revision + 1}: {change.reason}")
 
     def _record(self, decision: str) -> None:
-        assert self.replica is not None
-        self.replica.events.add("repair", decision)
+        self._replica.events.add("repair", decision)
 
     # ---- requests to groups
 
@@ -231,10 +227,11 @@ class Reconciler:
             except RaftKVError as error:
                 self._refusals[group] = str(error)
             await asyncio.sleep(REPEAT_S)
-            del self._asking[group]
+            self._asking.remove(group)
 
         if group not in self._asking:
-            self._asking[group] = self._tasks.start(ask(), f"request to {group}")
+            self._asking.add(group)
+            self._tasks.start(ask(), f"request to {group}")
 
     async def _change_members(self, request: MembersRequest) -> None:
         role, gid = request.group
@@ -268,33 +265,13 @@ class Reconciler:
     # ---- requests from nodes and operators
 
     def handle(self, client: ClientConnection, request_id: int, request: NodesRequest) -> None:
-        if self._options.supervision is None:
-            raise BadRequest(
-                f"the cluster at {self._options.address} is a `raftkv local` or hand-started cluster, which runs "
-                "without `raftkv node` and so has no nodes; `raftkv-ctl status` shows its daemons"
-            )
-        if isinstance(request, (DescribeNode, StartController)):
-            client.reply(request_id, self._description() if isinstance(request, DescribeNode) else None)
-            return
         self._leading()
         if not isinstance(request, CreateCluster) and not self._machine.nodes.table.revision:
             raise Unavailable(NOT_INITIALIZED)
         if isinstance(request, NodeReport):
             client.reply(request_id, self._on_report(client, request.report))
         else:
-            self._tasks.start(self._serve_operator(client, request_id, request), request.display_name())
-
-    def _description(self) -> Description:
-        options, supervision, latest = self._options, self._options.supervision, self._machine.latest
-        assert supervision is not None
-        return Description(
-            Node(supervision.node, options.address, options.zone or ""),
-            supervision.join,
-            options.cluster_key is not None,
-            bool(supervision.cluster_id or self._machine.nodes.table.revision),
-            tuple(address for _, address in sorted(options.peers.items())),
-            options.shards if latest is None else latest.shards,
-        )
+            self._answering.start(self._serve_operator(client, request_id, request), request.display_name())
 
     def _on_report(self, client: ClientConnection, report: Report) -> Orders:
         table, now_s = self._machine.nodes.table, self._loop.time()
@@ -342,9 +319,8 @@ class Reconciler:
             raise Malformed(str(error)) from None
 
     async def _serve_operator(self, client: ClientConnection, request_id: int, request: NodesRequest) -> None:
-        assert self.replica is not None
         try:
-            await caught_up(self.replica)
+            await caught_up(self._replica)
             self._leading()
             reply = self.overview() if isinstance(request, GetOverview) else await self._execute(request)
         except RaftKVError as error:
@@ -388,3 +364,32 @@ class Reconciler:
         for node in nodes:
             self._leading().permitted(node, self._loop.time())
         return ""
+
+
+def not_reconciling(replica: Replica) -> RaftKVError:
+    return Busy("the controllers have just elected a leader") if replica.is_leader else replica.not_leader()
+
+
+def answer_locally(
+    options: DaemonOptions, machine: ShardMapMachine, client: ClientConnection, request_id: int, request: NodesRequest
+) -> bool:
+    """Answer a request that needs no leader, nor even a bootstrapped group. Return whether it was one."""
+    supervision = options.supervision
+    if supervision is None:
+        raise BadRequest(
+            f"the cluster at {options.address} is a `raftkv local` or hand-started cluster, which runs "
+            "without `raftkv node` and so has no nodes; `raftkv-ctl status` shows its daemons"
+        )
+    if isinstance(request, StartController):
+        client.reply(request_id, None)
+    elif isinstance(request, DescribeNode):
+        description = Description(
+            Node(supervision.node, options.address, options.zone or ""),
+            supervision.join,
+            options.cluster_key is not None,
+            bool(supervision.cluster_id or machine.nodes.table.revision),
+            tuple(address for _, address in sorted(options.peers.items())),
+            options.shards if machine.latest is None else machine.latest.shards,
+        )
+        client.reply(request_id, description)
+    return isinstance(request, (StartController, DescribeNode))

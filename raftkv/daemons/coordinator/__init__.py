@@ -1,6 +1,7 @@
 """The coordinator role: commits transactions that span several groups.
 
-    role               dispatches requests by verb, and polls the controllers for the shard map
+    role               dispatches requests
+    term               assembles the leader's parts for one term, and polls the controllers for the shard map
     registration       decides when a new group may register
     two_phase_commit   validates the leader's requests, and chooses the commit protocol
     voting             commits that the votes alone decide, and their recovery

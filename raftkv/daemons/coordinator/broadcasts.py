@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -38,7 +38,7 @@ BACKOFF_S_MAX = 1.0
 class Groups:
     """How the coordinators' leader reaches the groups, for one term. After `close` nothing is sent or delivered.
 
-    `gid` is that of the coordinators, and `term` the leader's.
+    `gid` is that of the coordinators, and `term` the leader's. `start` starts one of the term's `tasks`.
     """
 
     def __init__(
@@ -55,9 +55,8 @@ class Groups:
         self.failpoints = failpoints
         self.closed = False
         self._calls = calls
-        self._tasks = tasks
+        self.start = tasks.start
         self._rng = rng
-        self._running: dict[asyncio.Task[None], None] = {}
         self._asks: dict[int, asyncio.Semaphore] = {}
         self._gid = gid
         self._term = term
@@ -77,17 +76,8 @@ class Groups:
 
     def close(self) -> None:
         self.closed = True
-        self.outages.parked.clear()
-        for task in list(self._running):
-            task.cancel()
+        self.outages.close()
         self._calls.close()
-
-    def start(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Start a task that ends with the term."""
-        task = self._tasks.start(coroutine, name)
-        self._running[task] = None
-        task.add_done_callback(self._running.pop)
-        return task
 
     def jittered_s(self, backoff_s: float) -> float:
         return backoff_s * (0.5 + self._rng.random() / 2)

@@ -61,6 +61,10 @@ class Outages:
         self._is_wake_due = False
         locations.on_change = self._wake_soon
 
+    def close(self) -> None:
+        self.parked.clear()
+        self._locations.on_change = lambda: None  # they outlive the term
+
     def note(self, gid: int, answer: Any) -> None:
         """Take a group's answer to a request into account."""
         if _is_result(answer):

@@ -61,7 +61,7 @@ class TwoPhaseCommit:
         await self._commits.log_ends()
 
     def stop(self) -> None:
-        """Cancel all work, because this replica no longer leads. Answer waiting requests with OutcomeUnknown."""
+        """Answer waiting requests with OutcomeUnknown. The tasks of the term must have been cancelled before."""
         self._groups.close()
         self.gate.stop()
         self._logged.abandon()

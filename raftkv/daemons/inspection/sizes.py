@@ -55,7 +55,7 @@ class Sizes:
         self._applied_index = 0
 
     def handle(self, client: ClientConnection, request_id: int, request: InspectSizes) -> None:
-        self._serving.require_replica().check_readable()
+        self._serving.replica.check_readable()
         if request.shard < 0:
             client.reply(request_id, self._room())
             return
@@ -99,7 +99,7 @@ class Sizes:
         client.when_writable(lambda body: client.reply(request_id, body), reply)
 
     async def _page(self, client: ClientConnection, request: InspectSizes, scan: _Scan) -> SizeReply:
-        loop, replica = asyncio.get_running_loop(), self._serving.require_replica()
+        loop, replica = asyncio.get_running_loop(), self._serving.replica
         began_s = loop.time()
         while replica.applied_index < request.applied_index:
             if loop.time() - began_s > CATCH_UP_S:
@@ -120,7 +120,7 @@ class Sizes:
                 return census.reply()
 
     def _census(self, client: ClientConnection, number: int, scan: _Scan) -> Census:
-        self._serving.require_replica().check_readable()
+        self._serving.replica.check_readable()
         shard = self._machine.shards.serving.get(number)
         if shard is None or (scan.census is not None and scan.census.shard.prefix != shard.prefix):
             raise Unavailable(f"shard {number} has migrated")

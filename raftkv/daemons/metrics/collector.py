@@ -12,7 +12,6 @@ from contextlib import suppress
 from typing import Any
 
 from raftkv import __version__
-from raftkv.daemons.controller.reconciler import Reconciler
 from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.daemon import Daemon
@@ -22,7 +21,11 @@ from raftkv.daemons.metrics.exposition import Labels, metrics_handler, probe_ans
 from raftkv.daemons.metrics.http_server import Answer, HttpServer
 from raftkv.daemons.metrics.meters import MeteredEngine, Meters
 from raftkv.daemons.shardkv.role import ShardKvRole
+from raftkv.daemons.shardkv.term import Totals
+from raftkv.daemons.unformed import ROLE_REQUESTS
+from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import TxnState
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BY_CODE, NotLeader
@@ -89,7 +92,8 @@ class DaemonCollector:
     def _requests(self) -> dict[str, Any]:
         totals: dict[Labels, float] = {}
         durations: dict[Labels, Histogram] = {}
-        of_role = {kind.verb for kind in self._daemon.role.handlers} - {Verb.INSPECT}  # too rare for a series of zeros
+        of_role = {kind.verb for kind in ROLE_REQUESTS[self._daemon.options.role]}
+        of_role.discard(Verb.INSPECT)  # too rare for a series of zeros
         known = {*of_role, Verb.STATUS, Verb.TRANSFER, Verb.HEALTH, Verb.USERS}
         for number, meter in self._meters.requests.verbs.items():
             if number not in known and not meter.count:
@@ -126,7 +130,7 @@ class DaemonCollector:
         store, meters = self._daemon.store, self._meters
         engine = store.engine
         assert isinstance(engine, MeteredEngine)
-        replica, scrub = self._daemon.replica, self._daemon.scrub
+        replica, member = self._daemon.replica, self._daemon.member
         misses = {}
         if replica is not None:
             misses = {("prefetched",): replica.prefetcher.fetches, ("blocking",): replica.prefetcher.blocking_reads}
@@ -147,8 +151,8 @@ class DaemonCollector:
             "raftkv_storage_damaged": store.integrity.damage is not None,
             "raftkv_storage_checked_bytes_total": store.integrity.read_bytes,
             "raftkv_wal_doubtful": store.wal.is_doubtful,
-            "raftkv_scrubs_total": 0 if scrub is None else scrub.passes,
-            "raftkv_scrub_age_seconds": 0 if scrub is None else scrub.age_s,
+            "raftkv_scrubs_total": 0 if member is None else member.scrub.passes,
+            "raftkv_scrub_age_seconds": 0 if member is None else member.scrub.age_s,
             "raftkv_snapshots_sent_total": 0 if replica is None else replica.snapshots.sent,
             "raftkv_snapshots_installed_total": 0 if replica is None else replica.snapshots.installed,
         }
@@ -161,7 +165,7 @@ class DaemonCollector:
             "raftkv_raft_term": raft.term if raft else 0,
             "raftkv_raft_is_leader": raft is not None and raft.role == "leader",
             "raftkv_raft_has_leader": raft is not None and raft.leader is not None,
-            "raftkv_raft_leader_changes_seen_total": replica.leader_changes if replica else 0,
+            "raftkv_raft_leader_changes_seen_total": replica.elections.leader_changes if replica else 0,
             "raftkv_raft_log_entries": raft.last_index - raft.start_index if raft else 0,
             "raftkv_raft_commit_index": raft.commit_index if raft else 0,
             "raftkv_raft_applied_index": replica.applied_index if replica else 0,
@@ -177,28 +181,27 @@ class DaemonCollector:
         }
 
     def _role(self) -> dict[str, Any]:
-        role = self._daemon.role
-        if isinstance(role, ControllerRole):
-            machine = role.machine
+        role, machine = self._daemon.role, self._daemon.machine
+        if isinstance(machine, ShardMapMachine):
             owners, groups = (machine.latest.owners, machine.latest.groups) if machine.latest is not None else ((), {})
             return {
                 "raftkv_controller_config_num": machine.config_num,
                 "raftkv_backup_age_seconds": -1 if machine.backup_age_ms is None else machine.backup_age_ms / 1000,
                 "raftkv_controller_shards": {(str(gid),): owners.count(gid) for gid in groups},
                 "raftkv_sessions": machine.sessions_in_memory,
-            } | _reconciler(role.reconciler)
-        if isinstance(role, ShardKvRole):
+            } | (_reconciler(role) if isinstance(role, ControllerRole) else {})
+        if isinstance(machine, KvMachine):
             gateway = self._daemon.gateway
-            return _shardkv(role) | {
+            return _shardkv(self._daemon, machine) | {
                 "raftkv_redis_blocked_clients": self._daemon.blocked_clients,
                 "raftkv_redis_oversized_commands_total": 0 if gateway is None else gateway.oversized.total,
             }
-        return _coordinator(role)
+        return _coordinator(role if isinstance(role, CoordinatorRole) else None)
 
 
-def _reconciler(reconciler: Reconciler) -> dict[str, Any]:
+def _reconciler(role: ControllerRole) -> dict[str, Any]:
     try:
-        overview = reconciler.overview()
+        overview = None if role.leader is None else role.leader.reconciler.overview()
     except NotLeader:
         overview = None
     if overview is None:
@@ -215,14 +218,15 @@ def _reconciler(reconciler: Reconciler) -> dict[str, Any]:
         "raftkv_repair_paused": overview.is_paused,
         "raftkv_repair_delay_seconds": policy.repair_after_ms / 1000,
         "raftkv_reconciler_waits": len(overview.waits),
-        "raftkv_reconciler_decisions_total": reconciler.decisions,
+        "raftkv_reconciler_decisions_total": role.totals.decisions,
     }
 
 
-def _shardkv(role: ShardKvRole) -> dict[str, Any]:
-    machine = role.machine
+def _shardkv(daemon: Daemon, machine: KvMachine) -> dict[str, Any]:
+    role = daemon.role if isinstance(daemon.role, ShardKvRole) else None
+    leader, totals = (role.leader, role.totals) if role else (None, Totals(daemon.options))
     states = [state for _, state in machine.shards.states()]
-    moves = role.moves.status()
+    moves, outgoing = (leader.moves.status(), leader.outgoing.status()) if leader else ([], [])
     return {
         "raftkv_config_num": machine.config_num,
         "raftkv_sessions": machine.sessions_in_memory,
@@ -234,32 +238,33 @@ def _shardkv(role: ShardKvRole) -> dict[str, Any]:
         "raftkv_migrations": len(moves),
         "raftkv_migrations_waiting": sum(move["waits_for"] is not None for move in moves),
         "raftkv_migration_age_seconds": max((move["age_s"] for move in moves), default=0),
-        "raftkv_migration_bytes_total": role.moves.copied_bytes,
-        "raftkv_migration_outgoing_bytes": sum(size_bytes for _, size_bytes in role.outgoing.status()),
-        "raftkv_migration_duration_seconds": role.moves.durations_s,
+        "raftkv_migration_bytes_total": totals.copies.copied_bytes,
+        "raftkv_migration_outgoing_bytes": sum(size_bytes for _, size_bytes in outgoing),
+        "raftkv_migration_duration_seconds": totals.migration_durations_s,
         "raftkv_txn_open": len({each.txid for each in machine.participants.in_doubt()}),
         "raftkv_txn_commits_total": {
-            ("one_group", outcome): role.commits[outcome] for outcome in ("committed", "aborted", "failed")
+            ("one_group", outcome): role.commits[outcome] if role else 0
+            for outcome in ("committed", "aborted", "failed")
         },
         "raftkv_locks_held": machine.participants.explicit_locks,
-        "raftkv_lock_waiters": role.waiting_for_locks,
-        "raftkv_watchers": len(role.watches),
-        "raftkv_watch_changes_total": role.watches.polls.changes_sent,
-        "raftkv_watch_gaps_total": role.watches.polls.positions_gone,
+        "raftkv_lock_waiters": role.waiting_for_locks if role else 0,
+        "raftkv_watchers": len(role.watches) if role else 0,
+        "raftkv_watch_changes_total": role.watches.polls.changes_sent if role else 0,
+        "raftkv_watch_gaps_total": role.watches.polls.positions_gone if role else 0,
         "raftkv_requeued_elements_total": {
-            (cause,): role.requeued[cause] for cause in ("disconnected", "unacknowledged")
+            (cause,): totals.requeued[cause] for cause in ("disconnected", "unacknowledged")
         },
-        "raftkv_dropped_elements_total": role.requeued["dropped"],
+        "raftkv_dropped_elements_total": totals.requeued["dropped"],
     }
 
 
-def _coordinator(role: CoordinatorRole) -> dict[str, Any]:
+def _coordinator(role: CoordinatorRole | None) -> dict[str, Any]:
     return {
-        "raftkv_config_num": role.config_num,
-        "raftkv_txn_open": role.open_count,
+        "raftkv_config_num": role.config_num if role else 0,
+        "raftkv_txn_open": role.open_count if role else 0,
         "raftkv_txn_commits_total": {
-            ("coordinated", "committed"): role.ended.get(TxnState.COMMITTED, 0),
-            ("coordinated", "aborted"): role.ended.get(TxnState.ABORTED, 0),
+            ("coordinated", "committed"): role.ended[TxnState.COMMITTED] if role else 0,
+            ("coordinated", "aborted"): role.ended[TxnState.ABORTED] if role else 0,
         },
     }
 

@@ -44,8 +44,8 @@ from raftkv.protocol.users import ADMIN
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Logins
     from raftkv.daemons.options import DaemonOptions
-    from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
+    from raftkv.machines.kv import KvMachine
     from raftkv.storage.store import Store
 
 BROADCAST_TIMEOUT_S = 1.0
@@ -65,7 +65,7 @@ class Gateway:
     def __init__(
         self,
         options: DaemonOptions,
-        role: ShardKvRole,
+        machine: KvMachine,
         store: Store,
         logins: Logins,
         slow_log: SlowLog,
@@ -77,7 +77,7 @@ class Gateway:
         answer_worker: Callable[[Gateway, WorkerJob, Ask | Lacks], Awaitable[Any]],
     ) -> None:
         self.options = options
-        self.role = role
+        self.machine = machine
         self.logins = logins
         self.slow_log = slow_log
         self.tasks = tasks
@@ -89,10 +89,10 @@ class Gateway:
         # The output of a generator reveals its state. So what clients see doesn't come from the one for secret IDs.
         public_rng = random.Random(logins.entropy(16))
         self.boot = self._last_id = public_rng.getrandbits(ID_BITS)
-        self.nodes = Nodes(options, role, rng, node_key(options, store)) if options.redis_mode == "cluster" else None
+        self.local = local = LocalStore(machine, store, rng, tasks)
+        self.is_cluster = options.redis_mode == "cluster"
+        self.nodes = Nodes(options, machine, local, rng, node_key(options, store)) if self.is_cluster else None
         """None outside of cluster mode, where commands are forwarded instead of redirected."""
-        self.is_cluster = self.nodes is not None
-        local = LocalStore(role, store, rng, tasks)
         kv = RaftKV(
             known_controllers(options, store),
             timeout_s=options.redis_timeout_s,
@@ -102,7 +102,7 @@ class Gateway:
         )
         kv._cluster.caller.waits_for_space = False  # a waiting push would hold up the pops of its key
         kv._cluster.pool.address = options.address
-        kv._cluster.router.more_controllers = lambda: role.machine.shards.addresses.controllers
+        kv._cluster.router.more_controllers = lambda: machine.shards.addresses.controllers
         self.pool = Pool(launch_worker, tasks)
         serves = (lambda key: local.shard_here(key) >= 0) if self.is_cluster else None
         self.runner = Runner(
@@ -171,7 +171,7 @@ class Gateway:
     @property
     def acts_as_master(self) -> bool:
         """Whether clients are told that this daemon is a master. Outside cluster mode every daemon accepts writes."""
-        return not self.is_cluster or self.executor.local.leads
+        return not self.is_cluster or self.local.leads
 
     # ---- the cluster version
 
@@ -202,7 +202,7 @@ class Gateway:
             raise Refusal(f"ERR {shown(args[0]).upper()} is not allowed {_TOO_EARLY}")
 
     def _groups(self) -> dict[int, tuple[str, ...]]:
-        return self.role.machine.groups if self.is_upgraded else {}
+        return self.machine.groups if self.is_upgraded else {}
 
     # ---- commands for all daemons
 

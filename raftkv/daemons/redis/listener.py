@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from raftkv.daemons.inspection.slow_log import SlowLog
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.replica.readiness import Check
-    from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
+    from raftkv.machines.kv import KvMachine
     from raftkv.protocol.replies.nodes import Origin
     from raftkv.protocol.transport.holdings import Holdings
     from raftkv.protocol.transport.strangers import Strangers
@@ -61,7 +61,7 @@ class RedisListener:
     def __init__(
         self,
         options: DaemonOptions,
-        role: ShardKvRole,
+        machine: KvMachine,
         store: Store,
         logins: Logins,
         slow_log: SlowLog,
@@ -73,9 +73,8 @@ class RedisListener:
     ) -> None:
         launch = launch_worker or ProcessWorker.launch
         self.gateway = Gateway(
-            options, role, store, logins, slow_log, tasks, rng, pid, launch, _answer_broadcast, _answer_worker
+            options, machine, store, logins, slow_log, tasks, rng, pid, launch, _answer_broadcast, _answer_worker
         )
-        self._role = role
         self._holdings = holdings
         self._server: asyncio.Server | None = None
         self._shared: asyncio.Server | None = None
@@ -89,7 +88,7 @@ class RedisListener:
         gateway = self.gateway
         assert gateway.options.redis_listen is not None
         self._server = await self._bind(gateway.options.redis_listen, strangers)
-        gateway.tasks.start(gateway.executor.local.watch_log(gateway.options.redis_timeout_s), "redis-log")
+        gateway.tasks.start(gateway.local.watch_log(gateway.options.redis_timeout_s), "redis-log")
         gateway.tasks.start(gateway.bus.watch(), "redis-bus")
         gateway.tasks.start(gateway.pool.watch(), "redis-pool")
         if gateway.nodes is not None:
@@ -112,7 +111,7 @@ class RedisListener:
     @property
     def is_able(self) -> bool:
         """Whether this is a voter of a joined group. Others may lack the shard map, and miss Pub/Sub messages."""
-        machine, replica = self._role.machine, self._role.replica
+        machine, replica = self.gateway.machine, self.gateway.local.replica
         is_joined = machine.config is not None and machine.gid in machine.config.groups
         return is_joined and replica is not None and replica.raft.node.is_voter
 

@@ -27,7 +27,8 @@ from raftkv.protocol.transport.channel import Channel
 
 if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions
-    from raftkv.daemons.shardkv.role import ShardKvRole
+    from raftkv.daemons.redis.execution.local import LocalStore
+    from raftkv.machines.kv import KvMachine
     from raftkv.protocol.credentials import ClusterKey
     from raftkv.protocol.replies.status import StatusReply
 
@@ -63,11 +64,17 @@ class Nodes:
     """All daemons of the cluster, as far as this one knows them."""
 
     def __init__(
-        self, options: DaemonOptions, role: ShardKvRole, rng: random.Random, key: ClusterKey | None = None
+        self,
+        options: DaemonOptions,
+        machine: KvMachine,
+        local: LocalStore,
+        rng: random.Random,
+        key: ClusterKey | None = None,
     ) -> None:
         self._key = key
         self._options = options
-        self._role = role
+        self._machine = machine
+        self._local = local
         self._rng = rng
         self._channels: dict[str, Channel] = {}
         self._listeners: dict[str, str] = {}
@@ -82,22 +89,21 @@ class Nodes:
 
     @property
     def config(self) -> ShardMap | None:
-        return self._role.machine.config
+        return self._machine.config
 
     def me(self) -> Node:
-        replica = self._role.replica
         listener = self._options.redis_address or ""
-        return Node(self._options.address, listener, self._options.gid, replica is not None and replica.is_leader)
+        return Node(self._options.address, listener, self._options.gid, self._local.leads)
 
     def leader(self, gid: int) -> Node | None:
         """The group's leader, if it and its listener are known."""
         if gid == self._options.gid:
-            replica = self._role.replica
+            replica = self._local.replica
             if replica is None:
                 return None
             address = self._options.address if replica.is_leader else replica.not_leader().leader_address
         else:
-            addresses = self._role.machine.groups.get(gid, ())
+            addresses = self._machine.groups.get(gid, ())
             leaders = [address for address in addresses if address in self._terms]
             address = max(leaders, key=self._terms.__getitem__, default=None)
         return None if address is None else self._node(address, gid, True)
@@ -109,7 +115,7 @@ class Nodes:
         answers: it keeps the commands until there is a leader. Some daemon has to be shown, because clients of Redis
         Cluster refuse a map with a hole in it.
         """
-        addresses = self._role.machine.groups.get(gid, ())
+        addresses = self._machine.groups.get(gid, ())
         nodes = [node for address in addresses if (node := self._node(address, gid, False)) is not None]
         leader = self.leader(gid)
 
@@ -132,7 +138,7 @@ class Nodes:
 
         Return None if that daemon isn't known, or is this one.
         """
-        machine = self._role.machine
+        machine = self._machine
         shards = machine.shard_count
         if not shards:
             return None
@@ -230,7 +236,7 @@ class Nodes:
             while True:
                 others = [
                     address
-                    for addresses in self._role.machine.groups.values()
+                    for addresses in self._machine.groups.values()
                     for address in addresses
                     if address != self._options.address
                 ]

@@ -123,7 +123,7 @@ class Pipeline:
             )
             if command.spec.is_collection:
                 if not self._gateway.has_collections:
-                    is_starting = self._gateway.role.machine.config_num <= 0
+                    is_starting = self._gateway.machine.config_num <= 0
                     raise Refusal(STARTING) if is_starting else no_collections(command.spec.name)
                 self._note_collections(command)
             if self._is_paused(command):

@@ -1,7 +1,8 @@
 """The replica runtime: the Raft core with its log, its state machine and its peers.
 
     replica       feeds events to the core and executes its actions
-    runtime       the small interface of a replica on which its parts depend
+    runtime       its interfaces: to its peers, to its listener and to its own parts
+    elections     counts and records leader changes
     writes        the queue of commands to propose, and the callers that wait for results
     reads         the queue of reads that wait until the applied state is recent enough
     delays        measures how long clients' requests queue, so that migrations can yield to them

@@ -36,7 +36,7 @@ from raftkv.raft.halt import Halt
 from raftkv.storage.checkpoint import Checkpoint
 from raftkv.storage.errors import StorageError
 from raftkv.storage.inspection import encode_sections
-from raftkv.storage.store import EngineCopy, Store
+from raftkv.storage.store import EngineCopy
 
 log = logging.getLogger("raftkv.daemons.replica")
 
@@ -75,37 +75,32 @@ class Backups:
     """
 
     def __init__(
-        self, name: str, store: Store, tasks: Tasks, machine: KvMachine | None, free_bytes: Callable[[], int]
+        self, replica: Replica, tasks: Tasks, machine: KvMachine | None, free_bytes: Callable[[], int]
     ) -> None:
-        self._name = name
-        self._store = store
+        self._replica = replica
+        self._name = replica.name
+        self._store = replica.store
         self._tasks = tasks
         self._machine = machine
         self._free_bytes = free_bytes
         self._copies: dict[int, _Copy] = {}
         """The copies by write barrier number, least recently used first."""
-        self.replica: Replica | None = None
 
     def handle(self, client: ClientConnection, request_id: int, request: BackupRequest) -> None:
-        replica = self.replica
-        if replica is None:
-            raise Unavailable("the group has not bootstrapped yet")
-        replica.halts.check_level()
+        self._replica.halts.check_level()
         if isinstance(request, (BackupHalt, BackupGoOn)):
             wanted = Halt(request.number, isinstance(request, BackupHalt))
-            replica.halts.propose(wanted, client.deliver, request_id)
+            self._replica.halts.propose(wanted, client.deliver, request_id)
         elif isinstance(request, BackupDrop):
             self._drop(request.number)
             client.reply(request_id, [])
         else:
-            self._tasks.start(self._answer(client, request_id, replica, request), "backup")
+            self._tasks.start(self._answer(client, request_id, request), "backup")
 
-    async def _answer(
-        self, client: ClientConnection, request_id: int, replica: Replica, request: BackupRequest
-    ) -> None:
+    async def _answer(self, client: ClientConnection, request_id: int, request: BackupRequest) -> None:
         try:
             if isinstance(request, BackupPrepare):
-                answer = await self._prepare(replica, request.number)
+                answer = await self._prepare(request.number)
             elif isinstance(request, BackupDescribe):
                 answer = await self._describe(request.number)
             elif isinstance(request, BackupDigest):
@@ -121,8 +116,8 @@ class Backups:
         else:
             client.reply(request_id, answer)
 
-    async def _prepare(self, replica: Replica, number: int) -> list[object]:
-        replica.check_readable()
+    async def _prepare(self, number: int) -> list[object]:
+        self._replica.check_readable()
         if self._free_bytes() < FREE_BYTES_MIN:
             raise Unavailable(
                 f"{self._name} has less than {FREE_BYTES_MIN >> 20} MiB of free disk space; free some space there"
@@ -131,14 +126,14 @@ class Backups:
             if len(self._copies) >= COPIES_MAX:
                 self._drop(next(iter(self._copies)))
             self._copies[number] = _Copy()
-            self._tasks.start(self._keep(replica, number, self._use(number)), "backup-copy")
+            self._tasks.start(self._keep(number, self._use(number)), "backup-copy")
         await self._store.flush()
         return []
 
-    async def _keep(self, replica: Replica, number: int, copy: _Copy) -> None:
+    async def _keep(self, number: int, copy: _Copy) -> None:
         """Make the copy, and remove it once it is dropped and has no reader."""
         try:
-            checkpoint = await self._store.checkpoint_of(await self._make(replica, number, copy), copy.count_read)
+            checkpoint = await self._store.checkpoint_of(await self._make(number, copy), copy.count_read)
         except (RaftKVError, StorageError, OSError) as error:
             copy.outcome.set_result(Unavailable(f"{self._name} failed to make its backup copy: {error}"))
             return
@@ -147,10 +142,10 @@ class Backups:
         async with copy.reading:
             checkpoint.release()
 
-    async def _make(self, replica: Replica, number: int, copy: _Copy) -> EngineCopy:
+    async def _make(self, number: int, copy: _Copy) -> EngineCopy:
         """Copy the engine during write barrier `number`. Raise Unavailable if the replica misses it."""
-        async with replica.halts.stay_at(number, WAIT_S):
-            replica.check_readable()
+        async with self._replica.halts.stay_at(number, WAIT_S):
+            self._replica.check_readable()
             if (machine := self._machine) is not None:
                 copy.held, copy.deciders = machine.placement.held_shards(), machine.participants.deciders()
             made = await self._store.copy_engine()

@@ -24,7 +24,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from raftkv.daemons.replica.catch_up import CatchUp
 from raftkv.daemons.replica.runtime import Runtime
@@ -101,10 +101,6 @@ class Compaction:
         self._watches_bulk = False
         self._seen_bulk_bytes = 0
         self.flushes = 0
-        self.imported_bytes: Callable[[], int] = lambda: 0
-        """Set by the role: a counter of the bytes that migrations have written."""
-        self.is_exporting: Callable[[], bool] = lambda: False
-        """Set by the role: whether further shards are about to be deleted."""
 
     def start(self) -> None:
         """Reclaim the space of data that earlier processes deleted, and watch the disk from now on."""
@@ -141,16 +137,16 @@ class Compaction:
         return self._has_bulk_work or self._machine.is_loading()
 
     def _bulk_bytes(self) -> int:
-        return self.imported_bytes() + DELETION_BYTES * self._replica.store.engine.deletions
+        return self._replica.listener.imported_bytes() + DELETION_BYTES * self._replica.store.engine.deletions
 
     async def _watch_bulk(self) -> None:
         slow_s = 0.0
         try:
             while slow_s < BULK_END_S:
-                self._seen_bulk_bytes, imported_bytes = self._bulk_bytes(), self.imported_bytes()
+                self._seen_bulk_bytes, imported_bytes = self._bulk_bytes(), self._replica.listener.imported_bytes()
                 await asyncio.sleep(BULK_S)
                 is_fast = self._bulk_bytes() - self._seen_bulk_bytes >= BULK_BYTES
-                still_imports = self._has_bulk_work and self.imported_bytes() > imported_bytes
+                still_imports = self._has_bulk_work and self._replica.listener.imported_bytes() > imported_bytes
                 slow_s = 0.0 if is_fast or still_imports else slow_s + BULK_S
                 if not slow_s or slow_s >= BULK_END_S:
                     self._has_bulk_work = not slow_s and self._may_defer()
@@ -285,7 +281,7 @@ class Compaction:
         latest_s = loop.time() + RECLAIM_DELAY_S_MAX
         while (due_s := min(self._deleted_s + RECLAIM_CALM_S, latest_s)) > loop.time():
             await asyncio.sleep(due_s - loop.time())
-            if self.is_exporting():
+            if self._replica.listener.is_exporting():
                 self._deleted_s = loop.time()
 
     async def _compact(self, flushed: int) -> None:

@@ -22,7 +22,7 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.shard_map import ADDRESSES_MAX
 from raftkv.protocol.addresses import parse_address
-from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, RaftKVError, Unavailable
+from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, RaftKVError
 from raftkv.protocol.levels import MEMBERS_LEVEL, too_old
 from raftkv.protocol.member_messages import MANAGED
 from raftkv.protocol.messages import Hello
@@ -32,7 +32,6 @@ from raftkv.raft.changes import RecordSeats
 from raftkv.raft.entry import Entry
 from raftkv.raft.errors import RaftRefusal
 from raftkv.raft.membership import Membership
-from raftkv.storage.store import Store
 
 LOOK_S = 0.5
 """How often a leader checks that its members respond, and that the log has their current addresses."""
@@ -44,14 +43,14 @@ NOBODY_JOINS = -1
 class Members:
     """Handles the verb MEMBERS, and keeps the members' addresses in the log up to date while this replica leads."""
 
-    def __init__(self, options: DaemonOptions, store: Store, peers: Peers, tasks: Tasks) -> None:
+    def __init__(self, options: DaemonOptions, replica: Replica, peers: Peers, tasks: Tasks) -> None:
         self._options = options
-        self._store = store
+        self._replica = replica
+        self._store = replica.store
         self._peers = peers
         self._tasks = tasks
-        self._hello = named_client(options, store)
+        self._hello = named_client(options, replica.store)
         self._watching: asyncio.Task[None] | None = None
-        self.replica: Replica | None = None
 
     def role_changed(self, role: str) -> None:
         """Monitor the members while this replica is the leader."""
@@ -65,13 +64,13 @@ class Members:
         silent_looks: dict[int, int] = {}
         while True:
             await asyncio.sleep(LOOK_S)
-            if self.replica is not None:
-                silent_looks = self._report_silence(self.replica, silent_looks)
-                if self._store.level.number >= MEMBERS_LEVEL:
-                    self._record_addresses(self.replica)
+            silent_looks = self._report_silence(silent_looks)
+            if self._store.level.number >= MEMBERS_LEVEL:
+                self._record_addresses()
 
-    def _report_silence(self, replica: Replica, before: dict[int, int]) -> dict[int, int]:
+    def _report_silence(self, before: dict[int, int]) -> dict[int, int]:
         """Return for how many checks in a row each member has been silent. After its own pause, a leader finds all."""
+        replica = self._replica
         events, oldest_ms = replica.events, replica.now_ms() - SILENT_TIMEOUTS * self._options.election_timeout_ms
         looks: dict[int, int] = {}
         for member, (_, _, _, last_heard_ms) in replica.raft.peer_progress().items():
@@ -83,8 +82,8 @@ class Members:
                 events.add("member", f"{place} is back")
         return looks
 
-    def _record_addresses(self, replica: Replica) -> None:
-        seats = self._peers.discovery.seats()
+    def _record_addresses(self) -> None:
+        replica, seats = self._replica, self._peers.discovery.seats()
         if seats != replica.raft.membership.seats and all(seat.address for seat in seats):
             with suppress(RaftRefusal):  # another change is in progress; retry later
                 replica.raft.propose_membership(RecordSeats(seats), replica.now_ms())
@@ -93,40 +92,35 @@ class Members:
     # ---- operators' requests
 
     def change(self, client: ClientConnection, request_id: int, request: ChangeMembers) -> None:
-        replica = self.replica
-        if self._options.supervision is not None and not request.store:
-            raise BadRequest(MANAGED)
-        if replica is None:
-            raise Unavailable("the group has not bootstrapped yet")
-        if not replica.is_leader:
-            raise replica.not_leader()
-        self._tasks.start(self._answer(client, request_id, replica, request), "change of members")
+        refuse_if_managed(self._options, request)
+        if not self._replica.is_leader:
+            raise self._replica.not_leader()
+        self._tasks.start(self._answer(client, request_id, request), "change of members")
 
-    async def _answer(
-        self, client: ClientConnection, request_id: int, replica: Replica, request: ChangeMembers
-    ) -> None:
+    async def _answer(self, client: ClientConnection, request_id: int, request: ChangeMembers) -> None:
         try:
             if type(request) is RemoveReplica:
-                answer = await self._remove(replica, request)
+                answer = await self._remove(request)
             else:
-                answer = await self._admit(replica, request)
+                answer = await self._admit(request)
         except RaftKVError as error:
             client.refuse(request_id, error)
         else:
             client.reply(request_id, answer)
 
-    async def _remove(self, replica: Replica, request: ChangeMembers) -> list[int]:
+    async def _remove(self, request: ChangeMembers) -> list[int]:
+        replica = self._replica
         membership = _settled(replica)
         present, joins = membership.at(request.place), membership.plan and membership.store_of(membership.plan.joins)
         if not present or request.store not in (b"", joins):
             return [NOBODY_JOINS, True]
-        self._check_seen(replica, request)
-        await self._begin(replica, lambda now_ms: replica.raft.dismiss(request.place, now_ms))
+        self._check_seen(request)
+        await self._begin(lambda now_ms: replica.raft.dismiss(request.place, now_ms))
         replica.events.add("repair", f"{self._options.place(request.place)} is being removed from its group")
         return [present[-1], True]
 
-    async def _admit(self, replica: Replica, request: ChangeMembers) -> list[int]:
-        where = self._options.place(request.place)
+    async def _admit(self, request: ChangeMembers) -> list[int]:
+        replica, where = self._replica, self._options.place(request.place)
         await caught_up(replica)  # a new leader may not have applied the latest cluster version yet
         level = self._store.level
         if level.number < MEMBERS_LEVEL:
@@ -161,7 +155,7 @@ class Members:
             raise BadRequest(f"replica {where} already exists; replace it with `raftkv-ctl replace {where} {address}`")
         if type(request) is AddReplica and not present and len(membership.members) >= ADDRESSES_MAX:
             raise BadRequest(f"a group has at most {ADDRESSES_MAX} replicas: remove one first")
-        self._check_seen(replica, request)
+        self._check_seen(request)
         if is_joining:
             assert plan is not None
             coming = membership.seat_of(plan.joins)
@@ -171,16 +165,16 @@ class Members:
                     f"or cancel it with `raftkv-ctl remove {where}`"
                 )
             # The joining replica has lost its directory. As a learner, it is safe to remove.
-            await self._begin(replica, lambda now_ms: replica.raft.dismiss(request.place, now_ms))
+            await self._begin(lambda now_ms: replica.raft.dismiss(request.place, now_ms))
         store_id = waiting.store_id
-        await self._begin(replica, lambda now_ms: replica.raft.admit(store_id, request.place, address, now_ms))
+        await self._begin(lambda now_ms: replica.raft.admit(store_id, request.place, address, now_ms))
         number = replica.raft.membership.replica_of(store_id)
         replica.events.add("repair", f"the daemon at {address} was admitted as {where}")
         return [NOBODY_JOINS if number is None else number, False]
 
-    def _check_seen(self, replica: Replica, request: ChangeMembers) -> None:
+    def _check_seen(self, request: ChangeMembers) -> None:
         """Raise BadRequest if the membership has changed since the operator read it."""
-        raft = replica.raft
+        raft = self._replica.raft
         if request.seen < 0 or raft.has_members_of(request.seen):
             return
         places = sorted({raft.membership.place_of(member) for member in raft.membership.members})
@@ -220,11 +214,17 @@ class Members:
                 )
         return hello
 
-    async def _begin(self, replica: Replica, begin: Callable[[int], Entry]) -> None:
+    async def _begin(self, begin: Callable[[int], Entry]) -> None:
         """Start a change in the core, and wait until its first entry is applied. Raise the error if it is refused."""
         committed: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        replica.propose_change(begin, settle, committed)
+        self._replica.propose_change(begin, settle, committed)
         await committed
+
+
+def refuse_if_managed(options: DaemonOptions, request: ChangeMembers) -> None:
+    """Raise BadRequest for an operator's request under a node. Only the reconciler's requests name a store."""
+    if options.supervision is not None and not request.store:
+        raise BadRequest(MANAGED)
 
 
 def _settled(replica: Replica) -> Membership:

@@ -123,7 +123,7 @@ class Reachability:
                 events = self._replica.events
                 events.add("repair", f"{events.own_place} is transferring its leadership, because {reason}")
 
-    def dial_back(self, client: ClientConnection, request_id: int) -> None:
+    def dial_back(self, client: ClientConnection, request_id: int, request: DialBack) -> None:
         leader = self._replica.raft.leader
         if leader is None:
             raise Unavailable("this replica knows no leader")

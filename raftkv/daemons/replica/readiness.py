@@ -81,7 +81,7 @@ def _why_damaged(replica: Replica) -> str | None:
         return None
     if replica.raft.leader is None:
         return DOUBTFUL
-    if not replica.peer_supports(replica.raft.leader, LOG_END_LEVEL):
+    if not replica.peers.supports(replica.raft.leader, LOG_END_LEVEL):
         return (
             "the end of its log was damaged, and its leader runs an earlier release, which can't confirm the repair; "
             "transfer the leadership with `raftkv-ctl lead GROUP/ID`"

@@ -23,13 +23,16 @@ from typing import Any, Final
 
 from raftkv.daemons.inspection.events import EventLog
 from raftkv.daemons.last_words import last_words
+from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.catch_up import CatchUp
 from raftkv.daemons.replica.compaction import Compaction
+from raftkv.daemons.replica.elections import Elections
 from raftkv.daemons.replica.halts import Halts
 from raftkv.daemons.replica.prefetch import Prefetcher
 from raftkv.daemons.replica.pulse import Pulse
 from raftkv.daemons.replica.reads import ReadQueue
+from raftkv.daemons.replica.runtime import Listener, PeerGroup
 from raftkv.daemons.replica.snapshots import SnapshotTransfers
 from raftkv.daemons.replica.timeline import Timeline
 from raftkv.daemons.replica.waiting import Deliver
@@ -63,57 +66,33 @@ LATE_MS: Final = 10
 
 
 class Replica:
-    """One member of a Raft group, driven by the running loop.
+    """One member of a Raft group, driven by the running loop. `fatal(text)` ends the process."""
 
-    - `send(peer, frame)` passes a frame to the transport, which may drop it.
-    - `address_of(peer)` returns the address at which clients reach a member.
-    - `lagging(level)` describes a member that is unreachable or doesn't support a cluster version; None if none is.
-    - `fatal(text)` ends the process.
-
-    The daemon may set callbacks before `start`. `on_role(role, term, leader)` and `on_applied()` notify its role of
-    changes. `on_regressed(peer, reason)` reports that a peer has lost acknowledged entries, and `on_membership()` that
-    the membership has changed or is committed.
-    """
+    listener: Listener
+    """The argument of `start`."""
 
     def __init__(
         self,
-        *,
-        name: str,
+        options: DaemonOptions,
         raft: Raft,
         store: Store,
         machine: Machine,
-        send: Callable[[int, bytes], None],
-        address_of: Callable[[int], str | None],
-        lagging: Callable[[Level], str | None],
+        peers: PeerGroup,
         tasks: Tasks,
         events: EventLog,
         fatal: Callable[[str], None],
-        snapshot_bytes: int,
-        snapshot_entries: int,
-        snapshot_bytes_per_s: int,
-        lease_reads: bool = False,
     ) -> None:
-        self.name = name
+        self.name = name = options.name
         self.raft = raft
         self.store = store
         self.machine = machine
         self.events = events
-        self.on_role: Callable[[str, int, int | None], None] = lambda role, term, leader: None
-        self.on_applied: Callable[[], None] = lambda: None
-        self.on_regressed: Callable[[int, str], None] = lambda peer, reason: None
-        self.on_membership: Callable[[], None] = lambda: None
-        self.known_by_all: Callable[[], int | None] = lambda: None
-        """Returns the highest cluster version that all members support; None until each has reported its own."""
-        self.peer_supports: Callable[[int, int], bool] = lambda peer, version: True
-        self.has_watchers: Callable[[], bool] = lambda: True
-        """Whether requests other than reads may be waiting for entries to be applied."""
+        self.peers = peers
         self._gathering: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
-        self._leases = lease_reads
-        self._send = send
-        self.address_of = address_of
-        self._lagging = lagging
-        self._tasks = tasks
+        self._leases = options.reads == "lease"
+        self._send = peers.send
+        self.address_of = peers.address_of
         self.fatal = fatal
 
         self._durable_seq = 0
@@ -127,29 +106,24 @@ class Replica:
         self._stopped = False
         self._closing = False
 
-        self.leader_changes = 0
+        self.elections = Elections(raft, events)
         self._counted_from = raft.last_index
         """`committed_entries` counts from this index, to exclude the log found at startup and entries covered by a
         snapshot."""
-        self._known_leader: int | None = None
-        self._led_term = 0
-        """The latest term whose leader this process has known; 0 if there is none."""
-        self._was_leader = False
-        self._followed: int | None = None
 
         self.catch_up = CatchUp(self, tasks)
         self.snapshots = SnapshotTransfers(
             self,
             self.catch_up,
             tasks,
-            snapshot_bytes_per_s,
-            peer_supports=self._peer_supports,
+            options.snapshot_bytes_per_s,
+            peer_supports=peers.supports,
             state_replaced=self._state_replaced,
             resume_applying=self._resume_applying,
             fatal=fatal,
         )
         self.compaction = Compaction(
-            self, machine, self.snapshots, self.catch_up, tasks, snapshot_bytes, snapshot_entries
+            self, machine, self.snapshots, self.catch_up, tasks, options.snapshot_bytes, options.snapshot_entries
         )
         self.timeline = Timeline(lambda: not self.idle)
         self.writes = WriteQueue(raft, self.now_ms, self.not_leader, self.timeline)
@@ -191,8 +165,9 @@ class Replica:
 
     # ---- lifecycle
 
-    def start(self) -> None:
+    def start(self, listener: Listener) -> None:
         """Start participating in the group, and reclaim the space of data that earlier processes deleted."""
+        self.listener = listener
         self.compaction.start()
         self._wake()
 
@@ -333,7 +308,7 @@ class Replica:
         """Raise Unavailable if a replica doesn't support cluster version `level`, or is unreachable."""
         if level.number > self.store.release.highest:
             raise Unavailable(too_old(self.name, self.store.release.name, level))
-        problem = self._lagging(level)
+        problem = self.peers.lagging(level)
         if problem is not None:
             raise Unavailable(problem)
 
@@ -341,7 +316,7 @@ class Replica:
         """Propose raising the cluster version to `level`. `deliver` is called as by `submit`.
 
         Raise Unavailable as `check_level` does, or NotLeader. In a `new_cluster` an unreachable replica can't restart
-        with an earlier release, so the caller only has to respect `known_by_all`.
+        with an earlier release, so the caller only has to respect `peers.known_by_all`.
         """
         if not new_cluster:
             self.check_level(level)
@@ -524,9 +499,9 @@ class Replica:
             frame = message.frame
             if frame is None:
                 frame = message.frame = encode_raft(message)
-        elif type(message) is VoteReply and not self.peer_supports(action.to, INTEGRITY_LEVEL):
+        elif type(message) is VoteReply and not self.peers.supports(action.to, INTEGRITY_LEVEL):
             frame = encode_raft(VoteReply(message.term, message.source, message.granted, message.pre))
-        elif type(message) is LogEndRequest and not self.peer_supports(action.to, LOG_END_LEVEL):
+        elif type(message) is LogEndRequest and not self.peers.supports(action.to, LOG_END_LEVEL):
             return
         else:
             frame = encode_raft(message)
@@ -552,7 +527,7 @@ class Replica:
         applier.schedule()
 
     def _may_gather(self, entries: Sequence[Entry]) -> bool:
-        if self.applier.queued_bytes > GATHERED_BYTES_MAX or not self.reads.is_empty or self.has_watchers():
+        if self.applier.queued_bytes > GATHERED_BYTES_MAX or not self.reads.is_empty or self.listener.has_watchers():
             return False
         return all(entry.kind == EntryKind.COMMANDS for entry in entries)
 
@@ -576,7 +551,7 @@ class Replica:
         self.compaction.consider()
         if self.halts.are_watched:
             self.halts.applied()
-        self.on_applied()
+        self.listener.applied()
         if self.writes.commands:
             self.wake()
 
@@ -597,13 +572,8 @@ class Replica:
     # ---- role and membership changes
 
     def _role_changed(self, action: act.RoleChanged) -> None:
-        self._record_election(action)
-        if action.leader is not None and action.leader != self._known_leader:
-            # The first leader that a process hears of may have led before the process started. So it counts as a change
-            # only if it is this replica.
-            self.leader_changes += self._known_leader is not None or action.role == "leader"
-            self._known_leader = action.leader
-        elif action.leader is None and self._known_leader == self.raft.replica and self.raft.disk_hangs:
+        self.elections.note(action)
+        if action.leader is None and self.elections.known_leader == self.raft.replica and self.raft.disk_hangs:
             log.warning("%s: disk stalled; stepping down so that another replica can lead", self.name)
         leader = None if action.leader is None else self.address_of(action.leader)
         log.info("%s: %s in term %d, leader %s", self.name, action.role, action.term, leader or "unknown")
@@ -612,22 +582,7 @@ class Replica:
             self._refuse_waiters(self.not_leader(), below_term=action.term)
         else:
             self._refuse_waiters(self.not_leader(), below_term=None)
-        self.on_role(action.role, action.term, action.leader)
-
-    def _record_election(self, action: act.RoleChanged) -> None:
-        """Followers record an election too, so that the event outlives the leader's process."""
-        events, term, is_leader = self.events, action.term, action.role == "leader"
-        if self._was_leader and not is_leader and term == self._led_term:
-            events.add("election", f"{events.own_place} stepped down as the leader of {events.group}")
-        elif action.role == "precandidate" and self._followed is not None:
-            leader = events.place(self.place_of(self._followed))
-            events.add("election", f"{events.own_place} no longer hears from its leader {leader}")
-        self._was_leader, self._followed = is_leader, None if is_leader else action.leader
-        if action.leader is not None and term != self._led_term:
-            if self._led_term or is_leader:  # a process can't tell when the first leader that it hears of was elected
-                text = f"{events.place(self.place_of(action.leader))} became the leader of {events.group} (term {term})"
-                events.add("election", text, shared_id=f"term {term}")
-            self._led_term = term
+        self.listener.role_changed(action.role, action.term)
 
     def _membership_changed(self, action: act.MembershipChanged) -> None:
         membership = action.membership
@@ -644,7 +599,7 @@ class Replica:
 
     def _notify_membership(self) -> None:
         if not self._stopped:
-            self.on_membership()
+            self.peers.membership_changed()
 
     def _level_appended(self, action: act.LevelAppended) -> None:
         try:
@@ -660,7 +615,7 @@ class Replica:
             "directory back, also restart the leader, which rejects this replica until then"
         )
         log.error("%s: replica %d must be replaced: %s", self.name, self.place_of(action.peer), reason)
-        self.on_regressed(action.peer, reason)
+        self.peers.regressed(action.peer, reason)
 
     def _transfer_ended(self, action: act.TransferEnded) -> None:
         log.warning("%s: the leadership transfer to %d timed out", self.name, self.place_of(action.target))
@@ -674,9 +629,6 @@ class Replica:
 
     # ---- snapshots
 
-    def _peer_supports(self, peer: int, version: int) -> bool:
-        return self.peer_supports(peer, version)  # which is set after the constructor has run
-
     def _resume_applying(self) -> None:
         self.applier.resume()
 
@@ -687,4 +639,4 @@ class Replica:
         self._counted_from += max(0, index - max(self.raft.commit_index, self._counted_from))
         self.compaction.deleted(self.machine.dead_ranges())
         self._loop.call_soon(self._notify_membership)
-        self.on_applied()
+        self.listener.applied()

@@ -1,13 +1,52 @@
-"""The interface through which the parts of a replica use it. They receive each other as constructor arguments."""
+"""The interfaces of a replica: what it needs from its peers, whom it notifies, and how its parts use it."""
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
 
 from raftkv.daemons.inspection.events import EventLog
 from raftkv.protocol.errors import NotLeader
 from raftkv.raft.core import Raft
+from raftkv.raft.level import Level
 from raftkv.storage.store import Store
+
+
+class PeerGroup(NamedTuple):
+    """The other members of the group, by member ID. The fields are bound methods, because `send` is on the hot path."""
+
+    send: Callable[[int, bytes], None]
+    """Pass a frame to the transport, which may drop it."""
+    address_of: Callable[[int], str | None]
+    """Return the address at which clients reach a member."""
+    supports: Callable[[int, int], bool]
+    """Whether a member supports a cluster version."""
+    known_by_all: Callable[[], int | None]
+    """Return the highest cluster version that all members support; None until each has reported its own."""
+    lagging: Callable[[Level], str | None]
+    """Describe a member that is unreachable or doesn't support a cluster version; None if there is none."""
+    regressed: Callable[[int, str], None]
+    """Reject a member that has lost acknowledged entries, for the given reason."""
+    membership_changed: Callable[[], None]
+    """Follow a membership that was appended or committed."""
+
+
+class Listener(Protocol):
+    """The user of a replica. It gets the replica's events, and tells it when work can be deferred."""
+
+    def role_changed(self, role: str, term: int) -> None: ...
+
+    def applied(self) -> None:
+        """React to applied entries, or to an installed snapshot."""
+
+    def has_watchers(self) -> bool:
+        """Whether requests other than reads may be waiting for entries to be applied."""
+
+    def imported_bytes(self) -> int:
+        """Return a counter of the bytes that migrations have written."""
+
+    def is_exporting(self) -> bool:
+        """Whether further shards are about to be deleted."""
 
 
 class Runtime(Protocol):
@@ -17,6 +56,7 @@ class Runtime(Protocol):
     raft: Raft
     store: Store
     events: EventLog
+    listener: Listener
 
     @property
     def applied_index(self) -> int: ...

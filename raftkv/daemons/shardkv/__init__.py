@@ -1,7 +1,8 @@
 """The shardkv role: serves shards.
 
-    role            assembles the request handlers, and runs the leader's background tasks
-    serving         checks that the group has formed, this replica leads, and the shard is served here
+    role            assembles the request handlers
+    term            the leader's background work during one term
+    serving         checks that this replica leads, and the shard is served here
     writes          submits clients' writes to the log
     disk_reserve    refuses writes and pops before the disks are full
     disk_demands    classifies commands for that

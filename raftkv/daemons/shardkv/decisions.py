@@ -88,5 +88,4 @@ class Decisions:
 
     def _writes_pending(self) -> bool:
         """Whether other commands are in flight, which may raise revisions."""
-        replica = self._serving.replica
-        return replica is None or replica.writes.pending > self.txn_commands_in_flight
+        return self._serving.replica.writes.pending > self.txn_commands_in_flight

@@ -17,14 +17,11 @@ from contextlib import suppress
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.context import Context
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.disk_demands import Demand, Demands
 from raftkv.daemons.shardkv.migration.room import disk_room
-from raftkv.daemons.shardkv.serving import Serving
-from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import Command
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
@@ -32,7 +29,6 @@ from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
 from raftkv.protocol.levels import CONSUMERS_LEVEL
 from raftkv.protocol.replies.migration import DiskRoom, decode_room_reply
 from raftkv.protocol.requests.migration import PausePops, ShardRoom
-from raftkv.storage.store import Store
 
 POLL_S_MIN: Final = 0.2
 POLL_S_MAX: Final = 10.0
@@ -109,21 +105,53 @@ def fullest_needed(known: list[Space], quorum: int) -> Space:
     return sorted(known, key=lambda space: space.spare_bytes(Stage.WRITES))[-quorum:][0]
 
 
-class DiskReserve:
-    """Screens a leader's commands while its own group or another one is short of disk space."""
+class ReserveState:
+    """The part of the disk reserve that outlives a term. Followers keep announced pauses too, for their election."""
 
-    def __init__(
-        self, options: DaemonOptions, store: Store, machine: KvMachine, serving: Serving, tasks: Tasks
-    ) -> None:
+    def __init__(self, options: DaemonOptions, machine: KvMachine) -> None:
+        self._now_s = asyncio.get_running_loop().time
+        self._pause: PausePops | None = None
+        """The latest announcement, which was made at `_pause_s`."""
+        self._pause_s = 0.0
+        may_be_paused = options.supervision is not None and len(machine.shards.groups) > 1
+        self.informed_s = self._now_s() + 2 * ANNOUNCE_S if may_be_paused else 0.0
+        """When a daemon that has just started can be sure to have heard of any pause."""
+        self.allowed_bytes: Counter[bool] = Counter()
+        """How much of the allowance is used, by whether the writes add elements."""
+
+    @property
+    def pause(self) -> str:
+        """Why pops are paused in all groups; empty if they aren't."""
+        return self._pause.refusal if self._pause is not None and self._now_s() < self._pause_s + PAUSE_S else ""
+
+    def note(self, request: PausePops) -> None:
+        if not request.refusal:
+            if self._pause is not None and self._pause.gid == request.gid:
+                self._pause_s = min(self._pause_s, self._now_s() - PAUSE_S + HANDOVER_S)
+        elif not self.hears_group_below(request.gid):
+            self._pause, self._pause_s = request, self._now_s()
+
+    def hears_group_below(self, gid: int) -> bool:
+        return self._pause is not None and self._pause.gid < gid and self._now_s() < self._pause_s + 2 * ANNOUNCE_S
+
+
+class DiskReserve:
+    """Screens the commands of one leader term while its own group or another one is short of disk space.
+
+    The leader's own disk counts from the first command on.
+    """
+
+    def __init__(self, context: Context, machine: KvMachine, state: ReserveState) -> None:
+        options, replica, tasks = context.options, context.replica, context.tasks
         self._options = options
-        self._store = store
+        self._replica = replica
+        self._store = replica.store
         self._machine = machine
-        self._serving = serving
+        self._state = state
         self._tasks = tasks
         self._now_s = asyncio.get_running_loop().time
-        self._calls = GroupCalls(named_client(options, store), ssl=options.client_ssl)
+        self._calls = GroupCalls(named_client(options, replica.store), ssl=options.client_ssl)
         self._demands = Demands(machine)
-        self._leading: list[asyncio.Task[None]] = []
         self._announcing: dict[str, asyncio.Task[None]] = {}
         self._spaces: dict[int, Space] = {}
         self._fullest = Space("", DiskRoom(0, 0))
@@ -131,56 +159,38 @@ class DiskReserve:
         self._is_settled = False
         """Whether this leader has asked all voters. Until then its stage may be that of a minority."""
         self._grace_until_s = 0.0
-        self._allowed_bytes: Counter[bool] = Counter()
-        """How much of the allowance is used, by whether the writes add elements."""
-        self._pause: PausePops | None = None
-        """The latest announcement, which was made at `_pause_s`. Followers keep it too, for their election."""
-        self._pause_s = 0.0
-        self._informed_s = 0.0
-        """When a daemon that has just started can be sure to have heard of any pause."""
         self._reported = Stage.NOTHING
         self._reported_until_s = 0.0
+        self.begin_screening()
+        if options.supervision is not None:
+            self._measure_own()
+            tasks.start(self._watch(), "disk-reserve")
+            tasks.start(self._keep_announcing(), "disk-announcements")
 
     @property
     def refusal(self) -> str:
         """Why this group's own disks make it refuse writes; empty if they don't."""
         return self._fullest.refusal(self._stage) if self._stage and self._is_settled else ""
 
-    def attach(self, replica: Replica) -> None:
-        if self._options.supervision is not None and len(self._machine.shards.groups) > 1:
-            self._informed_s = self._now_s() + 2 * ANNOUNCE_S
-            replica.writes.screen = self._screen
-
-    def start(self) -> None:
-        """Call this when the replica becomes the leader. Its own disk counts from the first command on."""
-        if self._options.supervision is not None:
-            self._measure_own()
-            self._leading = [
-                self._tasks.start(self._watch(), "disk-reserve"),
-                self._tasks.start(self._keep_announcing(), "disk-announcements"),
-            ]
-
-    def stop(self) -> None:
-        for task in (*self._leading, *self._announcing.values()):
-            task.cancel()
-        self._leading, self._announcing, self._spaces = [], {}, {}
-        self._stage = self._reported = Stage.NOTHING
-        self._is_settled, self._grace_until_s = False, 0.0
+    def close(self) -> None:
+        self._replica.writes.screen = None
         self._calls.close()
 
     # ---- admission
 
+    def begin_screening(self) -> None:
+        """Examine each command, until there is no reason to refuse any."""
+        self._replica.writes.screen = self._screen
+
     def _screen(self, command: Command, size_bytes: int) -> RaftKVError | None:
-        now_s, engine = self._now_s(), self._store.engine
-        if now_s >= self._pause_s + PAUSE_S:
-            self._pause = None
-        if not self._stage and self._pause is None and now_s >= self._informed_s:
-            self._serving.require_replica().writes.screen = None
+        is_informed, engine = self._now_s() >= self._state.informed_s, self._store.engine
+        if not self._stage and not self._state.pause and is_informed:
+            self._replica.writes.screen = None
             return None
         demand = self._demands.of(engine, command, size_bytes)
         if text := self._refusal_of(demand, size_bytes):
             return None if self._demands.is_repeated(engine, command) else Busy(text)
-        if demand.pops and now_s < self._informed_s:  # gateways and coordinators retry this error
+        if demand.pops and not is_informed:  # gateways and coordinators retry this error
             return Unavailable("this replica has just started, and doesn't know yet whether other groups have space")
         return None
 
@@ -189,8 +199,8 @@ class DiskReserve:
             return self._fullest.refusal(Stage.BULK)
         if demand.pops and self._stage >= Stage.POPS:
             return self._fullest.refusal(Stage.POPS)
-        if demand.pops and self._pause is not None:
-            return self._pause.refusal
+        if demand.pops and (pause := self._state.pause):
+            return pause
         if (demand.adds_strings or demand.adds_elements) and self._stage >= Stage.WRITES:
             is_allowed = self._take_allowance(demand.adds_elements, size_bytes)
             return "" if is_allowed else self._fullest.refusal(Stage.WRITES)
@@ -198,33 +208,33 @@ class DiskReserve:
 
     def _take_allowance(self, adds_elements: bool, size_bytes: int) -> bool:
         lasts = self._now_s() < self._grace_until_s or (adds_elements and self._fullest.room.free_bytes >= FLOOR_BYTES)
-        total_bytes = self._allowed_bytes[adds_elements] + size_bytes + WRITE_OVERHEAD_BYTES
+        total_bytes = self._state.allowed_bytes[adds_elements] + size_bytes + WRITE_OVERHEAD_BYTES
         if not lasts or total_bytes > ALLOWANCE_BYTES:
             return False
-        self._allowed_bytes[adds_elements] = total_bytes
+        self._state.allowed_bytes[adds_elements] = total_bytes
         return True
 
     # ---- this group's disks
 
     async def _watch(self) -> None:
-        replica = self._serving.require_replica()
+        replica = self._replica
         while True:
             unheard = replica.raft.node.plans.unheard(replica.now_ms()) if self._is_settled else []  # at first, all are
             heard = [voter for voter in replica.raft.membership.voters if voter not in unheard]
             self._spaces = {voter: space for voter, space in self._spaces.items() if voter in heard}
             self._measure_own()
-            await asyncio.gather(*(self._measure(replica, each) for each in heard if each != replica.raft.replica))
-            self._settle(replica)
+            await asyncio.gather(*(self._measure(each) for each in heard if each != replica.raft.replica))
+            self._settle()
             spare_bytes = min((space.spare_bytes(Stage.BULK) for space in self._spaces.values()), default=0)
             await asyncio.sleep(min(max(POLL_S_MIN, spare_bytes / FILL_BYTES_PER_S), POLL_S_MAX))
 
     def _measure_own(self) -> None:
         with suppress(OSError):
-            self._note(self._serving.require_replica().raft.replica, disk_room(self._options, self._store))
+            self._note(self._replica.raft.replica, disk_room(self._options, self._store))
 
-    async def _measure(self, replica: Replica, member: int) -> None:
+    async def _measure(self, member: int) -> None:
         """A member that is heard but doesn't answer keeps its last figures."""
-        if (address := replica.address_of(member)) is not None:
+        if (address := self._replica.address_of(member)) is not None:
             gid = self._options.gid
             with suppress(RaftKVError):
                 answer = await self._calls.ask_replica(gid, address, ShardRoom(shard=0, to_gid=gid, config_num=1))
@@ -232,53 +242,43 @@ class DiskReserve:
 
     def _note(self, member: int, room: DiskRoom) -> None:
         """A new leader acts on each answer, because a dead voter can delay the end of the round by seconds."""
-        replica = self._serving.require_replica()
-        self._spaces[member] = Space(self._options.place(replica.place_of(member)), room)
+        self._spaces[member] = Space(self._options.place(self._replica.place_of(member)), room)
         if not self._is_settled:
-            self._choose_stage(replica, Stage.NOTHING)
+            self._choose_stage(Stage.NOTHING)
 
-    def _choose_stage(self, replica: Replica, before: Stage) -> None:
+    def _choose_stage(self, before: Stage) -> None:
         self._stage = Stage.NOTHING
         if self._spaces:
-            self._fullest = fullest_needed(list(self._spaces.values()), replica.raft.membership.quorum)
+            self._fullest = fullest_needed(list(self._spaces.values()), self._replica.raft.membership.quorum)
             self._stage = self._fullest.stage_after(before)
         if self._stage:
-            replica.writes.screen = self._screen
+            self.begin_screening()
 
-    def _settle(self, replica: Replica) -> None:
+    def _settle(self) -> None:
         """Act on a whole round of answers."""
         before = self._stage if self._is_settled else Stage.NOTHING
-        self._choose_stage(replica, before)
+        self._choose_stage(before)
         if self._stage < Stage.POPS:
-            self._allowed_bytes.clear()
+            self._state.allowed_bytes.clear()
         elif before < Stage.POPS and self._is_settled:
             self._grace_until_s = self._now_s() + GRACE_S
         self._is_settled = True
         if (before < Stage.POPS) != (self._stage < Stage.POPS):
             self._announce()
-        self._report(replica)
+        self._report()
 
-    def _report(self, replica: Replica) -> None:
+    def _report(self) -> None:
         if self._stage >= self._reported:
             self._reported_until_s = self._now_s() + CALM_S
         if self._stage == self._reported or (self._stage < self._reported and self._now_s() < self._reported_until_s):
             return
-        self._reported, events = self._stage, replica.events
+        self._reported, events = self._stage, self._replica.events
         if self._stage:
             events.add("disk", f"{events.group} refuses requests, because {self.refusal}", level=logging.WARNING)
         else:
             events.add("disk", f"{events.group} has enough disk space again")
 
     # ---- other groups
-
-    def pause_pops(self, client: ClientConnection, request_id: int, request: PausePops) -> None:
-        if not request.refusal:
-            if self._pause is not None and self._pause.gid == request.gid:
-                self._pause_s = min(self._pause_s, self._now_s() - PAUSE_S + HANDOVER_S)
-        elif not self._hears_group_below(request.gid):
-            self._pause, self._pause_s = request, self._now_s()
-        self._serving.require_replica().writes.screen = self._screen
-        client.reply(request_id, [])
 
     async def _keep_announcing(self) -> None:
         """This is a task of its own, because a voter that hangs delays each round by seconds."""
@@ -292,11 +292,11 @@ class DiskReserve:
         Of several full groups, only the lowest keeps announcing. It gets its own pause too, for the handover.
         """
         gid, shards = self._options.gid, self._machine.shards
-        if self._store.level.number < CONSUMERS_LEVEL or len(shards.groups) < 2 or self._hears_group_below(gid):
+        if self._store.level.number < CONSUMERS_LEVEL or len(shards.groups) < 2 or self._state.hears_group_below(gid):
             return
         if self._stage >= Stage.POPS and shards.serving:
             request = PausePops(gid, self._fullest.refusal(Stage.POPS))
-        elif self._is_settled and self._hears_group_below(gid + 1):
+        elif self._is_settled and self._state.hears_group_below(gid + 1):
             request = PausePops(gid, "")
         else:
             return
@@ -305,9 +305,6 @@ class DiskReserve:
             for address in addresses:
                 if address not in self._announcing:
                     self._announcing[address] = self._tasks.start(self._send(other, address, request), "pause-pops")
-
-    def _hears_group_below(self, gid: int) -> bool:
-        return self._pause is not None and self._pause.gid < gid and self._now_s() < self._pause_s + 2 * ANNOUNCE_S
 
     async def _send(self, gid: int, address: str, request: PausePops) -> None:
         with suppress(RaftKVError):

@@ -9,23 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from raftkv.daemons.failpoints import Failpoints
+from raftkv.daemons.context import Context
 from raftkv.daemons.group_calls import GroupCalls, named_client
-from raftkv.daemons.map_follower import ControllerPolls
-from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import submit
-from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL
 from raftkv.protocol.replies.transactions import State, decode_states_reply
 from raftkv.protocol.requests.coordinators import CoordinateDoubt, CoordinateRecover
-from raftkv.storage.store import Store
 
 log = logging.getLogger("raftkv.daemons.doubts")
 
@@ -41,29 +36,19 @@ PreparedIn = tuple[bytes, int]
 
 
 class InDoubtTransactions:
-    """Asks the coordinators how prepared transactions have ended if no decision comes, while its replica leads.
+    """Asks the coordinators how prepared transactions have ended if no decision comes, during one leader term."""
 
-    `polls` knows the addresses of the coordinators.
-    """
-
-    def __init__(
-        self,
-        options: DaemonOptions,
-        store: Store,
-        machine: KvMachine,
-        polls: ControllerPolls,
-        rng: random.Random,
-        failpoints: Failpoints,
-    ) -> None:
+    def __init__(self, context: Context, machine: KvMachine) -> None:
+        options, replica = context.options, context.replica
         self._name = options.name
         self._machine = machine
-        self._polls = polls
-        self._rng = rng
-        self._failpoints = failpoints
-        self._calls = GroupCalls(named_client(options, store), "coordinator", ssl=options.client_ssl)
-        self.replica: Replica | None = None
+        self._replica = replica
+        self._view = context.view
+        self._rng = context.rng
+        self._failpoints = context.failpoints
+        self._calls = GroupCalls(named_client(options, replica.store), "coordinator", ssl=options.client_ssl)
 
-    def stop(self) -> None:
+    def close(self) -> None:
         self._calls.close()
 
     async def watch(self) -> None:
@@ -94,8 +79,7 @@ class InDoubtTransactions:
                     log.debug("%s: %d transactions are in doubt: %s", self._name, len(txns), error)
 
     def _record(self, txid: bytes, shard: int) -> None:
-        assert self.replica is not None
-        events, prepared = self.replica.events, self._machine.shards.serving[shard].locks.prepared[txid]
+        events, prepared = self._replica.events, self._machine.shards.serving[shard].locks.prepared[txid]
         key = next((key for key, _ in prepared.writes), None)
         text = f"{events.group} has waited {IN_DOUBT_AFTER_S:g} s for the outcome of a transaction"
         events.add("transaction", text, txid=txid, key=key)
@@ -109,8 +93,8 @@ class InDoubtTransactions:
         `named` has each transaction's voters as of when it was found in doubt. A vote that has ended since then
         must not be taken for a PREPARE: the coordinators have no record of it, and would log an abort.
         """
-        registered = self._polls.coordinators
-        if coordinators not in registered and coordinators in self._polls.losses.coordinators:
+        registered = self._view.coordinators
+        if coordinators not in registered and coordinators in self._view.losses.coordinators:
             coordinators = min(registered, default=coordinators)
         addresses = registered.get(coordinators)
         if addresses is None:
@@ -123,10 +107,10 @@ class InDoubtTransactions:
         if not txns:
             return
         states = decode_states_reply(await self._calls.ask(coordinators, addresses, CoordinateDoubt(list(txns))))
-        assert self.replica is not None
         ended = {txid: state for txid, state in states.items() if txid in txns and state > State.BEGUN}
         results = [
-            submit(self.replica, TxnDecide(txid, state == State.COMMITTED, txns[txid])) for txid, state in ended.items()
+            submit(self._replica, TxnDecide(txid, state == State.COMMITTED, txns[txid]))
+            for txid, state in ended.items()
         ]
         for result in results:
             await result

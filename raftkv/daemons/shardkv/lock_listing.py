@@ -130,7 +130,7 @@ class LockListing:
         return HeldLock(
             key,
             len(found.value or b"") > HOLDER_ID_BYTES,
-            max(1, ttl_ms - self._serving.require_replica().applier.idle_ms),
+            max(1, ttl_ms - self._serving.replica.applier.idle_ms),
             self._watches.lock_queues.waiting_for(key, now_s),
             holder,
             [] if holder else self._watchers(key),

@@ -145,7 +145,7 @@ class Pins:
 
     def _begin_hold(self, hold: _Hold) -> None:
         self._abandon_hold(Busy("another snapshot is being taken"))
-        replica = self._serving.require_replica()
+        replica = self._serving.replica
         self._hold = hold
         replica.writes.hold_until(replica.now_ms() + hold.request.hold_ms)
         self.applied()
@@ -155,7 +155,7 @@ class Pins:
         hold = self._hold
         if hold is None or hold.index:
             return
-        replica = self._serving.require_replica()
+        replica = self._serving.replica
         if replica.applied_index < replica.raft.last_index and replica.writes.is_holding:
             return
         try:
@@ -179,14 +179,14 @@ class Pins:
             raise refusal
         self._confirmed = hold.request
         self._resume()
-        self._serving.require_replica().read(partial(self._answer_confirm, client, request_id), hold)
+        self._serving.replica.read(partial(self._answer_confirm, client, request_id), hold)
 
     def _is_unchanged(self, hold: _Hold) -> bool:
-        raft = self._serving.require_replica().raft
+        raft = self._serving.replica.raft
         return raft.term == hold.term and raft.last_index == hold.index
 
     def _answer_confirm(self, client: ClientConnection, request_id: int, hold: _Hold, error: Exception | None) -> None:
-        if error is not None or self._serving.require_replica().raft.term != hold.term:
+        if error is not None or self._serving.replica.raft.term != hold.term:
             self._drop(hold.request.tokens)
             client.refuse(request_id, Busy(f"the leader of group {self._machine.gid} has changed"))
             return
@@ -212,7 +212,7 @@ class Pins:
                 hold.client.refuse(hold.request_id, refusal)
 
     def _resume(self) -> None:
-        replica = self._serving.require_replica()
+        replica = self._serving.replica
         self._hold = None
         replica.writes.hold_until(0)
         replica.wake()
@@ -223,7 +223,7 @@ class Pins:
         return any(shard.locks.prepared for shard in self._machine.shards.serving.values())
 
     def _pin(self, tokens: list[bytes], is_confirmed: bool) -> None:
-        self._serving.require_replica().check_readable()
+        self._serving.replica.check_readable()
         self._make_room(len(tokens))
         try:
             state = Pinned(self._machine.frozen(), self._store.engine.pin())

@@ -29,34 +29,27 @@ TICK_S = 1.0
 
 
 class Purges:
-    """Removes the expired keys of one group by `Purge` commands. Active while its replica leads.
+    """Removes the expired keys of one group by `Purge` commands, during one leader term."""
 
-    That is from `start` to `stop`.
-    """
-
-    def __init__(self, machine: KvMachine) -> None:
+    def __init__(self, replica: Replica, machine: KvMachine) -> None:
+        self._replica = replica
         self._expiry = machine.keyspace.expiry
         self._loop = asyncio.get_running_loop()
-        self.replica: Replica | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._seen = -1
-        self._running = False
+        self._is_closed = False
         self._next_s = 0.0
         """No purge begins before this, in loop time."""
         self._under_way = 0
         """How many `Purge` commands wait for their results."""
 
-    def start(self) -> None:
-        self._running = True
-        self._plan()
-
-    def stop(self) -> None:
-        self._running = False
+    def close(self) -> None:
+        self._is_closed = True
         self._cancel()
 
     def applied(self) -> None:
         """Set the timer anew if what was applied may have changed when the next key is due."""
-        if self._running and self._expiry.changes != self._seen:
+        if self._expiry.changes != self._seen:
             self._plan()
 
     def _cancel(self) -> None:
@@ -69,7 +62,7 @@ class Purges:
         self._cancel()
         self._seen = self._expiry.changes
         due_ms = self._expiry.next_due()
-        if due_ms is None or self._under_way:
+        if due_ms is None or self._under_way or self._is_closed:
             return
         now = self._loop.time()
         left_s = (due_ms - self._time_ms()) / 1000
@@ -77,21 +70,19 @@ class Purges:
 
     def _time_ms(self) -> int:
         """Return the time with which an entry would be stamped now, in ms. Keys expire by these stamps."""
-        assert self.replica is not None
-        return self.replica.raft.stamp_now(self.replica.now_ms())
+        return self._replica.raft.stamp_now(self._replica.now_ms())
 
     def _look(self) -> None:
         self._timer = None
-        assert self.replica is not None
         due = self._expiry.due_shards(self._time_ms())[:PURGE_ROWS_MAX]
         if due:
             self._next_s = self._loop.time() + GAP_S
             self._under_way = len(due)
             rows_max = PURGE_ROWS_MAX // len(due)
             for shard in due:
-                self.replica.submit(Purge(shard, rows_max).encode(), self._purged, rows_max)
-        elif self.replica.applier.idle_ms >= TICK_S * 1000 / 2:  # half: the timer may fire a little early
-            self.replica.propose_tick()
+                self._replica.submit(Purge(shard, rows_max).encode(), self._purged, rows_max)
+        elif self._replica.applier.idle_ms >= TICK_S * 1000 / 2:  # half: the timer may fire a little early
+            self._replica.propose_tick()
         self._plan()
 
     def _purged(self, rows_max: int, result: Any) -> None:
@@ -99,5 +90,5 @@ class Purges:
         self._under_way -= 1
         if type(result) is list and result[RETURNED:] == [rows_max]:
             self._next_s = self._loop.time() + BACKLOG_GAP_S
-        if self._running and not self._under_way:
+        if not self._under_way:
             self._plan()

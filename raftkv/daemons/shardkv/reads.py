@@ -94,7 +94,7 @@ class ReadRequests:
 
     def _handle(self, client: ClientConnection, request_id: int, request: ReadRequest) -> None:
         reading, flags = (client, request_id, request, 0.0), request.flags
-        replica = self._serving.require_replica()
+        replica = self._serving.replica
         if flags & UNCONFIRMED and replica.is_leader:
             self._after_barrier(reading, None)
         elif self._store.waits.is_cold and type(request) is Get and replica.is_leader:
@@ -118,7 +118,7 @@ class ReadRequests:
 
     @property
     def _prefetcher(self) -> Prefetcher:
-        return self._serving.require_replica().prefetcher
+        return self._serving.replica.prefetcher
 
     def _after_either(self, overlap: _Overlap, error: RaftKVError | None) -> None:
         overlap.pending -= 1
@@ -144,7 +144,7 @@ class ReadRequests:
         """Reply from the applied state. Any state after the barrier is fresh enough, so this call may be delayed."""
         client, request_id, request, _ = reading
         try:
-            self._serving.require_replica().check_readable()
+            self._serving.replica.check_readable()
             if type(request) is Get:
                 found, is_contended = self._get(request.shard, request.key, request.flags)
                 if found.value is None and request.shard != shard_of(request.key, self._machine.shard_count):
@@ -211,7 +211,7 @@ class ReadRequests:
         """Read a key as `Reads.get` does, but with its TTL as of now. Raise WrongGroup or Locked."""
         found = self._machine.reads.get(self._store.engine, shard, key, may_be_stale)
         if found.ttl_ms:
-            found.ttl_ms = max(1, found.ttl_ms - self._serving.require_replica().applier.idle_ms)
+            found.ttl_ms = max(1, found.ttl_ms - self._serving.replica.applier.idle_ms)
         return found
 
     def _get(self, shard: int, key: bytes, flags: int) -> tuple[Found, bool]:
@@ -281,7 +281,7 @@ class ReadRequests:
     def _grant_advisory(self, client: ClientConnection, request_id: int, keys: list[bytes]) -> None:
         """Reply to a request for advisory locks with the values of as many of its keys as can be read."""
         try:
-            self._serving.require_replica().check_readable()
+            self._serving.replica.check_readable()
             values = [] if client.connection.congested else self._values_of(self._cached(keys), UNCONFIRMED)
         except RaftKVError:
             values = []

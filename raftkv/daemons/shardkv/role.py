@@ -1,4 +1,4 @@
-"""The shardkv role: assembles the request handlers, passes the replica's events on, and runs the leader's tasks.
+"""The shardkv role: assembles the request handlers, passes the replica's events on, and starts each leader term.
 
 Clients read, write and run transactions on the group's shards. Leaders of other groups fetch shards that are migrating
 to them. Coordinators send prepare requests and decisions.
@@ -6,38 +6,28 @@ to them. Coordinators send prepare requests and decisions.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import random
 from collections import Counter
 from collections.abc import Collection
 from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection, Handlers
-from raftkv.daemons.failpoints import Failpoints
+from raftkv.daemons.context import Context
 from raftkv.daemons.inspection.hot_keys import HotKeys
 from raftkv.daemons.inspection.sizes import Sizes
-from raftkv.daemons.map_follower import MapFollower
-from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.decisions import Decisions
-from raftkv.daemons.shardkv.disk_reserve import DiskReserve
-from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
+from raftkv.daemons.shardkv.disk_reserve import ReserveState
 from raftkv.daemons.shardkv.lock_listing import LockListing
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.migration.exports import ExportRequests
-from raftkv.daemons.shardkv.migration.moves import Moves
-from raftkv.daemons.shardkv.migration.outgoing_sizes import OutgoingSizes
 from raftkv.daemons.shardkv.migration.throttle import WriteThrottle
 from raftkv.daemons.shardkv.pins import Pins
-from raftkv.daemons.shardkv.purges import Purges
 from raftkv.daemons.shardkv.reads import ReadRequests
-from raftkv.daemons.shardkv.reaper import reap_orphans
 from raftkv.daemons.shardkv.serving import Serving
+from raftkv.daemons.shardkv.term import LeaderTerm, Totals
 from raftkv.daemons.shardkv.transactions import Transactions
 from raftkv.daemons.shardkv.watches.requests import Watches
 from raftkv.daemons.shardkv.writes import WriteRequests
-from raftkv.daemons.tasks import Tasks
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import DeleteSlice
@@ -50,14 +40,19 @@ from raftkv.protocol.errors import show
 from raftkv.protocol.replies.status import ShardKvStatus
 from raftkv.protocol.requests.cluster import CloseShards
 from raftkv.protocol.requests.commands import RestoreRequest, TxnRequest, WriteRequest
-from raftkv.protocol.requests.inspection import InspectHot, InspectSizes
+from raftkv.protocol.requests.inspection import InspectHold, InspectHolder, InspectHot, InspectLocks, InspectSizes
 from raftkv.protocol.requests.migration import PausePops, ShardRequest
 from raftkv.protocol.requests.pins import PinRequest
+from raftkv.protocol.requests.reads import PinnedRead, ReadRequest
 from raftkv.protocol.requests.watches import WatchRequest
-from raftkv.storage.store import Store
 
 log = logging.getLogger(__name__)
 
+REQUESTS = (
+    WriteRequest, ReadRequest, PinnedRead, TxnRequest, ShardRequest, PausePops, CloseShards, RestoreRequest,
+    WatchRequest, PinRequest, InspectHot, InspectSizes, InspectHold, InspectHolder, InspectLocks,
+)  # fmt: skip
+"""The requests that this role handles, with their subclasses."""
 LOCKS_SHOWN_MAX = 100
 """How many lock holders a status reply lists, and how many keys for each."""
 _BACKGROUND = frozenset(
@@ -78,31 +73,18 @@ _REQUEUED = {
 class ShardKvRole:
     """The part of a daemon that serves shards. `handlers` has its request handlers."""
 
-    def __init__(
-        self,
-        options: DaemonOptions,
-        store: Store,
-        machine: KvMachine,
-        tasks: Tasks,
-        rng: random.Random,
-        failpoints: Failpoints,
-    ) -> None:
+    def __init__(self, context: Context, machine: KvMachine) -> None:
+        options, replica, view, tasks, rng, failpoints = context
+        store = replica.store
+        replica.writes.background = _BACKGROUND
+        self.replica = replica
         self.machine = machine
-        self._tasks = tasks
-        self._serving = serving = Serving(machine)
-        self._follower = MapFollower(options, store, machine, rng)
-        self.controller_is_at = self._follower.controller_is_at
-        self._moves = Moves(options, store, machine, tasks, rng)
-        self.outgoing = OutgoingSizes(options.name, store, machine.shards, tasks)
-        self._in_doubt = InDoubtTransactions(options, store, machine, self._follower, rng, failpoints)
-        self._purges = Purges(machine)
-        self._follower_task: asyncio.Task[None] | None = None
-        """Set while this replica leads."""
-        self._in_doubt_task: asyncio.Task[None] | None = None
-        self._reaper_task: asyncio.Task[None] | None = None
-        self.reserve = DiskReserve(options, store, machine, serving, tasks)
-        self.requeued: Counter[str] = Counter()
-        """How many elements of blocking pops this replica has requeued or dropped as the leader, by cause."""
+        self.totals = Totals(options)
+        self.leader: LeaderTerm | None = None
+        self._context = context
+        self._view = view
+        self._serving = serving = Serving(replica, machine)
+        self._reserve = ReserveState(options, machine)
 
         self._decisions = decisions = Decisions(machine, serving)
         self._waits = waits = LockWaits(machine, decisions.flush)
@@ -110,18 +92,16 @@ class ShardKvRole:
         self.reads = ReadRequests(machine, store, serving, decisions, waits, self.pins)
         self._advisory = advisory = self.reads.advisory
         self._throttle = throttle = WriteThrottle(machine)
-        self._transactions = Transactions(
-            machine, serving, self._follower, failpoints, decisions, waits, advisory, throttle
-        )
+        self._transactions = Transactions(machine, serving, view, failpoints, decisions, waits, advisory, throttle)
         self.commits = self._transactions.commits
         machine.shards.history.bytes_max = options.watch_history_bytes
         self.watches = Watches(machine, serving, waits, rng)
-        writes = WriteRequests(machine, store, serving, self._follower, waits, self.watches.lock_queues, throttle)
+        writes = WriteRequests(machine, store, serving, view, waits, self.watches.lock_queues, throttle)
         self.handlers: Handlers = {
             WriteRequest: writes.handle,
             TxnRequest: self._transactions.handle,
-            ShardRequest: ExportRequests(options, machine, store, serving, self._follower, throttle).handle,
-            PausePops: self.reserve.pause_pops,
+            ShardRequest: ExportRequests(options, machine, store, serving, view, throttle).handle,
+            PausePops: self._pause_pops,
             CloseShards: self._close_shards,
             RestoreRequest: self._restore,
             WatchRequest: self.watches.handle,
@@ -132,20 +112,6 @@ class ShardKvRole:
             **LockListing(machine, serving, self.watches, tasks).handlers,
         }
 
-    def attach(self, replica: Replica) -> None:
-        replica.writes.background = _BACKGROUND
-        replica.has_watchers = self.watches.has_watchers
-        replica.compaction.imported_bytes = lambda: self.machine.imports.imported_bytes
-        replica.compaction.is_exporting = lambda: bool(self.machine.exports.change_lists)
-        self._serving.replica = replica
-        self._follower.replica = replica
-        self._moves.replica = replica
-        self._in_doubt.replica = replica
-        self._purges.replica = replica
-        self._transactions.replica = replica
-        self.reserve.attach(replica)
-        self.watches.applied()
-
     def stop(self) -> None:
         self._transactions.clear()
         self.watches.stop()
@@ -154,10 +120,9 @@ class ShardKvRole:
 
     def status(self, shows_secrets: bool) -> ShardKvStatus:
         """Without `shows_secrets`, the txids and keys of locks are left empty."""
-        machine = self.machine
-        now_ms = max(self._follower.time_now_ms(), machine.map_time_ms)
-        replica = self._serving.replica
-        group_ms = 0 if replica is None else replica.raft.stamp_now(replica.now_ms())
+        machine, replica, leader = self.machine, self.replica, self.leader
+        now_ms = max(self._view.time_now_ms(), machine.map_time_ms)
+        group_ms = replica.raft.stamp_now(replica.now_ms())
         in_doubt = machine.participants.in_doubt()
         coordinated = {(each.txid, each.coordinator) for each in in_doubt}
         return {
@@ -165,9 +130,9 @@ class ShardKvRole:
             "map_time_ms": machine.map_time_ms,
             "shards": [(shard, state.name.lower()) for shard, state in machine.shards.states()],
             "load": [(number, shard.reads, shard.writes) for number, shard in machine.shards.serving.items()],
-            "level_waits_for": self._follower.level_waits_for,
-            "migrations": self._moves.status(),
-            "outgoing": self.outgoing.status(),
+            "level_waits_for": self._view.term.level_waits_for,
+            "migrations": [] if leader is None else leader.moves.status(),
+            "outgoing": [] if leader is None else leader.outgoing.status(),
             "prepared": len(in_doubt),
             "in_doubt": sorted(Counter(gid for _, gid in coordinated).items()),
             "locks": [
@@ -186,10 +151,6 @@ class ShardKvRole:
         }
 
     @property
-    def moves(self) -> Moves:
-        return self._moves
-
-    @property
     def waiting_for_locks(self) -> int:
         """How many requests wait for a lock."""
         return len(self._waits) + self._advisory.waiting
@@ -197,14 +158,9 @@ class ShardKvRole:
     # ---- for the Redis gateway
 
     @property
-    def replica(self) -> Replica | None:
-        """This daemon's replica; None until the group has formed."""
-        return self._serving.replica
-
-    @property
     def map_time_ms(self) -> int:
         """The latest cluster time that this replica knows. It is the timestamp of Redis clients' writes."""
-        return max(self._follower.map_time_ms, self.machine.map_time_ms)
+        return max(self._view.term.map_time_ms, self.machine.map_time_ms)
 
     @property
     def throttled_shards(self) -> Collection[int]:
@@ -225,17 +181,10 @@ class ShardKvRole:
 
     # ---- replica events
 
-    def role_changed(self, role: str, term: int, leader: int | None) -> None:
+    def role_changed(self, role: str, term: int) -> None:
+        self._stop_leading()
         if role == "leader":
-            if self._follower_task is None:
-                self._follower_task = self._tasks.start(self._follower.follow(), "map-follower")
-                self._in_doubt_task = self._tasks.start(self._in_doubt.watch(), "doubts")
-                self.reserve.start()
-                self._moves.start()
-                self.outgoing.start()
-                self._purges.start()
-        elif self._follower_task is not None:
-            self._stop_leading()
+            self.leader = LeaderTerm(self._context, self.machine, self._reserve, self.totals)
         self.machine.shards.samples.leads = role == "leader"
         self._transactions.clear()
         self.pins.role_changed()
@@ -244,37 +193,33 @@ class ShardKvRole:
     def applied(self) -> None:
         self.watches.applied()
         self.pins.applied()
-        self._moves.applied()
-        self.outgoing.applied()
+        if self.leader is not None:
+            self.leader.applied()
         self._transactions.applied()
-        self._purges.applied()
-        if self.machine.shards.paged and self._reaper_task is None and self._follower_task is not None:
-            self._reaper_task = self._tasks.start(reap_orphans(self.machine, self._serving.require_replica()), "reaper")
         if self.machine.receipts.requeued:
             self._report_requeued()
 
     def _report_requeued(self) -> None:
         receipts = self.machine.receipts
         requeued, receipts.requeued = Counter(receipts.requeued), []
-        for (key, is_overdue, is_dropped), count in requeued.items() if self._follower_task is not None else ():
+        for (key, is_overdue, is_dropped), count in requeued.items() if self.leader is not None else ():
             cause = "dropped" if is_dropped else "unacknowledged" if is_overdue else "disconnected"
-            self.requeued[cause] += count
+            self.totals.requeued[cause] += count
             log.log(logging.INFO if cause == "disconnected" else logging.WARNING, _REQUEUED[cause], count, show(key))
 
     def _stop_leading(self) -> None:
-        for task in (self._follower_task, self._in_doubt_task, self._reaper_task):
-            if task is not None:
-                task.cancel()
-        self._follower_task = self._in_doubt_task = self._reaper_task = None
-        self.reserve.stop()
-        self._follower.stop()
-        self._moves.stop()
-        self.outgoing.stop()
-        self._throttle.stop()
-        self._in_doubt.stop()
-        self._purges.stop()
+        if self.leader is not None:
+            self.leader.close()
+            self.leader = None
+            self._throttle.stop()
 
     # ---- requests
+
+    def _pause_pops(self, client: ClientConnection, request_id: int, request: PausePops) -> None:
+        self._reserve.note(request)
+        if self.leader is not None:
+            self.leader.reserve.begin_screening()
+        client.reply(request_id, [])
 
     def _close_shards(self, client: ClientConnection, request_id: int, request: CloseShards) -> None:
         """Log a command that closes the shards if they are empty. A cluster's last group needs this to leave."""
@@ -284,4 +229,4 @@ class ShardKvRole:
     def _restore(self, client: ClientConnection, request_id: int, raw: bytes, command: Command) -> None:
         """Log a command that closes the shards for a restore, or fills them."""
         self.machine.validate(command, RestoreCommand)
-        self._serving.require_replica().submit(raw, client.deliver, request_id, command)
+        self.replica.submit(raw, client.deliver, request_id, command)

@@ -1,28 +1,22 @@
-"""The checks that the request handlers share: the group has formed, this replica leads, and the shard is served."""
+"""The checks that the request handlers share: this replica leads, and the shard is served."""
 
 from __future__ import annotations
 
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.kv import KvMachine
-from raftkv.protocol.errors import Busy, RaftKVError, Unavailable, WrongGroup
+from raftkv.protocol.errors import Busy, RaftKVError, WrongGroup
 from raftkv.protocol.replies.restores import CLOSED
 
 
 class Serving:
     """Gives a handler the replica, or the error with which to refuse the request."""
 
-    def __init__(self, machine: KvMachine) -> None:
-        self.replica: Replica | None = None
-        """None until the group has formed."""
+    def __init__(self, replica: Replica, machine: KvMachine) -> None:
+        self.replica = replica
         self._machine = machine
 
-    def require_replica(self) -> Replica:
-        if self.replica is None:
-            raise Unavailable("this replica isn't a member of its group yet")
-        return self.replica
-
     def require_leader(self) -> Replica:
-        replica = self.require_replica()
+        replica = self.replica
         if not replica.is_leader:
             raise replica.not_leader()
         return replica

@@ -66,14 +66,14 @@ class SliceQueue:
     def _admit(self, finished_keys: int) -> None:
         self._admitted_keys -= finished_keys
         window = min(WINDOW_MAX, 1 + int(min(self._latencies_s, default=0.0) / WINDOW_STEP_S))
-        if not self._serving.require_replica().has_clients():
+        if not self._serving.replica.has_clients():
             window = WINDOW_MAX
         while self._waiting and self._admitted_keys + self._waiting[0].command.rows_max <= window * SLICE_KEYS_MAX:
             request = self._waiting.popleft()
             if not request.client.closed:
                 self._admitted_keys += request.command.rows_max
                 answer = partial(self._answer, self._loop.time())
-                self._serving.require_replica().submit(self._bounded(request.command).encode(), answer, request)
+                self._serving.replica.submit(self._bounded(request.command).encode(), answer, request)
 
     def _bounded(self, command: DeleteSlice) -> DeleteSlice:
         """Lower the slice's `high` to what this engine can scan quickly. A retry may differ: only one is applied."""
@@ -92,7 +92,7 @@ class SliceQueue:
         self._loop.call_later(self._rest_s() * keys / SLICE_KEYS_MAX, self._admit, keys)
 
     def _rest_s(self) -> float:
-        replica = self._serving.require_replica()
+        replica = self._serving.replica
         if not replica.has_clients():
             return 0.0
         rest_s = REST_S + REST_S_PER_PRESSURE * max(0.0, replica.client_pressure() - 1)

@@ -7,10 +7,9 @@ from functools import partial
 from typing import Any, Final, Generic, TypeVar, cast
 
 from raftkv.daemons.client_connection import ClientConnection
+from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.failpoints import Failpoints
-from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.replica.prefetch import ROWS_MIN
-from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.advisory_locks import AdvisoryLocks
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.lock_waits import LockWaits
@@ -75,21 +74,21 @@ class Transactions:
         self,
         machine: KvMachine,
         serving: Serving,
-        follower: MapFollower,
+        view: ControllerView,
         failpoints: Failpoints,
         decisions: Decisions,
         waits: LockWaits,
         advisory: AdvisoryLocks,
         throttle: WriteThrottle,
     ) -> None:
-        self.replica: Replica | None = None
         self.commits: Counter[str] = Counter()
         """How many transactions that this group decides alone, without coordinators, were committed, aborted or
         failed."""
         self._machine = machine
-        self._follower = follower
+        self._view = view
         self._failpoints = failpoints
         self._serving = serving
+        self._replica = serving.replica
         self._decisions = decisions
         self._waits = waits
         self._advisory = advisory
@@ -129,7 +128,7 @@ class Transactions:
             check_item_counts(cast(WithParts, command).parts)
         # A coordinator's command is exempt, because what the coordinators have accepted must finish.
         if not client.is_coordinator and isinstance(command, (TxnCommit, TxnLock, TxnDecide)):
-            self._follower.check_timestamp(txid_ms(command.txid), machine.map_time_ms)
+            self._view.check_timestamp(txid_ms(command.txid), machine.map_time_ms)
         if type(command) in machine.above:  # a new group serves for a moment before it has the cluster's version
             raise Busy(machine.too_early(type(command))[REASON])
         if has_parts:
@@ -147,7 +146,7 @@ class Transactions:
                 self._decisions.flush()
             return
         self._decisions.flush()
-        if type(command) is TxnLock and not self._follower.map_time_ms:  # it would expire once the time is known
+        if type(command) is TxnLock and not self._view.term.map_time_ms:  # it would expire once the time is known
             raise Unavailable("locks need the cluster time, which this leader has not yet received from a controller")
         if isinstance(command, (TxnLock, TxnHeartbeat)):  # their deadline counts from now, not from the logged time
             self._log_map_time()
@@ -190,28 +189,26 @@ class Transactions:
     def _submit(self, request: Request[TxnCommand]) -> None:
         command = request.command
         steps = _FAILPOINTS.get(type(command)) if self._failpoints.armed else None
-        assert self.replica is not None
         if self._waits and type(command) is TxnVote:
             self._yield_to_writes(command)
         self._decisions.txn_commands_in_flight += type(command) is not TxnCommit
         if steps is None:
-            self.replica.submit(request.raw, self._answer, request, command)
+            self._replica.submit(request.raw, self._answer, request, command)
         else:
             before, after = steps
             deliver = partial(self._failpoints.pass_by, after, self._answer)
-            self._failpoints.pass_by(before, self.replica.submit, request.raw, deliver, request, command)
+            self._failpoints.pass_by(before, self._replica.submit, request.raw, deliver, request, command)
 
     def _yield_to_writes(self, vote: TxnVote) -> None:
         """Abort a transaction before its vote if a write already waits for another lock on a range that it scanned.
 
         Overlapping range locks would otherwise starve that write. The abort has no effect on an earlier yes.
         """
-        assert self.replica is not None
         scanned = {part.shard: RangeSet(ranges_of(part)) for part in vote.parts if part.ranges}
         is_locked = self._machine.participants.is_in_locked_range
         for shard, key in self._waits.written() if scanned else []:
             if shard in scanned and scanned[shard].holds(key) and is_locked(shard, key):
-                self.replica.submit(TxnDecide(vote.txid, False, [shard]).encode(), lambda token, result: None, None)
+                self._replica.submit(TxnDecide(vote.txid, False, [shard]).encode(), lambda token, result: None, None)
                 return
 
     def _answer(self, request: Request[TxnCommand], result: Any) -> None:
@@ -230,11 +227,10 @@ class Transactions:
 
         Do nothing if the log has it or this leader has proposed it.
         """
-        assert self.replica is not None
-        map_time_ms = self._follower.map_time_ms
+        map_time_ms = self._view.term.map_time_ms
         if map_time_ms > max(self._machine.map_time_ms, self._map_time_sent_ms):
             self._map_time_sent_ms = map_time_ms
-            self.replica.submit(AdvanceClusterTime(map_time_ms).encode(), self._map_time_answered, None)
+            self._replica.submit(AdvanceClusterTime(map_time_ms).encode(), self._map_time_answered, None)
 
     def _map_time_answered(self, _: None, result: Any) -> None:
         if isinstance(result, RaftKVError):
@@ -263,9 +259,8 @@ class Transactions:
         self._waits.wait((*holder, "commit"), trace, request.deadline_s, is_blocked, again, submit, written)
 
     def _lock(self, request: Request[TxnLock]) -> None:
-        assert self.replica is not None
         if not request.client.closed:
-            self.replica.submit(request.raw, self._lock_answered, request, request.command)
+            self._replica.submit(request.raw, self._lock_answered, request, request.command)
 
     def _lock_answered(self, request: Request[TxnLock], result: Any) -> None:
         """Answer a `TxnLock`, or let it wait if another transaction holds one of its keys.

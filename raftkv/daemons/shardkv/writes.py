@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from raftkv.daemons.client_connection import ClientConnection
-from raftkv.daemons.map_follower import MapFollower
+from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.shardkv.lock_queues import LockQueues
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.migration.throttle import WriteThrottle
@@ -39,7 +39,7 @@ class WriteRequests:
         machine: KvMachine,
         store: Store,
         serving: Serving,
-        follower: MapFollower,
+        view: ControllerView,
         waits: LockWaits,
         lock_queues: LockQueues,
         throttle: WriteThrottle,
@@ -47,7 +47,7 @@ class WriteRequests:
         self._throttle = throttle
         self._machine = machine
         self._serving = serving
-        self._follower = follower
+        self._view = view
         self._waits = waits
         self._lock_queues = lock_queues
         self._slices = SliceQueue(machine, store, serving)
@@ -63,7 +63,7 @@ class WriteRequests:
         timestamp_ms = command.first_sent_ms
         logged_ms = self._machine.map_time_ms
         if timestamp_ms > logged_ms + TIMESTAMP_AHEAD_MS_MAX:  # saves the hot path a call of interpreted code
-            self._follower.check_timestamp(timestamp_ms, logged_ms)
+            self._view.check_timestamp(timestamp_ms, logged_ms)
         writing = (client, request_id, raw, command, 0.0)
         if self._throttle.budgets:
             self._throttle.submit([shard], client, request_id, len(raw), partial(self._submit, writing))
@@ -78,7 +78,7 @@ class WriteRequests:
             self._machine.shards.samples.conflict(command.subject)
             self._wait_for_lock(writing, None)  # behind the earlier writes
         else:
-            self._serving.require_replica().submit(raw, self._answer, writing, command)
+            self._serving.replica.submit(raw, self._answer, writing, command)
             if self._lock_queues.queues and type(command) is DeleteIf:
                 self._lock_queues.releasing(command.key)
 
@@ -95,7 +95,7 @@ class WriteRequests:
 
         def retry() -> None:
             if not client.closed:
-                replica = self._serving.require_replica()
+                replica = self._serving.replica
                 replica.submit(raw, self._answer, (client, request_id, raw, command, deadline_s), command)
 
         def refuse() -> None:

@@ -10,7 +10,6 @@ from itertools import combinations
 
 from raftkv.client.admin import nodes
 from raftkv.client.controllers import Controllers
-from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.node.directory import DOWN_SUFFIX
 from raftkv.protocol.node_records import (
     CONTROLLERS,
@@ -129,8 +128,7 @@ def late_reports(stage: Stage) -> Script:
     yield Until(collect, 10.0)
     for report in stage.rng.sample(list(reports), min(len(reports), 20)):
         for leader in _replicas_of(stage, CONTROLLERS)[-1:]:
-            assert leader.daemon is not None and isinstance(leader.daemon.role, ControllerRole)
-            observer = leader.daemon.role.reconciler._observer
+            observer = None if leader.reconciler is None else leader.reconciler._observer
             if observer is not None and not stage.healed and census.contacts[report.node.id].report.boot == report.boot:
                 census.note_report(report)
                 observer.heard(report, leader.clock.local(leader.world.scheduler.now))

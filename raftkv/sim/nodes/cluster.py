@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
-from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.last_words import fault_of
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.options import HEARTBEAT_MS_MAX, HEARTBEATS_PER_TIMEOUT_MIN, DaemonOptions
@@ -132,8 +131,8 @@ class NodeCluster(Cluster):
         if child not in self._watched:
             self._watched.add(child)
             self.invariants.check_start(child)
-            if isinstance(daemon.role, ControllerRole):
-                self.invariants.watch(daemon.role.reconciler)
+        if child.reconciler is not None:
+            self.invariants.watch(child.reconciler)
         if daemon.replica is not None and self.census.note_turn(child):
             if child.group.role == SHARDKV:
                 self._shards.check(child)

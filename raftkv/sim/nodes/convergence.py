@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.node.directory import DAMAGED_SUFFIX
 from raftkv.daemons.node.redis_port import INTERVAL_S
 from raftkv.machines.nodes.scaling import coordinators_for
@@ -101,8 +100,7 @@ def _growth(cluster: NodeCluster) -> Iterator[str]:
         if machine.node is not None and (gone := machine.node._warned.keys() & machine.volume.launches.keys()):
             yield f"the node of {machine} remembers {sorted(gone)}"
     for child in cluster.children:
-        if child.daemon is not None and child.started and isinstance(child.daemon.role, ControllerRole):
-            reconciler = child.daemon.role.reconciler
+        if (reconciler := child.reconciler) is not None:
             restarts = () if reconciler._observer is None else reconciler._observer._restarts
             if stale := [*(reconciler._refusals.keys() - table.groups.keys()), *set(restarts) - set(table.assignments)]:
                 yield f"the reconciler on {child.host} remembers {stale}"

@@ -63,7 +63,9 @@ class PlacementInvariants:
             self._cluster.violate(f"{name}: {text}")
 
     def watch(self, reconciler: Reconciler) -> None:
-        """Intercept the reports that a new controller receives, its decisions and its requests."""
+        """Intercept the reports that a new leader of the controllers receives, its decisions and its requests."""
+        if "_commit" in vars(reconciler):
+            return
         on_report, commit, transfer = reconciler._on_report, reconciler._commit, reconciler._transfer
 
         change_members = reconciler._change_members

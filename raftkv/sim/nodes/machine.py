@@ -10,6 +10,8 @@ import asyncio
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from raftkv.daemons.controller.reconciler import Reconciler
+from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.last_words import ForGood, fault_of
 from raftkv.daemons.node.directory import WrongDirectory
 from raftkv.daemons.node.hangs import Activity
@@ -119,6 +121,12 @@ class ChildProcess(DaemonProcess):
         self.hangs = False
         """Fault: it is paused, and doesn't just wait for a CPU."""
         self._is_stopping = False
+
+    @property
+    def reconciler(self) -> Reconciler | None:
+        """The reconciler of its present term, if it leads the controllers."""
+        role = None if self.daemon is None else self.daemon.role
+        return role.leader.reconciler if isinstance(role, ControllerRole) and role.leader is not None else None
 
     def activity(self) -> Activity | None:
         return Activity(0.0, not self.hangs)

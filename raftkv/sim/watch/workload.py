@@ -109,7 +109,7 @@ class WatchWorkload:
         return sum(each.cause == "flush" and each.shard == shard for group in groups for each in group.breaks)
 
     def probe(self, process: DaemonProcess) -> None:
-        role = None if process.daemon is None else process.daemon._role
+        role = None if process.daemon is None else process.daemon.role
         if type(role) is ShardKvRole and role.watches.progress.prepared and BLOCKED not in self._cluster.probes.hits:
             progress, parked = role.watches.progress, role.watches.polls.parked.all()
             if any(poll.ticket <= progress.passed and progress.is_in_doubt(poll.ticket, poll.query) for poll in parked):

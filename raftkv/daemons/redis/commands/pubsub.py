@@ -133,7 +133,7 @@ async def count_receivers(gateway: Gateway, args: Request) -> int:
 
 def check_publish(gateway: Gateway, args: Request) -> None:
     gateway.check_level(args)
-    if gateway.role.machine.config is None:
+    if gateway.machine.config is None:
         raise Refusal("LOADING this daemon has not received the shard map yet")
     _check_channel(args[1])
     if len(args[2]) > MESSAGE_BYTES_MAX:

@@ -52,7 +52,7 @@ async def info(gateway: Gateway, session: Session, args: Request) -> bytes:
 
 def _sections(gateway: Gateway, sees_counts: bool) -> dict[str, dict[str, Any]]:
     system, times, memory_bytes = os.uname(), os.times(), resident_bytes()
-    uptime_s, replica = gateway.now_s() - gateway.started_s, gateway.role.replica
+    uptime_s, replica = gateway.now_s() - gateway.started_s, gateway.local.replica
     subscribed = gateway.bus.subscriptions.of
     return {
         "Server": {
@@ -110,7 +110,7 @@ def _sections(gateway: Gateway, sees_counts: bool) -> dict[str, dict[str, Any]]:
 
 def role(gateway: Gateway, session: Session, args: Request) -> list[object]:
     """The replication offset is the index of the last applied log entry."""
-    replica = gateway.role.replica
+    replica = gateway.local.replica
     offset = 0 if replica is None else replica.applied_index
     if gateway.nodes is None or gateway.acts_as_master:
         return [b"master", offset, []]
@@ -129,9 +129,9 @@ def wait(gateway: Gateway, session: Session, args: Request) -> int:
         raise Refusal("ERR timeout is not an integer or out of range")
     if timeout_ms < 0:
         raise Refusal("ERR timeout is negative")
-    voters = [len(addresses) for addresses in gateway.role.machine.groups.values()]
-    if gateway.role.replica is not None:  # the shard map learns of a membership change later
-        voters.append(len(gateway.role.replica.raft.membership.voters))
+    voters = [len(addresses) for addresses in gateway.machine.groups.values()]
+    if gateway.local.replica is not None:  # the shard map learns of a membership change later
+        voters.append(len(gateway.local.replica.raft.membership.voters))
     return min(voters, default=0) // 2
 
 

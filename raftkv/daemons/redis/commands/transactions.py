@@ -146,7 +146,7 @@ def exec_(gateway: Gateway, session: Session, args: Request) -> Any:
 
     job = ExecJob(multi.queued, multi.watched, session.timeout, ran)
     if job.keys:
-        job.is_local = not job.watched_absent() and gateway.executor.local.leads_all(job.keys)  # the SDK locks those
+        job.is_local = not job.watched_absent() and gateway.local.leads_all(job.keys)  # the SDK locks those
         gateway.executor.submit([job])
     else:
         done(None, job.run(View({})))

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from raftkv.daemons.shardkv.role import ShardKvRole
     from raftkv.daemons.tasks import Tasks
     from raftkv.machines.group.key_samples import KeySamples
+    from raftkv.machines.kv import KvMachine
     from raftkv.storage.store import Store
 
 LEADER_POLL_S: Final = 0.05
@@ -65,16 +66,17 @@ class TooMuchToLoad(Exception):
 class LocalStore:
     """Reads and writes keys on this replica. `rng` generates the client ID and the transaction IDs."""
 
-    def __init__(self, role: ShardKvRole, store: Store, rng: random.Random, tasks: Tasks) -> None:
+    def __init__(self, machine: KvMachine, store: Store, rng: random.Random, tasks: Tasks) -> None:
         self.loaded_bytes = 0
         """The size of the values that the last `load` has read."""
-        self._role = role
+        self.role: ShardKvRole | None = None
+        """None until the group has bootstrapped. No shard is served before that."""
         self._store = store
         self.waits = store.waits
         self._rng = rng
         self._tasks = tasks
-        self._machine = role.machine
-        self.samples: KeySamples = role.machine.shards.samples
+        self._machine = machine
+        self.samples: KeySamples = machine.shards.samples
         self._now_s = asyncio.get_running_loop().time
         self._client_id = rng.getrandbits(8 * ID_BYTES).to_bytes(ID_BYTES, "big")
         self._seq = 0
@@ -86,13 +88,22 @@ class LocalStore:
     # ---- what is served here
 
     @property
+    def replica(self) -> Replica | None:
+        return None if self.role is None else self.role.replica
+
+    @property
+    def _role(self) -> ShardKvRole:
+        """The role, for callers that have found a shard here."""
+        assert self.role is not None
+        return self.role
+
+    @property
     def leads(self) -> bool:
-        replica = self._role.replica
-        return replica is not None and replica.is_leader
+        return self.role is not None and self.role.replica.is_leader
 
     @property
     def map_time_ms(self) -> int:
-        return self._role.map_time_ms
+        return 0 if self.role is None else self.role.map_time_ms
 
     def shard_here(self, key: bytes) -> int:
         """Return the key's shard if this group serves it, else -1. A key that is too long has -1, too."""
@@ -107,7 +118,7 @@ class LocalStore:
 
     def is_throttled(self, keys: Iterable[bytes]) -> bool:
         """Whether a migration throttles the writes to the shard of any of these keys. They must be forwarded."""
-        shards = self._role.throttled_shards
+        shards = () if self.role is None else self.role.throttled_shards
         return bool(shards) and any(shard_of(key, self._machine.shard_count) in shards for key in keys)
 
     def has_lock_waiters(self, shard: int, key: bytes) -> bool:
@@ -215,7 +226,7 @@ class LocalStore:
 
     def when_readable(self, deliver: Deliver, token: Any) -> None:
         """The read barrier: call `deliver(token, None)` once reads are linearizable, or `deliver(token, error)`."""
-        replica = self._role.replica
+        replica = self.replica
         if replica is None:
             deliver(token, NotLeader(None))
         else:
@@ -238,7 +249,7 @@ class LocalStore:
         return ReadPlan(self._machine.planner.rows_of(keys), VALUE, LOAD_BYTES)
 
     def _prefetch(self, plan: ReadPlan, owner: object, deliver: Deliver, token: Any) -> None:
-        replica = self._role.replica
+        replica = self.replica
         if replica is None:
             deliver(token, NotLeader(None))
         else:
@@ -252,7 +263,7 @@ class LocalStore:
 
     def check_readable(self) -> Replica:
         """Return the replica. Raise NotLeader or Busy if its state can't be read now."""
-        replica = self._role.replica
+        replica = self.replica
         if replica is None:
             raise NotLeader(None)
         replica.check_readable()
@@ -387,7 +398,7 @@ class LocalStore:
         self.submit(command, deliver, token)
 
     def submit(self, command: Command, deliver: Deliver, token: Any) -> None:
-        replica = self._role.replica
+        replica = self.replica
         if replica is None:
             deliver(token, NotLeader(None))
         else:
@@ -400,7 +411,7 @@ class LocalStore:
         """
         while True:
             await asyncio.sleep(STALL_POLL_S)
-            replica = self._role.replica
+            replica = self.replica
             if replica is not None and replica.writes.stuck_ms >= 1000 * (timeout_s - STALL_MARGIN_S):
                 replica.writes.take_back(self._is_ours)
 

@@ -17,6 +17,7 @@ from raftkv.daemons.replica.peers.outbound import Outbound
 from raftkv.daemons.replica.peers.transport import Transport
 from raftkv.daemons.replica.peers.versions import Versions
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.replica.runtime import PeerGroup
 from raftkv.daemons.tasks import Tasks
 from raftkv.storage.store import Store
 
@@ -84,11 +85,21 @@ class Peers:
         self.outbound.start()
         self.bootstrap.try_to_form()
 
+    def group(self) -> PeerGroup:
+        return PeerGroup(
+            send=self.transport.send,
+            address_of=self.directory.address_of,
+            supports=self.versions.supports,
+            known_by_all=self.versions.known_by_all,
+            lagging=self.versions.lagging,
+            regressed=self.inbound.regressed,
+            membership_changed=self.discovery.membership_changed,
+        )
+
     def attach(self, replica: Replica) -> None:
         """End the bootstrap, and follow the membership in the log of `replica` from now on."""
         self.transport.replica = self.directory.replica = replica
         self.bootstrap.finish()
-        replica.on_membership = self.discovery.membership_changed
         self.discovery.membership_changed()
 
     def identity_changed(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from raftkv.daemons.client_connection import ClientConnection
-from raftkv.daemons.map_follower import MapFollower
+from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.shardkv.migration.room import disk_room
 from raftkv.daemons.shardkv.migration.throttle import WriteThrottle
@@ -58,7 +58,7 @@ class ExportRequests:
         machine: KvMachine,
         store: Store,
         serving: Serving,
-        follower: MapFollower,
+        view: ControllerView,
         throttle: WriteThrottle,
     ) -> None:
         self._options = options
@@ -66,7 +66,7 @@ class ExportRequests:
         self._machine = machine
         self._store = store
         self._serving = serving
-        self._follower = follower
+        self._view = view
 
     def handle(self, client: ClientConnection, request_id: int, request: ShardRequest) -> None:
         if isinstance(request, ShardRoom):
@@ -99,14 +99,14 @@ class ExportRequests:
         if isinstance(request, ShardRelease):
             return
         if isinstance(request, ShardFreeze) and self._machine.shards.state(request.shard) is not ShardState.EXPORTING:
-            level = max(level, self._follower.next_level)
+            level = max(level, self._view.term.next_level)
         if client.level < level:
             raise Unavailable(
                 f"group {request.to_gid} is at level {client.level}: the shard waits until it is at {level}"
             )
 
     def _room(self) -> list[int]:
-        self._serving.require_replica().check_readable()
+        self._serving.replica.check_readable()
         try:
             return list(disk_room(self._options, self._store))
         except OSError as error:
@@ -121,7 +121,7 @@ class ExportRequests:
     def _continue(self, fetch: _Fetch) -> None:
         if self._store.waits.is_cold:
             plan = self._machine.exports.plan_page(fetch.request.shard, fetch.since, fetch.cursor)
-            self._serving.require_replica().prefetcher.add(plan, fetch.client, fetch.size_bytes, self._add_page, fetch)
+            self._serving.replica.prefetcher.add(plan, fetch.client, fetch.size_bytes, self._add_page, fetch)
         else:
             self._add_page(fetch, None)
 
@@ -143,12 +143,12 @@ class ExportRequests:
         else:
             if request.throttle:
                 self._throttle.fetched(request.shard, fetch.size_bytes, begins_pass=not request.cursor)
-            client.reply(fetch.request_id, [fetch.pages, int(100 * self._serving.require_replica().client_pressure())])
+            client.reply(fetch.request_id, [fetch.pages, int(100 * self._serving.replica.client_pressure())])
 
     def _read_page(self, fetch: _Fetch) -> bool:
         """Append the next page to `fetch`, and return whether it ends the pass."""
         request, exports, engine = fetch.request, self._machine.exports, self._store.engine
-        replica = self._serving.require_replica()
+        replica = self._serving.replica
         replica.check_readable()
         self._check_cluster_version(fetch.client, request)
         claim = (request.to_gid, request.config_num, request.attempt, request.list_id)

@@ -18,20 +18,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
 from collections.abc import Awaitable
 from typing import Any
 
+from raftkv.daemons.context import Context
 from raftkv.daemons.group_calls import GroupCalls, named_client
-from raftkv.daemons.histogram import LONG_BOUNDS_S, Histogram
-from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.histogram import Histogram
 from raftkv.daemons.replica.proposals import caught_up, propose
-from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.shardkv.migration.pacing import RateLimit
 from raftkv.daemons.shardkv.migration.pages import Copier, Pass
 from raftkv.daemons.shardkv.migration.room import Room
 from raftkv.daemons.shardkv.migration.state import Move, Urgency
-from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.migration import ImportDrop, ImportReleased, ImportStart, RequestHandoff
 from raftkv.machines.kv import KvMachine
@@ -42,7 +39,6 @@ from raftkv.protocol.replies.migration import decode_list_reply
 from raftkv.protocol.replies.status import MoveStatus
 from raftkv.protocol.requests.migration import ShardFreeze, ShardList, ShardRelease, ShardRequest
 from raftkv.storage.engine import StorageEngine
-from raftkv.storage.store import Store
 
 MOVES_AT_ONCE = 4
 """How many shards are copied from the same group at the same time; further ones are queued."""
@@ -56,76 +52,57 @@ SLOWED_S = 1.0
 
 
 class Moves:
-    """Moves the shards to this group that it is to get. Active while its replica leads, from `start` to `stop`."""
+    """Migrates shards to this group during one leader term. `limit` and `durations_s` outlive the term.
 
-    def __init__(
-        self, options: DaemonOptions, store: Store, machine: KvMachine, tasks: Tasks, rng: random.Random
-    ) -> None:
+    `durations_s` gets the time until each shard has arrived, from when this leader first saw its migration.
+    """
+
+    def __init__(self, context: Context, machine: KvMachine, limit: RateLimit, durations_s: Histogram) -> None:
+        options, replica, tasks = context.options, context.replica, context.tasks
         self._gid = options.gid
-        self._store = store
+        self._replica = replica
+        self._store = store = replica.store
         self._machine = machine
+        self._limit = limit
+        self._durations_s = durations_s
         self._tasks = tasks
-        self._rng = rng
+        self._rng = context.rng
         self._loop = asyncio.get_running_loop()
         self._calls = GroupCalls(named_client(options, store), ssl=options.client_ssl)
-        self.replica: Replica | None = None
         self._seen = -1
-        self._running = False
-        self._moves: dict[int, tuple[Move, asyncio.Task[None]]] = {}
-        """The moves under way and their tasks, by shard."""
-        self._releases: dict[tuple[int, int], tuple[Move, asyncio.Task[None]]] = {}
-        """For each shard that has arrived and that its last holder is being told to delete: what is known of this, and
-        the task. By shard and number of the configuration that moved it here."""
+        self._moves: dict[int, Move] = {}
+        """The migrations in progress, by shard."""
+        self._releases: dict[tuple[int, int], Move] = {}
+        """The shards that have arrived, and that their last holders are being told to delete. By shard and number of
+        the configuration that moved it here."""
         self._turns: dict[int, asyncio.Semaphore] = {}
         """A semaphore for each group that holds a shard, by gid, which lets MOVES_AT_ONCE shards be copied from it."""
-        self._limit = RateLimit(options.move_bytes_per_s)
         self._room = Room(options, store, self._calls, tasks)
         self._copier: Copier | None = None
         """Set once this leader has applied all entries of earlier leaders."""
-        self.durations_s = Histogram(LONG_BOUNDS_S)
-        """How long moves took until the shard had arrived, each from when this leader first saw it."""
 
-    @property
-    def copied_bytes(self) -> int:
-        """How many bytes this replica has copied as the leader, in all passes."""
-        return self._limit.copied_bytes
-
-    def start(self) -> None:
-        self._running = True
-        self._seen = -1
-        self.applied()
-
-    def stop(self) -> None:
-        self._running = False
-        for _, task in [*self._moves.values(), *self._releases.values()]:
-            task.cancel()
-        self._moves.clear()
-        self._releases.clear()
-        self._turns.clear()
-        self._copier = None
-        self._room.stop()
+    def close(self) -> None:
         self._calls.close()
 
     def applied(self) -> None:
         """Begin the moves and releases that the applied state calls for and that aren't under way."""
         machine = self._machine
-        if not self._running or machine.shards.changes == self._seen:
+        if machine.shards.changes == self._seen:
             return
         self._seen = machine.shards.changes
         now = self._loop.time()
         to_come = {*machine.imports.progress, *machine.placement.awaited_shards()}
         for shard in sorted(to_come.difference(self._moves), key=lambda n: (n not in machine.imports.progress, n)):
             if self._is_wanted(shard):
-                move = Move(now)
-                self._moves[shard] = move, self._tasks.start(self._run(shard, move), f"import shard {shard}")
+                move = self._moves[shard] = Move(now)
+                self._tasks.start(self._run(shard, move), f"import shard {shard}")
         for shard, config_num, gid in machine.imports.pending_releases():
             if (shard, config_num) not in self._releases:
-                move = Move(now)
-                task = self._tasks.start(self._release(shard, config_num, gid, move), f"release shard {shard}")
-                self._releases[shard, config_num] = move, task
+                move = self._releases[shard, config_num] = Move(now)
+                self._tasks.start(self._release(shard, config_num, gid, move), f"release shard {shard}")
 
     def status(self) -> list[MoveStatus]:
-        """Return a row for each move to this group and each release; none at a replica that doesn't lead.
+        """Return a row for each move to this group and each release.
 
         `waits_for` says why a move can't go on, and `slowed_by` why it takes longer although nothing is wrong. Both may
         be None.
@@ -134,10 +111,10 @@ class Moves:
         now = self._loop.time()
         going_on = {
             self._machine.placement.holder(shard)
-            for shard, (move, _) in self._moves.items()
+            for shard, move in self._moves.items()
             if not move.is_queued and move.waits_for is None
         }
-        for shard, (move, _) in sorted(self._moves.items()):
+        for shard, move in sorted(self._moves.items()):
             source_gid = self._machine.placement.holder(shard)
             # While it waits its turn, its last error is outdated if other moves from the same group go on.
             waits_for = None if move.is_queued and source_gid in going_on else move.waits_for
@@ -158,7 +135,7 @@ class Moves:
                     "slowed_by": self._slowed_by(move, source_gid, now) if waits_for is None else None,
                 }
             )
-        for (shard, config_num), (move, _) in sorted(self._releases.items()):
+        for (shard, config_num), move in sorted(self._releases.items()):
             found.append(
                 {
                     "shard": shard,
@@ -206,9 +183,7 @@ class Moves:
                 await self._try(move, self._take_over())
             else:
                 await self._use_turn(self._copier, shard, move)
-        current, _ = self._moves.get(shard, (None, None))
-        if current is move:
-            del self._moves[shard]
+        del self._moves[shard]
 
     async def _use_turn(self, copier: Copier, shard: int, move: Move) -> None:
         """Wait for a turn to copy from the shard's source, and keep it while a copy is in progress, even after errors.
@@ -257,10 +232,9 @@ class Moves:
 
     async def _take_over(self) -> None:
         """Apply the pages that earlier leaders had in flight. Until then the applied progress may be outdated."""
-        assert self.replica is not None
-        await caught_up(self.replica)
+        await caught_up(self._replica)
         if self._copier is None:
-            self._copier = Copier(self._gid, self.replica, self._ask, self._room, self._limit, self._tasks)
+            self._copier = Copier(self._gid, self._replica, self._ask, self._room, self._limit, self._tasks)
 
     async def _begin(self, shard: int, move: Move) -> None:
         """Find the group that holds the shard, and have it list the keys that change from now on.
@@ -350,7 +324,7 @@ class Moves:
         move.begin_pass(self._loop.time())
         if await copier.copy(todo, move):
             took_s = self._loop.time() - move.began_s
-            self.durations_s.observe(took_s)
+            self._durations_s.observe(took_s)
             self._record(f"now serves shard {shard}, migrated from group {source_gid} in {took_s:.1f} s")
 
     async def _drop(self, shard: int, incarnation: Incarnation, progress: ImportProgress, move: Move) -> None:
@@ -372,15 +346,12 @@ class Moves:
 
         while not await self._try(move, release()):
             pass
-        current, _ = self._releases.get((shard, config_num), (None, None))
-        if current is move:
-            del self._releases[shard, config_num]
+        del self._releases[shard, config_num]
 
     # ---- inside
 
     def _record(self, step: str) -> None:
-        assert self.replica is not None
-        self.replica.events.add("migration", f"group {self._gid} {step}")
+        self._replica.events.add("migration", f"group {self._gid} {step}")
 
     async def _ask(self, gid: int, request: ShardRequest) -> Any:
         addresses = self._machine.shards.addresses_of(self._engine(), gid)
@@ -393,13 +364,11 @@ class Moves:
 
     def _engine(self) -> StorageEngine:
         """Return the engine for a read. Raise Busy or NotLeader while it doesn't hold the same state as the machine."""
-        assert self.replica is not None
-        self.replica.check_readable()
+        self._replica.check_readable()
         return self._store.engine
 
     async def _propose(self, command: Command) -> None:
-        assert self.replica is not None
-        await propose(self.replica, command)
+        await propose(self._replica, command)
 
 
 def _phase(progress: ImportProgress | None) -> str:

@@ -27,14 +27,13 @@ RETRY_S = 5.0
 
 
 class OutgoingSizes:
-    """Active while its replica leads, from `start` to `stop`."""
+    """The estimates of one leader term, whose `tasks` make them."""
 
     def __init__(self, name: str, store: Store, shards: Shards, tasks: Tasks) -> None:
         self._name = name
         self._store = store
         self._shards = shards
         self._tasks = tasks
-        self._is_running = False
         self._seen = -1
         self._outgoing: list[Shard] = []
         self._sizes: dict[bytes, int] = {}
@@ -42,19 +41,9 @@ class OutgoingSizes:
         self._has_new = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
-        self._is_running = True
-        self._seen = -1
-        self.applied()
-
-    def stop(self) -> None:
-        self._is_running = False
-        self._outgoing = []
-        self._idle()
-
     def applied(self) -> None:
         shards = self._shards
-        if not self._is_running or shards.changes == self._seen:
+        if shards.changes == self._seen:
             return
         self._seen = shards.changes
         self._outgoing = [

@@ -60,7 +60,7 @@ class Room:
         self._calls = calls
         self._tasks = tasks
         self._reports: dict[int, _Report] = {}
-        self._asking: dict[int, asyncio.Task[None]] = {}
+        self._asking: set[int] = set()
         self._copied_bytes = 0
         self._poll_s = float("-inf")
 
@@ -80,13 +80,6 @@ class Room:
                 )
         self._copied_bytes += size_bytes
 
-    def stop(self) -> None:
-        for task in self._asking.values():
-            task.cancel()
-        self._asking.clear()
-        self._reports.clear()
-        self._poll_s = float("-inf")
-
     def _poll(self, replica: Replica, now: float) -> None:
         members = replica.raft.membership.members
         self._reports = {
@@ -97,10 +90,11 @@ class Room:
         for member in members:
             if member == replica.raft.replica:
                 self._reports[member] = _Report(disk_room(self._options, self._store), self._copied_bytes, now)
-            elif member not in self._asking and replica.peer_supports(member, MIGRATION_LEVEL):
+            elif member not in self._asking and replica.peers.supports(member, MIGRATION_LEVEL):
                 address = replica.address_of(member)
                 if address is not None:
-                    self._asking[member] = self._tasks.start(self._ask(member, address, now), "ask for disk space")
+                    self._asking.add(member)
+                    self._tasks.start(self._ask(member, address, now), "ask for disk space")
 
     async def _ask(self, member: int, address: str, now: float) -> None:
         copied_bytes = self._copied_bytes
@@ -108,4 +102,4 @@ class Room:
         with contextlib.suppress(RaftKVError):
             room = decode_room_reply(await self._calls.ask_replica(self._gid, address, request))
             self._reports[member] = _Report(room, copied_bytes, now)
-        del self._asking[member]
+        self._asking.remove(member)

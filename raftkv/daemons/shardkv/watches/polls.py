@@ -73,7 +73,7 @@ class Polls:
         return self.parked.count + len(self._ready)
 
     def handle(self, client: ClientConnection, request_id: int, request: WatchPoll) -> None:
-        replica = self._serving.require_replica()
+        replica = self._serving.replica
         if not replica.is_leader and not request.flags & FOLLOWER_OK:
             raise replica.not_leader()
         poll = Poll(client, request_id, request, self._loop.time(), self._machine.users.num)
@@ -150,7 +150,7 @@ class Polls:
 
     def _serve(self, poll: Poll) -> int:
         """Answer the poll or park it. Return the work that it took, in examined records."""
-        client, query, progress, replica = poll.client, poll.query, self._progress, self._serving.require_replica()
+        client, query, progress, replica = poll.client, poll.query, self._progress, self._serving.replica
         if client.closed:
             return 0
         if client.connection.congested:

@@ -100,7 +100,7 @@ class Watches:
 
     def _is_held(self, shard: int, key: bytes) -> bool:
         try:
-            replica = self._serving.require_replica()
+            replica = self._serving.replica
             replica.check_readable()
             return self._machine.reads.value(replica.store.engine, shard, key) is not None
         except RaftKVError:
@@ -111,7 +111,7 @@ class Watches:
     def applied(self) -> None:
         """Wake the requests that new records match. Call this whenever entries were applied or a snapshot installed."""
         history, position = self._history, self._end
-        self._end = position_after(self._serving.require_replica().applier.index)
+        self._end = position_after(self._serving.replica.applier.index)
         if history.floor == UNKNOWN:
             history.floor = self._end
         if self._shard_changes != self._machine.shards.changes:
@@ -136,7 +136,7 @@ class Watches:
         self.changed_s = self._loop.time()
         if not is_leader:
             self.lock_holders.by_key.clear()
-            self._refuse_waiting(self._serving.require_replica().not_leader(), FOLLOWER_OK)
+            self._refuse_waiting(self._serving.replica.not_leader(), FOLLOWER_OK)
 
     def stop(self) -> None:
         self._refuse_waiting(ShuttingDown(), 0)
@@ -177,7 +177,7 @@ class Watches:
     def _tick(self) -> None:
         self._timer = None
         if self.progress.begin_barrier():
-            self._serving.require_replica().read(self._after_barrier, None, follower_ok=True)
+            self._serving.replica.read(self._after_barrier, None, follower_ok=True)
         self.polls.end_waits(self._end)
         self.lock_queues.tick(self._loop.time())
         self._key_waits.tick(self._loop.time())

@@ -37,7 +37,7 @@ class WatchStarts:
 
     def handle(self, client: ClientConnection, request_id: int, keys: Filter, shard: int) -> None:
         start, follower_ok = (client, request_id, keys, shard), keys.flags & FOLLOWER_OK != 0
-        self._serving.require_replica().read(self._after_barrier, start, follower_ok=follower_ok)
+        self._serving.replica.read(self._after_barrier, start, follower_ok=follower_ok)
 
     def _after_barrier(self, start: Start, error: RaftKVError | None) -> None:
         client, request_id, _keys, _shard = start
@@ -75,7 +75,7 @@ class WatchStarts:
             self._await_prepared(start, deadline_s)
             return
         try:
-            replica = self._serving.require_replica()
+            replica = self._serving.replica
             replica.check_readable()
             if wanted not in shards.serving:
                 raise self._serving.not_served(wanted)

@@ -1,0 +1,112 @@
+"""The work of the controllers' leader. It is constructed at the election, and dropped when the term ends."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import Any
+
+from raftkv.daemons.context import Context
+from raftkv.daemons.controller.reconciler import Reconciler, Totals
+from raftkv.daemons.replica.proposals import caught_up, raise_level
+from raftkv.machines.commands.controller import (
+    InitClosedCluster,
+    InitCluster,
+)
+from raftkv.machines.controller import ShardMapMachine
+from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.levels import NODES_LEVEL, USERS_LEVEL
+from raftkv.protocol.limits import ID_BYTES
+
+log = logging.getLogger("raftkv.daemons.controller")
+
+TICK_S = 1.0
+"""How often the leader lets map time, the cluster's common clock, advance when nothing else is logged. Explicit locks
+live for ten seconds of map time."""
+FOUNDING_WAIT_S = 3.0
+"""How long a new cluster waits until all its controllers have said up to which level they understand requests and the
+log. After that it begins at level 0, which all understand."""
+FOUNDING_PAUSE_S = 0.02
+
+
+class LeaderTerm:
+    """Initializes a new cluster, advances cluster time, and runs the reconciler."""
+
+    def __init__(self, context: Context, machine: ShardMapMachine, totals: Totals) -> None:
+        self._options = context.options
+        self._replica = context.replica
+        self._store = context.replica.store
+        self._machine = machine
+        self._loop = asyncio.get_running_loop()
+        self._tasks = context.tasks.child()
+        self.reconciler = Reconciler(context, machine, totals, self._tasks)
+        if not machine.cluster_id:
+            self._tasks.start(self._found_cluster(), "found-cluster")
+        self._tick_timer = self._loop.call_later(TICK_S, self._tick)
+
+    def close(self) -> None:
+        self._tasks.cancel()
+        self._tick_timer.cancel()
+        self.reconciler.close()
+
+    async def _found_cluster(self) -> None:
+        """Initialize the cluster if there is none yet: raise the cluster version, then log the cluster's new ID.
+
+        The level, which says what all replicas understand, is the highest one that all controllers know, or the lowest
+        possible one if they don't all say within FOUNDING_WAIT_S what they know. Several leaders may propose an id; the
+        first one in the log counts.
+
+        After a crash of all controllers, an existing cluster's id may be in the log and not applied yet. So this first
+        waits until the log is applied: only the operator may raise the level of an existing cluster.
+        """
+        while True:
+            try:
+                await caught_up(self._replica)
+                break
+            except RaftKVError as error:
+                log.debug("can't determine yet whether the cluster is initialized: %s", error)
+                await asyncio.sleep(FOUNDING_PAUSE_S)
+        if self._machine.cluster_id:
+            return
+        is_on_node = self._options.supervision is not None
+        while self._options.auth == "on" and not is_on_node and self._store.level.number < USERS_LEVEL:
+            await self._try_highest_level(USERS_LEVEL)
+        deadline_s, known_by_all = self._loop.time() + FOUNDING_WAIT_S, self._replica.peers.known_by_all
+        while not self._store.level.number and self._loop.time() < deadline_s and known_by_all() != 0:
+            await self._try_highest_level(1)
+        while is_on_node and self._store.level.number < NODES_LEVEL:
+            with suppress(RaftKVError):
+                level = self._store.release.level(known_by_all() or NODES_LEVEL)
+                await raise_level(self._replica, level, new_cluster=True)
+            await asyncio.sleep(FOUNDING_PAUSE_S)
+        if self._store.level.number < self._store.release.highest:
+            log.warning(
+                "the new cluster starts at cluster version %d, because a controller runs an earlier release or has "
+                "not reported its release; run `raftkv-ctl upgrade` to raise the cluster version",
+                self._store.level.number,
+            )
+        init = InitClosedCluster if self._options.auth == "on" else InitCluster
+        self._replica.submit(init(self._store.entropy(ID_BYTES), self._options.shards).encode(), _ignore, None)
+
+    async def _try_highest_level(self, at_least: int) -> None:
+        """Try once to reach the highest cluster version that all controllers support, unless it is below `at_least`."""
+        highest = self._replica.peers.known_by_all()
+        try:
+            if highest is not None and highest >= at_least:
+                await raise_level(self._replica, self._store.release.level(highest), new_cluster=True)
+        except RaftKVError as error:
+            log.debug("the cluster is not initialized yet: %s", error)
+        await asyncio.sleep(FOUNDING_PAUSE_S)
+
+    def _tick(self) -> None:
+        """Log an entry that advances cluster time, if something waits for that or it is TICK_S late."""
+        raft = self._replica.raft
+        behind_ms = self._machine.map_time_at(raft.stamp_now(self._replica.now_ms())) - self._machine.map_time_ms
+        if self._machine.wants_ticks or behind_ms >= TICK_S * 1000:
+            self._replica.propose_tick()
+        self._tick_timer = self._loop.call_later(TICK_S, self._tick)
+
+
+def _ignore(token: Any, result: Any) -> None:
+    """Do nothing: the callback of a command whose result nobody waits for."""

@@ -1,0 +1,171 @@
+"""A daemon's membership of its group: the replica, the role, and all that needs them.
+
+It is constructed when the group bootstraps or the daemon restarts with its data, and lasts until the daemon stops.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from functools import partial
+
+from raftkv.daemons.access.freshness import confirm_table, controllers_are_open, warn_if_exposed
+from raftkv.daemons.access.logins import Logins
+from raftkv.daemons.client_connection import ClientConnection, Handlers
+from raftkv.daemons.context import Context
+from raftkv.daemons.controller.announcement import announce
+from raftkv.daemons.controller.role import ControllerRole
+from raftkv.daemons.controller_view import ControllerView
+from raftkv.daemons.coordinator.role import CoordinatorRole
+from raftkv.daemons.failpoints import Failpoints
+from raftkv.daemons.inspection.events import EventLog
+from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.relay import Relay
+from raftkv.daemons.replica.backups import Backups
+from raftkv.daemons.replica.lag_probe import LagProbe
+from raftkv.daemons.replica.members import Members
+from raftkv.daemons.replica.peers.peers import Peers
+from raftkv.daemons.replica.reachability import Reachability
+from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.replica.scrub import Scrub
+from raftkv.daemons.shardkv.role import ShardKvRole
+from raftkv.daemons.tasks import Tasks
+from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.coordinator import CoordinatorMachine
+from raftkv.machines.kv import KvMachine
+from raftkv.protocol.requests.backups import BackupRequest
+from raftkv.protocol.requests.cluster import ChangeMembers, Transfer
+from raftkv.protocol.requests.nodes import DialBack
+from raftkv.raft.config import RaftConfig
+from raftkv.raft.core import Raft
+from raftkv.raft.membership import FIRST_GIVEN
+from raftkv.storage.store import Store
+
+PINNED_LOGS = 4
+"""The log may grow to so many times its usual limit while a follower still needs its entries."""
+
+Role = ControllerRole | ShardKvRole | CoordinatorRole
+RoleMachine = ShardMapMachine | KvMachine | CoordinatorMachine
+
+
+class Member:
+    """Constructing it starts the replica, whose `Listener` it is. `handlers` has the requests that it serves."""
+
+    def __init__(
+        self,
+        options: DaemonOptions,
+        store: Store,
+        machine: RoleMachine,
+        *,
+        peers: Peers,
+        logins: Logins,
+        view: ControllerView,
+        events: EventLog,
+        tasks: Tasks,
+        rng: random.Random,
+        failpoints: Failpoints,
+        fatal: Callable[[str], None],
+        probes_lag: bool,
+    ) -> None:
+        self._options = options
+        self._logins = logins
+        self._peers = peers
+        self._kv = machine if isinstance(machine, KvMachine) else None
+        raft = _raft_of(options, store, rng)
+        self.replica = replica = Replica(options, raft, store, machine, peers.group(), tasks, events, fatal)
+        context = Context(options, replica, view, tasks, rng, failpoints)
+        self.role: Role
+        if isinstance(machine, ShardMapMachine):
+            self.role = ControllerRole(context, machine)
+        elif isinstance(machine, CoordinatorMachine):
+            self.role = CoordinatorRole(context, machine)
+        else:
+            self.role = ShardKvRole(context, machine)
+        self.relay = Relay(options, replica, logins, tasks)
+        self._members = Members(options, replica, peers, tasks)
+        self.handlers: Handlers = {
+            Transfer: self._transfer,
+            ChangeMembers: self._members.change,
+            BackupRequest: Backups(replica, tasks, self._kv, store.free_bytes).handle,
+            **self.role.handlers,
+        }
+        peers.attach(replica)
+        self.applied()
+        replica.start(self)
+
+        tasks.start(store.wal.keep_marking(), "log-mark")
+        self.scrub = Scrub(replica, replica.snapshots, options.scrub_interval_s, options.scrub_bytes_per_s)
+        tasks.start(self.scrub.run(), "scrub")
+        if options.cluster_key is not None:
+            tasks.start(self._confirm_users(), "confirm-users")
+        self.reachability = None if options.supervision is None else Reachability(options, replica, tasks)
+        if self.reachability is not None:
+            self.handlers[DialBack] = self.reachability.dial_back
+            tasks.start(self.reachability.run(), "reachability")
+        self.lag_probe = LagProbe(replica, options.election_timeout_ms) if probes_lag else None
+        if self.lag_probe is not None:
+            tasks.start(self.lag_probe.run(), "lag-probe")
+        if isinstance(self.role, ControllerRole) and store.identity.number >= FIRST_GIVEN:
+            tasks.start(announce(options, store, self.role.replicas), "announcement")
+
+    async def _confirm_users(self) -> None:
+        role, options = self.role, self._options
+        is_open = (
+            role.is_initialized
+            if isinstance(role, ControllerRole)
+            else partial(controllers_are_open, options, self.replica.store)
+        )
+        await confirm_table(self._logins, self.replica, is_open)
+        warn_if_exposed(options, is_on=self._logins.is_on)
+
+    def _transfer(self, client: ClientConnection, request_id: int, request: Transfer) -> None:
+        target, voters = request.target, self.replica.raft.membership.voters
+        voter = next((voter for voter in voters if self._peers.directory.replica_id_of(voter) == target), target)
+        self.replica.transfer(None if target < 0 else voter)
+        client.reply(request_id, [])
+
+    # ---- the replica's listener
+
+    def role_changed(self, role: str, term: int) -> None:
+        self._members.role_changed(role)
+        self.role.role_changed(role, term)
+
+    def applied(self) -> None:
+        self._logins.applied()
+        self.role.applied()
+
+    def has_watchers(self) -> bool:
+        return not isinstance(self.role, ShardKvRole) or self.role.watches.has_watchers()
+
+    def imported_bytes(self) -> int:
+        return 0 if self._kv is None else self._kv.imports.imported_bytes
+
+    def is_exporting(self) -> bool:
+        return self._kv is not None and bool(self._kv.exports.change_lists)
+
+
+def _raft_of(options: DaemonOptions, store: Store, rng: random.Random) -> Raft:
+    """Create the Raft core from the stored state. It takes over the store's entries."""
+    assert store.membership is not None
+    entries, store.entries = store.entries, []
+    return Raft(
+        RaftConfig(
+            replica=store.identity.number,
+            election_timeout_ms_min=options.election_timeout_ms,
+            election_timeout_ms_max=2 * options.election_timeout_ms,
+            heartbeat_ms=options.heartbeat_ms,
+            lease_reads=options.reads == "lease",
+            pin_log_bytes_max=PINNED_LOGS * options.snapshot_bytes,
+        ),
+        random.Random(rng.getrandbits(64)),
+        int(asyncio.get_running_loop().time() * 1000),
+        hard_state=store.hard_state,
+        start_index=store.start_index,
+        start_term=store.start_term,
+        start_membership=store.membership,
+        entries=entries,
+        applied_index=store.applied.index,
+        stamp_ms=store.applied.stamp_ms,
+        is_doubtful=store.wal.is_doubtful,
+    )
