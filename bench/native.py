@@ -10,7 +10,7 @@ import itertools
 import random
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
@@ -29,7 +29,7 @@ from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.reads import NO_FLAGS, Get
 from raftkv.protocol.transport.channel import settle
 from raftkv.protocol.transport.connection import Connection
-from tests.system.cluster import Cluster, Process
+from tests.system.cluster import Cluster
 
 BUDGET_US = {("put", 64): "≤ 125 (goal 80)", ("put", 256): "≤ 85 (goal 50)", ("get", 64): "≤ 45 (goal 25)"}
 VALUE = b"v" * 100
@@ -138,8 +138,8 @@ class Result(NamedTuple):
     leader_cpu_us: float
     errors: Counter[str]
 
-    def text(self, *, with_budget: bool = True) -> str:
-        budget = f"  {BUDGET_US.get((self.operation, self.connections), '')}" if with_budget else ""
+    def text(self) -> str:
+        budget = f"  {BUDGET_US.get((self.operation, self.connections), '')}"
         errors = f"  errors {dict(self.errors)}" if self.errors else ""
         return (
             f"{self.operation:4} {self.connections:4} connections {self.rate:9,.0f}/s  "
@@ -149,56 +149,52 @@ class Result(NamedTuple):
 
 
 class Workload:
-    """Loads every group of a cluster from `processes` processes, on the first `keys` keys of `key_of`.
+    """Loads every group of a cluster from one process per group, on the first `keys` keys of `key_of`.
 
     An `operation` is "put", "get", or "mixed" for half of each. `connections` are per group.
     """
 
-    def __init__(self, cluster: Cluster, keys: int, key_bytes: int = KEY_BYTES, *, processes: int = 1) -> None:
+    def __init__(self, cluster: Cluster, keys: int, key_bytes: int = KEY_BYTES) -> None:
         self.cluster = cluster
         self.keys = keys
         self.key_bytes = key_bytes
-        self.processes = processes
         self.shard_map = map_of(cluster)
 
     @contextmanager
     def running(self, operation: str, connections: int, *, rate: float | None = None) -> Iterator[Timeline]:
-        """Load during the block: in a closed loop, or with Poisson arrivals at `rate` per second and process."""
+        """Load during the block: in a closed loop, or with Poisson arrivals at `rate` per second and group."""
         run, plans = next(_RUNS), list[LoadPlan]()
         for gid in self.cluster.groups:
             leader = self.cluster.leader(gid)
             timestamp_ms = leader.status()["map_time_ms"] + TIMESTAMP_AHEAD_MS_MAX // 2  # valid for a long run
-            for _ in range(self.processes):
-                first = len(plans) * 10_000
-                numbers = range(first, first + connections // self.processes)
-                plans.append(
-                    LoadPlan(
-                        leader.address,
-                        gid,
-                        self.shard_map,
-                        operation,
-                        numbers,
-                        self.keys,
-                        self.key_bytes,
-                        run,
-                        rate,
-                        timestamp_ms,
-                    )
+            first = len(plans) * 10_000
+            numbers = range(first, first + connections)
+            plans.append(
+                LoadPlan(
+                    leader.address,
+                    gid,
+                    self.shard_map,
+                    operation,
+                    numbers,
+                    self.keys,
+                    self.key_bytes,
+                    run,
+                    rate,
+                    timestamp_ms,
                 )
+            )
         timeline = Timeline()
         with in_processes(*(plan.load for plan in plans)) as parts:
             yield timeline
         for part in parts:
             timeline.add(part)
 
-    def measure(
-        self, operation: str, connections: int, seconds: float, *, warm_up: bool = True, servers: Sequence[Process] = ()
-    ) -> Result:
+    def measure(self, operation: str, connections: int, seconds: float, *, warm_up: bool = True) -> Result:
         """Measure a closed loop for `seconds`, after a warm-up of a quarter of that.
 
-        The CPU is that of `servers`, by default the replicas of group 1.
+        The CPU is that of the replicas of group 1.
         """
-        servers = servers or self.cluster.groups[1]
+        servers = self.cluster.groups[1]
         leaders = [self.cluster.leader(gid) for gid in self.cluster.groups]
         with self.running(operation, connections) as timeline:
             time.sleep(seconds / 4 if warm_up else 0)

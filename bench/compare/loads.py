@@ -34,9 +34,9 @@ def redis_benchmark(port: int, connections: int, requests: int, *arguments: obje
     return _figures_of([str(argument) for argument in command], requests)
 
 
-def redis_test(port: int, test: str, connections: int, requests: int, keys: int, pipeline: int = 1) -> Figures:
+def redis_test(port: int, test: str, connections: int, requests: int, keys: int) -> Figures:
     """Run a built-in test of redis-benchmark, such as "set", on uniform keys. Raise CompareError."""
-    return redis_benchmark(port, connections, requests, "-t", test, "-d", VALUE_BYTES, "-r", keys, "-P", pipeline)
+    return redis_benchmark(port, connections, requests, "-t", test, "-d", VALUE_BYTES, "-r", keys)
 
 
 def compile_set_and_wait(program: Path) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import re
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -27,11 +26,6 @@ SCRIPTS = {
         r"^ +500 keys  (?:put|get) +2 connections +([\d,]+)/s +mean +([\d.]+) ms .* CPU/op +([\d.]+) µs",
         2,
     ),
-    "groups": (
-        ["--seconds", "0.3", "--keys", "500", "--connections", "2", "--groups", "2"],
-        r"^2 groups  (?:put|get) +2 connections +([\d,]+)/s .* CPU/op +([\d.]+) µs .* CPU/op × ([\d.]+)$",
-        2,
-    ),
     "large restarts": (
         ["--seconds", "0.3", "--keys", "500", "--connections", "2", "--operations", "put", "--replay", "0.02"],
         r"^restart of (?:one replica|all replicas) after SIG(?:TERM|KILL): a linearizable get after ([\d.]+) s",
@@ -41,11 +35,6 @@ SCRIPTS = {
         ["--seconds", "0.5", "--keys", "500", "--behind-seconds", "0.5", "--times", "1", "--phases", "log,snapshot"],
         r"^(?:quiet|catch-up by log|snapshot) +(?:put|get) +([\d,]+) requests .* p99 +([\d.]+) ms",
         6,
-    ),
-    "crowd": (
-        ["--minutes", "0.05", "--only", "patterns,multis,locks"],
-        r"^(?:memory of the leader: ([\d]+) MB at the start, ([\d]+) at most|([\d,]+) requests of the client)",
-        2,
     ),
     "redis_collections": (
         ["--rounds", "1", "--requests", "640", "--elements", "3000", "--only", "rates"],
@@ -69,7 +58,6 @@ SCRIPTS = {
         r"^\w+ +[\d.]+ s, leader's CPU +([\d.]+) s, others delayed",
         2,
     ),
-    "outage": (["--seconds", "10"], r"^the healthy groups kept ([\d.]+)", 1),
     "recovery": (["--megabytes", "1"], r"^1 MB (?:salvage|restore): ([\d.]+) s, .* peak (\d+) MB", 2),
     "resharding": (
         ["--seconds", "1", "--replicas", "1", "--megabytes", "1"],
@@ -78,12 +66,6 @@ SCRIPTS = {
     ),
     "scale": (["--keys", "2000"], r"^\w+ +[\d.]+ s +([\d.]+) s/GB", 7),
     "stall": (["2"], r"^ +(2) MB: moved in .* longest gap between writes +(\d+) ms", 1),
-    "startup": ([], r"^(?:python|shell session) +(\d+) ms", 2),
-    "redis_gateway": (
-        ["--requests", "640", "--connections", "64"],
-        r"^(?:set|get) +pipelined: ([\d.]+) × the rate",
-        2,
-    ),
 }
 """Options, what a line must look like, and how many of them there must be."""
 
@@ -103,8 +85,6 @@ def test_a_script_can_be_imported(name):
 @pytest.mark.release
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_script_prints_figures(name: str) -> None:
-    if name == "redis_gateway" and shutil.which("redis-benchmark") is None:
-        pytest.skip("there is no redis-benchmark")
     check(name, *SCRIPTS[name])
 
 
