@@ -227,7 +227,7 @@ def test_mypy_is_looked_for_where_the_command_line_of_pip_says(project: Project)
 
 def test_the_supported_versions_are_the_same_everywhere() -> None:
     first = int(PROJECT["requires-python"].removeprefix(">=3."))
-    [marker] = {str(each.marker) for each in DECLARED if each.name in ("rocksdict", "lupa")}
+    [marker] = {str(each.marker) for each in DECLARED if each.name in ("rocksdict", "xxhash", "lupa")}
     [end] = map(int, re.findall(r'^python_version < "3\.(\d+)"$', marker))
     versions = " ".join(f"3.{minor}" for minor in range(first, end))
     makefile = (ROOT / "Makefile").read_text(encoding="utf-8")

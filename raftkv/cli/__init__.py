@@ -33,7 +33,7 @@ Other commands of `raftkv`:
 
 Helpers: lines (line reader), open_quote (multi-line script commands), config_file (option defaults from the
 configuration file), tls_files (TLS options), written_path, credentials (user and key options, password prompt) and
-server_packages (why a command can't run without rocksdict and lupa).
+server_packages (why a command can't run without rocksdict, xxhash and lupa).
 `client/settings.py` reads the configuration file and locates the cluster. The modules reference and limits generate
 docs/commands.md and docs/limits.md; reference uses catalogue, which lists all commands and options as data.
 """

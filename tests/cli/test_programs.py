@@ -130,6 +130,7 @@ HEAVY = (
     "prompt_toolkit",
     "rich",
     "rocksdict",
+    "xxhash",
     "uvloop",
     "click",
     "sortedcontainers",

@@ -1,4 +1,4 @@
-"""The table reader and its codecs, on tables that RocksDB has written."""
+"""The table reader and its decompression, on tables that RocksDB has written."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ def rows_of(reader: TableReader) -> tuple[Rows, bool]:
 
 @pytest.mark.parametrize("size", [0, 11, 12, 13, 44, 45, 77, 108, 109, 123, 219, 220, 1_003, 1_004, 2_027, 300_000])
 def test_block_of_any_size_is_verified(tmp_path: Path, size: int) -> None:
-    """The checksum has a separate algorithm for several ranges of sizes."""
     rng = random.Random(size)
     for name, value in (("plain", rng.randbytes(size)), ("compressed", bytes(rng.choices(b"aab", k=size)))):
         path = make_table(tmp_path / name, {b"k": value})

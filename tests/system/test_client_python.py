@@ -1,4 +1,4 @@
-"""A client that is installed on Python 3.15, without rocksdict and lupa, works against this Python's daemons.
+"""A client that is installed on Python 3.15, without the server packages, works against this Python's daemons.
 
 `make test-install` runs these tests: they need that interpreter, and a package index.
 """

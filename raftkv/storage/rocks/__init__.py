@@ -9,5 +9,5 @@ tombstones  samples deleted keys, so that a scan can stop before it skips too ma
 writeback   sends new tables to the device gradually, so that they don't delay the log
 inspector   checks and hashes the engine's files, in the child process table_check
 manifest    lists the tables without opening RocksDB
-table       reads the intact blocks of a damaged table; codecs has their checksum and compression
+table       reads the intact blocks of a damaged table; snappy decompresses them
 """

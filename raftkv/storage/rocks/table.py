@@ -18,11 +18,13 @@ from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
 
+from xxhash import xxh3_64_intdigest
+
 from raftkv.storage.engine import Range
 from raftkv.storage.errors import UNREADABLE
-from raftkv.storage.rocks.codecs import unsnappy, xxh3
 from raftkv.storage.rocks.index import BlockIndex, Handle
 from raftkv.storage.rocks.manifest import Fields, InternalKey
+from raftkv.storage.rocks.snappy import unsnappy
 
 _FOOTER = struct.Struct("<9xII36x")
 """The salt, and the size of the metaindex."""
@@ -30,6 +32,8 @@ _TRAILER = struct.Struct("<BI")
 _M32 = (1 << 32) - 1
 _RESTART = bytes(4)
 """The first of the offsets that follow a block's entries. No entry begins like this."""
+_BLOCK_BYTES_MIN = 9
+"""No block with an entry is shorter. Damage that parses as an empty block must not yield a salt."""
 _FIRST_PROPERTY = b"\x00\x24\x04rocksdb.block.based.table.index.type"
 _WINDOWS_BYTES = (16 << 10, 256 << 10, 4 << 20, 64 << 20)
 """How much is read, in turn, to find the end of a block without the index."""
@@ -185,8 +189,10 @@ class TableReader:
 
 
 def _salt_of(data: bytes, handle: Handle) -> int:
+    if handle.size < _BLOCK_BYTES_MIN:
+        raise ValueError("block too short")
     compression, stored = _TRAILER.unpack_from(data, handle.size)
-    checksum = xxh3(data[: handle.size]) ^ compression * 0x6B9083D9
+    checksum = xxh3_64_intdigest(data[: handle.size]) ^ compression * 0x6B9083D9
     return int((stored - checksum) ^ (handle.offset + (handle.offset >> 32))) & _M32
 
 

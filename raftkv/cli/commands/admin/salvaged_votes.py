@@ -18,7 +18,7 @@ from raftkv.cli.commands.progress import byte_progress
 from raftkv.cli.exit_codes import LocalFailure, exit_code_of
 from raftkv.cli.output.forms import shards_text
 from raftkv.cli.output.printers import note
-from raftkv.cli.server_packages import missing_packages
+from raftkv.cli.server_packages import STORAGE_PACKAGES, missing_packages
 from raftkv.protocol.errors import Denied
 
 if TYPE_CHECKING:
@@ -61,7 +61,7 @@ async def _opened(session: Session, call: Call, forecast: Forecast, verifies: bo
     name = call.options["salvaged"]
     with errors_with_advice(session, call, name) as advise:
         advise("nothing was declared lost, and it is safe to run the command again")
-        if problem := missing_packages("reading a backup", ("rocksdict",)):
+        if problem := missing_packages("reading a backup", STORAGE_PACKAGES):
             raise BackupError(problem)
         directory = Directory(Path(expanduser(name)))  # noqa: PTH111, ASYNC240 - Path's fails for an unknown user
         directory.path.stat()

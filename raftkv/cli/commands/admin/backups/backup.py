@@ -32,7 +32,7 @@ from raftkv.cli.commands.progress import byte_progress
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Nothing, Result, count, size_text
-from raftkv.cli.server_packages import missing_packages
+from raftkv.cli.server_packages import STORAGE_PACKAGES, missing_packages
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.local_paths import check_backup_directory
 
@@ -59,7 +59,7 @@ async def _to_directory(session: Session, call: Call, client: BackupClient, thro
         check_backup_directory(os.fsdecode(call.words[0]))
     except ValueError as error:
         raise UsageError(f"{call.command.name}: {error}") from None
-    if problem := missing_packages("verifying a backup in a directory", ("rocksdict",)):
+    if problem := missing_packages("verifying a backup in a directory", STORAGE_PACKAGES):
         raise LocalFailure(f"{call}: {problem}, or write a stream with `backup - > FILE`")
     with errors_with_advice(session, call, str(directory.path)) as advise, directory.writing():
         async with take(client, time.time, directory.stores()) as instant:

@@ -46,7 +46,7 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import ranges, shards_text
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Result, count, size_text
-from raftkv.cli.server_packages import missing_packages
+from raftkv.cli.server_packages import STORAGE_PACKAGES, missing_packages
 from raftkv.cli.words import show_word
 from raftkv.client.users import check_level
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated
@@ -86,7 +86,7 @@ async def restore(session: Session, call: Call) -> Result:
     with errors_with_advice(session, call, "the temporary directory ($TMPDIR)") as advise:
         if call.options.get("cancel"):
             return await _cancel(session, call, advise)
-        if problem := missing_packages("reading a backup", ("rocksdict",)):
+        if problem := missing_packages("reading a backup", STORAGE_PACKAGES):
             raise BackupError(problem)
         async with AsyncExitStack() as cleanup:
             source = await _find(session, call, cleanup)
