@@ -19,7 +19,6 @@ from raftkv.client.admin.joins import correction, former_addresses
 from raftkv.client.admin.past_owners import all_configs
 from raftkv.client.losses import (
     Forecast,
-    HeldShard,
     HeldShards,
     foresee,
     foresee_coordinators,
@@ -55,7 +54,6 @@ from raftkv.machines.commands.controller import (
     UserCommand,
 )
 from raftkv.machines.shard_map import ShardMap
-from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.errors import (
@@ -88,6 +86,7 @@ from raftkv.protocol.requests.cluster import (
     Upgrade,
 )
 from raftkv.protocol.requests.reads import NO_FLAGS, ReadShards
+from raftkv.protocol.typed import T, decode
 from raftkv.protocol.users import CERTIFICATE, Mode, bits_of
 
 if TYPE_CHECKING:
@@ -285,7 +284,10 @@ class Controllers:
         call = self._cluster.call(f"shards of group {gid}")
         try:
             return await self._cluster.caller.ask(
-                call, partial(fixed_route, route), ReadShards(NO_FLAGS, shard=0), _held_shards
+                call,
+                partial(fixed_route, route),
+                ReadShards(NO_FLAGS, shard=0),
+                partial(_decoded, HeldShards, "a shard list request"),
             )
         except Malformed:
             raise BadRequest(
@@ -379,7 +381,9 @@ class Controllers:
         call = self._cluster.call(f"{op.name.lower()} of replica {place}", is_write=True, command=op.name.lower())
         route_of = await self._route_to(role, gid)
         request = _MEMBER_CHANGES[op](place, address, seen)
-        return await self._cluster.caller.ask(call, route_of, request, _member_change)
+        return await self._cluster.caller.ask(
+            call, route_of, request, partial(_decoded, MemberChange, "a membership change")
+        )
 
     async def _route_to(self, role: str, gid: int) -> Callable[[Call], Awaitable[Route]]:
         """Return the function that finds the leader of any group, for `Caller.ask`. Raise NoSuchGroup."""
@@ -525,16 +529,8 @@ def _bits(permissions: str | Iterable[str]) -> int:
     return bits_of([name.strip() for name in permissions.split(",")] if isinstance(permissions, str) else permissions)
 
 
-def _member_change(body: Any) -> MemberChange:
-    if type(body) is not list or len(body) != 2 or type(body[0]) is not int or type(body[1]) is not bool:
-        raise bad_reply("a membership change")
-    return MemberChange(*body)
-
-
-def _held_shards(body: Any) -> HeldShards:
+def _decoded(kind: type[T], request: str, body: Any) -> T:
     try:
-        config_num, rows = body
-        shards = [HeldShard(shard, ShardState(state), gid, since) for shard, state, gid, since in rows]
-    except (TypeError, ValueError):
-        raise bad_reply("a shard list request") from None
-    return HeldShards(config_num, shards)
+        return decode(kind, body)
+    except Malformed:
+        raise bad_reply(request) from None

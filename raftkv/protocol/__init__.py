@@ -12,7 +12,8 @@ Messages:
     raft_codec        encoding of Raft messages
     replies/          the records in replies
     member_messages   the kinds of membership changes
-    node_records      the rows of the node table; typed decodes such records
+    node_records      the rows of the node table
+    typed             decodes those records and rows
     users             users and permissions
     credentials       secrets, the cluster key, and their part of the handshake
     errors            the error hierarchy, with wire codes and retry policies

@@ -1,31 +1,35 @@
-"""Decodes nested named tuples from msgpack arrays, checking every field against its annotation.
+"""Decodes named tuples from msgpack arrays. msgspec checks every field against its annotation.
 
-msgpack encodes a named tuple as an array, so there is no encoder. A record may gain fields at its end if they have
-defaults: missing ones get the default, and unknown ones are ignored. This is too slow for the request path.
+A named tuple is encoded as an array, so there is no encoder. A record may gain fields at its end if they have defaults:
+missing ones get the default, and unknown ones are ignored. A `Mapping` is an array of pairs, without records in them.
+A plain `int` is from -1 to NUMBER_MAX; annotate it for any other range.
 
-msgspec can't replace this module: it refuses a named tuple with further items, and a `Struct` has no typed `_replace`.
+msgspec refuses a named tuple with further items, so those are removed first, which is too slow for the request path.
+mypyc reduces annotations to plain classes, so declare records in modules that it doesn't compile.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from enum import IntEnum
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from types import UnionType
-from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 import msgpack
+import msgspec
 
 from raftkv.protocol.errors import Malformed, show_value
 from raftkv.protocol.limits import NUMBER_MAX
 
 T = TypeVar("T")
-Decoder = Callable[[Any], Any]
 
 
 def decode(kind: type[T], value: Any) -> T:
     """Return `value`, as msgpack has decoded it, as a `kind`. Raise Malformed."""
-    return cast("T", _decoder(cast("Any", kind))(value))
+    try:
+        return msgspec.convert(_adapter(cast("Any", kind))(value), kind, builtin_types=(bytes,))
+    except msgspec.ValidationError as error:
+        raise Malformed(f"invalid {getattr(kind, '__name__', 'value')}: {error}") from None
 
 
 def unpack(kind: type[T], encoded: bytes) -> T:
@@ -43,38 +47,31 @@ def encodable(text: str) -> str:
 
 
 @cache
-def _decoder(kind: Any) -> Decoder:
-    if get_origin(kind) is UnionType:  # X | None
-        present = _decoder(get_args(kind)[0])
+def _adapter(kind: Any) -> Callable[[Any], Any]:
+    """Return a function that gives a value the shape in which msgspec expects a `kind`."""
+    origin, arguments = get_origin(kind), get_args(kind)
+    if origin in (Union, UnionType):  # X | None
+        present = _adapter(arguments[0])
         return lambda value: None if value is None else present(value)
-    if get_origin(kind) is tuple:  # tuple[X, ...]
-        item = _decoder(get_args(kind)[0])
-        return lambda value: tuple(map(item, _checked(list, value)))
-    if issubclass(kind, IntEnum):
-        return lambda value: kind(_require(_checked(int, value) in list(kind), kind, value))
-    if issubclass(kind, tuple):
-        return _record_decoder(kind)
-    if kind is int:
-        return lambda value: _require(-1 <= _checked(int, value) <= NUMBER_MAX, kind, value)
-    return lambda value: _checked(kind, value)
+    if origin in (list, Sequence) or ... in arguments:
+        item = _adapter(arguments[0])
+        return lambda value: list(map(item, _array(value)))
+    if origin is Mapping:
+        pairs = list[tuple[arguments[0], Any]]  # type: ignore[valid-type]
+        return lambda value: dict(decode(pairs, value))
+    if origin is None and issubclass(kind, tuple):
+        fields = [_adapter(hint) for hint in get_type_hints(kind, include_extras=True).values()]
+        return lambda value: [field(item) for field, item in zip(fields, _array(value), strict=False)]
+    return _number if kind is int else lambda value: value
 
 
-def _record_decoder(kind: Any) -> Decoder:
-    fields = [_decoder(hint) for hint in get_type_hints(kind).values()]
-    required = len(fields) - len(kind._field_defaults)
-
-    def decode_record(value: Any) -> Any:
-        _require(type(value) is list and len(value) >= required, kind, value)
-        return kind(*[field(item) for field, item in zip(fields, value, strict=False)])
-
-    return decode_record
+def _array(value: Any) -> list[Any]:
+    if type(value) is not list:
+        raise msgspec.ValidationError(f"expected an array, found {show_value(value)}")
+    return value
 
 
-def _checked(kind: type, value: Any) -> Any:
-    return _require(type(value) is kind, kind, value)
-
-
-def _require(is_valid: bool, kind: type, value: Any) -> Any:
-    if not is_valid:
-        raise Malformed(f"expected {kind.__name__}, found {show_value(value)}")
+def _number(value: Any) -> Any:
+    if type(value) is int and not -1 <= value <= NUMBER_MAX:
+        raise msgspec.ValidationError(f"{value} is out of range")
     return value

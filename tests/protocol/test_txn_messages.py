@@ -11,6 +11,7 @@ from raftkv.protocol.errors import Malformed
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.messages import Verb, encode_request
 from raftkv.protocol.replies import transactions as txn
+from raftkv.protocol.replies.in_doubt import decode_resolve_reply, decode_states_reply
 from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.commands import TxnRequest
 from tests.protocol.request_samples import decoded
@@ -57,11 +58,12 @@ def test_golden_bytes(name: str) -> None:
 def test_answers() -> None:
     assert txn.decode_state_reply([1]) is State.COMMITTED
     assert txn.decode_state_reply([-2, "later"]) is State.EXPIRED
-    assert txn.decode_states_reply([[TXID, 2]]) == {TXID: State.ABORTED}
+    assert decode_states_reply([[TXID, 2]]) == {TXID: State.ABORTED}
     assert txn.decode_decide_reply([0, [[3, 1, 9], [4, -1, 0]]]) == {3: 1, 4: -1}
     assert txn.decode_vote_reply([0, 1]) == 1
-    assert txn.decode_resolve_reply([0, [[TXID, [3, 4]]]]) == ({TXID: [3, 4]}, {}), "of a group below level 2"
-    assert txn.decode_resolve_reply([0, [], [[TXID, [3, 4]]]]) == ({}, {TXID: [3, 4]})
+    assert decode_resolve_reply([0, [[TXID, [3, 4]]]]) == ({TXID: [3, 4]}, {}), "of a group below level 2"
+    assert decode_resolve_reply([0, [], [[TXID, [3, 4]]]]) == ({}, {TXID: [3, 4]})
+    assert decode_resolve_reply([0, [], [], "later"]) == ({}, {})
 
 
 @pytest.mark.parametrize(
@@ -69,8 +71,8 @@ def test_answers() -> None:
     [
         (txn.decode_state_reply, []),
         (txn.decode_state_reply, [3]),
-        (txn.decode_states_reply, [[TXID]]),
-        (txn.decode_states_reply, [[b"x", 1]]),
+        (decode_states_reply, [[TXID]]),
+        (decode_states_reply, [[b"x", 1]]),
         (txn.decode_decide_reply, [0]),
         (txn.decode_decide_reply, [1, []]),
         (txn.decode_decide_reply, [0, [[3, 1]]]),
@@ -78,12 +80,14 @@ def test_answers() -> None:
         (txn.decode_vote_reply, [0]),
         (txn.decode_vote_reply, [1, 1]),
         (txn.decode_vote_reply, [0, None]),
-        (txn.decode_resolve_reply, None),
-        (txn.decode_resolve_reply, [0, [], None]),
-        (txn.decode_resolve_reply, [0, [], [[TXID, [16_384]]]]),
-        (txn.decode_resolve_reply, [0, [[TXID]]]),
-        (txn.decode_resolve_reply, [0, [[TXID, [None]]]]),
-        (txn.decode_resolve_reply, [0, [[b"x", [1]]]]),
+        (decode_resolve_reply, None),
+        (decode_resolve_reply, [1, []]),
+        (decode_resolve_reply, [0, [[TXID, [3, 3]]]]),
+        (decode_resolve_reply, [0, [], None]),
+        (decode_resolve_reply, [0, [], [[TXID, [16_384]]]]),
+        (decode_resolve_reply, [0, [[TXID]]]),
+        (decode_resolve_reply, [0, [[TXID, [None]]]]),
+        (decode_resolve_reply, [0, [[b"x", [1]]]]),
     ],
 )
 def test_nonsense(decode: Callable[[Any], Any], body: list[Any]) -> None:

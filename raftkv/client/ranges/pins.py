@@ -20,6 +20,7 @@ from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import LATEST
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import read_time_s
+from raftkv.protocol import typed
 from raftkv.protocol.errors import (
     BadRequest,
     Busy,
@@ -36,7 +37,7 @@ from raftkv.protocol.errors import (
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S, ID_BYTES, PIN_RENEWAL_S
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.coordinators import CoordinateSnapshot
-from raftkv.protocol.requests.pins import Cut, SnapshotOpen, SnapshotRelease, decode_cut, decode_shards
+from raftkv.protocol.requests.pins import Cut, ShardList, SnapshotOpen, SnapshotRelease
 from raftkv.protocol.requests.reads import NO_FLAGS, PinnedRead, ReadRequest, ReadShards
 
 T = TypeVar("T")
@@ -187,7 +188,8 @@ async def _open(cluster: Cluster, call: Call) -> bytes | None:
         token = cluster.rng.randbytes(ID_BYTES)
         return SnapshotOpen(token)
 
-    shards = await cluster.caller.ask(call, partial(cluster.router.route, shard=0), request, decode_shards)
+    route_of = partial(cluster.router.route, shard=0)
+    shards = await cluster.caller.ask(call, route_of, request, partial(typed.decode, ShardList))
     return token if shards else None
 
 
@@ -206,6 +208,6 @@ async def _ask_coordinators(cluster: Cluster, call: Call, gid: int) -> Cut:
 
     call.wait_s = max(CUT_WAIT_S, CUT_WAIT_SHARE * call.timeout_s)
     try:
-        return await cluster.caller.ask(call, route_of, CoordinateSnapshot(), decode_cut)
+        return await cluster.caller.ask(call, route_of, CoordinateSnapshot(), partial(typed.decode, Cut))
     except Timeout as timeout:
         raise refusal or timeout from None

@@ -29,14 +29,14 @@ from raftkv.protocol.requests.coordinators import CoordinateDefer
 from raftkv.protocol.requests.pins import (
     Held,
     PinRequest,
+    ShardList,
     SnapshotCancel,
     SnapshotConfirm,
     SnapshotHold,
     SnapshotServed,
-    decode_held,
-    decode_shards,
 )
 from raftkv.protocol.timeouts import ANSWER_S
+from raftkv.protocol.typed import decode
 
 PAUSE_S = 0.4
 PAUSE_ROUND_TRIPS = 4
@@ -147,7 +147,7 @@ class Cuts:
                 await self._drain(others, step_s)
                 asked, hold = gids, SnapshotHold(cut, round(1000 * step_s), tokens)
                 replies = await self._all({gid: self._ask(gid, hold) for gid in gids}, step_s)
-                held = {gid: decode_held(reply) for gid, reply in replies.items()}
+                held = {gid: decode(Held, reply) for gid, reply in replies.items()}
                 owners = self._owners(held)
             finally:
                 self._gate.open()
@@ -169,7 +169,7 @@ class Cuts:
         assert locations.latest is not None
         expected = locations.by_group(range(locations.latest.shards))
         answers = await self._answers({gid: self._ask(gid, SnapshotServed()) for gid in expected}, self._limit_s())
-        served = {gid: decode_shards(each) for gid, each in answers.items() if not isinstance(each, RaftKVError)}
+        served = {gid: decode(ShardList, each) for gid, each in answers.items() if not isinstance(each, RaftKVError)}
         found = {shard for shards in served.values() for shard in shards}
         missing = [(shard, gid) for gid, shards in expected.items() for shard in shards if shard not in found]
         for shard, gid in missing:

@@ -16,7 +16,8 @@ from raftkv.daemons.coordinator.logged_commits import LoggedCommits
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.machines.commands.coordinator import TakeOver
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.replies.transactions import State, decode_resolve_reply
+from raftkv.protocol.replies.in_doubt import decode_resolve_reply
+from raftkv.protocol.replies.transactions import State
 
 log = logging.getLogger("raftkv.daemons.transactions")
 

@@ -19,7 +19,8 @@ from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL
-from raftkv.protocol.replies.transactions import State, decode_states_reply
+from raftkv.protocol.replies.in_doubt import decode_states_reply
+from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.coordinators import CoordinateDoubt, CoordinateRecover
 
 log = logging.getLogger("raftkv.daemons.doubts")

@@ -32,7 +32,6 @@ from raftkv.protocol.replies.locks import (
     SETTLE_S,
     HeldLock,
     Stop,
-    encode_lock,
     holder_id_of,
     safe_process,
 )
@@ -91,7 +90,7 @@ class LockListing:
     def _holder(self, client: ClientConnection, request_id: int, request: InspectHolder) -> None:
         shard, key = self._served(request.shard), request.key
         lock = self._describe(shard, key, self._read(shard, key))
-        client.reply(request_id, {"locks": [] if lock is None else [encode_lock(lock)]})
+        client.reply(request_id, {"locks": [] if lock is None else [lock]})
 
     def _locks(self, client: ClientConnection, request_id: int, request: InspectLocks) -> None:
         self._served(request.shard)
@@ -155,7 +154,7 @@ class LockListing:
             listing.client.refuse(request_id, error)
         else:
             shards = {number for number, shard in listing.shards.items() if self._is_served(shard)}
-            locks = [encode_lock(lock) for key, lock in listing.locks.items() if self._shard_of(key) in shards]
+            locks = [lock for key, lock in listing.locks.items() if self._shard_of(key) in shards]
             listing.client.reply(request_id, {"locks": locks, "shards": list(shards), "stopped": int(listing.stopped)})
         finally:
             self._listings -= 1

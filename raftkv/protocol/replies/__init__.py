@@ -3,6 +3,7 @@
 status        the fields of the status reply
 migration     the replies in a shard migration
 transactions  the replies to transaction requests
+in_doubt      the replies that resolve prepared transactions
 inspection    shard sizes, hot keys, slow requests and clients
 watches       the flags and reply codes of watches
 locks         the holder of a named lock

@@ -6,10 +6,10 @@ Replies never contain any part of a key's value, not even the holder ID. This mo
 from __future__ import annotations
 
 from enum import IntEnum
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
-from raftkv.protocol.errors import Malformed
 from raftkv.protocol.limits import ID_BYTES
+from raftkv.protocol.typed import decode
 
 HOLDER_ID_BYTES: Final = 2 * ID_BYTES
 HOLD_INTERVAL_S: Final = 2.0
@@ -37,7 +37,7 @@ class Process(NamedTuple):
     """A holder's description of itself. Nothing verifies it."""
 
     host: str
-    pid: int
+    pid: Annotated[int, "any that the holder has sent"]
     program: str
     os_user: str
 
@@ -87,32 +87,10 @@ def safe_process(host: str, pid: int, program: str, os_user: str) -> Process:
     return Process(safe_text(host), int(pid), safe_text(program), safe_text(os_user))
 
 
-def encode_lock(lock: HeldLock) -> list[object]:
-    holder = lock.holder
-    described = None if holder is None else [list(holder.process), *holder[1:]]
-    return [lock.name, lock.is_election, lock.ttl_ms, lock.waiters, described, lock.watchers]
-
-
 def decode_lock(fields: Any) -> HeldLock:
-    """Raise Malformed."""
-    match fields:
-        case [bytes(name), bool(is_election), int(ttl_ms), int(waiters), holder, list(watchers), *_]:
-            addresses = [safe_text(str(address)) for address in watchers]
-            return HeldLock(name, is_election, ttl_ms, waiters, _decode_holder(holder), addresses)
-    raise Malformed("INSPECT: bad description of a lock")
-
-
-def _decode_holder(fields: Any) -> Holder | None:
-    match fields:
-        case None:
-            return None
-        case [
-            [str(host), int(pid), str(program), str(os_user), *_],
-            str(user),
-            str(address),
-            int(age),
-            int(silent),
-            *_,
-        ]:
-            return Holder(safe_process(host, pid, program, os_user), safe_text(user), safe_text(address), age, silent)
-    raise Malformed("INSPECT: bad description of a holder")
+    """Decode a lock, and make its texts safe to print. Raise Malformed."""
+    lock = decode(HeldLock, fields)
+    if (holder := lock.holder) is not None:
+        user, address = safe_text(holder.user), safe_text(holder.address)
+        holder = holder._replace(process=safe_process(*holder.process), user=user, address=address)
+    return lock._replace(holder=holder, watchers=list(map(safe_text, lock.watchers)))

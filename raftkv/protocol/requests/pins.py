@@ -10,14 +10,12 @@ cut's tokens are valid only after CONFIRM.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from raftkv.protocol.errors import Malformed
-from raftkv.protocol.fields import Id
-from raftkv.protocol.frames import first_fields
-from raftkv.protocol.limits import ID_BYTES, PINS_MAX, SHARDS_MAX
+from raftkv.protocol.fields import Id, ShardNumber
+from raftkv.protocol.limits import PINS_MAX
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.timeouts import PAUSE_MS_MAX
@@ -71,11 +69,14 @@ class SnapshotRelease(PinRequest, tag=6):
 
 # ---- replies
 
+ShardList = list[ShardNumber]
+"""The reply to a SERVED or an OPEN."""
+
 
 class Held(NamedTuple):
     """The reply to a HOLD."""
 
-    shards: list[int]
+    shards: ShardList
     term: int
     last_index: int
 
@@ -83,24 +84,5 @@ class Held(NamedTuple):
 class Cut(NamedTuple):
     """A reader's snapshot: its `token`, and the gid of the group that has pinned each shard."""
 
-    token: bytes
+    token: Id
     owners: list[int]
-
-
-def decode_shards(body: Any) -> list[int]:
-    if type(body) is not list or not all(type(shard) is int and 0 <= shard < SHARDS_MAX for shard in body):
-        raise Malformed("PIN: the reply is not an array of shards")
-    return body
-
-
-def decode_held(body: Any) -> Held:
-    shards, term, index = first_fields(body, 3)
-    return Held(decode_shards(shards), term, index)
-
-
-def decode_cut(body: Any) -> Cut:
-    token, owners = first_fields(body, 2)
-    is_token = type(token) is bytes and len(token) == ID_BYTES
-    if not is_token or type(owners) is not list or not all(type(gid) is int for gid in owners):
-        raise Malformed("invalid reply to a request for a snapshot")
-    return Cut(token, owners)
