@@ -26,8 +26,8 @@ from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import BadRequest, Denied, Expired, NotAuthenticated, RaftKVError, Unavailable
 from raftkv.protocol.levels import BACKUP_LEVEL, MORE_COORDINATORS_LEVEL, PRESENT
-from raftkv.protocol.messages import ConfigReply
 from raftkv.protocol.node_records import COORDINATOR, GroupId
+from raftkv.protocol.replies.config import ConfigReply
 from raftkv.protocol.replies.restores import CLOSED
 from raftkv.protocol.requests.backups import IDLE_S, BackupDescribe, BackupDrop, BackupGoOn, BackupHalt, BackupPrepare
 

@@ -22,7 +22,7 @@ from raftkv.machines.group.participants import NOT_HERE
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
-from raftkv.protocol.messages import ConfigReply, decode_config_reply
+from raftkv.protocol.replies.config import ConfigReply, decode_config_reply
 from raftkv.protocol.replies.restores import Restore
 from raftkv.protocol.replies.status import StatusReply
 from raftkv.protocol.replies.transactions import decode_decide_reply

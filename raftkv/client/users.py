@@ -25,7 +25,7 @@ from raftkv.protocol.credentials import Password, hash_secret, new_secret
 from raftkv.protocol.errors import BadRequest, NoAnswer, NotAuthenticated, RaftKVError, Unavailable, Unconfirmed
 from raftkv.protocol.levels import PRESENT, USERS_LEVEL
 from raftkv.protocol.limits import HANDSHAKE_S_MAX
-from raftkv.protocol.messages import ConfigReply, decode_config_reply
+from raftkv.protocol.replies.config import ConfigReply, decode_config_reply
 from raftkv.protocol.replies.status import StatusReply
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.cluster import LATEST_CONFIG, GetHealth, GetStatus, ListUsers

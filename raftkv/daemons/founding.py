@@ -20,7 +20,8 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import BootstrapGroup
 from raftkv.protocol.errors import GroupExists, NotAuthenticated, RaftKVError, TlsRefused
-from raftkv.protocol.messages import Hello, decode_config_reply
+from raftkv.protocol.messages import Hello
+from raftkv.protocol.replies.config import decode_config_reply
 from raftkv.protocol.requests.cluster import LATEST_CONFIG
 from raftkv.raft.actions import HardState
 from raftkv.raft.membership import Membership

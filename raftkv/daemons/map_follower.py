@@ -36,11 +36,13 @@ from raftkv.machines.shard_states import ShardState
 from raftkv.machines.users import UserTable
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable, WrongPeer
 from raftkv.protocol.levels import MAP_DELTAS_LEVEL, USERS_LEVEL, VOTES_LEVEL
-from raftkv.protocol.messages import ConfigReply, Hello, decode_config_reply
+from raftkv.protocol.messages import Hello
+from raftkv.protocol.replies.config import ConfigReply, decode_config_reply
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.cluster import FetchUsers, GetConfig
 from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.users import Mode
+from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 
 if TYPE_CHECKING:
@@ -162,7 +164,7 @@ class ControllerPolls(ABC):
         if reply.map_time_ms > self._term.map_time_ms:
             self._term.map_time_ms = reply.map_time_ms
             self._term.heard_s = self._loop.time()
-        self._view.coordinators = reply.coordinators
+        self._view.coordinators = dict(reply.coordinators)
         self._view.losses = reply.losses
         return received.shard_map, reply
 
@@ -171,7 +173,7 @@ class ControllerPolls(ABC):
 
         If that has to wait, note why.
         """
-        level = reply.level
+        level = Level(*reply.level)
         if level.number <= self._store.level.number:
             self._term.next_level, self._term.level_waits_for = 0, None
             return
@@ -188,7 +190,7 @@ class ControllerPolls(ABC):
 
     async def _follow_users(self, channel: Channel, reply: ConfigReply) -> None:
         """Log the changes of the controllers' user table, once the group's cluster version has the command."""
-        if reply.users_num > self._users.num and self._store.level.number >= USERS_LEVEL:
+        if reply.auth.users_num > self._users.num and self._store.level.number >= USERS_LEVEL:
             fields = await channel.request(*encode(FetchUsers(self._users.num)), timeout_s=ANSWER_TIMEOUT_S)
             await self._log(UpdateUsers.from_array([UpdateUsers.number(), *fields] if type(fields) is list else []))
 
@@ -248,7 +250,7 @@ class MapFollower(ControllerPolls):
         config, reply = await self._query(channel, -1, machine.config_num, wait_ms)
         await self._follow_level(reply)
         await self._follow_users(channel, reply)
-        if reply.auth_mode == Mode.ON and machine.users.num < reply.users_num:
+        if reply.auth.mode == Mode.ON and machine.users.num < reply.auth.users_num:
             await asyncio.sleep(RETRY_S)  # it must not get shards while it would serve them to anyone
             return
         if machine.restores.closed_for and reply.restore.is_over(machine.restores.closed_for):

@@ -16,13 +16,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.protocol.errors import BadVersion, Malformed, RaftKVError, from_wire, show_value
-from raftkv.protocol.frames import KIND, decode_body, encode_frame, exact_fields, first_fields
+from raftkv.protocol.frames import KIND, decode_body, encode_frame, exact_fields
 from raftkv.protocol.levels import GROUND, PRESENT
 from raftkv.protocol.limits import (
     GID_MAX,
@@ -34,9 +33,6 @@ from raftkv.protocol.limits import (
     STORE_NUMBER_MAX,
 )
 from raftkv.protocol.raft_codec import decode_membership
-from raftkv.protocol.replies.losses import NOTHING_LOST, Losses, decode_losses, encode_losses
-from raftkv.protocol.replies.restores import NO_RESTORE, Restore, decode_restore
-from raftkv.raft.level import Level
 from raftkv.raft.membership import Membership
 
 if TYPE_CHECKING:
@@ -283,98 +279,6 @@ def decode_reply(array: list[Any]) -> tuple[int, RaftKVError | None, Any]:
     if code == 0 and type(code) is int:
         return request_id, None, body
     return request_id, from_wire(code, body), None
-
-
-# The reply to CONFIG ---------------------------------------------------------------------------------
-
-
-class ConfigReply(NamedTuple):
-    """A controller's answer to a request for the shard map (CONFIG). Earlier releases omit the later items.
-
-        [encoded_map, map_time_ms, last_ended_leave, [[gid, [address …]] …], [level, release that it needs],
-         [address …], [[gid, [address …]] …], losses, restore, [users_num, auth_mode], own addresses]
-
-    `encoded_map` is the shard map, for `ShardMap.decode`. `map_time_ms` is the controllers' clock. A group that has
-    closed its shards for last leave number `last_ended_leave`, or an earlier one, reopens them. `coordinators` has the
-    addresses of each coordinator group, by gid. `level` is the controllers' cluster version, which all groups follow.
-
-    `controllers` are the present addresses of the controllers. `locations` has those of groups that have left the map
-    and have moved since they joined, by gid. The latest map itself names the others at their present addresses.
-    `losses` says what was given up as lost, and `restore` how far the latest restore of a backup is. `users_num` is the
-    number of the controllers' user table, and `auth_mode` its `users.Mode`. The last item is for clients, and is sent
-    only if there are unconfirmed groups (`daemons/join_addresses.py`).
-    """
-
-    encoded_map: bytes
-    map_time_ms: int
-    last_ended_leave: int
-    coordinators: dict[int, tuple[str, ...]]
-    level: Level = GROUND
-    controllers: tuple[str, ...] = ()
-    locations: Mapping[int, tuple[str, ...]] = {}
-    losses: Losses = NOTHING_LOST
-    restore: Restore = NO_RESTORE
-    users_num: int = 0
-    auth_mode: int = 0
-
-
-def decode_config_reply(body: Any) -> ConfigReply:
-    """Decode a controller's answer to a request for the shard map (CONFIG). Raise Malformed.
-
-    Fields that an earlier release leaves out are empty, and those that a later one has appended are ignored.
-    """
-    encoded_map, map_time_ms = first_fields(body, 2)
-    if type(encoded_map) is not bytes:
-        raise Malformed("invalid CONFIG reply")
-    left_out: list[Any] = [
-        0,
-        [],
-        [GROUND.number, GROUND.release],
-        [],
-        [],
-        encode_losses(NOTHING_LOST),
-        list(NO_RESTORE),
-        [0, 0],
-    ]
-    optional = [*body[2:], *left_out[len(body) - 2 :]]
-    last_ended_leave, coordinators, level, controllers, locations, losses, restore, auth = optional[: len(left_out)]
-    users_num, auth_mode = first_fields(auth, 2)
-    good = all(_in_range(number, 0, NUMBER_MAX) for number in [map_time_ms, last_ended_leave, users_num, auth_mode])
-    _require(good and _are_addresses(controllers), "invalid CONFIG reply:", body)
-    return ConfigReply(
-        encoded_map,
-        map_time_ms,
-        last_ended_leave,
-        decode_locations(coordinators),
-        _level(level),
-        tuple(controllers),
-        decode_locations(locations),
-        decode_losses(losses),
-        decode_restore(restore),
-        users_num,
-        auth_mode,
-    )
-
-
-def decode_locations(groups: Any) -> dict[int, tuple[str, ...]]:
-    """Return the addresses of groups by gid, from an array of [gid, [address, …]]. Raise Malformed."""
-    locations: dict[int, tuple[str, ...]] = {}
-    for group in groups if type(groups) is list else (groups,):
-        gid, addresses = exact_fields(group, 2)
-        _require(_in_range(gid, 1, GID_MAX) and _are_addresses(addresses), "not a group and its addresses:", group)
-        locations[gid] = tuple(addresses)
-    return locations
-
-
-def _are_addresses(value: Any) -> bool:
-    return type(value) is list and all(type(address) is str for address in value)
-
-
-def _level(value: Any) -> Level:
-    """Decode a level: [number, first release that knows the level]. Raise Malformed."""
-    number, release = first_fields(value, 2)
-    _require(_in_range(number, 0, NUMBER_MAX) and _is_release(release), "invalid cluster version:", value)
-    return Level(number, release)
 
 
 def _in_range(value: Any, low: int, high: int) -> bool:

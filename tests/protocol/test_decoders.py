@@ -16,7 +16,7 @@ from raftkv.protocol import messages
 from raftkv.protocol.errors import BadVersion, Malformed
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.raft_codec import RAFT_KINDS, decode_raft
-from raftkv.protocol.replies import in_doubt
+from raftkv.protocol.replies import config, in_doubt
 from raftkv.protocol.replies import migration as move_messages
 from raftkv.protocol.replies import transactions as txn_messages
 from tests.protocol.request_samples import decoded
@@ -27,7 +27,7 @@ DECODERS: list[Callable[[list[Any]], Any]] = [
     messages.decode_refused,
     messages.decode_request,
     messages.decode_reply,
-    messages.decode_config_reply,
+    config.decode_config_reply,
     txn_messages.decode_state_reply,
     in_doubt.decode_states_reply,
     txn_messages.decode_decide_reply,

@@ -20,6 +20,7 @@ from raftkv.protocol import errors, limits, messages
 from raftkv.protocol.credentials import Claim, decode_claim, hash_secret
 from raftkv.protocol.frames import FrameParser
 from raftkv.protocol.messages import Verb
+from raftkv.protocol.replies.config import ConfigReply
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.cluster import GetConfig
 from raftkv.protocol.requests.commands import WriteRequest
@@ -93,7 +94,7 @@ def test_the_requests() -> None:
 
 def test_the_shard_map() -> None:
     names = re.findall(r"The result is `\[(map, .+?), …\]`", TEXT)[0].split(", ")
-    fields = messages.ConfigReply._fields
+    fields = ConfigReply._fields
     assert [names.index(name) for name in ("map", "cluster_time_ms", "controllers")] == [
         fields.index(name) for name in ("encoded_map", "map_time_ms", "controllers")
     ]

@@ -14,9 +14,9 @@ from raftkv.protocol.errors import BadVersion, Malformed, NotLeader, WrongPeer
 from raftkv.protocol.frames import decode_body
 from raftkv.protocol.levels import GROUND
 from raftkv.protocol.messages import Hello, Verb
+from raftkv.protocol.replies.config import Auth, ClusterVersion, ConfigReply, decode_config_reply
 from raftkv.protocol.replies.losses import Loss, Losses
 from raftkv.protocol.replies.restores import Restore
-from raftkv.raft.level import Level
 from tests.protocol.test_frames import values
 
 HELLO = Hello(
@@ -173,22 +173,28 @@ def test_bad_requests_and_replies(decode: Callable[[list[Any]], Any], array: lis
 
 
 def test_the_answer_to_a_config_of_any_release() -> None:
-    lost = [[70, [3], [1, 2], [[4, 1]]], [[3, 9]], [[1, 60]]]
+    lost = [[70, [3], [1, 2], [[4, 1]], "a later field"], [[3, 9]], [[1, 60]], "a later field"]
     losses = Losses(Loss(70, [3], [1, 2], [(4, 1)]), {3: 9}, {1: 60})
-    whole = [b"map", 5, 2, [[1, ["t:1", "t:2"]], [7, []]], [3, "0.9.0"], ["c:1"], [[4, ["g:1"]]], lost]
+    whole = [b"map", 5, 2, [[1, ["t:1", "t:2"]], [7, []]], [3, "0.9.0", "later"], ["c:1"], [[4, ["g:1"]]], lost]
     whole += [[2, b"backup", b"mark", 99, 1, "a later field"], [8, 2, "a later field"], "a later field"]
+    ground = ClusterVersion(GROUND.number, GROUND.release)
     groups: dict[int, tuple[str, ...]] = {1: ("t:1", "t:2"), 7: ()}
-    reply = messages.ConfigReply
-    assert messages.decode_config_reply(whole[:9]) == reply(
-        b"map", 5, 2, groups, Level(3, "0.9.0"), ("c:1",), {4: ("g:1",)}, losses, Restore(2, b"backup", b"mark", 99, 1)
+    assert decode_config_reply(whole[:9]) == ConfigReply(
+        b"map",
+        5,
+        2,
+        groups,
+        ClusterVersion(3, "0.9.0"),
+        ("c:1",),
+        {4: ("g:1",)},
+        losses,
+        Restore(2, b"backup", b"mark", 99, 1),
     )
-    assert messages.decode_config_reply(whole) == messages.decode_config_reply(whole[:9])._replace(
-        users_num=8, auth_mode=2
-    )
-    assert messages.decode_config_reply(whole[:5]) == reply(b"map", 5, 2, groups, Level(3, "0.9.0"))
-    assert messages.decode_config_reply(whole[:4]) == reply(b"map", 5, 2, groups, GROUND)
-    assert messages.decode_config_reply(whole[:3]) == reply(b"map", 5, 2, {}, GROUND)
-    assert messages.decode_config_reply(whole[:2]) == reply(b"map", 5, 0, {}, GROUND)
+    assert decode_config_reply(whole) == decode_config_reply(whole[:9])._replace(auth=Auth(8, 2))
+    assert decode_config_reply(whole[:5]) == ConfigReply(b"map", 5, 2, groups, ClusterVersion(3, "0.9.0"))
+    assert decode_config_reply(whole[:4]) == ConfigReply(b"map", 5, 2, groups, ground)
+    assert decode_config_reply(whole[:3]) == ConfigReply(b"map", 5, 2, {}, ground)
+    assert decode_config_reply(whole[:2]) == ConfigReply(b"map", 5, 0, {}, ground)
 
 
 @pytest.mark.parametrize(
@@ -211,11 +217,16 @@ def test_the_answer_to_a_config_of_any_release() -> None:
         [b"map", 5, 0, [], [0, "0.1.0"], [], [], [[70, [3], [1]], [], []]],
         [b"map", 5, 0, [], [0, "0.1.0"], [], [], [[70, [3], [1], [[1, 2]]], [], []]],
         [b"map", 5, 0, [], [0, "0.1.0"], [], [], [None, [[3]], []]],
+        [b"map", 5, 0, [], [0, "0.1.0"], [], [], [None, []]],
+        [b"map", 5, 0, [], [0, "0.1.0"], [], [], [None, [], []], [1, b""]],
+        [b"map", 5, 0, [], [0, ""]],
+        [b"map", 5, 0, [], [-1, "0.1.0"]],
+        [b"map", 5, 0, [[[1], []]]],
     ],
 )
 def test_what_is_no_answer_to_a_config(body: Any) -> None:
     with pytest.raises(Malformed):
-        messages.decode_config_reply(body)
+        decode_config_reply(body)
 
 
 @pytest.mark.long

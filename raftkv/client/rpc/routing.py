@@ -39,9 +39,9 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL
-from raftkv.protocol.messages import decode_locations
 from raftkv.protocol.node_records import COORDINATOR, SHARDKV, GroupId
-from raftkv.protocol.requests.cluster import GetConfig
+from raftkv.protocol.requests.cluster import GetConfig, Locations
+from raftkv.protocol.typed import decode
 
 T = TypeVar("T")
 
@@ -681,6 +681,6 @@ def _fetched(body: Any) -> Fetched:
 def _locations(groups: Any) -> dict[int, tuple[str, ...]]:
     """Return the addresses of groups by gid, without those that have none. Raise ValueError if malformed."""
     try:
-        return {gid: addresses for gid, addresses in decode_locations(groups).items() if addresses}
+        return {gid: addresses for gid, addresses in decode(Locations, groups) if addresses}
     except Malformed as error:
         raise ValueError(str(error)) from None

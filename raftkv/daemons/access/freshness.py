@@ -17,7 +17,7 @@ from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.replica.proposals import caught_up
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.messages import decode_config_reply
+from raftkv.protocol.replies.config import decode_config_reply
 from raftkv.protocol.requests.cluster import LATEST_CONFIG
 from raftkv.protocol.users import Mode
 
@@ -55,7 +55,7 @@ async def controllers_are_open(options: DaemonOptions, store: Store) -> bool:
     calls = GroupCalls(named_client(options, store), "controller", ssl=options.client_ssl)
     try:
         body = await calls.ask(CONTROLLERS_GID, known_controllers(options, store), LATEST_CONFIG)
-        return decode_config_reply(body).auth_mode != Mode.ON
+        return decode_config_reply(body).auth.mode != Mode.ON
     except RaftKVError:
         return False
     finally:

@@ -14,7 +14,7 @@ from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.options import DaemonOptions
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.levels import ONLY_ONE_COORDINATOR_GROUP, VOTES_LEVEL
-from raftkv.protocol.messages import ConfigReply
+from raftkv.protocol.replies.config import ConfigReply
 from raftkv.protocol.requests.cluster import GetStatus
 
 log = logging.getLogger("raftkv.daemons.coordinator")

@@ -27,7 +27,7 @@ from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.protocol import timeouts
 from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.levels import VOTES_LEVEL
-from raftkv.protocol.messages import ConfigReply
+from raftkv.protocol.replies.config import ConfigReply
 from raftkv.protocol.transport.channel import Channel
 
 log = logging.getLogger("raftkv.daemons.coordinator")

@@ -33,7 +33,7 @@ from raftkv.protocol.credentials import BY_KEY, NONCE_BYTES, ClusterKey
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import ID_BYTES
-from raftkv.protocol.messages import Hello, decode_config_reply
+from raftkv.protocol.messages import Hello
 from raftkv.protocol.node_records import (
     CONTROLLER,
     CONTROLLER_SLOT,
@@ -47,6 +47,7 @@ from raftkv.protocol.node_records import (
     NodeState,
     slot_address,
 )
+from raftkv.protocol.replies.config import decode_config_reply
 from raftkv.protocol.replies.nodes import DECOMMISSIONED, DECOMMISSIONED_EMPTY, Description, Duties, Orders, Report
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.requests.cluster import GetConfig

@@ -1,5 +1,6 @@
 """The records in replies. `requests/` declares the requests.
 
+config        the shard map, and the state of the cluster that comes with it
 status        the fields of the status reply
 migration     the replies in a shard migration
 transactions  the replies to transaction requests

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, NamedTuple
-
-from raftkv.protocol.errors import Malformed, show_value
+from typing import Final, NamedTuple
 
 CLOSED: Final = "the cluster is closed while a backup is restored"
 RESTORE_IS_OVER = "the restore has been completed or cancelled by another client"
@@ -19,11 +17,11 @@ class Restore(NamedTuple):
     - `completed` is the number of the last restore that ended with all data there, and wasn't cancelled.
     """
 
-    number: int = 0
-    backup_id: bytes = b""
-    mark: bytes = b""
-    floor_ms: int = 0
-    completed: int = 0
+    number: int
+    backup_id: bytes
+    mark: bytes
+    floor_ms: int
+    completed: int
 
     @property
     def is_on(self) -> bool:
@@ -34,12 +32,4 @@ class Restore(NamedTuple):
         return number < self.number or (number == self.number and not self.is_on)
 
 
-NO_RESTORE: Final = Restore()
-
-
-def decode_restore(fields: Any) -> Restore:
-    """Decode a `Restore`, without the fields that a later release has appended. Raise Malformed."""
-    known = fields[: len(NO_RESTORE)] if type(fields) is list else []
-    if [type(field) for field in known] != [type(field) for field in NO_RESTORE]:
-        raise Malformed(f"invalid restore state: {show_value(fields)}")
-    return Restore(*known)
+NO_RESTORE: Final = Restore(0, b"", b"", 0, 0)

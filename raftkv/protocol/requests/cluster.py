@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from raftkv.protocol.fields import Number, Positive
+from raftkv.protocol.fields import Gid, Number, Positive
 from raftkv.protocol.limits import CONFIG_WAIT_MS_MAX, ID_BYTES, NUMBER_MAX, REPLICA_MAX
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.messages import Verb
@@ -15,6 +15,10 @@ from raftkv.protocol.users import ADMIN, ANYONE, MONITOR, USER
 
 OptionalNumber = Annotated[int, Meta(ge=-1, le=NUMBER_MAX)]
 """A number, or -1 for none."""
+
+
+Locations = list[tuple[Gid, tuple[str, ...]]]
+"""The addresses of groups in the reply to `GetConfig`."""
 
 
 class GetConfig(Request):

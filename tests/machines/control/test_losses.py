@@ -67,8 +67,8 @@ def test_a_lost_group_leaves_and_its_loss_is_recorded_outside_the_shard_map() ->
     assert len(controllers.latest.encode()) < 400 and controllers.latest.given_up_ms == 0, "0.1.0 can read the map"
     loss = Loss(LOST_MS, [2], lost[1:], [(lost[0], 3)])
     for _ in range(2):
-        assert controllers.machine.losses(1) == Losses(None, {2: 2})
-        assert controllers.machine.losses(2) == Losses(loss, {2: 2})
+        assert controllers.machine.losses(1) == Losses(None, {2: 2}, {})
+        assert controllers.machine.losses(2) == Losses(loss, {2: 2}, {})
         controllers.machine.load(controllers.engine)
 
 
@@ -209,7 +209,7 @@ def test_a_new_group_with_a_lost_gid_serves_none_of_its_predecessors_shards() ->
     declared = Loss(LOST_MS, [2], [SHARD], [])
     group = Upgraded(2)
     for num, owner in ((1, 2), (2, 2), (3, 1)):
-        losses = Losses(declared if num == 3 else None, {2: 3})
+        losses = Losses(declared if num == 3 else None, {2: 3}, {})
         loss = losses.for_group(2, num)
         assert loss is not None and loss.gids == [2]
         assert group.run_one([CONFIG_LOST, owned_by(num, owner).encode(), *loss]) == [0, num]
@@ -217,7 +217,7 @@ def test_a_new_group_with_a_lost_gid_serves_none_of_its_predecessors_shards() ->
             assert group.machine.shards.states() == [] and group.machine.placement.awaited_shards() == []
             assert SHARD not in group.machine.shards.ours and group.start(num)[1] is False
             group.reload()
-    assert Losses(None, {2: 3}).for_group(2, 4) is None and Losses(None, {2: 3}).for_group(1, 2) is None
+    assert Losses(None, {2: 3}, {}).for_group(2, 4) is None and Losses(None, {2: 3}, {}).for_group(1, 2) is None
     assert group.run_one(config_command(owned_by(4, 2))) == [0, 4]
     assert group.machine.placement.awaited_shards() == [SHARD], "it imports its shards from other groups"
 

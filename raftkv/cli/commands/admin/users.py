@@ -223,7 +223,7 @@ def _protect_local_admin(session: Session, call: Call, name: str) -> None:
 
 
 async def _mode(client: Controllers) -> Mode:
-    return Mode((await standing(client)).auth_mode)
+    return Mode((await standing(client)).auth.mode)
 
 
 @contextmanager
@@ -252,7 +252,7 @@ async def _mode_and_user_support(session: Session, call: Call) -> tuple[Mode, bo
         check_level(reply.level.number)
     except BadRequest as error:
         _note(session, call, error.reason)
-    return Mode(reply.auth_mode), reply.level.number >= USERS_LEVEL
+    return Mode(reply.auth.mode), reply.level.number >= USERS_LEVEL
 
 
 def _note_lagging(session: Session, call: Call, change: UserChange) -> None:

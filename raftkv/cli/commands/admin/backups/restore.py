@@ -290,7 +290,7 @@ async def _restore_users(session: Session, call: Call, contents: Contents) -> tu
     """Create the backup's users. Return the text for the summary, and the fields for JSON."""
     async with session.own_backup_client(call.options) as client:
         added, lagging = await client.add_users(contents.users)
-        mode = Mode((await client.standing()).auth_mode)
+        mode = Mode((await client.standing()).auth.mode)
     kept = len(contents.users) - added
     notes = {
         "the backup has no users": not contents.users,

@@ -1,0 +1,68 @@
+"""The reply to CONFIG, with which the controllers distribute the shard map and the state of the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, NamedTuple
+
+from msgspec import Meta
+
+from raftkv.protocol.errors import Malformed
+from raftkv.protocol.fields import Gid, Number
+from raftkv.protocol.levels import GROUND
+from raftkv.protocol.messages import RELEASE_CHARACTERS_MAX
+from raftkv.protocol.replies.losses import NOTHING_LOST, Losses
+from raftkv.protocol.replies.restores import NO_RESTORE, Restore
+from raftkv.protocol.typed import decode
+
+
+class ClusterVersion(NamedTuple):
+    """The fields of a `Level`."""
+
+    number: Number
+    release: Annotated[str, Meta(min_length=1, max_length=RELEASE_CHARACTERS_MAX)]
+
+
+class Auth(NamedTuple):
+    """The number of the controllers' user table, and its `users.Mode`."""
+
+    users_num: Number
+    mode: Number
+
+
+class ConfigReply(NamedTuple):
+    """A controller's answer to a request for the shard map (CONFIG). Earlier releases omit the later items.
+
+        [encoded_map, map_time_ms, last_ended_leave, [[gid, [address …]] …], [level, release that it needs],
+         [address …], [[gid, [address …]] …], losses, restore, [users_num, auth_mode], own addresses]
+
+    `encoded_map` is the shard map, for `ShardMap.decode`. `map_time_ms` is the controllers' clock. A group that has
+    closed its shards for last leave number `last_ended_leave`, or an earlier one, reopens them. `coordinators` has the
+    addresses of each coordinator group, by gid. `level` is the controllers' cluster version, which all groups follow.
+
+    `controllers` are the present addresses of the controllers. `locations` has those of groups that have left the map
+    and have moved since they joined, by gid. The latest map itself names the others at their present addresses.
+    `losses` says what was given up as lost, and `restore` how far the latest restore of a backup is. The last item is
+    for clients, and is sent only if there are unconfirmed groups (`daemons/join_addresses.py`).
+    """
+
+    encoded_map: bytes
+    map_time_ms: Number
+    last_ended_leave: Number = 0
+    coordinators: Mapping[Gid, tuple[str, ...]] = {}
+    level: ClusterVersion = ClusterVersion(GROUND.number, GROUND.release)
+    controllers: tuple[str, ...] = ()
+    locations: Mapping[Gid, tuple[str, ...]] = {}
+    losses: Losses = NOTHING_LOST
+    restore: Restore = NO_RESTORE
+    auth: Auth = Auth(0, 0)
+
+
+def decode_config_reply(body: Any) -> ConfigReply:
+    """Raise Malformed."""
+    reply = decode(ConfigReply, body)
+    loss = reply.losses.loss
+    shards = [] if loss is None else [*loss.shards, *(shard for shard, _ in loss.kept)]
+    if len(set(shards)) < len(shards):
+        raise Malformed("invalid loss in a CONFIG reply: it has a shard twice")
+    return reply
