@@ -33,6 +33,17 @@ NEWEST = list(COMMITS)[-1]
 ROOT = Path(__file__).parents[2]
 
 
+def marks_of_mixing(version: str) -> list[pytest.MarkDecorator]:
+    """Return the marks of a test of a rolling upgrade from `version`. CI upgrades only from the newest release."""
+    return [] if version == NEWEST else [pytest.mark.release]
+
+
+def mixed_with_releases_since(first: str) -> pytest.MarkDecorator:
+    """Parametrize a test of a rolling upgrade by `version`."""
+    versions = [version for version in COMMITS if LEVELS[version] >= LEVELS[first]]
+    return pytest.mark.parametrize("version", [pytest.param(each, marks=marks_of_mixing(each)) for each in versions])
+
+
 @cache
 def old_source(version: str = VERSION) -> Path:
     """The folder that holds the old package `raftkv`; it is unpacked once and kept beside pytest's cache.

@@ -10,7 +10,8 @@ from tests.system.cluster import Cluster, running
 from tests.waiting import wait_until
 
 
-@pytest.mark.parametrize("version", ["0.4.0", pytest.param("0.1.0", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("version", ["0.4.0", "0.1.0"])
 def test_during_a_rolling_upgrade(tmp_path, version):
     shape = Cluster(tmp_path, groups=2, replicas=1, controllers=1)
     with running(shape, environment=old_environment(version)) as cluster:

@@ -11,19 +11,20 @@ from tests.chaos.faults import MAP
 from tests.chaos.releases import old_release
 from tests.chaos.run import Plan
 from tests.chaos.test_chaos import run_clean
-from tests.compatibility.old_release import COMMITS, LEVELS
+from tests.compatibility.old_release import COMMITS, LEVELS, marks_of_mixing
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
+
+
+def short_case(version):
+    ends, map_changes = ("back upgrade", ["move"]) if LEVELS[version] >= LEVELS["0.4.0"] else ("", [])
+    return pytest.param(version, ends, 1, map_changes, marks=marks_of_mixing(version))
 
 
 @pytest.mark.parametrize(
     ("version", "ends", "each", "map_changes"),
     [
-        ("0.1.0", "", 1, []),
-        ("0.2.0", "", 1, []),
-        ("0.3.0", "", 1, []),
-        ("0.4.0", "back upgrade", 1, ["move"]),
-        ("0.5.0", "back upgrade", 1, ["move"]),
+        *map(short_case, COMMITS),
         *(pytest.param(version, "back upgrade", 6, [*MAP], marks=pytest.mark.release) for version in COMMITS),
     ],
 )

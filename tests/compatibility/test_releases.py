@@ -73,6 +73,7 @@ def printed_by_both(version: str, program: str) -> tuple[list[str], list[str]]:
     return printed(version, program), printed(None, program)
 
 
+@pytest.mark.xdist_group("interface")  # one process runs today's program once
 @each_release
 def test_every_function_argument_command_option_and_exit_code_is_still_there(version: str) -> None:
     old, new = printed_by_both(version, MAIN.format("tests.compatibility.interface"))
@@ -103,6 +104,7 @@ def test_streams_of_commands_leave_the_same_rows_at_its_level(version: str) -> N
     assert old == new and len(set(old)) == 15
 
 
+@pytest.mark.xdist_group("user stream")  # one process runs today's program once
 @releases_since("0.3.0")
 def test_changes_of_users_leave_the_same_rows(version: str) -> None:
     old, new = printed_by_both(version, MAIN.format("tests.compatibility.user_stream"))

@@ -22,7 +22,7 @@ import raftkv
 from raftkv.protocol.levels import PRESENT
 from tests.cli.clusters import clean_environment
 from tests.compatibility.nodes import MixedNodes, initialized
-from tests.compatibility.old_release import LEVELS, ROOT, old_source
+from tests.compatibility.old_release import LEVELS, NEWEST, ROOT, old_source
 from tests.compatibility.procedure import DAY_S, NEW, release
 from tests.compatibility.test_cluster_version_2 import CLIENTS, COLLECTIONS, in_all_forms
 from tests.compatibility.test_old_clients import is_same
@@ -157,9 +157,22 @@ def differences(expected: Any, found: Any, path: str = "") -> Iterator[str]:
 
 @releases_since("0.4.0")
 def test_scripts_and_programs_work_with_either_client_and_either_daemons(version: str, tmp_path: Path) -> None:
+    """Today's client meets old daemons only during an upgrade, so the next test covers that for older releases."""
+    during_upgrade = [(version, NEW)] if version == NEWEST else []
+    check_transcripts(tmp_path, version, [(NEW, NEW), (NEW, version), *during_upgrade])
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("version", [each for each in SCRIPTS[1:] if each != NEWEST])
+def test_scripts_and_programs_work_with_this_client_and_older_daemons(version: str, tmp_path: Path) -> None:
+    check_transcripts(tmp_path, version, [(version, NEW)])
+
+
+def check_transcripts(tmp_path: Path, version: str, combinations: Sequence[tuple[str, str]]) -> None:
+    """Compare each combination of daemons and client with those of `version`."""
     expected = transcript(tmp_path / "expected", version, daemons=version, client=version)
     assert len(expected.lines) > 200 and {"NAME", "NODE", "AGO", "ADDRESS"} <= {each[0] for each in expected.headings}
-    for daemons, client in [(NEW, NEW), (NEW, version), (version, NEW)]:
+    for daemons, client in combinations:
         found = transcript(tmp_path / f"{daemons}-{client}", version, daemons=daemons, client=client)
         which = f"daemons: {daemons}, client: {client}"
         assert [pair for pair in zip(expected.lines, found.lines, strict=True) if not is_same(*pair)] == [], which
