@@ -105,7 +105,7 @@ def seaweedfs(folder):
                     path.unlink()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")  # an idle server would cost CPU for the rest of the run
 def s3_server(tmp_path_factory):
     with seaweedfs(tmp_path_factory.mktemp("seaweedfs")) as server:
         yield server
