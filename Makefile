@@ -4,7 +4,8 @@
 #   make run        start a local cluster and open the raftkv-kv shell (or run the commands on stdin)
 #   make stop       stop that cluster and keep its data
 #   make test       run the quick tests, ≤ 2 minutes on two cores
-#   make test-long  run the long tests: more seeds, compiled daemons; `make test-all` runs both
+#   make test-all   run the quick and the long tests (more seeds, compiled daemons) from one queue, as CI does
+#   make test-long  run only the long tests; test-in-process and test-daemons run those without and with daemons
 #   make test-docker  test a cluster of containers; skipped without a Docker engine and docker-compose
 #   make test-release  run the tests that CI omits; SEEDS=all tries eight times as many seeds, and all damages
 #   make soak       run scenarios and chaos on real processes, then simulation, for MINUTES=30; SEED=… sets the seed
@@ -18,7 +19,7 @@
 #   make wheel      build a compiled wheel for this platform; needs a C compiler
 #
 # PYTHON=… selects the interpreter, and WORKERS=… the number of cores for tests. Tests that share a cluster run in
-# the same process (tests/conftest.py).
+# the same process (tests/conftest.py). Each test's CPU time is written to build/cpu-times/TARGET.tsv.
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -31,7 +32,7 @@ PYTHON_VERSIONS := 3.11 3.12 3.13 3.14
 CLIENT_PYTHON := 3.15
 PLATFORM_CHECKS := $(foreach platform,linux darwin,$(addprefix check-$(platform)-,$(PYTHON_VERSIONS) $(CLIENT_PYTHON)))
 NEWEST := $(lastword $(PYTHON_VERSIONS))
-PYTEST := $(BIN)/python -m pytest --dist loadgroup --no-loadscope-reorder --durations 10
+PYTEST = $(BIN)/python -m pytest --dist loadgroup --no-loadscope-reorder --cpu-times=build/cpu-times/$@.tsv
 COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled"
 KUBERNETES_TOOLS := $(if $(RAFTKV_TEST_KUBECONFIG),,build/kubernetes/bin/etcd)
 # Each runs alone; its docstring says why.
@@ -42,7 +43,7 @@ ALONE := tests/system/test_storm.py tests/nodes/test_drill.py tests/compatibilit
 .PHONY: chart-tools test-kubernetes release-containers release-in-process
 
 help:
-	@sed -n '3,18s/^# \{0,1\}//p' Makefile
+	@sed -n '3,19s/^# \{0,1\}//p' Makefile
 
 demo: $(VENV)/.installed
 	@$(BIN)/raftkv demo
@@ -56,15 +57,17 @@ stop: $(VENV)/.installed
 test: $(VENV)/.installed-dev
 	$(PYTEST) -n $$(($(WORKERS) + 1)) -m 'not long and not release and not soak'
 
-test-long: test-in-process test-daemons
+test-all: $(VENV)/.installed-dev
+	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'not release and not soak and not docker'
+
+test-long: $(VENV)/.installed-dev
+	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'long and not release and not soak and not docker'
 
 test-in-process: $(VENV)/.installed-dev
 	$(PYTEST) -n $$(($(WORKERS) + 1)) -m 'long and not release and not soak and not cluster'
 
 test-daemons: $(VENV)/.installed-dev
 	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'long and not release and not soak and cluster and not docker'
-
-test-all: test test-long
 
 test-docker: $(VENV)/.installed-dev
 	$(PYTEST) -m 'docker and not release' tests/docker
@@ -75,7 +78,7 @@ test-release: $(VENV)/.installed-dev
 	$(MAKE) bucket-tools chart-tools $(KUBERNETES_TOOLS)
 	$(if $(filter all,$(SEEDS)),$(MAKE) test-long)
 	$(COMPILED) $(PYTEST) -n $(DAEMON_WORKERS) -m 'release and cluster and not docker' $(ALONE:%=--ignore %)
-	$(COMPILED) $(PYTEST) -m release $(ALONE)
+	$(COMPILED) $(PYTEST) --cpu-times=build/cpu-times/$@-alone.tsv -m release $(ALONE)
 	$(MAKE) --jobs 2 --output-sync release-containers release-in-process
 
 # These two run together, because the first mostly waits, and the second doesn't mind waiting.
@@ -149,6 +152,8 @@ $(VENV)/.installed: pyproject.toml scripts/set-up-venv
 	@PYTHON='$(PYTHON)' scripts/set-up-venv $(VENV) .
 	@touch $@
 
+# The tests import only a small part of these packages, so Python compiles modules on first use, if it may cache them.
+$(VENV)/.installed-dev: export PIP_COMPILE := $(if $(PYTHONDONTWRITEBYTECODE),1,0)
 $(VENV)/.installed-dev: pyproject.toml scripts/set-up-venv
 	@PYTHON='$(PYTHON)' scripts/set-up-venv $(VENV) '.[dev]'
 	@touch $(VENV)/.installed $@

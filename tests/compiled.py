@@ -3,7 +3,10 @@
     python -m tests.compiled            compile it if necessary, and print its folder; nothing without a compiler
     python -m tests.compiled --image    build the Docker image first, and reuse its wheel if this Python can load it
 
-`make test-daemons` passes the folder on as RAFTKV_TEST_COMPILED. Without that, daemons run the source.
+The Makefile passes the folder on as RAFTKV_TEST_COMPILED. Without that, daemons run the source.
+
+RAFTKV_TEST_BUILDER is the process ID of a background job that builds the package, as in `.ci/run`. While that job runs,
+the first command only prints the folder, and tests with daemons wait until it exists.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import time
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
@@ -32,14 +36,37 @@ DAEMONS_ENVIRONMENT = environment_of(folder) if (folder := os.environ.get("RAFTK
 """What is added to the environment of the daemons that tests start."""
 
 
-def compiled(*, from_image: bool = False) -> Path:
-    """Return the folder of the package, compiled from the present source."""
+def is_builder_running() -> bool:
+    try:
+        os.kill(int(os.environ["RAFTKV_TEST_BUILDER"]), 0)
+    except (KeyError, OSError):
+        return False
+    return True
+
+
+def is_missing() -> bool:
+    """Whether RAFTKV_TEST_COMPILED names a folder without the package. Daemons would silently run the source."""
+    return bool(DAEMONS_ENVIRONMENT) and not Path(DAEMONS_ENVIRONMENT["PYTHONPATH"], "raftkv").is_dir()
+
+
+def wait_for_builder() -> None:
+    while is_missing() and is_builder_running():
+        time.sleep(0.2)
+
+
+def folder_for_source() -> Path:
+    """Return the folder that belongs to the present source. It appears atomically, when the package is complete."""
     code = (path for kind in ("py", "lua", "toml") for path in ROOT.glob(f"raftkv/**/*.{kind}"))
     sources = [*FILES, *sorted(str(path.relative_to(ROOT)) for path in code)]
     digest = hashlib.sha256(sys.version.encode())
     for name in sources:
         digest.update(name.encode() + b"\0" + (ROOT / name).read_bytes())
-    packages = FOLDER / digest.hexdigest()[:16]
+    return FOLDER / digest.hexdigest()[:16]
+
+
+def compiled(*, from_image: bool = False) -> Path:
+    """Return the folder of the package, compiled from the present source."""
+    packages = folder_for_source()
     if packages.exists():
         return packages
     shutil.rmtree(FOLDER, ignore_errors=True)
@@ -82,6 +109,6 @@ def install_wheel_of_image(target: Path) -> bool:
 
 if __name__ == "__main__":
     if CAN_COMPILE:
-        print(compiled(from_image="--image" in sys.argv))
+        print(folder_for_source() if is_builder_running() else compiled(from_image="--image" in sys.argv))
     else:
         print("there is no C compiler or no Python.h, so the daemons of the tests are interpreted", file=sys.stderr)

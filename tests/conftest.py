@@ -17,9 +17,11 @@ from unittest.mock import patch
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests import compiled, scheduling, stalls
 from tests import shared_cluster as shared
-from tests import stalls
 
+pytest_plugins = ["tests.cpu_times"]
+pytest_xdist_make_scheduler = scheduling.make_scheduler
 shared_cluster = shared.shared_cluster
 
 settings.register_profile(
@@ -104,14 +106,13 @@ def shares_cluster(item: pytest.Item | None) -> bool:
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects by the markers, and before xdist reads the groups
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Mark the tests that start daemons, and say which tests have to run in the same process.
 
     The users of the shared cluster run consecutively in one process. Other tests with a fixture of their module run in
-    one process per module; the rest are spread singly. The longest start first: those on the shared cluster, and then
-    those of earlier releases.
+    one process per module; the rest are spread singly.
     """
-    items.sort(key=lambda item: (not shares_cluster(item), item.path.parent.name != "compatibility"))
+    items.sort(key=lambda item: not shares_cluster(item))
     for item in items:
         if isinstance(item, pytest.Function):
             if item.get_closest_marker("docker") or shares_cluster(item) or starts_daemons(item.module):
@@ -126,6 +127,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
                 item.add_marker(pytest.mark.xdist_group("shared_cluster"))
             elif any(fixture.scope == "module" for candidates in fixtures for fixture in candidates):
                 item.add_marker(pytest.mark.xdist_group(item.nodeid.partition("::")[0]))
+    if hasattr(config, "workerinput"):
+        scheduling.order(items)
+
+
+@pytest.hookimpl(tryfirst=True)  # before the fixtures start daemons
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("cluster") and compiled.is_missing():
+        pytest.fail("RAFTKV_TEST_COMPILED names a folder without the package; did its build fail?", pytrace=False)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -156,8 +165,10 @@ def pytest_sessionfinish() -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Fail a test that starts a daemon of its own without the marker `cluster`, or with the marker `smoke`."""
-    if item.get_closest_marker("cluster") and not item.get_closest_marker("smoke"):
-        return (yield)
+    if item.get_closest_marker("cluster"):
+        compiled.wait_for_builder()  # here, because the test's timeout hasn't started yet
+        if not item.get_closest_marker("smoke"):
+            return (yield)
     start = subprocess.Popen.__init__
 
     def start_unless_daemon(popen: subprocess.Popen[Any], args: Any, *more: Any, **options: Any) -> None:

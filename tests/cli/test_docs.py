@@ -166,12 +166,11 @@ def test_ci_runs_all_checks() -> None:
         "bucket-tools",
         "chart-tools",
         "test-install",
-        "test",
-        "test-in-process",
-        "test-daemons",
+        "test-all",
         "test-docker",
     }
     assert all(f"\n| `make {target}` |" in read("docs/testing.md") for target in targets)
+    assert "`make test-all`" in read("README.md")
 
 
 def test_the_architecture_names_files_that_exist() -> None:
