@@ -109,9 +109,10 @@ def halt_holds_for_one_term(patch: pytest.MonkeyPatch) -> None:
 def copy_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
     """A replica applies on before it copies its state, and doesn't look which state it has copied."""
 
-    async def make(self: Backups, replica: Replica, number: int, copy: Any) -> EngineCopy:
+    async def make(self: Backups, replica: Replica, number: int, copy: backups._Copy) -> EngineCopy:
         async with replica.halts.stay_at(number, backups.WAIT_S):
-            copy.held = self._held()
+            if (machine := self._machine) is not None:
+                copy.held, copy.deciders = machine.placement.held_shards(), machine.participants.deciders()
         await asyncio.sleep(0.2 * self._store.identity.gid)
         return await self._store.copy_engine()
 
