@@ -9,7 +9,7 @@
 #   make test-docker  test a cluster of containers; skipped without a Docker engine and docker-compose
 #   make test-release  run the tests that CI omits; SEEDS=all tries eight times as many seeds, and all damages
 #   make soak       run scenarios and chaos on real processes, then simulation, for MINUTES=30; SEED=… sets the seed
-#   make check      run ruff on all code, and mypy --strict on the source
+#   make check      run ruff on all code, and mypy --strict on the source and the ablations
 #   make check-platforms  run mypy on the source, for every supported Python version on Linux and macOS
 #   make test-install  install the last commit, compiled, on Python 3.14 (needs micromamba); then put and get.
 #                   Also test a client on Python 3.15 against the daemons in .venv
@@ -99,6 +99,7 @@ soak: $(VENV)/.installed-dev
 check: $(VENV)/.installed-dev
 	$(BIN)/ruff check .
 	$(BIN)/mypy raftkv
+	$(BIN)/python -m tests.ablation_types
 
 # mypyc checks types for the interpreter and platform that it runs on, and compiles nothing if there is an error.
 # `check` covers Linux with 3.11. mypy keeps a cache for each version, but not for each platform.

@@ -1,27 +1,35 @@
-"""Checks that an ablation's patch fits the code. CI doesn't run most ablations, so a stale one would go unnoticed."""
+"""Builds the patches of ablations, and tells a detected ablation from one that crashes.
 
-import inspect
+tests/ablation_types.py checks that the patches fit the code.
+"""
+
+import re
+from collections.abc import Callable
 
 import pytest
 
+Patch = Callable[[pytest.MonkeyPatch], None]
 
-def assert_patch_applies(patch):
-    """Call `patch(monkeypatch)`. Each function that it installs must take the arguments of the one that it replaces."""
-    with pytest.MonkeyPatch.context() as monkeypatch:
-        set_attribute = monkeypatch.setattr
-
-        def set_checked(target, name, *value, **options):
-            original = inspect.getattr_static(target, name, None) if value else None
-            if inspect.isfunction(original) and inspect.isfunction(value[0]):
-                fits = positional_counts(original) & positional_counts(value[0])
-                assert fits, f"the replacement of {original.__qualname__} takes a different number of arguments"
-            set_attribute(target, name, *value, **options)
-
-        monkeypatch.setattr = set_checked
-        patch(monkeypatch)
+_CRASH = re.compile(r"\b(AttributeError|TypeError|NameError|UnboundLocalError)\b")
 
 
-def positional_counts(function):
-    """Return the numbers of positional arguments with which the function can be called."""
-    spec = inspect.getfullargspec(function)
-    return set(range(len(spec.args) - len(spec.defaults or ()), 100 if spec.varargs else len(spec.args) + 1))
+def setting(owner: object, name: str, value: object) -> Patch:
+    return lambda patch: patch.setattr(owner, name, value)
+
+
+def returning(owner: object, name: str, value: object) -> Patch:
+    """Return a patch that replaces a function with one that only returns `value`."""
+    return setting(owner, name, lambda *_, **__: value)
+
+
+def both(*patches: Patch) -> Patch:
+    def patch_all(patch: pytest.MonkeyPatch) -> None:
+        for each in patches:
+            each(patch)
+
+    return patch_all
+
+
+def is_crash(*failures: object) -> bool:
+    """Whether a failure reports an exception that a stale patch would raise. Such a run proves nothing about a rule."""
+    return any(_CRASH.search(str(failure)) for failure in failures)

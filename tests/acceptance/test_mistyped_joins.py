@@ -15,16 +15,22 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.oneshot import execute
 from raftkv.cli.session import Session, Settings
 from raftkv.cli.words import split_words
-from raftkv.client.admin import joins
-from raftkv.client.rpc import routing
-from raftkv.daemons.join_addresses import JoinAddresses
 from raftkv.daemons.map_follower import MapFollower
-from raftkv.machines.control.directory import Directory
 from raftkv.protocol.errors import BadRequest, GroupExists, RaftKVError
 from raftkv.sim.cluster import shards_of
 from raftkv.sim.process import DaemonProcess
+from tests.acceptance.join_ablations import (
+    addresses_not_reported,
+    any_correction_accepted,
+    do_nothing,
+    earlier_owners_not_tried,
+    ignore_own_addresses,
+    publishing_only,
+    responding_addresses_corrected,
+)
 from tests.acceptance.kv_rig import Rig
 from tests.cli.fakes import Shell
+from tests.patching import is_crash
 
 pytestmark = pytest.mark.long
 
@@ -138,12 +144,6 @@ class JoinRig(Rig):
 
 def join_line(addresses, gid=2):
     return f"Join {gid}:{','.join(addresses)}"
-
-
-def ignore_own_addresses(monkeypatch):
-    """Decode the controllers' replies as release 0.5.0 does."""
-    decode = routing._fetched
-    monkeypatch.setattr(routing, "_fetched", lambda body: decode(body[:10]))
 
 
 @each_typo
@@ -313,23 +313,6 @@ def test_membership_change_with_a_wrong_address_is_refused(line):
         assert rig.query().groups[1] == at("g1r") and not rig.health().problems
 
 
-async def do_nothing(*arguments):
-    pass
-
-
-def replacing(target, name, value):
-    return lambda monkeypatch: monkeypatch.setattr(target, name, value)
-
-
-def publishing_only(to_daemons):
-    publish = JoinAddresses.publish
-
-    def replacement(self, latest, is_daemon):
-        return publish(self, latest, is_daemon) if is_daemon == to_daemons else (latest, {})
-
-    return replacing(JoinAddresses, "publish", replacement)
-
-
 ABLATIONS = {
     "clients ignore the own addresses": (
         ignore_own_addresses,
@@ -347,22 +330,22 @@ ABLATIONS = {
         "group 2",
     ),
     "a new group reports no addresses": (
-        replacing(MapFollower, "_tell_initial_addresses", do_nothing),
+        addresses_not_reported,
         test_group_that_cannot_raise_its_version_is_found,
         "g2r0:7001",
     ),
     "no earlier owner is tried": (
-        replacing(routing.Router, "_locate_shards", do_nothing),
+        earlier_owners_not_tried,
         lambda _: test_wrong_gid_is_refused_or_can_be_cancelled(OWN),
         "not a replica of group 3",
     ),
     "responding addresses are corrected": (
-        replacing(joins, "find_member", do_nothing),
+        responding_addresses_corrected,
         partial(test_published_ports_that_only_clients_reach_are_kept, False),
         "DID NOT RAISE",
     ),
     "a correction may name another group": (
-        replacing(Directory, "may_correct", lambda *arguments: True),
+        any_correction_accepted,
         lambda _: test_empty_group_cannot_take_over_from_one_that_is_down(OWN),
         "DID NOT RAISE",
     ),
@@ -373,5 +356,6 @@ ABLATIONS = {
 @pytest.mark.parametrize(("disable", "test", "symptom"), ABLATIONS.values(), ids=ABLATIONS)
 def test_each_rule_is_needed(disable, test, symptom, monkeypatch):
     disable(monkeypatch)
-    with pytest.raises((RaftKVError, AssertionError, pytest.fail.Exception), match=symptom):
+    with pytest.raises((RaftKVError, AssertionError, pytest.fail.Exception), match=symptom) as noticed:
         test(monkeypatch)
+    assert not is_crash(noticed.value)

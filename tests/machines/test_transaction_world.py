@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 
 from raftkv.machines.coordinator import TxnState
-from tests.machines import transaction_rules as rules
+from tests.machines import transaction_ablations as rules
 from tests.machines.transaction_leader import Ballot, Leader, Open
 from tests.machines.transaction_world import RULES, Rule, Txn, World, run_world
 from tests.seeds import some

@@ -7,19 +7,22 @@ that has a name, within a bounded number of seeds of a scenario that puts the ru
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
+from raftkv.daemons import daemon
 from raftkv.daemons.replica import snapshots
 from raftkv.daemons.replica.formation import Formation
 from raftkv.daemons.replica.peers.hello import OwnHello
 from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.daemons.replica.snapshots import SnapshotTransfers
 from raftkv.daemons.replica.writes import WriteQueue
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import Incarnation, ShardMeta
 from raftkv.machines.sessions import Session, SessionTable
@@ -40,8 +43,7 @@ from raftkv.storage.store import Store
 from raftkv.storage.wal import format as wal_format
 from raftkv.storage.wal import log as wal
 from raftkv.storage.wal import recovery as wal_recovery
-
-Patch = Callable[[pytest.MonkeyPatch], None]
+from tests.patching import Patch
 
 
 @dataclass(frozen=True)
@@ -136,8 +138,8 @@ def torn_tail_kept(patch: pytest.MonkeyPatch) -> None:
 
 def writes_share_sectors(patch: pytest.MonkeyPatch) -> None:
     """A batch begins in the sector where the one before it ends."""
-    for module in (wal, wal_recovery):
-        patch.setattr(module, "SECTOR_BYTES", wal_format.BLOCK_BYTES)
+    patch.setattr(wal, "SECTOR_BYTES", wal_format.BLOCK_BYTES)
+    patch.setattr(wal_recovery, "SECTOR_BYTES", wal_format.BLOCK_BYTES)
 
 
 # ---- consensus
@@ -244,11 +246,11 @@ def waiter_matched_by_index_only(patch: pytest.MonkeyPatch) -> None:
 def ownership_not_checked_at_apply(patch: pytest.MonkeyPatch) -> None:
     """A group executes what is in its log, whoever owns the shard; and nothing is refused before it is logged."""
 
-    def execute(self: KvMachine, view: Any, command: Any) -> Any:
-        shards = self.shards
-        if command.shard not in shards.here:
+    def execute(self: KvMachine, view: Any, command: Command) -> Any:
+        shards, number = self.shards, cast(ShardWrite, command).shard
+        if number not in shards.here:
             meta = ShardMeta(ShardState.SERVING, Incarnation(self.config_num, 0), 0, 0, 0)
-            shards.arrive(view, command.shard, ShardEvent.FIRST_ASSIGNED, meta)
+            shards.arrive(view, number, ShardEvent.FIRST_ASSIGNED, meta)
         return execute_once(self, view, command)
 
     execute_once = KvMachine._answer
@@ -267,7 +269,7 @@ def snapshot_with_a_remembered_label(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Store, "_open_received", lambda self, directory, manifest: self._engine_factory(directory))
 
 
-async def mislabelled_checkpoint(self: Store, on_read: object) -> Checkpoint:
+async def mislabelled_checkpoint(self: Store, on_read: object = None) -> Checkpoint:
     self._checkpoints += 1
     directory = f"{self._directory}/checkpoints/{self._checkpoints}"
     await self.flush()
@@ -284,7 +286,7 @@ async def mislabelled_checkpoint(self: Store, on_read: object) -> Checkpoint:
 def small_chunks_and_short_lived_checkpoints(patch: pytest.MonkeyPatch) -> None:
     """Not a rule: it makes it frequent that a checkpoint is dropped while one read waits for another."""
     patch.setattr(snapshots, "CHECKPOINT_IDLE_S", 0.02)
-    patch.setattr("raftkv.daemons.daemon.RaftConfig", partial(RaftConfig, snapshot_chunk_bytes=512))
+    patch.setattr(daemon, "RaftConfig", partial(RaftConfig, snapshot_chunk_bytes=512))
 
 
 def checkpoint_released_while_it_is_read(patch: pytest.MonkeyPatch) -> None:

@@ -10,12 +10,15 @@ import pytest
 from raftkv.client.users import Rollout, UserChange
 from raftkv.daemons import daemon, dispatch
 from raftkv.daemons.access import checks, handshake
+from raftkv.daemons.access.freshness import confirm_table
 from raftkv.daemons.access.logins import Login, Logins
 from raftkv.daemons.map_follower import ControllerPolls, MapFollower
 from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.commands.transactions import TxnPrepare, TxnVote
 from raftkv.machines.users import UserTable
+from raftkv.protocol.messages import credentials_in, decode_hello
 from raftkv.protocol.requests.reads import ReadRequest
+from raftkv.protocol.transport.connection import Connection
 from raftkv.protocol.users import USER
 from raftkv.sim.scenario import Scenario, load
 from tests.sim.ablations import Ablation
@@ -56,8 +59,6 @@ def deny_waits_for_leaders(patch: pytest.MonkeyPatch) -> None:
 
 
 def table_trusted_after_a_restart(patch: pytest.MonkeyPatch) -> None:
-    confirm_table = daemon.confirm_table
-
     async def trusting(logins: Logins, *rest: Any) -> None:
         if "prober0" in logins.table.users:  # with an older one, AllowedIsNeverRefused would come first
             logins.confirm()
@@ -98,7 +99,8 @@ def configuration_before_table(patch: pytest.MonkeyPatch) -> None:
     """A group that is behind logs the configurations, and fetches the user table with its next poll."""
     query = ControllerPolls._query
 
-    async def hiding(self: MapFollower, *args: Any) -> Any:
+    async def hiding(self: ControllerPolls, *args: Any) -> Any:
+        assert isinstance(self, MapFollower)
         config, reply = await query(self, *args)
         return config, reply._replace(users_num=0) if self._machine.config_num < config.num else reply
 
@@ -113,9 +115,9 @@ def table_not_reloaded(patch: pytest.MonkeyPatch) -> None:
 def daemon_hello_believed(patch: pytest.MonkeyPatch) -> None:
     checked = handshake.Handshake.on_hello
 
-    def on_hello(self: handshake.Handshake, connection: Any, frame: list[Any]) -> None:
-        hello = handshake.decode_hello(frame)
-        if hello.role != "client" and handshake.credentials_in(frame) is None:
+    def on_hello(self: handshake.Handshake, connection: Connection, frame: list[Any]) -> None:
+        hello = decode_hello(frame)
+        if hello.role != "client" and credentials_in(frame) is None:
             self.login = self._logins.connect(connection.peername, None, connection.refuse)
             self._admit(connection, hello, self.login)
         else:
@@ -125,19 +127,20 @@ def daemon_hello_believed(patch: pytest.MonkeyPatch) -> None:
 
 
 def users_may_prepare(patch: pytest.MonkeyPatch) -> None:
-    for kind in (TxnPrepare, TxnVote):
-        patch.setattr(kind, "permission", USER)
-        patch.setattr(kind, "needs", lambda _: ())
+    patch.setattr(TxnPrepare, "permission", USER)
+    patch.setattr(TxnPrepare, "needs", lambda _: ())
+    patch.setattr(TxnVote, "permission", USER)
+    patch.setattr(TxnVote, "needs", lambda _: ())
 
 
 def refusal_before_confirmation(patch: pytest.MonkeyPatch) -> None:
     """A restarted replica answers Denied instead of Unavailable until it has confirmed its table."""
     refuse = Logins.refuse
 
-    def hasty(self: Logins, login: Login, *request: Any) -> None:
+    def hasty(self: Logins, login: Login, *request: Any, **options: Any) -> None:
         with pytest.MonkeyPatch.context() as briefly:
             briefly.setattr(Logins, "is_ready", True)
-            refuse(self, login, *request)
+            refuse(self, login, *request, **options)
 
     patch.setattr(Logins, "refuse", hasty)
 

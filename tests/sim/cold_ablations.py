@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons.shardkv import reads
 from raftkv.daemons.shardkv.reads import ReadRequests
 from raftkv.machines.group.kv_reads import Reads
 from raftkv.machines.rows import KIND_VALUE
+from raftkv.protocol.requests.reads import Get, ReadRequest
 from raftkv.storage.fetches import Fetches
 from tests.sim.ablations import NOT_LINEARIZABLE, Ablation, scenario
 
@@ -35,14 +35,9 @@ def parked_read_skips_its_checks(patch: pytest.MonkeyPatch) -> None:
     checked: dict[tuple[Any, int], Any] = {}
     current: list[Any] = [None]
 
-    def check_on_arrival(self: ReadRequests, client: Any, request_id: int, request: Any) -> None:
+    def check_on_arrival(self: ReadRequests, client: Any, request_id: int, request: ReadRequest) -> None:
         shard = self._machine.shards.serving.get(request.shard)
-        if (
-            self._store.waits.is_cold
-            and type(request) is reads.Get
-            and shard
-            and request.key not in shard.locks.writers
-        ):
+        if self._store.waits.is_cold and type(request) is Get and shard and request.key not in shard.locks.writers:
             checked[client, request_id] = shard
         handle(self, client, request_id, request)
 

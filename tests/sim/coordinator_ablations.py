@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.ranges import pins
+from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import Router
 from raftkv.daemons.controller import role as controller
 from raftkv.daemons.coordinator.registration import Registration
@@ -40,7 +41,7 @@ def controllers_register_any_group(patch: pytest.MonkeyPatch) -> None:
 def retry_goes_to_another_group(patch: pytest.MonkeyPatch) -> None:
     route = Router.coordinators_route
 
-    async def any_group(self: Router, call: Any, gid: int) -> Any:
+    async def any_group(self: Router, call: Call, gid: int) -> Any:
         if call.command == "commit" and call.last_error is not None:
             gid = self._rng.choice(self.coordinator_gids)
         return await route(self, call, gid)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import pytest
 
 from raftkv.client.kv import RaftKV
+from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Incr, IncrExpiring, ShardWrite
 from raftkv.machines.group.kv_writes import Writes
 from raftkv.machines.kv import KvMachine
@@ -33,10 +34,11 @@ def bypass_session(patch: pytest.MonkeyPatch, kind: type[ShardWrite] = Incr) -> 
     """Commands of this class bypass the client's session."""
     answer = KvMachine._answer
 
-    def answer_without_session(self: KvMachine, view: Any, command: Any) -> Result:
-        shard = self._serving.get(command.shard)
-        if type(command) is kind and shard is not None:
-            return self.writes.execute(view, shard, command)
+    def answer_without_session(self: KvMachine, view: Any, command: Command) -> Result:
+        write = cast(ShardWrite, command)
+        shard = self._serving.get(write.shard)
+        if type(write) is kind and shard is not None:
+            return self.writes.execute(view, shard, write)
         return answer(self, view, command)
 
     patch.setattr(KvMachine, "_answer", answer_without_session)
@@ -56,7 +58,7 @@ def fallback_after_unknown_outcome(patch: pytest.MonkeyPatch) -> None:
     """The client runs the transaction although its INCR may have applied."""
     incr = RaftKV.incr
 
-    async def incr_or_transaction(self: RaftKV, key: bytes, by: int = 1, *, ttl_s: float | None = None) -> int:
+    async def incr_or_transaction(self: RaftKV, key: bytes | str, by: int = 1, *, ttl_s: Any = None) -> int:
         try:
             return await incr(self, key, by, ttl_s=ttl_s)
         except OutcomeUnknown:
@@ -82,7 +84,7 @@ def ttl_set_separately(patch: pytest.MonkeyPatch) -> None:
     """The client sets the TTL with a second command, as Redis clients do after INCR."""
     incr = RaftKV.incr
 
-    async def incr_then_expire(self: RaftKV, key: bytes, by: int = 1, *, ttl_s: float | None = None) -> int:
+    async def incr_then_expire(self: RaftKV, key: bytes | str, by: int = 1, *, ttl_s: Any = None) -> int:
         total = await incr(self, key, by)
         if total == by and ttl_s is not None:
             try:

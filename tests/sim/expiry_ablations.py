@@ -14,6 +14,7 @@ from raftkv.machines.group.keyspace import Keyspace
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import expiry_key, split_expiry_key
 from raftkv.sim.scenario import load
+from raftkv.storage.engine import Overlay
 from tests.sim.ablations import Ablation
 
 
@@ -30,7 +31,7 @@ def clock_not_moved(patch: pytest.MonkeyPatch) -> None:
 def purged_by_the_first_expiry(patch: pytest.MonkeyPatch) -> None:
     """A purge removes what it is to look at, whatever was written since."""
 
-    def purge(self: Keyspace, view: Any, command: Purge) -> Result:
+    def purge(self: Keyspace, view: Overlay, command: Purge) -> Result:
         number = command.shard
         shard = self._shards.serving.get(number)
         if shard is None or number not in self._shards.due:

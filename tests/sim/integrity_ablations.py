@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import pytest
@@ -24,7 +25,8 @@ from raftkv.storage.store import EngineCopy, Store
 from raftkv.storage.wal import mark as wal_mark
 from raftkv.storage.wal import recovery as wal_recovery
 from raftkv.storage.wal.log import Wal
-from tests.sim.ablations import Ablation, Patch, scenario
+from tests.patching import Patch, setting
+from tests.sim.ablations import Ablation, scenario
 
 
 def damaging(name: str, fault: str, *, earlier_release: bool = False, **settings: Any) -> Scenario:
@@ -51,10 +53,6 @@ BACKED_UP = damaging("bad blocks, backups", "bad_block", backups={"every_s": 0.3
 FULL = damaging("full disks, backups", "full_disk", backups={"every_s": 0.3})
 
 
-def replacing(owner: object, name: str, value: object) -> Patch:
-    return lambda patch: patch.setattr(owner, name, value)
-
-
 async def skip(*_: object) -> None:
     pass
 
@@ -74,13 +72,15 @@ def own_doubt_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Election, "_count", count_own)
 
 
-def without_doubtful(voters: tuple[int, ...], votes: dict[int, bool], doubtful: set[int]) -> quorum.VoteResult:
+def without_doubtful(
+    voters: Collection[int], votes: Mapping[int, bool], doubtful: Collection[int] = ()
+) -> quorum.VoteResult:
     ignored = doubtful if len(voters) > 1 else set()
     return quorum.vote_result(voters, {voter: vote for voter, vote in votes.items() if voter not in ignored})
 
 
-def mark_read_as(**fields: Any) -> Patch:
-    return replacing(wal_recovery, "read_mark", lambda *where: wal_mark.read_mark(*where)._replace(**fields))
+def mark_read_as(change: Callable[[wal_mark.Mark], wal_mark.Mark]) -> Patch:
+    return setting(wal_recovery, "read_mark", lambda *where: change(wal_mark.read_mark(*where)))
 
 
 def doubt_ends_at_first_append(patch: pytest.MonkeyPatch) -> None:
@@ -113,8 +113,8 @@ def checked_before_checksums(patch: pytest.MonkeyPatch) -> None:
 def backup_ignores_damage(patch: pytest.MonkeyPatch) -> None:
     able_to_copy = instant._able_to_copy
 
-    def all_intact(view: View, stores: list[str]) -> list[str]:
-        answers = {address: {**answer, "damaged": None} for address, answer in view.answers.items()}
+    def all_intact(view: View, stores: Sequence[str]) -> list[str]:
+        answers = {address: answer | {"damaged": None} for address, answer in view.answers.items()}
         return able_to_copy(view._replace(answers=answers), stores)
 
     patch.setattr(instant, "_able_to_copy", all_intact)
@@ -124,51 +124,53 @@ LOST = ("LeaderCompleteness",)
 FORGOTTEN = ("DurableTermNeverFalls", "DurableVoteNeverChanges")
 SPREAD = ("DamageNeverSpreads",)
 INTEGRITY_ABLATIONS = {
-    "garbled log tail taken for torn": Ablation(replacing(wal_recovery, "is_torn", lambda *_: True), TAILS, LOST),
+    "garbled log tail taken for torn": Ablation(setting(wal_recovery, "is_torn", lambda *_: True), TAILS, LOST),
     "doubtful voter counted": Ablation(voters_doubt_ignored, TAILS, LOST),
     "doubtful candidate counts itself": Ablation(own_doubt_ignored, TAILS, ("DoubtOutlastsLoss",)),
     "unanimous doubtful votes not counted": Ablation(
-        replacing(election, "vote_result", without_doubtful), POWER, ("DoubtEnds",)
+        setting(election, "vote_result", without_doubtful), POWER, ("DoubtEnds",)
     ),
-    "no batch after a vote": Ablation(replacing(Wal, "_batch_after", lambda self, batch: batch), VOTES, FORGOTTEN),
-    "mark not saved at startup": Ablation(replacing(Wal, "save_mark_now", lambda self: None), VOTES, FORGOTTEN),
-    "doubt forgotten by a restart": Ablation(mark_read_as(is_doubtful=False), TAILS, LOST),
+    "no batch after a vote": Ablation(setting(Wal, "_batch_after", lambda self, batch: batch), VOTES, FORGOTTEN),
+    "mark not saved at startup": Ablation(setting(Wal, "save_mark_now", lambda self: None), VOTES, FORGOTTEN),
+    "doubt forgotten by a restart": Ablation(mark_read_as(lambda mark: mark._replace(is_doubtful=False)), TAILS, LOST),
     "log truncated before the doubt is durable": Ablation(
-        replacing(wal_recovery, "_record_doubt", lambda *_: None), TAILS, LOST
+        setting(wal_recovery, "_record_doubt", lambda *_: None), TAILS, LOST
     ),
     "doubt ends at the first append": Ablation(doubt_ends_at_first_append, TAILS, ("DoubtOutlastsLoss",)),
     "doubt ends at the leader's commit index": Ablation(
-        replacing(Doubt, "has_regained_entries", has_leaders_commit), TAILS, ("DoubtOutlastsLoss",)
+        setting(Doubt, "has_regained_entries", has_leaders_commit), TAILS, ("DoubtOutlastsLoss",)
     ),
     "doubt ends in a later term, without its entry": Ablation(
-        replacing(Doubt, "has_regained_entries", lambda self: self.node.term > self.term),
+        setting(Doubt, "has_regained_entries", lambda self: self.node.term > self.term),
         TAILS,
         ("DoubtOutlastsLoss",),
     ),
     "a follower's doubt never ends": Ablation(
-        replacing(Doubt, "has_regained_entries", lambda self: False), POWER, ("DoubtEnds",)
+        setting(Doubt, "has_regained_entries", lambda self: False), POWER, ("DoubtEnds",)
     ),
     "leader doesn't report its last index": Ablation(
-        replacing(Doubt, "on_request", lambda *_: None), TAILS, ("DoubtEnds",)
+        setting(Doubt, "on_request", lambda *_: None), TAILS, ("DoubtEnds",)
     ),
-    "mark's offset ignored": Ablation(mark_read_as(offset=0), LOST_ENDS, ("DurableEntriesStay", *FORGOTTEN)),
+    "mark's offset ignored": Ablation(
+        mark_read_as(lambda mark: mark._replace(offset=0)), LOST_ENDS, ("DurableEntriesStay", *FORGOTTEN)
+    ),
     "doubtful vote sent to an earlier release": Ablation(
-        replacing(Versions, "supports", lambda *_: True), POWER_MIXED, ("PeerKnowsEveryMessage",)
+        setting(Versions, "supports", lambda *_: True), POWER_MIXED, ("PeerKnowsEveryMessage",)
     ),
-    "snapshot's tables not checked": Ablation(replacing(Integrity, "check_copy", skip), BLOCKS, SPREAD),
+    "snapshot's tables not checked": Ablation(setting(Integrity, "check_copy", skip), BLOCKS, SPREAD),
     "tables checked before their checksums are taken": Ablation(checked_before_checksums, BACKED_UP, SPREAD),
     "snapshot from an earlier release not checked": Ablation(
-        replacing(Integrity, "check_received", skip), BLOCKS_MIXED, SPREAD
+        setting(Integrity, "check_received", skip), BLOCKS_MIXED, SPREAD
     ),
-    "received snapshot not read back": Ablation(replacing(Receiver, "_read_back", skip), INCOMING, SPREAD),
+    "received snapshot not read back": Ablation(setting(Receiver, "_read_back", skip), INCOMING, SPREAD),
     "any engine failure counts as damage": Ablation(
-        replacing(EngineFailed, "is_for_good", property(lambda self: True, lambda self, value: None)),
+        setting(EngineFailed, "is_for_good", property(lambda self: True, lambda self, value: None)),
         FULL,
         ("IntactIsNotCondemned",),
     ),
     "damaged leader keeps leading": Ablation(
-        replacing(Transfer, "_retire", lambda self: None), BLOCKS, ("DamagedLeaderHandsOver",)
+        setting(Transfer, "_retire", lambda self: None), BLOCKS, ("DamagedLeaderHandsOver",)
     ),
     "backup chooses a damaged replica": Ablation(backup_ignores_damage, BACKED_UP, ("BackupAvoidsDamage",)),
-    "no scrub": Ablation(replacing(Scrub, "run", skip), BLOCKS, ("DamageIsReported",)),
+    "no scrub": Ablation(setting(Scrub, "run", skip), BLOCKS, ("DamageIsReported",)),
 }

@@ -10,6 +10,7 @@ import pytest
 from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.daemons.replica.replica import Replica
+from raftkv.machines.commands.base import Command, Invalid
 from raftkv.machines.leveled import Leveled, UnknownCommand
 from raftkv.machines.results import Result
 from raftkv.raft.level import Level
@@ -38,10 +39,11 @@ def level_as_a_command(patch: pytest.MonkeyPatch) -> None:
     def known_or_passed_over(self: Applier, level: Level) -> Level | None:
         return raise_level(self, level) if level.number <= self._store.release.highest else None
 
-    def never_stop(self: Leveled, command: Any, shards: int) -> Result | None:
+    def never_stop(self: Leveled, command: Command, shards: int) -> Result | None:
         try:
             return refuse_logged(self, command, shards)
         except UnknownCommand:
+            assert isinstance(command, Invalid)
             return command.refusal
 
     def nothing(*_: Any) -> None:

@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
 
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.shardkv.migration.moves import Moves
 from raftkv.daemons.shardkv.migration.pages import Copier, Pass, _Proposed
 from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import ShardWrite
 from raftkv.machines.commands.migration import ExportRelease, ImportChunk, ImportInstall
 from raftkv.machines.commands.replicated import AdvanceClusterTime
 from raftkv.machines.group import exports
@@ -24,10 +26,13 @@ from raftkv.machines.group.shards import Shard, Shards
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import OK, Result
 from raftkv.machines.rows import KIND_SESSION, export_key, meta_key, prefix_end
+from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardEvent, ShardState, next_state
 from raftkv.protocol.errors import Busy, RaftKVError
+from raftkv.protocol.replies.migration import ShardPage
 from raftkv.protocol.requests.migration import ShardFreeze, ShardRelease, ShardRequest
 from raftkv.sim.scenario import Scenario
+from raftkv.storage.engine import Overlay
 from tests.sim.ablations import NOT_LINEARIZABLE, Ablation, scenario
 
 # ---- what moves
@@ -111,7 +116,7 @@ def pages_lost(patch: pytest.MonkeyPatch) -> None:
     small_pages(patch)
     submit = Replica.submit
 
-    def lossy(self: Replica, raw: bytes, deliver: Any, token: Any, decoded: Command | None = None) -> None:
+    def lossy(self: Replica, raw: bytes, deliver: Deliver, token: Any, decoded: Command | None = None) -> None:
         if _is_unlucky(self, raw):
             deliver(token, Busy("the page is lost"))
         else:
@@ -188,13 +193,13 @@ def old_owner_serves_on(patch: pytest.MonkeyPatch) -> None:
     served_while_frozen(patch)
     execute, scan = KvMachine._answer, Reads.scan
 
-    def execute_any(self: KvMachine, view: Any, command: Any) -> Result:
-        with _served(self.shards, command.shard, ShardState.EXPORTING):
+    def execute_any(self: KvMachine, view: Any, command: Command) -> Result:
+        with _served(self.shards, cast(ShardWrite, command).shard, ShardState.EXPORTING):
             return execute(self, view, command)
 
-    def scan_any(self: Reads, engine: Any, shard: int, *args: Any) -> Any:
+    def scan_any(self: Reads, engine: Any, shard: int, *args: Any, **options: Any) -> Any:
         with _served(self._shards, shard, ShardState.EXPORTING):
-            return scan(self, engine, shard, *args)
+            return scan(self, engine, shard, *args, **options)
 
     patch.setattr(KvMachine, "_answer", execute_any)
     patch.setattr(Reads, "scan", scan_any)
@@ -260,8 +265,8 @@ def served_by_the_configuration_alone(patch: pytest.MonkeyPatch) -> None:
     """The new owner serves at once, with whatever it has."""
     take = Shards.apply_config
 
-    def take_and_serve(self: Shards, view: Any, config: Any, *rest: Any) -> list[int]:
-        take(self, view, config, *rest)
+    def take_and_serve(self: Shards, view: Any, config: ShardMap, *rest: Any, **options: Any) -> list[int]:
+        take(self, view, config, *rest, **options)
         return [number for number in config.shards_of(self.gid) if number not in self.here]
 
     patch.setattr(Shards, "apply_config", take_and_serve)
@@ -308,7 +313,9 @@ def release_before_the_install_is_durable(patch: pytest.MonkeyPatch) -> None:
     """The source is told to release the shard as soon as the install is on its way to this group's log."""
     propose = Copier._propose
 
-    async def propose_and_release(self: Copier, todo: Pass, move: Any, number: int, page: Any, proposed: Any) -> None:
+    async def propose_and_release(
+        self: Copier, todo: Pass, move: Any, number: int, page: ShardPage, proposed: Any
+    ) -> None:
         await propose(self, todo, move, number, page, proposed)
         if todo.progress.handoff_requested and page.cursor is None:
             body = ShardRelease(todo.shard, self._gid, todo.incarnation.config_num)
@@ -323,7 +330,7 @@ def late_release_obeyed(patch: pytest.MonkeyPatch) -> None:
     has come back, and is served again. The table of states would refuse that too; so it goes as if given up."""
     release = Exports.release
 
-    def release_any(self: Exports, view: Any, command: ExportRelease) -> Result:
+    def release_any(self: Exports, view: Overlay, command: ExportRelease) -> Result:
         number = command.shard
         shard = self._shards.here.get(number)
         if shard is None or shard.state is ShardState.IMPORTING:
@@ -351,8 +358,9 @@ def deleted_later(patch: pytest.MonkeyPatch, *, prefix_bytes: int | None = None)
     Not a rule: as it is, they go in the entry with which the shard leaves, when no other incarnation can be here. In a
     program that deletes later the incarnation is what makes it safe, and this one is built so that it could."""
     advance, applied = KvMachine._advance_cluster_time, Moves.applied
+    deleting: set[Moves] = set()
 
-    def leave(self: Shards, view: Any, shard: Shard, event: ShardEvent) -> None:
+    def leave(self: Shards, view: Overlay, shard: Shard, event: ShardEvent) -> None:
         assert next_state(shard.state, event) is ShardState.ABSENT
         self.serving.pop(shard.number, None)
         view.delete(meta_key(shard.number))
@@ -361,7 +369,7 @@ def deleted_later(patch: pytest.MonkeyPatch, *, prefix_bytes: int | None = None)
         del self.here[shard.number]
         self.changes += 1
 
-    def advance_and_delete(self: KvMachine, view: Any, command: AdvanceClusterTime) -> Result:
+    def advance_and_delete(self: KvMachine, view: Overlay, command: AdvanceClusterTime) -> Result:
         for key in [key for key, _ in view.scan(TO_DELETE, prefix_end(TO_DELETE))]:
             prefix = key[len(TO_DELETE) :][:prefix_bytes]
             view.delete_range(prefix, prefix_end(prefix))
@@ -373,8 +381,8 @@ def deleted_later(patch: pytest.MonkeyPatch, *, prefix_bytes: int | None = None)
         applied(self)
         engine = self._store.engine
         is_due = next(engine.scan(TO_DELETE, prefix_end(TO_DELETE)), None) is not None
-        if is_due and self._running and not getattr(self, "deleting", False):
-            self.deleting = True  # type: ignore[attr-defined]
+        if is_due and self._running and self not in deleting:
+            deleting.add(self)
             self._tasks.start(delete(self), "delete")
 
     async def delete(self: Moves) -> None:
@@ -384,7 +392,7 @@ def deleted_later(patch: pytest.MonkeyPatch, *, prefix_bytes: int | None = None)
         except RaftKVError:
             pass
         finally:
-            self.deleting = False  # type: ignore[attr-defined]
+            deleting.discard(self)
 
     patch.setattr(Shards, "leave", leave)
     patch.setattr(KvMachine, "_advance_cluster_time", advance_and_delete)

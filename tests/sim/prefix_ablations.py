@@ -16,7 +16,7 @@ from raftkv.machines.key_ranges import KeyRange, subtree_of
 from raftkv.machines.records import RangePage
 from raftkv.machines.rows import prefix_end
 from raftkv.sim.scenario import load
-from raftkv.storage.engine import Run
+from raftkv.storage.engine import Overlay, Run
 from tests.sim.ablations import Ablation
 from tests.sim.counter_ablations import bypass_session
 
@@ -43,8 +43,8 @@ def migrated_shards_not_reported(patch: pytest.MonkeyPatch) -> None:
     """A reply treats a shard that the group doesn't serve as empty."""
     read = RangeReads.read
 
-    def read_served(self: RangeReads, engine: Any, request: Any, *more: Any) -> RangePage:
-        page = read(self, engine, request, *more)
+    def read_served(self: RangeReads, engine: Any, request: Any, *more: Any, **options: Any) -> RangePage:
+        page = read(self, engine, request, *more, **options)
         page.unserved = [number for number in page.unserved if number in self._serving]
         return page
 
@@ -76,7 +76,9 @@ def slice_missing_from_change_list(patch: pytest.MonkeyPatch) -> None:
     """A slice uses range deletes, whose keys a migration's change list doesn't get."""
     delete_rows = Keyspace.delete_rows
 
-    def delete_ranges(self: Keyspace, view: Any, shard: Any, rows: list[tuple[bytes, bytes]], has_gaps: bool) -> None:
+    def delete_ranges(
+        self: Keyspace, view: Overlay, shard: Any, rows: list[tuple[bytes, bytes]], has_gaps: bool
+    ) -> None:
         delete_rows(self, view, shard, rows, has_gaps)
         for row_key, _ in rows:
             view.delete_range(row_key, row_key + b"\0")
@@ -86,7 +88,11 @@ def slice_missing_from_change_list(patch: pytest.MonkeyPatch) -> None:
 
 def run_without_bounds(patch: pytest.MonkeyPatch) -> None:
     """The engine's range delete also covers the rows after a slice, which the next one should have counted."""
-    patch.setattr(Run, "bounds", property(lambda run: (run.keys[0], prefix_end(run.keys[-1].rpartition(b"/")[0]))))
+
+    def bounds(self: Run) -> tuple[bytes, bytes]:
+        return self.keys[0], prefix_end(self.keys[-1].rpartition(b"/")[0])
+
+    patch.setattr(Run, "bounds", property(bounds))
 
 
 PREFIX_ABLATIONS = {

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, ParamSpec
 
 import msgpack
 import pytest
@@ -24,7 +25,8 @@ from raftkv.machines.commands.keys import Operate
 from raftkv.machines.group import keyspace
 from raftkv.machines.group.collection_rows import CollectionRows
 from raftkv.machines.group.collection_writes import CollectionWrites
-from raftkv.machines.group.exports import Exports
+from raftkv.machines.group.exports import Exports, Page
+from raftkv.machines.group.locks import ShardLocks
 from raftkv.machines.group.receipts import Receipts
 from raftkv.machines.rows import KIND_PAGE, KIND_RECEIPT
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError
@@ -33,6 +35,7 @@ from raftkv.sim.queues import users
 from raftkv.sim.scenario import BackupPlan, Scenario, load
 from tests.sim.ablations import Ablation
 
+P = ParamSpec("P")
 _WHOLE = load("queues")
 
 
@@ -117,13 +120,15 @@ def new_seq_on_retry(patch: pytest.MonkeyPatch) -> None:
 
 
 def pages_not_migrated(patch: pytest.MonkeyPatch) -> None:
-    for name, method in (("pull", Exports.pull), ("changes", Exports.changes)):
-
-        def without(self: Exports, *args: Any, export: Any = method) -> Any:
-            rows, cursor = export(self, *args)
+    def without_pages(export: Callable[P, Page]) -> Callable[P, Page]:
+        def without(*args: P.args, **kwargs: P.kwargs) -> Page:
+            rows, cursor = export(*args, **kwargs)
             return [row for row in rows if row[0][:1] != KIND_PAGE], cursor
 
-        patch.setattr(Exports, name, without)
+        return without
+
+    patch.setattr(Exports, "pull", without_pages(Exports.pull))
+    patch.setattr(Exports, "changes", without_pages(Exports.changes))
 
 
 def all_are_orphans(patch: pytest.MonkeyPatch) -> None:
@@ -189,7 +194,7 @@ def requeue_ignores_locks(patch: pytest.MonkeyPatch) -> None:
 
     def despite_locks(self: Receipts, view: Any, shard: Any, suffixes: list[bytes]) -> None:
         with pytest.MonkeyPatch.context() as meanwhile:
-            meanwhile.setattr(type(shard.locks), "of_write", lambda *_: None)
+            meanwhile.setattr(ShardLocks, "of_write", lambda *_: None)
             rows_due(self, view, shard, suffixes)
 
     many_requeues(patch)

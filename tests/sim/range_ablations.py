@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import Any
+from typing import Any, NoReturn
 
 import pytest
 
@@ -18,9 +18,13 @@ from raftkv.machines.group import range_checks
 from raftkv.machines.group.keyspace import key_of
 from raftkv.machines.group.locks import ShardLocks
 from raftkv.machines.group.range_checks import RangeChecks
+from raftkv.machines.key_ranges import KeyRange
+from raftkv.protocol.errors import RaftKVError
+from raftkv.protocol.requests.base import Request
 from raftkv.protocol.requests.pins import SnapshotHold
 from raftkv.sim.scenario import BackupPlan, load
-from tests.sim.ablations import Ablation, Patch
+from tests.patching import Patch, both
+from tests.sim.ablations import Ablation
 
 _WHOLE = load("ranges")
 RANGES = replace(
@@ -66,7 +70,9 @@ def check_ignores_prepared_inserts(patch: pytest.MonkeyPatch) -> None:
 
 
 def read_set_instead_of_count(patch: pytest.MonkeyPatch) -> None:
-    def unread(self, view, shard, txid, keys, count, read, left):
+    def unread(
+        self: RangeChecks, view: Any, shard: Any, txid: bytes, keys: KeyRange, count: int, read: set[bytes], left: int
+    ) -> tuple[bytes | None, int]:
         rows = self._keyspace.rows(view, shard, keys.prefix, keys.low, keys.high)
         live = [key_of(shard, row_key) for row_key, row in rows if self._keyspace.is_live(shard, row)]
         return next((key for key in live if key not in read), None), left
@@ -92,7 +98,7 @@ def origins_of_another_scan(patch: pytest.MonkeyPatch) -> None:
 
 
 def prefix_deletion_ignores_other_tasks(patch: pytest.MonkeyPatch) -> None:
-    async def delete_prefix(self: Transaction, prefix: bytes, **bounds: Any) -> int:
+    async def delete_prefix(self: Transaction, prefix: bytes | str, **bounds: Any) -> int:
         keys = [key async for key, _ in self.scan(prefix, keys_only=True, **bounds)]
         for key in keys:
             await self.delete(key)
@@ -102,7 +108,7 @@ def prefix_deletion_ignores_other_tasks(patch: pytest.MonkeyPatch) -> None:
 
 
 def late_call_aborts(patch: pytest.MonkeyPatch) -> None:
-    async def fail(self: Transaction, error: Exception) -> None:
+    async def fail(self: Transaction, error: RaftKVError) -> NoReturn:
         await self._abort(error)
         raise error
 
@@ -115,7 +121,7 @@ def late_at_group_1(kind: type[TxnCommand]) -> Patch:
     def delay(patch: pytest.MonkeyPatch) -> None:
         send = Groups.send
 
-        def late(self, gid, command, deliver):
+        def late(self: Groups, gid: int, command: TxnCommand, deliver: Any) -> asyncio.Task[None] | None:
             if gid != 1 or type(command) is not kind:
                 return send(self, gid, command, deliver)
 
@@ -135,7 +141,7 @@ def holds_lapse(patch: pytest.MonkeyPatch) -> None:
     """Group 1 resumes its writes before group 2 gets its HOLD. A cut then fails more often."""
     request = Groups.request
 
-    async def late(self, gid, sent):
+    async def late(self: Groups, gid: int, sent: Request) -> Any:
         if type(sent) is SnapshotHold:
             await asyncio.sleep(0.2 * (gid - 1))
             sent = SnapshotHold(sent.cut, 20, sent.tokens)
@@ -163,12 +169,7 @@ def prepared_transaction_pinned(patch: pytest.MonkeyPatch) -> None:
 
 
 def ablation(rule: Patch, beside: Patch | None = None) -> Ablation:
-    def both(patch: pytest.MonkeyPatch) -> None:
-        rule(patch)
-        if beside is not None:
-            beside(patch)
-
-    return Ablation(both, RANGES, ANOMALIES, beside=beside)
+    return Ablation(rule if beside is None else both(rule, beside), RANGES, ANOMALIES, beside=beside)
 
 
 RANGE_ABLATIONS = {

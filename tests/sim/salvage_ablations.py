@@ -37,7 +37,7 @@ def log_not_replayed(patch: pytest.MonkeyPatch) -> None:
 
 
 def longest_log_wins(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(survivors, "_rank", lambda candidate: candidate.position[1])
+    patch.setattr(survivors, "_rank", lambda candidate: ((0, candidate.position[1]), True))
 
 
 def partial_import_counts(patch: pytest.MonkeyPatch) -> None:

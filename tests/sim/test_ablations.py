@@ -4,8 +4,8 @@
     pytest tests/sim/test_ablations.py --collect-only    # list the rules
 
 Each entry names the invariant that must detect it. With all rules enabled, the same scenarios pass. `make test-release`
-runs both; CI only checks that each patch still applies. Each search starts at the seed in LIKELY_SEEDS. If a code
-change lengthens the search, `-rP` prints the seeds to put there.
+runs both; CI only checks that each patch fits the code (tests/ablation_types.py). Each search starts at the seed in
+LIKELY_SEEDS. If a code change lengthens the search, `-rP` prints the seeds to put there.
 
 The rules of nodes are in tests/sim/nodes/ablations.py. The Raft core (tests/raft/test_ablation.py), storage, two-phase
 commit (tests/daemons/coordinator/test_ablations.py) and the state machines (tests/machines/test_transaction_world.py,
@@ -17,7 +17,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.sim.run import Report, run_seed
-from tests.patching import assert_patch_applies
+from tests.patching import is_crash
 from tests.sim import ablations
 from tests.sim.ablations import FORGED_MAPS, Ablation, nothing_refused_before_the_log
 from tests.sim.auth_ablations import AUTH_ABLATIONS
@@ -144,7 +144,9 @@ LIKELY_SEEDS = {
 def first_violation(ablation: Ablation, likely_seed: int) -> Report | None:
     for seed in sorted(range(1, ablation.seeds + 1), key=lambda seed: seed != likely_seed):
         report = run_seed(seed, ablation.scenario)
-        if not report.passed:
+        if is_crash(*report.violations):
+            print(f"seed {seed} doesn't count, because it crashed: {report.violations}")
+        elif not report.passed:
             return report
     return None
 
@@ -164,9 +166,8 @@ def test_is_noticed_when_switched_off(rule: str, monkeypatch: pytest.MonkeyPatch
 
 @pytest.mark.long
 @pytest.mark.parametrize("rule", ABLATIONS)
-def test_the_patch_still_applies(rule: str) -> None:
-    """A renamed method, a changed signature or a changed line fails here, long before a release runs the seeds."""
-    assert_patch_applies(ABLATIONS[rule].patch)
+def test_the_patch_still_applies(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    ABLATIONS[rule].patch(monkeypatch)
 
 
 CONTROLS = {

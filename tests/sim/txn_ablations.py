@@ -35,7 +35,7 @@ from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Aborted, Expired, OutcomeUnknown, Timeout
 from raftkv.protocol.replies.transactions import State
 from raftkv.sim.scenario import Scenario
-from tests.machines.transaction_rules import (
+from tests.machines.transaction_ablations import (
     decision_acknowledged_without_the_shard,
     lock_released_before_the_decision,
     locks_stay_behind,
@@ -99,12 +99,12 @@ def path_changed_on_retry(patch: pytest.MonkeyPatch) -> None:
     """Each attempt is routed by the current shard map, even if an earlier attempt's outcome is unknown."""
     run = Commit.run
 
-    async def forgetful(self: Commit) -> None:
+    async def forgetful(self: Commit, was_sent: bool = False) -> None:
         attempt_s = 0.8
         while True:
             left_s = self._deadline - asyncio.get_running_loop().time()
-            if left_s < attempt_s:
-                return await run(self)
+            if was_sent or left_s < attempt_s:
+                return await run(self, was_sent)
             self._call = self._cluster.caller.call(self._call.what, None, is_write=True, timeout_s=attempt_s)
             self._driver = None
             with contextlib.suppress(OutcomeUnknown, Timeout, Expired):

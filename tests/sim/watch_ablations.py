@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.client.transactions import Transaction
 from raftkv.client.watch import stream
-from raftkv.client.watch.polls import Polls
+from raftkv.client.watch.polls import Polls, PollState
 from raftkv.daemons.shardkv.watches.progress import WatchProgress
 from raftkv.daemons.shardkv.watches.requests import Watches
 from raftkv.machines.group.history import KIND, LEFT, UNKNOWN, History
@@ -75,8 +75,8 @@ def always_reset(patch: pytest.MonkeyPatch) -> None:
 def retry_forgets_interim_replies(patch: pytest.MonkeyPatch) -> None:
     poll = Polls.poll
 
-    def from_the_start(self: Polls, place: Any, *rest: Any) -> Any:
-        return poll(self, SimpleNamespace(gid=place.gid, ticket=place.ticket, cursor=place.cursor), *rest)
+    def from_the_start(self: Polls, place: PollState, *rest: Any, **options: Any) -> Any:
+        return poll(self, SimpleNamespace(gid=place.gid, ticket=place.ticket, cursor=place.cursor), *rest, **options)
 
     patch.setattr(Polls, "poll", from_the_start)
 

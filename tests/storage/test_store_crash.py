@@ -16,12 +16,12 @@ import pytest
 
 from raftkv.raft.actions import HardState
 from raftkv.raft.membership import Membership
-from raftkv.storage import store as store_module
 from raftkv.storage.boot import Applied
 from raftkv.storage.errors import StorageError
 from raftkv.storage.memory import MemoryEngine
 from raftkv.storage.store import Store
 from tests.seeds import some
+from tests.storage.ablations import no_boot_rule
 from tests.storage.fake_disk import FakeDisk, PowerLost
 from tests.storage.helpers import MEMBERS, entries, entry, run, settle, survives
 from tests.storage.store_helpers import IDENTITY, Machine, stream
@@ -244,7 +244,7 @@ def ablated(prepare: Scenario, scenario: Scenario, check: Check) -> None:
 
 @pytest.mark.release
 def test_the_crash_test_notices_that_the_boot_rule_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_module, "reconcile", lambda *arguments: None)
+    no_boot_rule(monkeypatch)
     ablated(prepare_install, install, check_install)
 
 

@@ -13,7 +13,6 @@ import msgpack
 import pytest
 
 from raftkv.daemons.coordinator import open_transactions, two_phase_commit
-from raftkv.daemons.coordinator.outages import Outages
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.machines.slots import shard_of
@@ -22,8 +21,14 @@ from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.replies.transactions import State
 from raftkv.sim.check.history import Status
 from raftkv.sim.cluster import Group
+from tests.daemons.coordinator.ablations import (
+    no_group_is_ever_down,
+    parked_requests_are_dropped,
+    waiting_transactions_are_unlimited,
+)
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels
 from tests.daemons.coordinator.test_random_transactions import ListClient, check
+from tests.patching import is_crash
 from tests.seeds import seeds
 from tests.wire import CoordinateOp
 
@@ -165,18 +170,6 @@ def test_an_outage_of_five_minutes() -> None:
     run(1_000, outage_s=300.0)
 
 
-def no_group_is_ever_down(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Outages, "note", lambda self, gid, answer: None)
-
-
-def waiting_transactions_are_unlimited(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(two_phase_commit, "WAITING_MAX", 10**9)
-
-
-def parked_requests_are_dropped(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Outages, "_wake", lambda self: self.parked.clear())
-
-
 @pytest.mark.release
 @pytest.mark.parametrize(
     ("ablate", "finding"),
@@ -188,9 +181,10 @@ def parked_requests_are_dropped(patch: pytest.MonkeyPatch) -> None:
 )
 def test_ablation(ablate: Callable[[pytest.MonkeyPatch], None], finding: str, monkeypatch: pytest.MonkeyPatch) -> None:
     ablate(monkeypatch)
-    with pytest.raises(AssertionError, match=finding):
+    with pytest.raises(AssertionError, match=finding) as noticed:
         for seed in range(6):
             run(seed)
+    assert not is_crash(noticed.value)
 
 
 def commit(rig: TxnRig, client: TxnClient, keys: list[bytes], value: bytes = b"new") -> object:

@@ -56,7 +56,7 @@ from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.peer_link import PeerLink
 from raftkv.sim.nodes.machine import ChildProcess
 from raftkv.sim.scenario import Scenario, load, parse
-from tests.sim.ablations import Patch
+from tests.patching import Patch, both, returning, setting
 
 
 class Ablation(NamedTuple):
@@ -89,22 +89,6 @@ def directed(
     return parse(document, f"{' and '.join(faults) or 'no faults'} on {machines} machines")
 
 
-def setting(owner: Any, name: str, value: Any) -> Patch:
-    return lambda patch: patch.setattr(owner, name, value)
-
-
-def returning(owner: Any, name: str, value: Any) -> Patch:
-    return setting(owner, name, lambda *_: value)
-
-
-def both(*patches: Patch) -> Patch:
-    def patch_all(patch: pytest.MonkeyPatch) -> None:
-        for each in patches:
-            each(patch)
-
-    return patch_all
-
-
 # ---- the node
 
 
@@ -115,7 +99,7 @@ def orders_not_recorded(patch: pytest.MonkeyPatch) -> None:
 
 def orphans_keep_running(patch: pytest.MonkeyPatch) -> None:
     stop = ChildProcess.stop
-    patch.setattr(ChildProcess, "stop", lambda self: self.machine.node and stop(self))
+    patch.setattr(ChildProcess, "stop", lambda self: stop(self) if self.machine.node else None)
 
 
 def directory_has_no_address(patch: pytest.MonkeyPatch) -> None:
@@ -210,8 +194,12 @@ def absence_is_removal(patch: pytest.MonkeyPatch) -> None:
 
 def outdated_membership_trusted(patch: pytest.MonkeyPatch) -> None:
     """The planner also ignores the rejection of a member that its leader still reports as heard."""
+
+    def damage(self: facts.MemberFacts) -> str | None:
+        return self.replica.damage if self.replica else None
+
     patch.setattr(observer, "is_outdated", lambda membership, replicas: False)
-    patch.setattr(facts.MemberFacts, "damage", property(lambda self: self.replica and self.replica.damage))
+    patch.setattr(facts.MemberFacts, "damage", property(damage))
 
 
 def late_admission_overlooked(patch: pytest.MonkeyPatch) -> None:
@@ -237,6 +225,13 @@ def deleted_before_repair(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(GroupFacts, "is_repaired", lambda self, policy: self.is_in_service or self.healthy >= policy.replicas)
 
 
+def only_active_groups_repaired(patch: pytest.MonkeyPatch) -> None:
+    def is_in_service(self: GroupFacts) -> bool:
+        return self.state is GroupState.ACTIVE
+
+    patch.setattr(GroupFacts, "is_in_service", property(is_in_service))
+
+
 def every_process_may_report(patch: pytest.MonkeyPatch) -> None:
     def on_report(self: Reconciler, *request: Any) -> Any:
         self._reporters.clear()
@@ -249,7 +244,7 @@ def every_process_may_report(patch: pytest.MonkeyPatch) -> None:
 def pause_holds_everything(patch: pytest.MonkeyPatch) -> None:
     necessary = moves.necessary
     patch.setattr(observer, "too_many_silent", lambda nodes: 3 * sum(each.is_silent for each in nodes) > len(nodes))
-    patch.setattr(moves, "necessary", lambda known, able: () if known.is_paused else necessary(known, able))
+    patch.setattr(moves, "necessary", lambda known, able: iter(()) if known.is_paused else necessary(known, able))
 
 
 # ---- partial failures and maintenance
@@ -260,7 +255,7 @@ def silence_is_a_hang(patch: pytest.MonkeyPatch) -> None:
 
 
 def any_failed_dial_moves_the_leader(patch: pytest.MonkeyPatch) -> None:
-    def own_fault(findings: list[Any]) -> Any:
+    def own_fault(findings: list[reachability._Finding]) -> Any:
         return ([each.member for each in findings], "a dial failed") if any(each.there for each in findings) else None
 
     patch.setattr(reachability, "own_fault", own_fault)
@@ -280,10 +275,10 @@ def new_leader_awaits_all_voters(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(DiskReserve, "_note", note_only)
 
 
-def demand_without(field: str) -> Patch:
+def demand_as(change: Callable[[Demand], Demand]) -> Patch:
     def patch_of(patch: pytest.MonkeyPatch) -> None:
         of = Demands.of
-        patch.setattr(Demands, "of", lambda *arguments: replace(of(*arguments), **{field: False}))
+        patch.setattr(Demands, "of", lambda *arguments: change(of(*arguments)))
 
     return patch_of
 
@@ -293,8 +288,8 @@ def drain_waits_for_health_only(patch: pytest.MonkeyPatch) -> None:
 
 
 def drain_ignores_health(patch: pytest.MonkeyPatch) -> None:
-    for module in (permits, drain):
-        patch.setattr(module, "why_needed", lambda overview, nodes: None)
+    patch.setattr(permits, "why_needed", lambda overview, nodes: None)
+    patch.setattr(drain, "why_needed", lambda overview, nodes: None)
 
 
 def drain_ignores_leaders(patch: pytest.MonkeyPatch) -> None:
@@ -463,7 +458,9 @@ ABLATIONS = {
     "decommission waits for a broken disk": Ablation(
         returning(bookkeeping, "cannot_clean_up", False), directed("read_only_disk", seconds=60), "DecommissionEnds"
     ),
-    "no disk reserve": Ablation(demand_without("adds_strings"), FULL_DISKS, "ReserveIsForDeletions"),
+    "no disk reserve": Ablation(
+        demand_as(lambda demand: replace(demand, adds_strings=False)), FULL_DISKS, "ReserveIsForDeletions"
+    ),
     "deletions can't use the reserve": Ablation(
         returning(Demands, "of", Demand(adds_strings=True)), FULL_DISKS, "ReserveIsForDeletions"
     ),
@@ -489,7 +486,9 @@ ABLATIONS = {
     "consumers count as producers": Ablation(
         setting(disk_demands, "EXEMPT_FLAGS", QUIET), LOW_DISKS, "PoppedJobIsRecorded"
     ),
-    "pops never stop": Ablation(demand_without("pops"), LOW_DISKS, "PoppedJobIsRecorded"),
+    "pops never stop": Ablation(
+        demand_as(lambda demand: replace(demand, pops=False)), LOW_DISKS, "PoppedJobIsRecorded"
+    ),
     "schedulers never stop": Ablation(setting(disk_demands, "REMOVALS", ()), LOW_DISKS, "PoppedJobIsRecorded"),
     "pops stop only in the full group": Ablation(
         returning(DiskReserve, "_announce", None), LOW_DISKS, "PoppedJobIsRecorded"
@@ -575,12 +574,12 @@ ABLATIONS = {
         every_process_may_report, directed("twin_node", machines=3, seconds=16), "OneProcessPerNode"
     ),
     "group that has left not repaired": Ablation(
-        setting(GroupFacts, "is_in_service", property(lambda self: self.state is GroupState.ACTIVE)),
+        only_active_groups_repaired,
         directed("fail_leaving_replica", groups=2, seconds=45),
         "LeavingGroupIsRepaired",
     ),
     "leader on a silent node keeps its leadership": Ablation(
-        returning(moves, "_without_leader", ()),
+        returning(moves, "_without_leader", iter(())),
         directed("pause_leaders_node", machines=5, seconds=45),
         "HungNodeDoesNotBlockRepair",
     ),
@@ -612,7 +611,7 @@ ABLATIONS = {
     ),
     "several voters on one host": Ablation(returning(Targets, "conflict", None), CALM, "OneVoterPerHost"),
     "zones ignored": Ablation(
-        returning(Targets, "zone_limit", math.inf), directed(machines=4, seconds=15, zoned=1.0), "NoZoneHoldsAMajority"
+        returning(Targets, "zone_limit", 1_000), directed(machines=4, seconds=15, zoned=1.0), "NoZoneHoldsAMajority"
     ),
     "zones compared by spelling": Ablation(
         setting(facts, "canonical_zone", str), directed(machines=4, seconds=15, zoned=1.0), "NoZoneHoldsAMajority"

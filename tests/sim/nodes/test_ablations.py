@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.sim.run import run_seed
-from tests.patching import assert_patch_applies
+from tests.patching import is_crash
 from tests.sim.nodes.ablations import ABLATIONS, SLOW_START
 
 SEEDS = 25
@@ -13,8 +13,8 @@ SEEDS = 25
 
 @pytest.mark.long
 @pytest.mark.parametrize("rule", ABLATIONS)
-def test_the_patch_still_applies(rule: str) -> None:
-    assert_patch_applies(ABLATIONS[rule].patch)
+def test_the_patch_still_applies(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    ABLATIONS[rule].patch(monkeypatch)
 
 
 @pytest.mark.release
@@ -25,8 +25,9 @@ def test_missing_rule_is_noticed(rule: str, monkeypatch: pytest.MonkeyPatch) -> 
     ablation.patch(monkeypatch)
     violations: list[str] = []
     for seed in sorted(range(1, SEEDS + 1), key=lambda seed: seed != ablation.seed):
-        violations += run_seed(seed, ablation.scenario).violations
-        if any(f"{ablation.invariant}: " in text for text in violations):
+        found = run_seed(seed, ablation.scenario).violations
+        violations += found
+        if not is_crash(*found) and any(f"{ablation.invariant}: " in text for text in found):
             print(f"noticed with seed {seed}")
             return
     pytest.fail(f"no violation of {ablation.invariant} in {SEEDS} seeds; others: {violations}")

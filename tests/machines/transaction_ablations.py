@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import Any, ParamSpec, TypeVar
 
 import pytest
 
@@ -16,6 +17,10 @@ from raftkv.machines.group.shards import Shard
 from raftkv.machines.rows import KIND_PREPARED, prefix_end
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.parts import Part
+from raftkv.storage.engine import Overlay
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 def reads_not_rechecked(patch: pytest.MonkeyPatch) -> None:
@@ -30,7 +35,7 @@ def reads_not_rechecked(patch: pytest.MonkeyPatch) -> None:
 def no_tombstone(patch: pytest.MonkeyPatch) -> None:
     end = Participants._finish
 
-    def forget_aborts(self: Participants, view: Any, shard: Shard, txid: bytes, writes: Any) -> int:
+    def forget_aborts(self: Participants, view: Overlay, shard: Shard, txid: bytes, writes: Any) -> int:
         revision = end(self, view, shard, txid, writes)
         if writes is None:
             view.delete(outcome_key(shard, txid))
@@ -42,7 +47,7 @@ def no_tombstone(patch: pytest.MonkeyPatch) -> None:
 def no_outcome_of_one_group(patch: pytest.MonkeyPatch) -> None:
     commit = Participants._commit
 
-    def forget(self: Participants, view: Any, command: TxnCommit) -> Any:
+    def forget(self: Participants, view: Overlay, command: TxnCommit) -> Any:
         result = commit(self, view, command)
         for part in command.parts:
             if part.shard in self._shards.serving:
@@ -53,7 +58,7 @@ def no_outcome_of_one_group(patch: pytest.MonkeyPatch) -> None:
 
 
 def locks_stay_behind(patch: pytest.MonkeyPatch) -> None:
-    def arrived(self: Participants, view: Any, shard: Shard) -> None:
+    def arrived(self: Participants, view: Overlay, shard: Shard) -> None:
         for key, _ in list(view.scan(shard.prefix + KIND_PREPARED, prefix_end(shard.prefix + KIND_PREPARED))):
             view.delete(key)
 
@@ -125,28 +130,26 @@ def safe_point_ignores_votes(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Participants, "_floor_ms", horizon)
 
 
-def _without_sealing(patch: pytest.MonkeyPatch, owner: type, method: str) -> None:
-    sealing = getattr(owner, method)
-
-    def unsealed(*args: Any) -> Any:
+def _without_sealing(sealing: Callable[P, T]) -> Callable[P, T]:
+    def unsealed(*args: P.args, **kwargs: P.kwargs) -> T:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(Participants, "_seal", lambda self, view, shard, txid: None)
-            return sealing(*args)
+            return sealing(*args, **kwargs)
 
-    patch.setattr(owner, method, unsealed)
+    return unsealed
 
 
 def probe_does_not_seal(patch: pytest.MonkeyPatch) -> None:
-    _without_sealing(patch, Participants, "_probe")
+    patch.setattr(Participants, "_probe", _without_sealing(Participants._probe))
 
 
 def repeated_vote_does_not_seal(patch: pytest.MonkeyPatch) -> None:
-    _without_sealing(patch, Participants, "_vote")
+    patch.setattr(Participants, "_vote", _without_sealing(Participants._vote))
 
 
 def arrival_does_not_seal(patch: pytest.MonkeyPatch) -> None:
     """A backup may have counted the vote while its shard was frozen."""
-    _without_sealing(patch, Participants, "arrived")
+    patch.setattr(Participants, "arrived", _without_sealing(Participants.arrived))
 
 
 def barrier_does_not_seal(patch: pytest.MonkeyPatch) -> None:
