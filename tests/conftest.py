@@ -46,6 +46,7 @@ RELEASE_HANG_S = 2400
 """The least timeout of a release test. Some take ten minutes beside the others, on two slow cores."""
 DAEMON_STARTERS = {
     "tests.acceptance.real_rig.RealRig",
+    "tests.chaos.clean_run.run_clean",
     "tests.chaos.cluster.ChaosCluster",
     "tests.chaos.run.run",
     "tests.cli.clusters.LocalCluster",

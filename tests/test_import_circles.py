@@ -5,15 +5,10 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[1]
-MODULES = {
-    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
-    for path in sorted(ROOT.glob("raftkv/**/*.py"))
-}
+from tests.sources import MODULES
 
 KNOW_EACH_OTHER = {
     "the core's parts share one state, which has them all": (

@@ -1,6 +1,6 @@
 """The controller scenarios of the course on three real controllers: part of `make soak`.
 
-The scenarios are those of test_controller. No group runs.
+The scenarios are those of controller_scenarios. No group runs.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance import test_controller as scenarios
+from tests.acceptance import controller_scenarios as scenarios
+from tests.acceptance.controller_scenarios import Administered
 from tests.acceptance.real_rig import RealRig
-from tests.acceptance.test_controller import Administered
 from tests.chaos.cluster import Daemon
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(300)]

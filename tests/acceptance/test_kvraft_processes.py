@@ -1,7 +1,7 @@
 """The key-value scenarios of the course on real processes, behind the fault proxy: part of `make soak`.
 
-The scenarios are those of test_kvraft and test_kvsrv; real_rig says what network, time and limits are here. One group
-serves, one controller that nothing ever happens to hands out the map.
+The scenarios are those of kvraft_scenarios and kvsrv_scenarios; real_rig says what network, time and limits are here.
+One group serves, one controller that nothing ever happens to hands out the map.
 """
 
 from __future__ import annotations
@@ -11,9 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.acceptance.kv_rows import Appender, Record, Row, Scale, User, VersionedPutter, work_row
-from tests.acceptance.real_rig import RealRig
-from tests.acceptance.rigs import NO_LIMIT
-from tests.acceptance.test_kvraft import (
+from tests.acceptance.kvraft_scenarios import (
     ROWS,
     no_read_from_the_old_leader,
     one_partition,
@@ -23,8 +21,10 @@ from tests.acceptance.test_kvraft import (
     speed,
     unreliable_one_key,
 )
-from tests.acceptance.test_kvsrv import ROWS as SINGLE_SERVER_ROWS
-from tests.acceptance.test_kvsrv import append_shows_what_was_there, lock, put_concurrent, unreliable_one_key_2
+from tests.acceptance.kvsrv_scenarios import ROWS as SINGLE_SERVER_ROWS
+from tests.acceptance.kvsrv_scenarios import append_shows_what_was_there, lock, put_concurrent, unreliable_one_key_2
+from tests.acceptance.real_rig import RealRig
+from tests.acceptance.rigs import NO_LIMIT
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(400)]
 

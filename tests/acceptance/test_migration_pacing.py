@@ -13,7 +13,7 @@ from raftkv.machines.commands.migration import ImportChunk
 from raftkv.machines.group import exports
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.requests.migration import ShardPages, ShardPull
-from tests.acceptance.test_shardkv import ShardedRig
+from tests.acceptance.sharded_rig import ShardedRig
 from tests.wire import ShardOp
 
 MB = 1_000_000

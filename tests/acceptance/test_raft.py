@@ -17,7 +17,7 @@ from raftkv.raft.config import RaftConfig
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.invariants import InvariantViolation
 from tests.acceptance.raft_rig import Rig, Started, Steps, Task
-from tests.raft.test_ablation import RANDOM
+from tests.raft.broken_cores import RANDOM
 from tests.seeds import BASE_SEED, seeds
 
 ELECTION_TIMEOUT_MS = 1000

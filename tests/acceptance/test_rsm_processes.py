@@ -1,6 +1,6 @@
 """The replicated-state-machine scenarios of the course (2025) on real processes: part of `make soak`.
 
-The scenarios are those of test_rsm. What is in flight when servers end is in flight because they can't reach each
+The scenarios are those of rsm_scenarios. What is in flight when servers end is in flight because they can't reach each
 other; what a replica has applied is what it itself answers.
 """
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.acceptance import test_rsm as scenarios
+from tests.acceptance import rsm_scenarios as scenarios
 from tests.acceptance.real_rig import RealRig
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(300)]

@@ -13,8 +13,8 @@ from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import RegisterCoordinators
 from raftkv.sim.disk import Media, SimDisk
 from raftkv.sim.workloads.backup_workload import download
+from tests.daemons.coordinator.losses import OTHERS_GID, give_up, prepare
 from tests.daemons.coordinator.rig import TxnClient, TxnRig
-from tests.daemons.coordinator.test_losses import OTHERS_GID, give_up, prepare
 from tests.wire import TXN_DECIDE, TXN_VOTE
 
 

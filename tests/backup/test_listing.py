@@ -9,7 +9,7 @@ from raftkv.backup.directory import Directory
 from raftkv.backup.errors import BackupError
 from raftkv.cli.commands.admin.backups.table import parse_timestamp
 from raftkv.cli.programs import main
-from tests.backup.test_files import Files, add
+from tests.backup.fake_files import Files, add
 
 MADE = "2027-01-15T08:00:00Z"
 MADE_MS = 1_800_000_000_000

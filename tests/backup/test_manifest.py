@@ -14,7 +14,7 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import GroupFiles, Manifest, Salvaged, decode_manifest
 from raftkv.protocol.levels import COLLECTIONS_LEVEL, PRESENT, Release
 from raftkv.storage.checkpoint import Part
-from tests.backup.test_files import Files, add, names
+from tests.backup.fake_files import Files, add, names
 
 GROUP = GroupFiles("shardkv", 1, 0, "5" * 32, (Part("a", 1, 2),))
 ORDINARY = Manifest("c" * 32, 1, 7, 1_000, 1_800_000_000_000, (1, 0), (GROUP,), 3)

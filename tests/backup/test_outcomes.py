@@ -12,7 +12,7 @@ from raftkv.backup.outcomes import ask_outcomes
 from raftkv.client.txn_status import LIFETIME_MS, TxnStatus
 from raftkv.protocol.errors import Unavailable
 from tests.salvage.directories import A, pairs, salvage
-from tests.salvage.test_transactions import TXID, group
+from tests.salvage.transaction_logs import TXID, group
 
 
 @pytest.mark.parametrize(

@@ -17,9 +17,9 @@ from tests.buckets.proxy import Request, error
 from tests.buckets.server import KEY, READ_ONLY, SECRET
 from tests.cli.clusters import run
 from tests.compatibility.old_release import old_environment
-from tests.compatibility.test_releases import releases_since, switch, typed
+from tests.compatibility.releases import releases_since, switch, typed
+from tests.system.backup_commands import begin, ctl, interrupt, stored
 from tests.system.cluster import Cluster, running
-from tests.system.test_backups import begin, ctl, interrupt, stored
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.usefixtures("proxy")

@@ -11,7 +11,8 @@ from raftkv.backup.directory import Directory
 from raftkv.backup.errors import BackupError
 from raftkv.protocol.errors import Unavailable
 from tests.buckets.backups import Files, assert_whole, back_up, bucket_at, file_names
-from tests.buckets.proxy import Request, error
+from tests.buckets.faults import FAULTS
+from tests.buckets.proxy import error
 from tests.buckets.server import KEY, SECRET
 from tests.waiting import HANG_S, wait_until
 
@@ -42,25 +43,6 @@ def test_an_upload_is_verified_without_reading_it_back(proxy, url, tmp_path, siz
     asyncio.run(back_up(bucket_at(url), Files("a", repeats=size_bytes)))
     assert not [path for method, path, _ in proxy.requests if method in ("GET", "HEAD") and "/kv/files/" in path]
     asyncio.run(download(url, tmp_path))
-
-
-def lose_reply(request):
-    request.forward()
-
-
-def cut_reply(request):
-    reply = request.forward()
-    reply.length, reply.body = reply.length or len(reply.body), reply.body[: len(reply.body) // 2]
-    return reply
-
-
-FAULTS = {
-    "throttled": lambda request: error(503, "SlowDown"),
-    "too many requests": lambda request: error(429, ""),
-    "cut request": Request.forward_half,
-    "lost reply": lose_reply,
-    "cut reply": cut_reply,
-}
 
 
 @pytest.mark.parametrize("fault", FAULTS)

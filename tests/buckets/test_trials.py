@@ -15,9 +15,9 @@ from collections import Counter
 from contextlib import ExitStack, suppress
 
 from raftkv.cli.programs import main
+from tests.buckets.faults import FAULTS
 from tests.buckets.proxy import error, proxy_of
 from tests.buckets.server import SECRET
-from tests.buckets.test_transfers import FAULTS
 from tests.cli.clusters import clean_environment
 from tests.seeds import seeds
 from tests.system.cluster import Cluster, running

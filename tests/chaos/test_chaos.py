@@ -4,13 +4,12 @@ A seed draws the faults and the load; when they meet what is up to the machine, 
 Without root there is no small disk to fill: the report says that this fault was skipped, and why.
 """
 
-import asyncio
 from dataclasses import replace
 
 import pytest
 
-from tests.chaos.run import Plan, run, with_everything
-from tests.seeds import BASE_SEED
+from tests.chaos.clean_run import run_clean
+from tests.chaos.run import Plan, with_everything
 
 pytestmark = pytest.mark.timeout(1_800)
 
@@ -21,15 +20,6 @@ SHORT = Plan(
     process=("kill_leader", "kill_coordinator_leader", "pause_leader", "graceful_stop", "crash_at_step", "full_disk"),
     network=("leader_without_peers", "lost_answers", "half_open", "reset_midway", "cut_coordinators", "cut_groups"),
 )
-
-
-def run_clean(plan, folder):
-    plan = replace(plan, seed=BASE_SEED, operations_min=1_000, committed_min=100)
-    report = asyncio.run(run(plan, print, folder / "chaos"))
-    print(report)
-    assert not report.problems
-    assert report.operations >= 1_000 and report.committed >= 100
-    return report
 
 
 @pytest.mark.parametrize(

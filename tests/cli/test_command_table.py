@@ -2,29 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 import pytest
 
 from raftkv.cli.command_table import (
     CommandTable,
-    Parsed,
     parse,
     parse_count,
 )
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.programs import command_table
-from raftkv.cli.words import Word, split_words
+from raftkv.cli.words import Word
 from raftkv.client.settings import parse_controllers, parse_seconds
+from tests.cli.parsing import KV, parse_line
 
-KV = command_table("raftkv-kv")
 CTL = command_table("raftkv-ctl")
-
-
-def parse_line(
-    line: str, table: CommandTable = KV, *, on_a_line: bool = False, environment: Mapping[str, str] | None = None
-) -> Parsed:
-    return parse(table, split_words(line.encode()), environment=environment or {}, on_a_line=on_a_line)
 
 
 @pytest.mark.parametrize("name", ["put", "PUT", "Put", "pUt"])

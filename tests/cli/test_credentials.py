@@ -12,7 +12,7 @@ import pytest
 
 import raftkv
 from tests.cli.clusters import clean_environment, run, until_measured
-from tests.cli.test_quick import ALLOWED, ENTRY_POINT, LIST_IMPORTS, PATIENT
+from tests.cli.quick_programs import ALLOWED, ENTRY_POINT, LIST_IMPORTS, PATIENT
 from tests.waiting import HANG_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("credentials")]

@@ -49,6 +49,7 @@ from raftkv.protocol.security.bare_tls import bare_client_context, complete
 from raftkv.protocol.tls import client_context, server_context
 from raftkv.protocol.transport.connection import Server
 from tests.cli.clusters import clean_environment
+from tests.cli.quick_programs import ALLOWED, ENTRY_POINT, LIST_IMPORTS, PATIENT
 from tests.client.fakes import Asked, FakeCluster, FakeServer, apply_and_reset, first, on_verb, refusing
 from tests.client.served import Held, Served
 from tests.nobody import NOBODY
@@ -58,11 +59,6 @@ from tests.wire import INCR, KEY
 
 TABLE = programs.command_table("raftkv-kv")
 
-PATIENT = f"""
-from raftkv.client import direct
-direct.DIAL_TIMEOUT_S = direct.READ_ATTEMPT_S = direct.WRITE_ATTEMPT_S = {HANG_S}
-"""
-ENTRY_POINT = "from raftkv.cli.main import raftkv_kv\nraftkv_kv()\n"
 NO_FALLBACK = "sys.modules['raftkv.cli.programs'] = None\n"
 
 
@@ -117,25 +113,10 @@ def kv(served: Served, *arguments: str, **options: Any) -> tuple[int, bytes, str
 
 # ---- imports
 
-ALLOWED = {
-    *("__future__", "_signal", "_socket", "_thread", "binascii", "time"),
-    *("raftkv", "raftkv.cli", "raftkv.cli.interrupts", "raftkv.cli.main", "raftkv.cli.quick"),
-    *("raftkv.client", "raftkv.client.direct", "raftkv.client.settings", "raftkv.machines", "raftkv.machines.slots"),
-    *("raftkv.client.access", "raftkv.protocol", "raftkv.protocol.addresses", "raftkv.protocol.limits"),
-    *(f"raftkv.protocol.runtime.{name}" for name in ("signal_errors", "native_thread", "unpatched")),
-    *("raftkv.protocol.runtime", "select", "_queue", "raftkv.client.hedging"),
-}
-"""What a one-shot command may import besides msgpack and the parser of its settings. Measure before you add to it."""
 ALLOWED_WITH_TLS = {
     *("_ssl", "raftkv.protocol.security"),
     *(f"raftkv.protocol.security.{name}" for name in ("bare_tls", "pem_files", "tls_policy")),
 }
-
-LIST_IMPORTS = """
-import msgpack, {parser}
-bare, leave = set(sys.modules), os._exit
-os._exit = lambda status: (print(*set(sys.modules) - bare, file=sys.stderr, flush=True), leave(status))
-"""
 
 
 @pytest.mark.parametrize("source", ["option", "local cluster", "settings file"])

@@ -15,25 +15,10 @@ from hypothesis import strategies as st
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.lines import LINE_BYTES_MAX
 from raftkv.cli.output.printers import OutputClosed, Printer
-from raftkv.cli.script import Script
 from raftkv.protocol.errors import Busy, OutcomeUnknown, Timeout
 from tests.cli.fakes import Shell
+from tests.cli.scripts import make_script, run
 from tests.waiting import HANG_S
-
-
-def make_script(shell: Shell, *, keep_going: bool = False, window: int = 1) -> Script:
-    return Script(shell.session, shell.printer, shell.table, environment={}, keep_going=keep_going, window=window)
-
-
-def run(
-    shell: Shell, text: bytes, tmp_path: Path, *, keep_going: bool = False, window: int = 1
-) -> tuple[ExitCode, bytes]:
-    """Run a script from a file."""
-    path = tmp_path / "script"
-    path.write_bytes(text)
-    with path.open("rb") as file:
-        code = asyncio.run(make_script(shell, keep_going=keep_going, window=window).run(file.fileno()))
-    return code, shell.out.getvalue()
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,8 @@ request and returns True if it has dealt with it (answered, dropped, closed the 
 from __future__ import annotations
 
 import asyncio
+import itertools
+import random
 import socket
 import weakref
 from collections.abc import Awaitable, Callable
@@ -17,8 +19,10 @@ from typing import Any
 import msgpack
 
 from raftkv.client import direct
+from raftkv.client.kv import RaftKV
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
+from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
 from raftkv.protocol.messages import (
     KIND_HELLO,
@@ -375,3 +379,21 @@ def refusing(error: errors.RaftKVError) -> Rule:
 
 def on_verb(verb: int, rule: Rule) -> Rule:
     return lambda asked: asked.verb == verb and rule(asked)
+
+
+def keys_of_shard(shard: int, shards: int = 4) -> list[bytes]:
+    return [key for key in (b"key%d" % n for n in range(100)) if shard_of(key, shards) == shard]
+
+
+SHARDS = 4
+
+
+def key_of(gid: int, n: int = 0) -> bytes:
+    """The nth key that group `gid` serves (shards go round the groups 1 and 2)."""
+    keys = (b"key%d" % number for number in itertools.count())
+    mine = (key for key in keys if shard_of(key, SHARDS) % 2 == gid - 1)
+    return next(itertools.islice(mine, n, None))
+
+
+def client(cluster: FakeCluster, timeout_s: float = 10.0, **options: Any) -> RaftKV:
+    return RaftKV(cluster.addresses, timeout_s=timeout_s, rng=random.Random(1), **options)

@@ -1,7 +1,6 @@
 """The multi-key calls, counters and str keys of both clients, on a real cluster. test_batches.py injects faults."""
 
 import asyncio
-import inspect
 import pickle
 import re
 from concurrent.futures import ThreadPoolExecutor
@@ -15,41 +14,12 @@ import raftkv
 from raftkv.client.batches import BulkWrite
 from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from tests.client.clients import Awaited, blocking, kv  # noqa: F401
 from tests.waiting import HANG_S, wait_until
 
+# ruff: noqa: F811
+
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("raftkv_cluster"), pytest.mark.filterwarnings("error")]
-
-
-class Awaited:
-    """An asyncio client behind the interface of the blocking one."""
-
-    def __init__(self, client, runner):
-        self._client, self._runner = client, runner
-
-    def __getattr__(self, name):
-        async def call(*arguments, **keywords):
-            result = getattr(self._client, name)(*arguments, **keywords)
-            return [pair async for pair in result] if inspect.isasyncgen(result) else await result
-
-        return lambda *arguments, **keywords: self._runner.run(call(*arguments, **keywords))
-
-
-@pytest.fixture
-def blocking(raftkv_cluster):
-    with raftkv.connect(timeout_s=HANG_S) as client:
-        yield client
-
-
-@pytest.fixture(params=["blocking", "asyncio"])
-def kv(request, raftkv_cluster):
-    if request.param == "blocking":
-        yield request.getfixturevalue("blocking")
-        return
-    with asyncio.Runner() as runner:
-        client = Awaited(raftkv.connect_async(timeout_s=HANG_S), runner)
-        yield client
-        client.close()
-        assert not asyncio.all_tasks(runner.get_loop())
 
 
 def stored(kv, *arguments, **keywords):

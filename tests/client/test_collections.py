@@ -3,23 +3,16 @@
 import asyncio
 
 import pytest
-import redis
 
 import raftkv
 from raftkv.client.collections import Collections
 from raftkv.client.ranges import scan
 from raftkv.machines.collections import operations as op
-from tests.client.test_api import blocking, kv  # noqa: F401
+from tests.client.clients import blocking, kv, other  # noqa: F401
 from tests.waiting import HANG_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("raftkv_cluster")]
 # ruff: noqa: F811
-
-
-@pytest.fixture
-def other(raftkv_cluster):
-    with redis.Redis.from_url(f"redis://{raftkv_cluster.redis}", socket_timeout=HANG_S) as client:
-        yield client
 
 
 def test_calls_that_need_a_string_raise_wrong_type(kv, other):

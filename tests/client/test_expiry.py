@@ -10,8 +10,7 @@ import pytest
 
 from raftkv.client.kv import ExpiringValue, Value
 from raftkv.protocol.errors import BadRequest, Conflict, VersionMismatch
-from tests.client.test_transactions import A, B, C, client
-from tests.client.txn_fakes import TxnCluster, key_at, with_txn_cluster
+from tests.client.txn_fakes import A, B, C, TxnCluster, client, key_at, with_txn_cluster
 from tests.wire import PURGE
 
 

@@ -22,7 +22,7 @@ from raftkv.client.rpc.pool import Pool
 from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.protocol.messages import Verb
 from tests.client.served import Held, Served
-from tests.client.test_threads import start
+from tests.client.threads import start
 from tests.client.txn_fakes import TxnCluster, key_at
 from tests.waiting import HANG_S, wait_until
 from tests.wire import TXN_BEAT

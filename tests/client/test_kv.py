@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import random
 from typing import Any
 
 import pytest
@@ -12,21 +11,23 @@ import pytest
 from raftkv.client.kv import RaftKV, Value
 from raftkv.client.rpc import retry
 from raftkv.client.rpc.sessions import WINDOW
-from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, Timeout, Unavailable
 from raftkv.protocol.limits import DIAL_TIMEOUT_S, KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.requests.reads import FOLLOWER_OK
 from tests.client.fakes import (
+    SHARDS,
     Asked,
     FakeCluster,
     FakeServer,
     Rule,
     apply_and_drop,
     apply_and_reset,
+    client,
     drop,
     first,
+    key_of,
     on_verb,
     refusing,
     reset,
@@ -34,19 +35,6 @@ from tests.client.fakes import (
 )
 from tests.virtual import about, now
 from tests.wire import ReadOp
-
-SHARDS = 4
-
-
-def key_of(gid: int, n: int = 0) -> bytes:
-    """The nth key that group `gid` serves (shards go round the groups 1 and 2)."""
-    keys = (b"key%d" % number for number in itertools.count())
-    mine = (key for key in keys if shard_of(key, SHARDS) % 2 == gid - 1)
-    return next(itertools.islice(mine, n, None))
-
-
-def client(cluster: FakeCluster, timeout_s: float = 10.0, **options: Any) -> RaftKV:
-    return RaftKV(cluster.addresses, timeout_s=timeout_s, rng=random.Random(1), **options)
 
 
 def identities(asked: list[Asked]) -> set[tuple[Any, ...]]:

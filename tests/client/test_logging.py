@@ -9,8 +9,7 @@ import pytest
 
 import raftkv
 from raftkv.protocol.messages import Verb
-from tests.client.fakes import apply_and_reset, first, on_verb, reset
-from tests.client.test_kv import key_of
+from tests.client.fakes import apply_and_reset, first, key_of, on_verb, reset
 from tests.waiting import HANG_S
 
 KEY, VALUE = key_of(1), "s3cret value"

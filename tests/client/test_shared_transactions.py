@@ -15,7 +15,7 @@ from raftkv.protocol.messages import Verb
 from tests.acceptance.kv_rig import Rig
 from tests.client.fakes import drop
 from tests.client.served import Held
-from tests.client.test_threads import start as in_thread
+from tests.client.threads import start as in_thread
 from tests.client.txn_fakes import key_at, with_txn_cluster
 from tests.waiting import HANG_S, wait_until
 

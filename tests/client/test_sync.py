@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import linecache
 import signal
-import sys
 import threading
-import traceback
-from collections.abc import Callable
 from types import FrameType
 
 import pytest
@@ -19,39 +15,9 @@ from raftkv.protocol.errors import Interrupted, Timeout, Unavailable
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.runtime import unpatched
 from tests.client.fakes import drop, on_verb
+from tests.client.interrupts import interrupt_caller, interrupt_when
 from tests.client.served import Served
 from tests.client.txn_fakes import TxnCluster, key_at
-from tests.waiting import wait_until
-
-
-def is_blocked_in_a_request(thread: threading.Thread) -> bool:
-    """Whether the thread is inside the synchronous client, and waits for its sockets or for another thread."""
-    assert thread.ident is not None
-    stack = list(traceback.walk_stack(sys._current_frames()[thread.ident]))
-    names = [frame.f_code.co_qualname for frame, _ in stack]
-    if names[:2] == ["Link.exchange", "FirstAttempt.send"]:
-        return "sock.recv(" in linecache.getline(stack[0][0].f_code.co_filename, stack[0][1])
-    return names[:3] == ["_Waiter.wait", "Flag.wait", "Runner._submit"]
-
-
-def interrupt_when(condition: Callable[[], object], number: int = signal.SIGINT) -> threading.Thread:
-    """Send a signal to the main thread once the condition holds and that thread is blocked in a request."""
-
-    def wait() -> None:
-        try:
-            wait_until(lambda: condition() and is_blocked_in_a_request(threading.main_thread()))
-        finally:
-            signal.pthread_kill(threading.main_thread().ident or 0, number)
-
-    thread = threading.Thread(target=wait)
-    thread.start()
-    return thread
-
-
-def interrupt_caller(kv: SyncRaftKV) -> None:
-    """In the client's loop: press Ctrl-C, and go on once the main thread has cancelled its request."""
-    signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
-    wait_until(lambda: kv._runner._inbox)
 
 
 def test_every_operation(served: Served, path: str) -> None:

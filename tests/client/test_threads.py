@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future
 from types import FrameType
 
@@ -14,8 +13,9 @@ import pytest
 from raftkv.client.sync import SyncRaftKV
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, RaftKVError, Unavailable
 from raftkv.protocol.messages import Verb
+from tests.client.interrupts import interrupt_when
 from tests.client.served import Held, Served
-from tests.client.test_sync import interrupt_when
+from tests.client.threads import start
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.usefixtures("path")
@@ -26,20 +26,6 @@ def kv(served: Served) -> Iterator[SyncRaftKV]:
     with SyncRaftKV(served.cluster.addresses) as made:
         made.put(b"k", b"")
         yield made
-
-
-def start(action: Callable[[], object]) -> Future[object]:
-    """Run it in a thread of its own."""
-    ended: Future[object] = Future()
-
-    def work() -> None:
-        try:
-            ended.set_result(action())
-        except BaseException as error:
-            ended.set_exception(error)
-
-    threading.Thread(target=work).start()
-    return ended
 
 
 @pytest.mark.long

@@ -14,8 +14,8 @@ from opentelemetry.util._once import Once
 
 import raftkv
 from raftkv.client.rpc.cluster import is_tracing
+from tests.client.clients import blocking, kv  # noqa: F401
 from tests.client.fakes import drop
-from tests.client.test_api import blocking, kv  # noqa: F401
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("raftkv_cluster")]

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from typing import Any
 
 import pytest
 
 from raftkv.client import transactions
-from raftkv.client.kv import RaftKV, Value
+from raftkv.client.kv import Value
 from raftkv.client.rpc import replicas
 from raftkv.client.transactions import TxnPhase
 from raftkv.client.txn import locking
@@ -20,15 +19,8 @@ from raftkv.protocol.errors import Aborted, BadRequest, Conflict, Locked, Timeou
 from raftkv.protocol.limits import KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.messages import Verb
 from tests.client.fakes import Asked, apply_and_drop, drop, first, on_verb
-from tests.client.txn_fakes import COORDINATORS, TxnCluster, key_at, put_all, with_txn_cluster
+from tests.client.txn_fakes import COORDINATORS, A, B, C, TxnCluster, client, key_at, put_all, with_txn_cluster
 from tests.wire import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE, ReadOp
-
-A, B, C = key_at(0), key_at(2), key_at(1)
-"""A and B are at group 1, C is at group 2."""
-
-
-def client(cluster: TxnCluster, timeout_s: float = 4.0, seed: int = 1) -> RaftKV:
-    return RaftKV(cluster.addresses, timeout_s=timeout_s, rng=random.Random(seed))
 
 
 def commands(cluster: TxnCluster, *ops: int) -> list[list[Any]]:

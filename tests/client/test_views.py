@@ -9,8 +9,7 @@ import pytest
 
 import raftkv
 from raftkv.protocol.messages import Verb
-from tests.client.fakes import drop, on_verb, with_cluster
-from tests.client.test_kv import client, key_of
+from tests.client.fakes import client, drop, key_of, on_verb, with_cluster
 from tests.virtual import about, now
 from tests.waiting import HANG_S
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import random
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -288,3 +289,11 @@ def key_at(shard: int, n: int = 0) -> bytes:
 async def put_all(kv: RaftKV, pairs: dict[bytes, bytes]) -> None:
     for key, value in pairs.items():
         await kv.put(key, value)
+
+
+A, B, C = key_at(0), key_at(2), key_at(1)
+"""A and B are at group 1, C is at group 2."""
+
+
+def client(cluster: TxnCluster, timeout_s: float = 4.0, seed: int = 1) -> RaftKV:
+    return RaftKV(cluster.addresses, timeout_s=timeout_s, rng=random.Random(seed))

@@ -17,17 +17,14 @@ import raftkv
 from raftkv.protocol.levels import PRESENT
 from tests.cli.commands.secured import KEY
 from tests.compatibility.old_release import LEVELS, old_environment
-from tests.compatibility.test_old_clients import is_same
-from tests.compatibility.test_releases import typed
+from tests.compatibility.releases import typed
+from tests.compatibility.transcripts import CLIENTS, COLLECTIONS, in_all_forms, is_same
 from tests.system.cluster import Cluster, Process, running
-from tests.system.test_backups_of_collections import collections, redis, write_collections
+from tests.system.collection_data import collections, redis, write_collections
 from tests.system.undelivered import UNDELIVERED_DECISIONS, commit
 from tests.waiting import HANG_S
 
 OLD = "0.3.0"
-CLIENTS = Path(__file__).parent / "clients"
-COLLECTIONS = ("HSET c:h f v", "RPUSH c:l a b", "SADD c:s m", "ZADD c:z 1.5 m", "XADD c:x 1-1 f v")
-"""Those that kv-0.3.0.txt shows."""
 
 
 def new_cluster(folder: Path) -> Cluster:
@@ -126,11 +123,6 @@ def transcript(folder: Path, *, daemons: str | None, client: str | None) -> list
         output = typed(cluster, "kv", release=client, stdin=in_all_forms("kv-0.3.0.txt"))
         output += ctl(cluster, release=client, stdin=in_all_forms("ctl-0.3.0.txt"))
     return output.decode().splitlines()
-
-
-def in_all_forms(name: str) -> bytes:
-    lines = (CLIENTS / name).read_text().splitlines()
-    return "".join(f"{line} -o {form}\n" for form in ("plain", "json") for line in lines).encode()
 
 
 def test_scripts_print_the_same_with_its_client_and_with_this_one(tmp_path: Path) -> None:

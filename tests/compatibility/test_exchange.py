@@ -7,10 +7,10 @@ The old release bootstraps the controllers, so the cluster starts at that releas
 import pytest
 
 from raftkv.protocol.levels import PRESENT
+from tests.chaos.clean_run import run_clean
 from tests.chaos.faults import MAP
 from tests.chaos.releases import old_release
 from tests.chaos.run import Plan
-from tests.chaos.test_chaos import run_clean
 from tests.compatibility.old_release import COMMITS, LEVELS, marks_of_mixing
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]

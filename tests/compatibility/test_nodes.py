@@ -15,9 +15,9 @@ from tests.compatibility import application_0_4_0, application_0_5_0
 from tests.compatibility.nodes import MixedNodes, initialized, table_of
 from tests.compatibility.old_release import LEVELS, mixed_with_releases_since
 from tests.compatibility.procedure import DATA, DAY_S, NEW, Load
-from tests.compatibility.test_releases import check_clients_of_all_releases, releases_since
+from tests.compatibility.releases import check_clients_of_all_releases, releases_since
 from tests.nodes.cluster import Node, summary_of
-from tests.system.test_backups_of_collections import READS, SIZES, write_collections
+from tests.system.collection_data import READS, SIZES, write_collections
 from tests.system.undelivered import UNDELIVERED_DECISIONS
 from tests.waiting import HANG_S, wait_until
 

@@ -13,7 +13,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -22,12 +21,12 @@ from tests.compatibility import command_uses, redis_uses
 from tests.compatibility.data import claimed
 from tests.compatibility.make_uses import FOLDER, MAKERS, listed
 from tests.compatibility.old_release import ROOT, VERSION, old_environment
+from tests.compatibility.transcripts import CLIENTS, is_same
 from tests.nobody import NOBODY
 from tests.protocol.certificates import Authority, Files, needs_openssl
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp
 
-CLIENTS = Path(__file__).parent / "clients"
 RECORDER = Path(__file__).parent / "recorded_command.py"
 IS_OLD = os.environ.get("RAFTKV_TEST_RELEASE") == VERSION
 
@@ -143,18 +142,6 @@ def check_output(name: str, output: str) -> None:
         same = found[position : position + 1]
         assert same and is_same(line, same[0]), "\n".join([*expected[:position][-3:], f"not {line}", f"but {same}"])
     assert len(found) == len(expected)
-
-
-def is_same(expected: str, found: str) -> bool:
-    return expected == found or (expected[:1] == found[:1] == "{" and holds(json.loads(found), json.loads(expected)))
-
-
-def holds(found: Any, expected: Any) -> bool:
-    if isinstance(expected, dict) and isinstance(found, dict):
-        return all(name in found and holds(found[name], value) for name, value in expected.items())
-    if isinstance(expected, list) and isinstance(found, list):
-        return len(found) == len(expected) and all(map(holds, found, expected))
-    return bool(found == expected)
 
 
 @pytest.mark.parametrize(

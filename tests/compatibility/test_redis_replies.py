@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from tests.compatibility.old_release import LEVELS, NEWEST, old_environment, release_of
-from tests.compatibility.test_releases import each_release, switch, typed
+from tests.compatibility.releases import each_release, switch, typed
 from tests.system.cluster import Cluster, running
 from tests.system.redis_commands import SAMPLES, CollectionCommands, Commands
 from tests.system.resp import Resp

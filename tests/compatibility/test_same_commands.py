@@ -18,7 +18,7 @@ from raftkv.machines.results import BAD_REQUEST, BUSY
 from raftkv.machines.rules import refuse
 from tests.compatibility.mutated_commands import SAMPLES, mutated, states, verdict
 from tests.compatibility.old_release import LEVELS, NEWEST, ROOT, old_environment
-from tests.compatibility.test_releases import releases_since
+from tests.compatibility.releases import releases_since
 
 CODECS = {"group": GROUP_COMMANDS, "controller": CONTROLLER_COMMANDS, "coordinator": COORDINATOR_COMMANDS}
 

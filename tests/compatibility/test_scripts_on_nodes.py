@@ -24,9 +24,8 @@ from tests.cli.clusters import clean_environment
 from tests.compatibility.nodes import MixedNodes, initialized
 from tests.compatibility.old_release import LEVELS, NEWEST, ROOT, old_source
 from tests.compatibility.procedure import DAY_S, NEW, release
-from tests.compatibility.test_cluster_version_2 import CLIENTS, COLLECTIONS, in_all_forms
-from tests.compatibility.test_old_clients import is_same
-from tests.compatibility.test_releases import releases_since
+from tests.compatibility.releases import releases_since
+from tests.compatibility.transcripts import CLIENTS, COLLECTIONS, in_all_forms, is_same
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]

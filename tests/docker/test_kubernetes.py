@@ -15,12 +15,10 @@ import yaml
 
 from raftkv.daemons.process import STOP_S_MAX
 from tests.docker import stack
+from tests.docker.manifests import GROUPS, VERSIONS
 from tests.docker.pods import BACKUPS, FOLDER, NAMESPACE, NETWORK, Pod, job_pod, make_volumes, manifests, pods, run_job
 from tests.manual import script_with
 
-GROUPS = ("controller", "coordinator", "group-1", "group-2")
-VERSIONS = ("1.28", "1.37")
-"""The oldest version of Kubernetes that has the label of a pod's index, and the latest that there are schemas of."""
 SMALL = ("group-1", "controller")
 """The groups that run here. The first can't do anything before the second is there."""
 PAGE = ("docs/older-releases.md", "The manifests in `deploy/kubernetes`")

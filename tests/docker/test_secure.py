@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +15,8 @@ import yaml
 from raftkv.cli.secure.directory import INSTALLED, daemon_settings
 from tests.cli.secure.handshakes import handshake, settings_in
 from tests.docker import stack
+from tests.docker.manifests import GROUPS, VERSIONS, run_script
 from tests.docker.pods import FOLDER, job_pod, pods
-from tests.docker.test_kubernetes import GROUPS, VERSIONS
 from tests.manual import script_with
 
 FILES = ("compose.yaml", "secure.yaml", "scale.yaml", "scale-secure.yaml")
@@ -29,14 +27,6 @@ DAEMONS = [*stack.DAEMONS, "shardkv3-0", "shardkv3-1", "shardkv3-2"]
 def services(*names: str) -> dict[str, Any]:
     files = [yaml.safe_load((stack.ROOT / "compose" / name).read_text(encoding="utf-8")) for name in names]
     return {name: service for file in files for name, service in file["services"].items()}
-
-
-def run_script(script: str, folder: Path) -> None:
-    """Run a script in `folder`, which also stands for the root of its container."""
-    script = re.sub(r"(?<=[ =])/(?!dev/)", "./", script.replace("$$", "$"))
-    environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-    stubs = "chown() { :; }; kubectl() { :; }\n"
-    subprocess.run(["sh", "-euc", stubs + script], cwd=folder, env=environment, check=True)
 
 
 def run_service(service: dict[str, Any], folder: Path) -> None:

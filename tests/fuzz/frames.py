@@ -41,10 +41,10 @@ from raftkv.protocol.requests.watches import WatchPoll
 from raftkv.protocol.transport.connection import Server, _Accepted
 from raftkv.protocol.users import ADMIN, WRITE, Mode, User
 from tests import wire as op
+from tests.daemons.access.requests import NODES, TXID, WITHOUT_CLUSTER, WRITERS, samples
 from tests.daemons.access.rig import KEY, packed, read, relayed
-from tests.daemons.access.test_operations import NODES, TXID, WITHOUT_CLUSTER, WRITERS, samples
+from tests.protocol.raft_samples import GOLDEN, MEMBERSHIP
 from tests.protocol.request_samples import SAMPLES, decoded
-from tests.protocol.test_raft_codec import GOLDEN, MEMBERSHIP
 from tests.wire import ReadOp
 
 INSTRUMENTED = (

@@ -21,8 +21,8 @@ from raftkv.kubernetes.nodes import METRICS_PORT, PORT
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.limits import SHARDS_MAX
 from raftkv.protocol.node_records import NODES_MAX
-from tests.docker.test_kubernetes import VERSIONS
-from tests.docker.test_secure import handshake, run_script
+from tests.cli.secure.handshakes import handshake
+from tests.docker.manifests import VERSIONS, run_script
 from tests.kubernetes.tools import CHART, PAGE, helm
 from tests.manual import blocks, script_with
 

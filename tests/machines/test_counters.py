@@ -24,7 +24,7 @@ from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.levels import INCR_LEVEL, TTL_WRITES_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from tests.machines.group.test_moves import KEYS, SHARD, Group
+from tests.machines.group.move_rig import KEYS, SHARD, Group
 from tests.machines.support import Client, DictEngine, read_key
 from tests.wire import (
     DELETE,

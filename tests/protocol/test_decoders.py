@@ -20,7 +20,7 @@ from raftkv.protocol.replies import config, in_doubt
 from raftkv.protocol.replies import migration as move_messages
 from raftkv.protocol.replies import transactions as txn_messages
 from tests.protocol.request_samples import decoded
-from tests.protocol.test_frames import values
+from tests.protocol.strategies import values
 
 DECODERS: list[Callable[[list[Any]], Any]] = [
     messages.decode_hello,

@@ -13,7 +13,7 @@ from raftkv.protocol import errors
 from raftkv.protocol.error_details import Details, Tried
 from raftkv.protocol.errors import BY_CODE, Malformed, RaftKVError, from_result, from_wire
 from raftkv.protocol.frames import decode_body, encode_body
-from tests.protocol.test_frames import values
+from tests.protocol.strategies import values
 
 EXAMPLES: list[tuple[int, RaftKVError]] = [
     (1, errors.NotLeader("h:1")),

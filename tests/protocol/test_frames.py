@@ -16,17 +16,8 @@ from raftkv.protocol.errors import Malformed, TooLarge
 from raftkv.protocol.frames import LARGE_BYTES_MIN, FrameParser, decode_body, encode_frame
 from raftkv.protocol.limits import ARRAY_LEN_MAX, FRAME_BYTES_MAX, MAP_LEN_MAX
 from tests.protocol.refused_frames import ENDS, kept_share
+from tests.protocol.strategies import values
 
-values = st.recursive(
-    st.none()
-    | st.booleans()
-    | st.integers(-(2**63), 2**64 - 1)
-    | st.floats(allow_nan=False)
-    | st.binary(max_size=40)
-    | st.text(max_size=20),
-    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=5), inner, max_size=3),
-    max_leaves=10,
-)
 arrays = st.lists(values, min_size=1, max_size=6)
 
 

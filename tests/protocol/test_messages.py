@@ -17,7 +17,7 @@ from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.replies.config import Auth, ClusterVersion, ConfigReply, decode_config_reply
 from raftkv.protocol.replies.losses import Loss, Losses
 from raftkv.protocol.replies.restores import Restore
-from tests.protocol.test_frames import values
+from tests.protocol.strategies import values
 
 HELLO = Hello(
     cluster_id=bytes(range(16)),

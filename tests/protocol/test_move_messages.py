@@ -21,7 +21,7 @@ from raftkv.protocol.replies.migration import (
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.migration import ShardChanges, ShardFreeze, ShardList, ShardPull, ShardRelease
 from tests.protocol.request_samples import decoded
-from tests.protocol.test_frames import values
+from tests.protocol.strategies import values
 
 GOLDEN = {
     "list": (ShardList(3, 2, 7, 1), "98 0a 05 07 01 03 02 07 01"),

@@ -26,7 +26,7 @@ from raftkv.protocol.transport.connection import Connection, Server
 from tests.protocol.certificates import Authority, Files, needs_openssl
 from tests.protocol.loops import both_loops, run, until
 from tests.protocol.reloading import Clock, Pki, install, replace
-from tests.protocol.test_tls import Listening, piped
+from tests.protocol.tls_rig import Listening, piped
 from tests.virtual import NEVER_S
 
 pytestmark = needs_openssl

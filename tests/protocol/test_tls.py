@@ -7,8 +7,6 @@ import os
 import random
 import ssl
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,16 +16,17 @@ import pytest
 from raftkv.protocol.credentials import NONCE_BYTES, Challenge, ClusterKey
 from raftkv.protocol.errors import ConnectFailed, RaftKVError, TlsRefused
 from raftkv.protocol.limits import STRANGERS_HELD_BYTES_MAX
-from raftkv.protocol.messages import Hello, decode_request, encode_hello_reply, encode_reply
+from raftkv.protocol.messages import Hello, encode_hello_reply
 from raftkv.protocol.tls import BadTls, Tls, client_context
 from raftkv.protocol.transport import peer_link
 from raftkv.protocol.transport.channel import Channel
-from raftkv.protocol.transport.connection import Connection, Server, accepting
+from raftkv.protocol.transport.connection import Connection, accepting
 from raftkv.protocol.transport.peer_link import PeerLink
 from raftkv.protocol.transport.strangers import Strangers
 from raftkv.protocol.transport.tls_layer import ANNOUNCED_BYTES_MAX, STATE_BYTES, TlsLayer
 from tests.protocol.certificates import Authority, Files, needs_openssl, openssl
 from tests.protocol.loops import both_loops, run, until
+from tests.protocol.tls_rig import Listening, Wire, piped
 from tests.virtual import NEVER_S, about, now
 
 pytestmark = needs_openssl
@@ -52,37 +51,6 @@ class World:
 @pytest.fixture(scope="module")
 def world(tmp_path_factory: pytest.TempPathFactory) -> World:
     return World(tmp_path_factory.mktemp("tls"))
-
-
-class Listening:
-    """A server that says hello and echoes; `lost` is why connections ended."""
-
-    def __init__(self) -> None:
-        self.lost: list[Exception | None] = []
-        self.names: list[str | None] = []
-        self.address = ""
-
-    async def start(self, files: Files | None, *, clients_optional: bool = False, **options: Any) -> Server:
-        context = Tls.load(*files, clients_optional=clients_optional).server if files is not None else None
-        self.server = await Server.listen("127.0.0.1", 0, self._on_connection, ssl=context, **options)
-        self.address = f"127.0.0.1:{self.server.port}"
-        return self.server
-
-    async def stop(self) -> None:
-        self.server.abort()
-        await until(lambda: not self.server.connections)
-
-    def _on_connection(self, connection: Connection) -> None:
-        connection.on_frame = self._on_frame
-        connection.on_lost = lambda connection, error: self.lost.append(error)
-
-    def _on_frame(self, connection: Connection, frame: list[Any]) -> None:
-        if frame[0] == 1:
-            self.names.append(connection.certificate_name())
-            connection.send(encode_hello_reply(Hello(role="controller", replica=1)))
-        else:
-            request_id, _, body = decode_request(frame)
-            connection.send(encode_reply(request_id, body))
 
 
 @pytest.mark.long
@@ -386,43 +354,6 @@ def test_a_handshake_may_take_longer_than_the_timeout_while_it_makes_progress(wo
     run("virtual", main)
 
 
-class Wire(asyncio.Transport):
-    """What one end writes, for the other to read."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.sent = bytearray()
-        self.closed = False
-        self.reading = True
-
-    def write(self, data: Any) -> None:
-        assert not self.closed
-        self.sent += data
-
-    def get_write_buffer_size(self) -> int:
-        return len(self.sent)
-
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None: ...
-
-    def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return default
-
-    def pause_reading(self) -> None:
-        self.reading = False
-
-    def resume_reading(self) -> None:
-        self.reading = True
-
-    def is_closing(self) -> bool:
-        return self.closed
-
-    def close(self) -> None:
-        self.closed = True
-
-    def abort(self) -> None:
-        self.closed = True
-
-
 class App(asyncio.Protocol):
     """Keeps what it gets."""
 
@@ -599,15 +530,6 @@ def test_files_that_can_not_be_used(cert: str, key: str, ca: str, text: str, odd
     with pytest.raises(BadTls) as refusal:
         Tls.load(**paths)
     assert str(refusal.value) == text.format(**paths)
-
-
-@contextmanager
-def piped(*paths: str) -> Iterator[str]:
-    read, write = os.pipe()
-    with open(read):
-        with open(write, "wb") as pipe:
-            pipe.writelines(Path(path).read_bytes() for path in paths)
-        yield f"/dev/fd/{read}"
 
 
 @pytest.mark.parametrize("has_memfd", [True, False])

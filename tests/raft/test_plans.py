@@ -12,22 +12,13 @@ from raftkv.raft.config import RaftConfig
 from raftkv.raft.errors import ChangeRefused, ChangeTooEarly, RaftRefusal, Transferring
 from raftkv.raft.membership import FIRST_GIVEN, NOBODY, Membership, Plan, Seat
 from raftkv.raft.snapshots import Stream
+from tests.raft.member_changes import SETTLED_MS, admit, is_done, led_by, memberships
 from tests.raft.member_schedules import MemberSchedule, without_vote
 from tests.raft.network import Cluster
 from tests.seeds import some
 
 BASE_SEED = int(os.environ.get("RAFTKV_SEED", "0"))
 PROBES = ("admitted", "machine lost", "newcomer lost", "MembershipChanged", "SnapshotComplete", "deposed")
-SETTLED_MS = 10_000
-
-
-def led_by(leader: int, replicas: int) -> Cluster:
-    """A group whose leader knows who answers."""
-    cluster = Cluster(replicas)
-    cluster.run(10)
-    cluster.make_leader(leader)
-    cluster.run(2 * RaftConfig(0).election_timeout_ms_max)
-    return cluster
 
 
 def lose(cluster: Cluster, *replicas: int) -> None:
@@ -36,39 +27,6 @@ def lose(cluster: Cluster, *replicas: int) -> None:
         cluster.servers[replica].crash()
         cluster.servers[replica].is_lost = True
     cluster.run(5 * RaftConfig(0).election_timeout_ms_max)
-
-
-def admit(cluster: Cluster, place: int) -> int:
-    """Make the leader admit a store, and start its server. Return its member ID."""
-    cluster.run(100)
-    leader = cluster.leader()
-    assert leader is not None
-    cluster.servers[leader].step(lambda raft: raft.admit(b"s" * 16, place, "new:1", cluster.now_ms))
-    number = cluster.raft(leader).membership.given
-    assert cluster.run(1000, lambda: number in cluster.raft(leader).committed_membership.learners)
-    cluster.add_server(number, without_vote(cluster.raft(leader).committed_membership, number))
-    return number
-
-
-def memberships(cluster: Cluster, until: Callable[[Membership], bool]) -> list[tuple[int, ...]]:
-    """The voters that the leader's log names one after the other, until that holds."""
-    seen: list[tuple[int, ...]] = []
-
-    def is_over() -> bool:
-        leader = cluster.leader()
-        if leader is None:
-            return False
-        membership = cluster.raft(leader).membership
-        if not seen or seen[-1] != membership.voters:
-            seen.append(membership.voters)
-        return until(membership)
-
-    assert cluster.run(SETTLED_MS, is_over), seen
-    return seen
-
-
-def is_done(membership: Membership) -> bool:
-    return membership.plan is None
 
 
 def refusal(cluster: Cluster, what: Callable[..., object]) -> RaftRefusal:

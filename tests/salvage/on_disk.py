@@ -27,6 +27,7 @@ from raftkv.storage.disk import OsDisk
 from raftkv.storage.identity import Identity
 from raftkv.storage.rocks.engine import RocksEngine
 from raftkv.storage.store import Store
+from raftkv.storage.wal.format import BLOCK_BYTES
 from raftkv.testing import host
 from tests.waiting import HANG_S
 
@@ -149,3 +150,9 @@ def store_of(directory: Path) -> Iterator[Store]:
         closing(Store.open(disk, str(directory), RocksEngine, identity_of(directory))) as store,
     ):
         yield store
+
+
+def flip(path: Path, offset: int | None = None) -> None:
+    content = bytearray(path.read_bytes())
+    content[min(len(content) // 2, BLOCK_BYTES + 8) if offset is None else offset] ^= 0x55
+    path.write_bytes(content)

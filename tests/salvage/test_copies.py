@@ -20,16 +20,10 @@ from raftkv.raft.level import Level
 from raftkv.storage.store import APPLIED_KEY, MEMBERSHIP_KEY
 from raftkv.storage.wal.format import BLOCK_BYTES, decode_segment_header
 from tests.salvage import on_disk
-from tests.salvage.on_disk import FLUSHED, PAIRS, identity_of, pairs_in, salvage, store_of, unchanged
+from tests.salvage.on_disk import FLUSHED, PAIRS, flip, identity_of, pairs_in, salvage, store_of, unchanged
 
 data = on_disk.data
 pytestmark = pytest.mark.long
-
-
-def flip(path: Path, offset: int | None = None) -> None:
-    content = bytearray(path.read_bytes())
-    content[min(len(content) // 2, BLOCK_BYTES + 8) if offset is None else offset] ^= 0x55
-    path.write_bytes(content)
 
 
 def truncate(path: Path) -> None:

@@ -23,8 +23,7 @@ from raftkv.storage.rocks.manifest import read_tables
 from raftkv.storage.wal.mark import Mark
 from tests.salvage import replicas
 from tests.salvage.directories import SHARDS
-from tests.salvage.on_disk import is_reported, salvage, unchanged
-from tests.salvage.test_copies import flip
+from tests.salvage.on_disk import flip, is_reported, salvage, unchanged
 from tests.waiting import HANG_S
 
 pytestmark = pytest.mark.long

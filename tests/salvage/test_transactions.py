@@ -8,7 +8,6 @@ import pytest
 
 from raftkv.machines.collections.editor import digest_of
 from raftkv.machines.collections.operations import LIST_PUSH, encode_operations
-from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
 from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.machines.txids import make_txid
 from raftkv.salvage import findings as findings_module
@@ -17,24 +16,11 @@ from raftkv.salvage.transactions import Transaction, Verdict
 from tests import wire as op
 from tests.machines.support import Client
 from tests.salvage.directories import LOST_MS, A, B, Log, config, controllers, join, lossy, pairs, salvage
+from tests.salvage.transaction_logs import LATER, TXID, group
 
-TXID = make_txid(1_000, bytes(8))
-LATER = [op.MAP_TIME, 2 * OUTCOME_LIFETIME_MS]
 BEGIN = [op.BEGIN, TXID, bytes(16), [0, 1]]
 COMMIT, ABORT = [op.DECIDE, TXID, True], [op.DECIDE, TXID, False]
 BOTH = {A, B}
-
-
-def group(shard: int, level: int, steps: str, txid: bytes = TXID) -> Log:
-    parts = [[shard, [], [[(A, B)[shard], b"new"]]]]
-    commands: dict[str, Any] = {
-        "yes": [op.TXN_VOTE, txid, 1, 1, [0, 1], parts] if level == 2 else [op.TXN_PREPARE, txid, 1, 1, parts],
-        "commit": [op.TXN_DECIDE, txid, True, [shard]],
-        "abort": [op.TXN_DECIDE, txid, False, [shard]],
-        "later": LATER,
-        "sweep": [op.TXN_SWEEP, OUTCOME_LIFETIME_MS, []],
-    }
-    return Log(shard + 1, level=level).then(config(1, 1, 2), *(commands[step] for step in steps.split()))
 
 
 def coordinators(*commands: Any) -> Log:

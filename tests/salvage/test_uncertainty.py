@@ -11,9 +11,8 @@ from raftkv.machines.rows import TIME_KEY
 from raftkv.salvage.holes import Holes, only
 from raftkv.salvage.uncertainty import UncertainMachine
 from tests import wire as op
-from tests.machines.group.test_moves import SHARD
-from tests.machines.group.test_range_checks import NEW, OTHER, OUTSIDE, Scanning
-from tests.machines.group.test_ranges import KEYS
+from tests.machines.group.move_rig import SHARD
+from tests.machines.group.range_rig import KEYS, NEW, OTHER, OUTSIDE, Scanning
 
 INSIDE = KEYS[4]
 

@@ -12,13 +12,14 @@ from raftkv.sim.run import run_seed
 from raftkv.sim.scenario import load
 
 pytestmark = pytest.mark.timeout(400)
-SCENARIO = load("mix").with_seconds(8)
+NAME, SECONDS = "mix", 8
+SCENARIO = load(NAME).with_seconds(SECONDS)
 SEED = 7
 
 ALONE = f"""
 from raftkv.sim.run import run_seed
-from tests.sim.test_determinism import SCENARIO
-report = run_seed({SEED}, SCENARIO)
+from raftkv.sim.scenario import load
+report = run_seed({SEED}, load("{NAME}").with_seconds({SECONDS}))
 print(report.trace_hash, report.operations, report.faults)
 """
 

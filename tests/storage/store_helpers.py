@@ -6,6 +6,7 @@ import asyncio
 import random
 from dataclasses import dataclass, field
 
+from raftkv.protocol.levels import Release
 from raftkv.raft.actions import HardState
 from raftkv.raft.entry import Entry
 from raftkv.raft.membership import Membership
@@ -97,3 +98,10 @@ async def stream(checkpoint: Checkpoint, store: Store, chunk_bytes: int = 700) -
     while offset < checkpoint.total_bytes:
         chunk = await checkpoint.read(offset, chunk_bytes)
         offset = await store.receive_chunk(checkpoint.id, checkpoint.total_bytes, offset, chunk)
+
+
+def opened(machine: Machine, release: Release) -> Store:
+    return Store.open(
+        machine.disk, machine.directory, machine.factory, machine.identity,
+        wal_segment_bytes=SEGMENT_BYTES, release=release,
+    )  # fmt: skip

@@ -10,8 +10,7 @@ import pytest
 
 from raftkv.protocol.levels import PRESENT
 from raftkv.storage.identity import Identity
-from tests.storage.store_helpers import Machine
-from tests.storage.test_levels import opened
+from tests.storage.store_helpers import Machine, opened
 
 
 @pytest.mark.parametrize("level", range(PRESENT.highest + 1))

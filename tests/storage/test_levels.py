@@ -9,18 +9,10 @@ import pytest
 from raftkv.protocol.levels import PRESENT, Release
 from raftkv.raft.entry import Entry
 from raftkv.storage.errors import LevelTooHigh, WrittenLater
-from raftkv.storage.store import Store
-from tests.storage.helpers import SEGMENT_BYTES, entry
-from tests.storage.store_helpers import Machine
+from tests.storage.helpers import entry
+from tests.storage.store_helpers import Machine, opened
 
 NEXT = Release("9.0.0", (*PRESENT.first, "9.0.0"))
-
-
-def opened(machine: Machine, release: Release) -> Store:
-    return Store.open(
-        machine.disk, machine.directory, machine.factory, machine.identity,
-        wal_segment_bytes=SEGMENT_BYTES, release=release,
-    )  # fmt: skip
 
 
 def test_a_release_that_does_not_know_the_level_is_named_the_one_to_start() -> None:

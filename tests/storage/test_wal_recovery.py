@@ -20,7 +20,6 @@ from raftkv.storage.wal.format import (
     SECTOR_BYTES,
     VERSION,
     SegmentHeader,
-    decode_batch,
     decode_segment_header,
 )
 from raftkv.storage.wal.log import WalState
@@ -39,39 +38,8 @@ from tests.storage.helpers import (
     run,
     settle,
 )
+from tests.storage.wal_files import FIRST, SECOND, batch_positions, written
 from tests.virtual import run_virtual
-
-FIRST = f"{DIRECTORY}/000000000001.wal"
-SECOND = f"{DIRECTORY}/000000000002.wal"
-
-
-def written(disk: FakeDisk, *batches: list[int], segment_bytes: int = SEGMENT_BYTES, votes: bool = False) -> None:
-    """A closed log with one sync batch for each list of indices, after the one that begins it."""
-
-    async def scenario() -> None:
-        wal, _ = open_wal(disk, segment_bytes=segment_bytes)
-        for indices in batches:
-            await append(wal, HardState(indices[-1], 1) if votes else None, [entry(index) for index in indices])
-        await settle()
-        wal.close()
-
-    run(scenario())
-
-
-def batch_positions(data: bytes) -> list[tuple[int, int]]:
-    """(start, end of its bytes) of every batch with records in a segment."""
-    header = decode_segment_header(data)
-    found = []
-    position = BLOCK_BYTES
-    while data[position : position + 4] != bytes(4):
-        batch = decode_batch(data, position, header)
-        length = int.from_bytes(data[position + BATCH_HEADER_BYTES - 4 : position + BATCH_HEADER_BYTES], "big")
-        if length:
-            found.append((position, position + BATCH_HEADER_BYTES + length))
-        position = batch.end
-        if position >= len(data):
-            break
-    return found
 
 
 def put(disk: FakeDisk, path: str, data: bytes) -> None:

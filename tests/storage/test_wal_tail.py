@@ -10,7 +10,7 @@ from raftkv.storage.errors import Corruption
 from raftkv.storage.wal.mark import Mark, read_mark
 from tests.storage.fake_disk import FakeDisk, PowerLost
 from tests.storage.helpers import DIRECTORY, MEMBERS, append, entries, entry, open_wal, reset, run, settle
-from tests.storage.test_wal_recovery import FIRST, SECOND, batch_positions, written
+from tests.storage.wal_files import FIRST, SECOND, batch_positions, written
 
 MARK = f"{DIRECTORY}/MARK"
 

@@ -131,3 +131,11 @@ def _of_one(gid: int, rows: Rows, owners: Sequence[int]) -> Iterator[str]:
             yield f"{count} rows of shard {shard}, which group {owners[shard]} owns"
         elif len(prefixes) > 1:
             yield f"rows of shard {shard} under {len(prefixes)} incarnations"
+
+
+def total_bytes(groups: Mapping[int, list[Path]]) -> int:
+    while True:
+        try:
+            return sum(engine_bytes(data_dir) for group in groups.values() for data_dir in group)
+        except FileNotFoundError:
+            continue  # a table went between the list and the look

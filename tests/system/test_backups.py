@@ -20,33 +20,12 @@ from raftkv.backup.restoring import Mark
 from raftkv.client.txn_status import TxnStatus
 from raftkv.machines.txids import make_txid
 from tests.cli.clusters import BIN, Ran, clean_environment, run
+from tests.system.backup_commands import KEPT, begin, ctl, interrupt, stored
 from tests.system.cluster import Cluster, running
 from tests.waiting import HANG_S, wait_until
 
 PAIRS = {b"user:%d" % n: random.Random(n).randbytes(30_000) for n in range(100)}
 PAIRS |= {b"": b"", b"\xff\x00" * 4096: bytes(1 << 20), b"expires": b"soon"}
-KEPT = Path(__file__).parents[1] / "compatibility" / "data" / "backup-of-level-1.tar.gz"
-
-
-def ctl(cluster: Cluster, *words: object, stdin: bytes = b"") -> Ran:
-    return run("raftkv-ctl", *map(str, words), stdin=stdin, RAFTKV_CONTROLLERS=cluster.addresses)
-
-
-def begin(cluster: Cluster, *words: object) -> subprocess.Popen[str]:
-    environment = clean_environment(RAFTKV_CONTROLLERS=cluster.addresses)
-    return subprocess.Popen([BIN / "raftkv-ctl", *map(str, words)], env=environment, stderr=subprocess.PIPE, text=True)
-
-
-def interrupt(command: subprocess.Popen[str], number: int = signal.SIGINT) -> str:
-    command.send_signal(number)
-    _, said = command.communicate(timeout=HANG_S)
-    assert command.returncode == 130, said
-    return said
-
-
-def stored(cluster: Cluster, prefix: bytes = b"") -> dict[bytes, bytes]:
-    with cluster.client() as kv:
-        return {key: found.value for key, found in kv.scan(prefix)}
 
 
 @pytest.fixture(scope="module")

@@ -12,48 +12,12 @@ import pytest
 from tests.cli.clusters import run
 from tests.compatibility.old_release import old_command, old_environment
 from tests.salvage.on_disk import salvage
+from tests.system.backup_commands import begin, ctl, interrupt, stored
 from tests.system.cluster import Cluster, running
-from tests.system.resp import Resp
-from tests.system.test_backups import begin, ctl, interrupt, stored
+from tests.system.collection_data import JOBS, READS, collections, redis, write_collections
 from tests.waiting import wait_until
 
-SIZES = {"small": 3, "paged": 200}
-READS: dict[str, tuple[Any, ...]] = {
-    "hash": ("HGETALL",),
-    "list": ("LRANGE", 0, -1),
-    "set": ("SMEMBERS",),
-    "zset": ("ZRANGE", 0, -1, "WITHSCORES"),
-    "stream": ("XRANGE", "-", "+"),
-}
-JOBS = [b"%04d" % number * 250 for number in range(1_600)]
-"""`restore --only` needs four transactions for these."""
 KEYS = 2 * len(READS) + 2
-
-
-def redis(cluster: Cluster) -> Resp:
-    return Resp(cluster.groups[1][0].redis_port)
-
-
-def collections(cluster: Cluster, prefix: str = "c:") -> dict[str, Any]:
-    with redis(cluster) as client:
-        found = {"jobs": client.ask("LRANGE", f"{prefix}jobs", 0, -1)}
-        for kind, (command, *arguments) in READS.items():
-            for size in SIZES:
-                key = f"{prefix}{kind}:{size}"
-                found[f"{kind}:{size}"] = client.ask(command, key, *arguments), client.ask("TTL", key) > 3_000
-        return found
-
-
-def write_collections(client: Resp) -> None:
-    for size, count in SIZES.items():
-        names = [b"%03d" % number * 10 for number in range(count)]
-        assert client.ask("HSET", f"c:hash:{size}", *(item for name in names for item in (name, name[:3]))) == count
-        assert client.ask("LPUSH", f"c:list:{size}", *names) == client.ask("SADD", f"c:set:{size}", *names) == count
-        assert client.ask("ZADD", f"c:zset:{size}", *(item for name in names for item in (name[2:3], name))) == count
-        for name in names[:50]:
-            client.ask("XADD", f"c:stream:{size}", "*", "field", name)
-    assert client.ask("RPUSH", "c:jobs", *JOBS) == len(JOBS)
-    assert client.ask("EXPIRE", "c:hash:small", 3_600) == client.ask("EXPIRE", "c:zset:paged", 3_600) == 1
 
 
 def small_cluster(folder: Path, groups: int, shards: int) -> Cluster:

@@ -13,13 +13,10 @@ from raftkv import BadRequest, Changes, LockLost, Synced, Unavailable
 from raftkv.client import sync_watch
 from raftkv.client.blocking import runner
 from raftkv.client.recipes import kept_key, lock
-from tests.client.test_sync import interrupt_caller
+from tests.client.interrupts import interrupt_caller
+from tests.client.threads import is_idle
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S, wait_until
-
-
-def is_idle(kv):
-    return not kv._runner._serving.locked()
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from tests.compiled import CAN_COMPILE
 from tests.ports import free_port
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp
+from tests.system.scraping import total
 from tests.system.slow_reads import SlowReads
-from tests.system.test_metrics import total
 from tests.waiting import wait_until
 
 pytestmark = [

@@ -20,7 +20,7 @@ from raftkv.protocol.users import ADMIN, READ, SCRIPT, WRITE
 from tests.daemons.redis.collection_matrix import COLLECTION_MATRIX
 from tests.system.cluster import Cluster, running
 from tests.system.resp import Resp, packed
-from tests.system.test_redis_auth import Secured
+from tests.system.secured import Secured
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("collection-permissions")]

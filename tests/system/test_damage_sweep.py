@@ -26,7 +26,7 @@ from raftkv.storage.rocks.manifest import read_tables
 from raftkv.storage.wal.mark import read_mark
 from tests.salvage.on_disk import is_reported, pairs_in, salvage
 from tests.seeds import BASE_SEED, SHARE
-from tests.storage.test_wal_recovery import batch_positions
+from tests.storage.wal_files import batch_positions
 from tests.system.cluster import Cluster, running
 from tests.system.damage import DAMAGES, damage, problems, replace, start
 from tests.waiting import HANG_S, wait_until

@@ -18,8 +18,8 @@ from tests.cli.clusters import run
 from tests.ports import free_port
 from tests.protocol.certificates import Authority, needs_openssl
 from tests.system.cluster import Cluster, Process, running
-from tests.system.test_metrics import fetch, total
-from tests.system.test_space import total_bytes
+from tests.system.engines import total_bytes
+from tests.system.scraping import fetch, total
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long

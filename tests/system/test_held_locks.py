@@ -21,8 +21,8 @@ from raftkv.protocol.frames import encode_body
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.transport.channel import Channel
+from tests.client.threads import is_idle
 from tests.system.cluster import Cluster
-from tests.system.test_blocking_locks import is_idle
 from tests.waiting import HANG_S, wait_until
 from tests.wire import PUT
 

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import pytest
 
 from raftkv.protocol.users import SCRIPT, WRITE
-from tests.system.test_redis_auth import Secured, secured  # noqa: F401 - a fixture
+from tests.system.secured import Secured, secured  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.release, pytest.mark.cluster]
 

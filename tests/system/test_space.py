@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
@@ -18,7 +17,7 @@ from raftkv.client.controllers import Controllers
 from raftkv.client.kv import RaftKV
 from raftkv.client.tasks import gather_ordered
 from tests.system.cluster import Cluster, running, status_of
-from tests.system.engines import engine_bytes, misplaced
+from tests.system.engines import engine_bytes, misplaced, total_bytes
 from tests.waiting import HANG_S, wait_until
 
 MEGABYTES = 20
@@ -79,14 +78,6 @@ async def storm(cluster: Cluster, controllers: Controllers, changes: int, rng: r
             await arrived(cluster, controllers)
         else:
             await asyncio.sleep(0.3 * rng.random())
-
-
-def total_bytes(groups: Mapping[int, list[Path]]) -> int:
-    while True:
-        try:
-            return sum(engine_bytes(data_dir) for group in groups.values() for data_dir in group)
-        except FileNotFoundError:
-            continue  # a table went between the list and the look
 
 
 @pytest.mark.release

@@ -17,7 +17,7 @@ from raftkv.storage.rocks.manifest import read_listing
 from raftkv.storage.wal.format import SECTOR_BYTES
 from tests.chaos.faults import LOOK_S
 from tests.chaos.members import replace_in_place, replaceable_group
-from tests.storage.test_wal_recovery import batch_positions
+from tests.storage.wal_files import batch_positions
 from tests.system.damage import damage
 
 KINDS = ("bad_table", "bad_log", "bad_log_at_start", "bad_last_write", "garbled_new_write", "deleted_file")

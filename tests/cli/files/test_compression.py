@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import gzip
-import sys
 import tarfile
-from collections.abc import Callable
 
 import pytest
 from hypothesis import given
@@ -13,13 +11,7 @@ from hypothesis import strategies as st
 
 from raftkv.cli.files.compression import PART_BYTES_MAX, check_is_text, decompressor_of
 from raftkv.cli.files.records import Unreadable
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
-
-COMPRESS: dict[str, Callable[[bytes], bytes]] = {"gzip": gzip.compress, "zstd": zstd.compress}
+from tests.cli.files.compressors import COMPRESS, zstd
 
 
 def unpacked(data: bytes, part_bytes: int = 1 << 30) -> bytes:

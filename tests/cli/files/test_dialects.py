@@ -20,8 +20,8 @@ from raftkv.cli.files.dialects import (
 )
 from raftkv.cli.files.records import Record, Unreadable
 from raftkv.cli.output.forms import PAIRS
+from tests.cli.strategies import ANY
 
-ANY = st.one_of(st.binary(max_size=60), st.text(max_size=30).map(lambda text: text.encode("utf-8", "replace")))
 ENCODERS = {"tsv": encode_tsv, "text": encode_text}
 
 

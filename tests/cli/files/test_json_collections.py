@@ -9,7 +9,7 @@ import pytest
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.files.json_pairs import JsonRecords, Shape
 from raftkv.cli.files.records import Unreadable
-from tests.cli.commands.data.test_importing import run, stored
+from tests.cli.commands.data.transfer_rig import run, stored
 from tests.cli.fakes import Shell
 
 

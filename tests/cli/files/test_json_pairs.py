@@ -9,21 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.cli.files.json_pairs import JsonRecords, Shape, encode_jsonl
-from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.files.records import Unreadable
 from raftkv.cli.lines import LINE_BYTES_MAX
-from tests.cli.files.test_dialects import ANY
-
-
-def read(reader: JsonRecords, data: bytes, part_bytes: int = 1 << 30) -> list[Record]:
-    found: list[Record] = []
-    for at in range(0, len(data), part_bytes):
-        found += reader.feed(data[at : at + part_bytes])
-    return [*found, *reader.end()]
+from tests.cli.files.reading import read_json
+from tests.cli.strategies import ANY
 
 
 def pairs(shape: Shape, text: str, key: str = "key", value: str = "value") -> list[tuple[bytes, bytes | None]]:
-    whole = read(JsonRecords(shape, key, value), text.encode())
-    in_parts = read(JsonRecords(shape, key, value), text.encode(), 1)
+    whole = read_json(JsonRecords(shape, key, value), text.encode())
+    in_parts = read_json(JsonRecords(shape, key, value), text.encode(), 1)
     assert [record[:3] for record in in_parts] == [record[:3] for record in whole]
     return [(record.key, record.value) for record in whole]
 
@@ -33,7 +27,7 @@ def pairs(shape: Shape, text: str, key: str = "key", value: str = "value") -> li
 def test_any_bytes_come_back_from_one_line(key: bytes, value: bytes, expires: int | None) -> None:
     line = encode_jsonl(key, value, expires)
     assert b"\n" not in line
-    (record,) = read(JsonRecords(Shape.OBJECTS), line)
+    (record,) = read_json(JsonRecords(Shape.OBJECTS), line)
     assert (record.key, record.value, record.expires_ms) == (key, value, expires)
 
 
@@ -59,7 +53,7 @@ def test_values_of_other_programs(text: str, value: bytes | None) -> None:
 
 def test_objects_one_after_another_on_any_lines() -> None:
     text = '{"key": "a",\n "value": "1"}\n\n{"key": "b", "value": "2"} {"key": "c", "value": "3"}\n'
-    found = read(JsonRecords(Shape.OBJECTS), text.encode())
+    found = read_json(JsonRecords(Shape.OBJECTS), text.encode())
     assert [(record.key, record.line, record.lines_read) for record in found] == [
         (b"a", 1, 2),
         (b"b", 4, 3),  # c stands on the same line
@@ -85,14 +79,14 @@ def test_a_document_may_be_indented_or_minified(shape: Shape) -> None:
 
 def test_a_document_goes_on_at_a_line() -> None:
     text = b'{\n"a": "1",\n"b": "2", "c": "3",\n"d": "4"\n}\n'
-    found = read(JsonRecords(Shape.MEMBERS), text)
+    found = read_json(JsonRecords(Shape.MEMBERS), text)
     assert [record.lines_read for record in found] == [2, 2, 3, 4]
-    assert [record.key for record in read(JsonRecords(Shape.MEMBERS, from_line=3), text)] == [b"b", b"c", b"d"]
+    assert [record.key for record in read_json(JsonRecords(Shape.MEMBERS, from_line=3), text)] == [b"b", b"c", b"d"]
 
 
 def test_lines_before_the_first_may_hold_anything() -> None:
     text = b'{"key": "a"\nnonsense\n{"key": "c", "value": "3"}\n'
-    assert [record.key for record in read(JsonRecords(Shape.OBJECTS, from_line=3), text, 5)] == [b"c"]
+    assert [record.key for record in read_json(JsonRecords(Shape.OBJECTS, from_line=3), text, 5)] == [b"c"]
 
 
 @pytest.mark.parametrize(
@@ -123,7 +117,7 @@ def test_what_is_no_pair(shape: Shape, text: str, line: int, why: str) -> None:
     # Python 3.14 parses nesting until the stack is full, so a long text takes minutes if it comes byte by byte.
     for part_bytes in (1 + len(text) // 200, 1000, 1 << 30):
         with pytest.raises(Unreadable) as caught:
-            read(JsonRecords(shape), text.encode(), part_bytes)
+            read_json(JsonRecords(shape), text.encode(), part_bytes)
         assert why in str(caught.value)
         assert caught.value.line == line
 

@@ -2,30 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, encode_tsv
 from raftkv.cli.files.json_pairs import encode_jsonl
-from raftkv.cli.files.recognition import FirstPart, Stated, needs_more_rows, recognise
-from raftkv.cli.files.records import Misread, RecordReader, Unreadable
+from raftkv.cli.files.recognition import FirstPart, Stated, needs_more_rows
+from raftkv.cli.files.records import Misread, Unreadable
 from raftkv.cli.output.forms import PAIRS
-from tests.cli.files.test_dialects import ANY
-
-Found = list[tuple[bytes, bytes | None]]
-
-
-def recognised(part: FirstPart, stated: Stated, from_line: int = 1) -> tuple[RecordReader, str]:
-    return asyncio.run(recognise(part, stated, from_line))
-
-
-def read(text: bytes, stated: Stated = Stated(), *, has_mark: bool = False, from_line: int = 1) -> tuple[Found, str]:  # noqa: B008
-    reader, how = recognised(FirstPart(text, True, has_mark), stated, from_line)
-    return [record[:2] for record in [*reader.feed(text), *reader.end()] if record.value is not None], how
-
+from tests.cli.files.reading import Found, read, recognised
+from tests.cli.strategies import ANY
 
 STORES = st.dictionaries(ANY, ANY, max_size=5)
 

@@ -9,8 +9,7 @@ import pytest
 from raftkv.cli.files.json_pairs import JsonRecords, Shape
 from raftkv.cli.files.recognition import Stated
 from raftkv.cli.files.records import Unreadable
-from tests.cli.files import test_json_pairs
-from tests.cli.files.test_recognition import read
+from tests.cli.files.reading import read, read_json
 
 HEADER = {"cluster_id": 4321243988580248700, "member_id": 18373617905855807117, "revision": 5, "raft_term": 2}
 KVS = [
@@ -53,12 +52,12 @@ def test_an_empty_etcd_has_no_pairs() -> None:
 
 def test_what_is_not_imported_is_remarked_on() -> None:
     text = json.dumps({**ETCD, "more": True}).encode()
-    plain, lease, empty, more = test_json_pairs.read(JsonRecords(Shape.ETCD, store="etcd"), text, 1)
+    plain, lease, empty, more = read_json(JsonRecords(Shape.ETCD, store="etcd"), text, 1)
     assert not plain.remark
     assert "lease" in lease.remark
     assert "--keys-only" in empty.remark
     assert (more.value, "--limit" in more.remark) == (None, True)
-    entries = test_json_pairs.read(JsonRecords(Shape.ARRAY, store="consul"), json.dumps(CONSUL).encode())
+    entries = read_json(JsonRecords(Shape.ARRAY, store="consul"), json.dumps(CONSUL).encode())
     assert [entry.remark for entry in entries] == ["", "Consul flags are ignored", ""]
 
 

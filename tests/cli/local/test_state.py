@@ -6,7 +6,6 @@ import json
 import os
 import socket
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -18,6 +17,7 @@ from raftkv.cli.local import notes as local_notes
 from raftkv.cli.local import state as local_state
 from raftkv.cli.local.state import LocalProcess, is_running, load, new_state, save
 from raftkv.client.settings import local_controllers, local_data_dir
+from tests.cli.local.leftovers import sleeper
 from tests.ports import free_base_port
 
 
@@ -167,17 +167,6 @@ def test_each_directory_has_a_block_of_ports_of_its_own() -> None:
     every = list(local_state.base_ports(Path("/data/x")))
     assert len(set(every)) == len(every) == local_state.BASE_PORT_BLOCKS
     assert all(20_000 <= base <= 32_768 - local_state.PORTS for base in every)
-
-
-def sleeper(*words: str) -> subprocess.Popen[bytes]:
-    """A process that sleeps under this command line, which it has from the moment that it has run `exec`."""
-    process = subprocess.Popen(
-        [sys.executable, "-c", "import time; print(flush=True); time.sleep(60)", *words], stdout=subprocess.PIPE
-    )
-    assert process.stdout is not None
-    process.stdout.readline()
-    process.stdout.close()
-    return process
 
 
 def test_only_a_process_that_names_its_directory_is_ours(tmp_path: Path) -> None:

@@ -10,21 +10,13 @@ import pytest
 
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.local import cluster as local_cluster
-from raftkv.cli.local.state import LocalProcess, load, new_state
+from raftkv.cli.local.state import load, new_state
 from raftkv.cli.local.traces import Shape, find_processes, shape_of
 from tests.cli.clusters import LocalCluster, local_up, run
-from tests.cli.local.test_state import sleeper
+from tests.cli.local.leftovers import leave_log, sleeper
 from tests.ports import free_base_port
 
 SMALL = ("--groups", "1", "--replicas", "1", "--coordinators", "0")
-
-
-def leave_log(data_dir: Path, process: LocalProcess) -> None:
-    (data_dir / "logs").mkdir(exist_ok=True)
-    (data_dir / process.name).mkdir()
-    torn = "raftkv x is ready on 127.0.0.1:12026-12-22T19:47:39.671 INFO x: the group is formed, voters [0, 1, 2]"
-    lines = ["raftkv x is ready on 127.0.0.1:1", "stopped", f"raftkv x is ready on {process.addr}", "stopped", torn]
-    (data_dir / "logs" / f"{process.name}.log").write_text("\n".join(lines))
 
 
 def test_processes_are_found_by_their_logs_and_command_lines(tmp_path: Path) -> None:

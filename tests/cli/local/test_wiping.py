@@ -14,7 +14,7 @@ from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.local import cluster, wiping
 from raftkv.cli.local.state import new_state, save
 from raftkv.storage.disk import OsDisk
-from tests.cli.local.test_traces import leave_log
+from tests.cli.local.leftovers import leave_log
 
 
 @pytest.fixture

@@ -24,11 +24,11 @@ from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.oneshot import run_one
 from raftkv.cli.words import split_words
 from raftkv.client.settings import OUTPUTS
-from tests.cli.commands.admin.test_ctl import CONTROLLERS, healthy
+from tests.cli.commands.admin.statuses import CONTROLLERS, healthy
 from tests.cli.fakes import FakeValue, Shell
 from tests.cli.golden import agrees
+from tests.cli.scripts import run as run_script
 from tests.cli.shell.repl_rig import Rig, at_the_prompt
-from tests.cli.test_script import run as run_script
 
 KV_LINES = (
     "put new 1", "put greeting 1 --if-version 3", "put greeting 1 -o json",

@@ -7,7 +7,7 @@ import io
 import signal
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import BinaryIO, cast
@@ -140,3 +140,22 @@ async def at_the_prompt(
         finally:
             sys.stderr = stderr
             signal.signal(signal.SIGINT, before)
+
+
+PROMPT = "raftkv-kv c:1>"
+
+
+def play(
+    tmp_path: Path,
+    dialogue: Callable[[Rig], Awaitable[None]],
+    program: str = "raftkv-kv",
+    prepare: Callable[[Rig], None] = lambda rig: None,
+    **environment: str,
+) -> None:
+    """Run the dialogue in front of a shell, which has to end afterwards."""
+
+    async def run() -> None:
+        async with at_the_prompt(tmp_path, program, prepare, **environment) as rig:
+            await dialogue(rig)
+
+    asyncio.run(run())

@@ -10,8 +10,7 @@ import pytest
 
 from raftkv.cli.command_table import InTransaction
 from raftkv.protocol.errors import Timeout
-from tests.cli.shell.repl_rig import CTRL_C, ENTER, PASTE_BEGIN, PASTE_END, Rig
-from tests.cli.shell.test_repl import PROMPT, play
+from tests.cli.shell.repl_rig import CTRL_C, ENTER, PASTE_BEGIN, PASTE_END, PROMPT, Rig, play
 
 OPEN, ABORTED = "raftkv-kv c:1 (txn: 1)>", "raftkv-kv c:1 (txn aborted)>"
 

@@ -8,7 +8,7 @@ from prompt_toolkit.document import Document
 
 from raftkv.cli.programs import command_table
 from raftkv.cli.shell.highlighting import LineLexer, styled
-from tests.cli.shell.test_typed_line import LINES
+from tests.cli.strategies import LINES
 
 KV, CTL = command_table("raftkv-kv"), command_table("raftkv-ctl")
 

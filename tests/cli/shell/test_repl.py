@@ -9,7 +9,7 @@ import re
 import signal
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -29,32 +29,17 @@ from tests.cli.shell.repl_rig import (
     ENTER,
     PASTE_BEGIN,
     PASTE_END,
+    PROMPT,
     RIGHT,
     TAB,
     Rig,
     at_the_prompt,
+    play,
 )
 
-PROMPT = "raftkv-kv c:1>"
 UNSETTLED = "the write may have been applied, or may still be; read before retrying"
 
 PUT_OPTIONS = "[--if-version N] [--ttl TIME] [--keep-ttl]"
-
-
-def play(
-    tmp_path: Path,
-    dialogue: Callable[[Rig], Awaitable[None]],
-    program: str = "raftkv-kv",
-    prepare: Callable[[Rig], None] = lambda rig: None,
-    **environment: str,
-) -> None:
-    """Run the dialogue in front of a shell, which has to end afterwards."""
-
-    async def run() -> None:
-        async with at_the_prompt(tmp_path, program, prepare, **environment) as rig:
-            await dialogue(rig)
-
-    asyncio.run(run())
 
 
 @pytest.mark.long

@@ -11,11 +11,11 @@ from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.programs import command_table
 from raftkv.cli.shell.typed_line import TypedCommand, begin_word, typed_commands
 from raftkv.cli.words import UnfinishedQuote, WordError, split_words
+from tests.cli.strategies import LINES
 
 KV = command_table("raftkv-kv")
 CTL = command_table("raftkv-ctl")
 
-LINES = st.text(alphabet="ab 'x\"\\\\nr0tf1-#|=\t", max_size=30)
 COMMANDS = st.lists(
     st.sampled_from(
         ["put", "GET", "scan", "k", "-", "--", "-5", "--limit", "5", "--limit=5", "-ojson", "-o", "json", "x"]

@@ -50,9 +50,9 @@ from tests.client.fakes import (
     reset,
     with_cluster,
 )
+from tests.client.interrupts import interrupt_caller, interrupt_when
 from tests.client.served import Held, Served
-from tests.client.test_sync import interrupt_caller, interrupt_when
-from tests.client.test_threads import start
+from tests.client.threads import start
 from tests.protocol.certificates import Authority, needs_openssl
 from tests.protocol.reloading import Clock, Pki, install
 from tests.virtual import NEVER_S

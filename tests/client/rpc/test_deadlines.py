@@ -12,8 +12,7 @@ from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, Timeout
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.transport.channel import Channel
-from tests.client.fakes import FakeCluster, Rule, drop, on_verb, refusing, with_cluster
-from tests.client.test_kv import client, key_of
+from tests.client.fakes import FakeCluster, Rule, client, drop, key_of, on_verb, refusing, with_cluster
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.client.rpc import searches
 from raftkv.protocol.errors import NotLeader, Timeout, WrongGroup
 from raftkv.protocol.messages import Verb
-from tests.client.fakes import FakeCluster, drop, first, on_verb, refusing, with_cluster
-from tests.client.rpc.test_routing import keys_of_shard
+from tests.client.fakes import FakeCluster, drop, first, keys_of_shard, on_verb, refusing, with_cluster
 from tests.virtual import now
 from tests.wire import ReadOp
 

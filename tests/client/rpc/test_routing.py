@@ -24,6 +24,7 @@ from tests.client.fakes import (
     apply_and_drop,
     drop,
     first,
+    keys_of_shard,
     on_verb,
     refusing,
     with_cluster,
@@ -34,10 +35,6 @@ from tests.virtual import ROUND_TRIP_S, about, now
 
 def client(cluster: FakeCluster, timeout_s: float = 10.0, **options: Any) -> RaftKV:
     return RaftKV(cluster.addresses, timeout_s=timeout_s, rng=random.Random(1), **options)
-
-
-def keys_of_shard(shard: int, shards: int = 4) -> list[bytes]:
-    return [key for key in (b"key%d" % n for n in range(100)) if shard_of(key, shards) == shard]
 
 
 def test_concurrent_requests_share_one_fetch_of_the_map() -> None:

@@ -13,7 +13,7 @@ from raftkv.sim.cluster import Group, shards_of
 from raftkv.sim.process import DaemonProcess
 from tests.acceptance.kv_rig import Clerk
 from tests.acceptance.rigs import NO_LIMIT
-from tests.daemons.shardkv.test_losses import KEYS, SHARDS, LossRig
+from tests.daemons.shardkv.loss_rig import KEYS, SHARDS, LossRig
 
 __all__ = ["KEYS", "LOG_BYTES", "SHARDS", "WatchRig", "Watcher", "by_shard", "watches_of"]
 

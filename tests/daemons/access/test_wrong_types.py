@@ -6,8 +6,8 @@ import pytest
 
 from raftkv.protocol.errors import ConnectionLost
 from raftkv.protocol.messages import Verb
+from tests.daemons.access.requests import bodies, samples
 from tests.daemons.access.rig import KEY, SecureRig, daemon_of
-from tests.daemons.access.test_operations import bodies, samples
 
 
 @pytest.mark.long

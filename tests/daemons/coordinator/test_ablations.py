@@ -16,8 +16,8 @@ from tests.daemons.coordinator.ablations import (
     one_vote_is_enough,
     the_first_yes_commits,
 )
+from tests.daemons.coordinator.random_transactions import run
 from tests.daemons.coordinator.rig import LOGGED_LEVEL
-from tests.daemons.coordinator.test_random_transactions import run
 from tests.patching import Patch, is_crash
 
 SEEDS = 12

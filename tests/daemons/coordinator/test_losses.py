@@ -10,27 +10,17 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, BadRequest
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.replies.transactions import State
-from raftkv.sim.cluster import COORDINATORS_GID
 from raftkv.sim.invariants import GroupInvariants
 from raftkv.sim.process import DaemonProcess
 from raftkv.storage.memory import MemoryBacking
-from tests.daemons.coordinator.rig import LOGGED_LEVEL, Part, TxnClient, TxnRig, both_levels, check_outcome
-from tests.wire import TXN_DECIDE, TXN_PREPARE
-
-OTHERS_GID = 77
+from tests.daemons.coordinator.losses import OTHERS_GID, give_up, prepare
+from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels, check_outcome
+from tests.wire import TXN_DECIDE
 
 
 def lose(rig: TxnRig) -> None:
     for process in rig.coordinators.processes:
         process.kill()
-
-
-def give_up(client: TxnClient, gid: int = COORDINATORS_GID) -> int:
-    """Declare the coordinators lost. Return how many transactions were in doubt."""
-    admin = client.clerk.controllers
-    forecast = client.do(admin.foresee_loss([gid], role="coordinator"))
-    client.do(admin.give_up_lost(forecast))
-    return int(forecast.in_doubt)
 
 
 def bootstrap_again(rig: TxnRig) -> None:
@@ -113,16 +103,6 @@ def test_live_coordinators_cannot_be_declared_lost() -> None:
         rig.sleep(1.0)
         with pytest.raises(BadRequest, match=r"coordinator group 1 responds at .*, so its disks are not all lost"):
             give_up(client)
-
-
-def prepare(rig: TxnRig, client: TxnClient) -> tuple[bytes, list[Part]]:
-    """Have two groups prepare a transaction of other coordinators."""
-    txid = client.txid()
-    parts = rig.part(dict.fromkeys(rig.keys(), b"new"))
-    for part in parts:
-        gid = rig.group_of_shard(part[0]).gid
-        assert client.do(client.txn(gid, [TXN_PREPARE, txid, OTHERS_GID, 1, [part]])) == [0, 1]
-    return txid, parts
 
 
 @pytest.mark.long

@@ -26,8 +26,8 @@ from tests.daemons.coordinator.ablations import (
     parked_requests_are_dropped,
     waiting_transactions_are_unlimited,
 )
+from tests.daemons.coordinator.random_transactions import ListClient, check
 from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels
-from tests.daemons.coordinator.test_random_transactions import ListClient, check
 from tests.patching import is_crash
 from tests.seeds import seeds
 from tests.wire import CoordinateOp

@@ -12,7 +12,7 @@ import uvloop
 
 from raftkv.daemons.metrics import http_server
 from raftkv.daemons.metrics.http_server import CONNECTIONS_MAX, REQUEST_BYTES_MAX, Answer, HttpServer
-from tests.protocol.transport.test_connection import noticed_after_s
+from tests.protocol.transport.keepalive import noticed_after_s
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S
 

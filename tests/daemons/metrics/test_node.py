@@ -27,7 +27,7 @@ from raftkv.storage.disk import OsDisk
 from tests.cli.clusters import run
 from tests.ports import free_base_port, free_port
 from tests.system.cluster import Process
-from tests.system.test_metrics import fetch, scrape, total
+from tests.system.scraping import fetch, scrape, total
 from tests.virtual import run_virtual
 from tests.waiting import HANG_S, wait_until
 

@@ -9,7 +9,7 @@ import pytest
 from raftkv.daemons.redis.connection import RedisConnection
 from raftkv.protocol.limits import WRITE_HIGH_WATER_BYTES
 from tests.daemons.redis.rig import FakeTransport, RedisRig, many, on_a_leader
-from tests.protocol.transport.test_connection import noticed_after_s
+from tests.protocol.transport.keepalive import noticed_after_s
 from tests.system.resp import packed
 from tests.wire import PUT
 

@@ -22,7 +22,7 @@ from raftkv.protocol.errors import Timeout, TooLarge
 from raftkv.protocol.users import CHANNEL, READ, SCRIPT
 from tests.client.contention import ContentionRig
 from tests.daemons.redis.rig import _interpreter
-from tests.daemons.redis.test_contention import Gateway
+from tests.daemons.redis.transaction_rig import Gateway
 from tests.virtual import now, run_virtual
 
 WARM_UP = b"for i = 1, %d do redis.call('get', 'w' .. i) end " % SMALL_FETCHES_MAX

@@ -28,7 +28,7 @@ from raftkv.protocol.users import READ, SCRIPT, WRITE, Mode
 from tests.client.contention import ContentionRig
 from tests.daemons.redis.auth_rig import AuthRig, with_users
 from tests.daemons.redis.rig import admitted, decoded
-from tests.daemons.redis.test_contention import Gateway, _set
+from tests.daemons.redis.transaction_rig import Gateway, _set
 from tests.virtual import now, run_virtual
 
 USERS = {"owner": {b"": SCRIPT, b"k": WRITE}, "reader": {b"": SCRIPT, b"k": READ, b"own": WRITE}}

@@ -11,8 +11,8 @@ import pytest
 
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, TooLarge, Unavailable
 from tests.daemons.redis.auth_rig import Client
+from tests.daemons.redis.notification_rig import Node
 from tests.daemons.redis.rig import RedisRig, on_a_leader
-from tests.daemons.redis.test_notifications import Node
 
 LOADING = "LOADING nothing was applied; try again"
 Connect = Callable[[RedisRig], Client]

@@ -11,7 +11,7 @@ from importlib.util import resolve_name
 import pytest
 
 from raftkv.daemons import redis
-from tests.test_import_circles import MODULES
+from tests.sources import MODULES
 
 PACKAGE = redis.__name__
 LAYERS = re.findall(r"^ +(\w+)/?  +\S", redis.__doc__ or "", re.MULTILINE)

@@ -19,8 +19,8 @@ from raftkv.protocol.requests.cluster import AddReplica, RemoveReplica, ReplaceR
 from raftkv.raft.core import Raft
 from raftkv.raft.entry import Entry
 from raftkv.raft.membership import Plan
+from tests.raft.member_changes import admit, is_done, led_by, memberships
 from tests.raft.network import Cluster
-from tests.raft.test_plans import admit, is_done, led_by, memberships
 from tests.virtual import run_virtual
 
 LEADER = 1

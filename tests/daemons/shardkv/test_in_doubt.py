@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 from raftkv.daemons.shardkv import in_doubt
-from tests.machines.group.test_participants import ONE, S1, S2, TWO, A, B, group, part
+from tests.machines.group.participant_rig import ONE, S1, S2, TWO, A, B, group, part
 from tests.wire import TXN_DECIDE, TXN_VOTE, CoordinateOp
 
 

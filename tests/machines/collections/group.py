@@ -16,7 +16,7 @@ from raftkv.machines.records import Found
 from raftkv.machines.rows import KIND_CHANGE_LIST
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
-from tests.machines.group.test_moves import KEYS, SHARD, Group
+from tests.machines.group.move_rig import KEYS, SHARD, Group
 from tests.machines.support import Client
 from tests.wire import IMPORT_INSTALL, OPERATE, PURGE, REAP, TXN_COMMIT, TXN_DECIDE, TXN_PREPARE
 

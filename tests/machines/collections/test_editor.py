@@ -16,15 +16,9 @@ from raftkv.machines.collections.operations import Operation, score_bound
 from raftkv.machines.collections.pages import ELEMENT_WORK_BYTES, Budget
 from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.limits import VALUE_BYTES_MAX
-from tests.machines.collections.stored import FIRST_ID, LAST_ID, READ_ALL, Stored, pairs, with_equal_crcs
+from tests.machines.collections.shapes import SHAPES, adding
+from tests.machines.collections.stored import FIRST_ID, LAST_ID, READ_ALL, Stored, pairs
 
-SHAPES: dict[str, Callable[[int], bytes]] = {
-    "short": lambda n: b"%d" % n if n else b"",
-    "mixed": lambda n: (b"%d" % n).ljust([1, 30, 300, 5_000][n % 4], b"."),
-    "common prefix": lambda n: b"p" * 1_500 + b"%d" % n,
-    "prefixes of each other": lambda n: b"\x00" * n,
-    "equal CRCs": with_equal_crcs,
-}
 SCORES = [-math.inf, -1.5, 0.0, 0.0, 0.0, 5e-324, 1.0, 2.0, 1e300, math.inf]
 Step = tuple[Operation, Any]
 
@@ -211,13 +205,6 @@ def test_a_collection_behaves_as_its_model(model_class: type[Model], shape: str,
         if command % 10 == 0:
             model.check(stored.contents(model.kind))
     model.check(stored.contents(model.kind))
-
-
-def adding(kind: int, elements: list[bytes]) -> list[Operation]:
-    if kind == op.STREAM:
-        return [[op.STREAM_ADD, op.NEXT_ID, FIRST_ID, -1, FIRST_ID, 0, b"", element] for element in elements]
-    second = {op.HASH: [b"v"], op.SORTED_SET: [1.0]}.get(kind, [])
-    return operations_adding(kind, [item for element in elements for item in (element, *second)])
 
 
 def filled(kind: int, count: int) -> Stored:

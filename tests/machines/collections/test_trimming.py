@@ -14,8 +14,8 @@ from raftkv.machines.results import TOO_LARGE
 from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.levels import REBUILD_LEVEL
 from tests.machines.collections.group import KEY, Kv, write_of
+from tests.machines.collections.shapes import SHAPES, adding
 from tests.machines.collections.stored import FIRST_ID, READ_ALL, Stored
-from tests.machines.collections.test_editor import SHAPES, adding
 
 KINDS = [op.LIST, op.SORTED_SET, op.STREAM]
 

@@ -12,7 +12,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol import errors
 from raftkv.protocol.replies.losses import Loss, Losses
-from tests.machines.group.test_moves import KEYS, SHARD, Group, owned_by
+from tests.machines.group.move_rig import KEYS, SHARD, Group, owned_by
 from tests.machines.support import Client, Controllers, check_config, config_command, past_owners, read_key
 from tests.wire import CONFIG_LOST, LOSE, PUT, REGISTER
 

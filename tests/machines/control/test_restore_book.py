@@ -2,30 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from raftkv.machines.results import BAD_REQUEST, OK
 from tests import wire as op
-from tests.machines.support import Controllers
-
-FLOOR_MS = 1 << 31
-BACKUP = b"b" * 16
-
-
-class Restoring(Controllers):
-    """Controllers that have begun restore 1, and are restarted after each command."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.machine.set_level(1)
-        self.join(1, 2)
-        self.tick(500)
-        assert self.send(op.RESTORE_BEGIN, BACKUP, FLOOR_MS) == [OK, 1]
-
-    def send(self, number: int, *fields: Any) -> list[Any]:
-        result = self.run_one(self.client.command(number, *fields, shard=-1, stamp_ms=self.machine.map_time_ms))
-        self.machine.load(self.engine)
-        return result
+from tests.machines.control.restore_rig import BACKUP, FLOOR_MS, Restoring
 
 
 def test_the_shard_map_cannot_change_during_a_restore() -> None:

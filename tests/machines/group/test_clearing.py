@@ -10,7 +10,7 @@ import pytest
 from raftkv.machines.group import clearing
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
-from tests.machines.group.test_moves import KEYS, LIST_LOST, SHARD, Group
+from tests.machines.group.move_rig import KEYS, LIST_LOST, SHARD, Group
 from tests.machines.support import Client
 from tests.wire import CLEAR, DELETE_IF, PUT, TXN_COMMIT, TXN_LOCK, TXN_PREPARE
 

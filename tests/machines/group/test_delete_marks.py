@@ -12,7 +12,7 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.group import delete_marks
 from raftkv.machines.slots import shard_of
 from tests.machines.collections.group import KEY, SHARD, Kv
-from tests.machines.group.test_moves import KEYS
+from tests.machines.group.move_rig import KEYS
 from tests.wire import CLEAR, DELETE, DELETE_SLICE, PUT, PUT_EXPIRING, SET
 
 UNRELATED = [key for key in (b"{%s}%d" % (KEY, number) for number in range(3_000)) if shard_of(key, 10) == SHARD]

@@ -18,7 +18,7 @@ from raftkv.machines.rows import KIND_EXPIRY, TIME_KEY, meta_key
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.limits import NUMBER_MAX
-from tests.machines.group.test_moves import KEYS, SHARD, Group
+from tests.machines.group.move_rig import KEYS, SHARD, Group
 from tests.machines.support import Client, kv_replica, read_key
 from tests.machines.support import Replica as AnyReplica
 from tests.wire import (

@@ -3,52 +3,15 @@
 import pytest
 
 from raftkv.machines.group import range_checks
-from raftkv.machines.group.history import position_after
 from raftkv.machines.rules import refuse_parts
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
 from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX, TXN_RANGES_MAX
 from raftkv.protocol.parts import Part, ScannedRange
-from raftkv.protocol.requests.reads import CheckRange
 from tests import wire as op
-from tests.machines.group.test_moves import SHARD
-from tests.machines.group.test_ranges import KEYS, TXID, Filled
-
-OTHER = make_txid(0, b"87654321")
-NEW, OUTSIDE = KEYS[2], KEYS[6]
-SCANNED = [KEYS[1], KEYS[3]]
-RANGE = [b"key-", KEYS[1], KEYS[5]]
-
-
-class Scanning(Filled):
-    """A group in which a transaction has scanned RANGE."""
-
-    def __init__(self):
-        super().__init__([KEYS[0], *SCANNED])
-        self.machine.shards.history.floor = position_after(self.index)
-        self.scan()
-
-    def scan(self):
-        page = self.read(*RANGE[1:], shards=[SHARD])
-        self.origin = page.origin
-        reads = [list(pair) for pair in zip(page.keys, page.versions, strict=True)]
-        self.part = [SHARD, reads, [], [[*RANGE, len(reads)]]]
-
-    def write(self, number, *fields):
-        return self.run_one(self.client.command(number, *fields))
-
-    def put(self, key):
-        return self.write(op.PUT, key, b"new", None)[0]
-
-    def vote(self, txid=OTHER):
-        return self.run_one([op.TXN_VOTE, txid, 9, 1, [SHARD, 0], [self.part]])
-
-    def commit(self, txid=OTHER):
-        return self.run_one([op.TXN_COMMIT, txid, [self.part]])
-
-    def check(self, shards=(SHARD,)):
-        return self.machine.participants.ranges.check(CheckRange(0, SHARD, *RANGE, list(shards), tuple(self.origin)))
+from tests.machines.group.move_rig import SHARD
+from tests.machines.group.range_rig import KEYS, NEW, OTHER, OUTSIDE, RANGE, TXID, Scanning
 
 
 @pytest.fixture

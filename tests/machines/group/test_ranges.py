@@ -19,44 +19,14 @@ from raftkv.protocol import errors
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.replies.watches import DELETE
 from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, Range
-from raftkv.storage.engine import Overlay, Reach
+from raftkv.storage.engine import Overlay
 from raftkv.storage.memory import MemoryEngine
 from tests import wire as op
-from tests.machines.group import test_moves
-from tests.machines.group.test_moves import SHARD, Group
+from tests.machines.group.move_rig import SHARD
+from tests.machines.group.range_rig import ALL, KEYS, TXID, Filled, stop_at
 from tests.machines.support import Client
 from tests.protocol.request_samples import decoded
 from tests.wire import ReadOp
-
-TXID = make_txid(0, b"12345678")
-ALL = sorted(b"key-%d" % number for number in range(400))
-KEYS = sorted(test_moves.KEYS)
-"""Those in SHARD."""
-
-
-class Filled(Group):
-    """A group at cluster version 3 that has the `keys`. Group 2 may import SHARD."""
-
-    def __init__(self, keys: list[bytes] = ALL) -> None:
-        super().__init__(1, 1, 2)
-        self.machine.set_level(3)
-        self.client = Client(1)
-        self.run(*(self.client.command(op.PUT, key, b"v", None) for key in keys))
-
-    def read(self, low: bytes = b"", high: bytes | None = None, **fields: Any) -> RangePage:
-        request = replace(Range(0, 0, b"key-", low, high, list(range(10)), 1000, 1 << 20, 0), **fields)
-        return self.machine.range_reads.read(self.engine, replace(request, shard=request.shards[0]))
-
-    def slice(self, low: Any = b"", rows_max: Any = 512, prefix: Any = b"key-", high: Any = None) -> list[Any]:
-        return self.client.command(op.DELETE_SLICE, prefix, low, high, rows_max, shard=SHARD)
-
-    def delete(self, low: bytes = b"", rows_max: int = 512) -> Any:
-        return self.run_one(self.slice(low, rows_max))[1]
-
-    def prepare(self, read: list[bytes], written: list[bytes]) -> None:
-        reads = [[key, self.machine.reads.get(self.engine, SHARD, key).version] for key in read]
-        assert self.run_one([op.TXN_PREPARE, TXID, 9, 1, [[SHARD, reads, [[key, b"w"] for key in written]]]])[0] == 0
-
 
 # ---- RANGE
 
@@ -256,12 +226,6 @@ def test_malformed_slice_deletes_nothing(fields: Any) -> None:
 
 
 # ---- among deleted rows
-
-
-def stop_at(group: Filled, key: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make the engine report too many deleted rows before this key of SHARD."""
-    stop = keyspace.locate(group.machine.shards.serving[SHARD], key)
-    monkeypatch.setattr(group.engine, "reach", lambda start, end, *_: Reach(stop if start < stop < end else None, 0))
 
 
 def test_range_ends_where_the_engine_stops_without_waiting_for_later_locks(monkeypatch: pytest.MonkeyPatch) -> None:

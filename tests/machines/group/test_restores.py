@@ -15,7 +15,7 @@ from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import WrongGroup
 from tests import wire as op
-from tests.machines.control.test_restore_book import BACKUP, FLOOR_MS, Restoring
+from tests.machines.control.restore_rig import BACKUP, FLOOR_MS, Restoring
 from tests.machines.streams import spoil
 from tests.machines.support import Client, Replica, config_command, kv_replica, one_group, read_key
 

@@ -16,7 +16,7 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Locked
 from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.raft.entry import EntryKind
-from tests.machines.group.test_participants import NOW_MS, ONE, S1, S2, SHARDS, TWO, A, B, part, prepare, value
+from tests.machines.group.participant_rig import NOW_MS, ONE, S1, S2, SHARDS, TWO, A, B, part, prepare, value
 from tests.machines.support import Replica, addresses_of, kv_replica, map_time_command, outcome_in
 from tests.wire import TXN_ABORT, TXN_COMMIT, TXN_DECIDE, TXN_PROBE, TXN_RESOLVE, TXN_SWEEP, TXN_VOTE
 

@@ -17,7 +17,7 @@ from raftkv.protocol.requests.reads import KEYS_ONLY
 from raftkv.protocol.requests.watches import WatchPoll
 from raftkv.storage.engine import Reach
 from tests import wire as op
-from tests.machines.group.test_history import Group, commit, put
+from tests.machines.group.history_rig import Group, commit, put
 
 TAGS = [next(tag for tag in (b"{%d}" % n for n in range(99)) if shard_of(tag, 2) == shard) for shard in (0, 1)]
 A0, A1, B0 = b"a" + TAGS[0], b"a" + TAGS[1], b"b" + TAGS[0]

@@ -14,6 +14,7 @@ from raftkv.protocol.frames import FrameParser, encode_frame
 from raftkv.protocol.limits import HELLO_BYTES_MAX, WRITE_HIGH_WATER_BYTES
 from raftkv.protocol.transport.connection import Connection, Server
 from tests.protocol.loops import both_loops, run, until
+from tests.protocol.transport.keepalive import noticed_after_s
 
 
 class Accepting:
@@ -75,15 +76,6 @@ def test_a_vanished_peer_is_noticed_after_five_minutes() -> None:
         server.close()
 
     asyncio.run(script())
-
-
-def noticed_after_s(sock: socket.socket) -> int:
-    """How long a connection lasts whose other end has vanished; 0 if it never times out."""
-    idle_s, probe_s, probes = (
-        sock.getsockopt(socket.IPPROTO_TCP, option)
-        for option in (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT)
-    )
-    return sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE) and idle_s + probe_s * probes
 
 
 async def raw(port: int, data: bytes, *, until_closed: bool = True) -> bytes:

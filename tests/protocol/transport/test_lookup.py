@@ -20,7 +20,7 @@ from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.lookup import look_up
 from tests.cli.clusters import clean_environment
 from tests.protocol.loops import both_loops, run
-from tests.protocol.transport.test_channel import Daemon, echo
+from tests.protocol.transport.fake_daemon import Daemon, echo
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S
 

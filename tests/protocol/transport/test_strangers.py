@@ -14,7 +14,7 @@ from raftkv.protocol.transport import strangers as module
 from raftkv.protocol.transport.connection import Connection
 from raftkv.protocol.transport.strangers import BUDGET_S, BUDGET_S_MAX, CONNECTION_BYTES, READ_BYTES, Strangers
 from tests.protocol.loops import run
-from tests.protocol.test_tls import Wire
+from tests.protocol.tls_rig import Wire
 
 TLS_BYTES = 200_000
 

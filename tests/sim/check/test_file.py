@@ -16,10 +16,10 @@ from raftkv.sim.check.one_key import by_key, check_key
 from raftkv.sim.check.report import describe, explain_key, first_failing, timeline, until, without_needless_reads
 from raftkv.sim.check.screen import screen
 from raftkv.sim.check.verdict import Deadline, Result
+from tests.sim.check.anomalies import ANOMALIES
+from tests.sim.check.anomalies import BAD as TRANSACTION_ANOMALIES
 from tests.sim.check.build import KEY, OPEN, append, cas, cas_refused, delete, failed, get, put, put_refused, txn
 from tests.sim.check.generate import Shape, random_history
-from tests.sim.check.test_screen import ANOMALIES
-from tests.sim.check.test_transactions import BAD as TRANSACTION_ANOMALIES
 
 GOOD = [put(b"a;", 1, 2), get(b"a;", 3, 4)]
 STALE = [put(b"a;", 1, 2), put(b"b;", 3, 4), get(b"a;", 5, 6)]

@@ -11,53 +11,9 @@ from raftkv.sim.check.one_key import by_key, check_key
 from raftkv.sim.check.screen import screen
 from raftkv.sim.check.tokens import Tokens, prefix_free, show
 from raftkv.sim.check.verdict import Deadline, Result
-from tests.sim.check.build import KEY, OPEN, append, cas, cas_refused, delete, failed, get, put
+from tests.sim.check.anomalies import ANOMALIES
+from tests.sim.check.build import KEY, OPEN, append, delete, failed, get, put
 from tests.sim.check.generate import Shape, random_history
-
-ANOMALIES: dict[str, tuple[str, list[Operation]]] = {
-    "nobody wrote it": ("phantom", [put(b"a;", 1, 2), get(b"b;", 3, 4)]),
-    "part of a token": ("phantom", [put(b"a;", 1, 2), get(b"a", 3, 4)]),
-    "empty": ("phantom", [put(b"a;", 1, 2), get(b"", 3, 4)]),
-    "only a failed write wrote it": ("phantom", [failed(b"a;", 1, 2), get(b"a;", 3, 4)]),
-    "a put as if appended": ("phantom", [put(b"a;", 1, 2), put(b"b;", 1, 2), get(b"a;b;", 3, 4)]),
-    "cas found what was never there": ("phantom", [put(b"a;", 1, 2), cas(b"x;", b"b;", 3, 4)]),
-    "refused cas found what was never there": ("phantom", [put(b"a;", 1, 2), cas_refused(b"b;", 3, 4, found=b"c;")]),
-    "twice in one value": ("duplicate", [append(b"a;", 1, 2), get(b"a;a;", 3, 4)]),
-    "in two values": (
-        "duplicate",
-        [put(b"a;", 1, 9), put(b"b;", 1, 9), append(b"c;", 1, 9), get(b"a;c;", 1, 9), get(b"b;c;", 1, 9)],
-    ),
-    "two orders": (
-        "fork",
-        [put(b"x;", 1, 9), append(b"a;", 1, 9), append(b"b;", 1, 9), get(b"x;a;b;", 1, 9), get(b"x;b;a;", 1, 9)],
-    ),
-    "seen before its call": ("future-read", [get(b"a;", 1, 2), put(b"a;", 3, 4)]),
-    "unknown, and seen before its call": ("future-read", [get(b"a;", 1, 2), put(b"a;", 3, OPEN)]),
-    "appended after what follows it": (
-        "order-against-real-time",
-        [append(b"a;", 1, 2), append(b"c;", 3, 4), append(b"b;", 5, 6), get(b"a;b;c;", 7, 8)],
-    ),
-    "overwritten": ("stale-read", [put(b"a;", 1, 2), put(b"b;", 3, 4), get(b"a;", 5, 6)]),
-    "overwritten, as a reader knew": (
-        "stale-read",
-        [put(b"a;", 1, 2), put(b"b;", 3, OPEN), get(b"b;", 4, 5), get(b"a;", 6, 7)],
-    ),
-    "deleted": ("stale-read", [put(b"a;", 1, 2), delete(True, 3, 4), get(b"a;", 5, 6)]),
-    "shorter than before": (
-        "stale-read",
-        [append(b"a;", 1, 2), append(b"b;", 3, 9), get(b"a;b;", 4, 5), get(b"a;", 6, 7)],
-    ),
-    "append is missing": (
-        "lost-write",
-        [put(b"a;", 1, 2), append(b"b;", 3, 4), append(b"c;", 5, 6), get(b"a;c;", 7, 8)],
-    ),
-    "nothing is left": ("lost-write", [put(b"a;", 1, 2), get(None, 3, 4)]),
-    "refused because absent": ("lost-write", [put(b"a;", 1, 2), cas_refused(b"a;", 3, 4, 0)]),
-    "one version twice": ("version-conflict", [put(b"a;", 1, 9, 4), put(b"b;", 1, 9, 4)]),
-    "two values at one version": ("version-conflict", [put(b"a;", 1, 9, 4), get(b"b;", 1, 9, 4), put(b"b;", 1, 9)]),
-    "versions fall": ("version-order", [put(b"a;", 1, 2, 4), put(b"b;", 3, 4, 3)]),
-    "read before its version was made": ("version-order", [get(b"a;", 1, 2, 4), put(b"a;", 3, 4, 4)]),
-}
 
 
 @pytest.mark.parametrize("case", ANOMALIES)

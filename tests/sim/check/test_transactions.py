@@ -13,6 +13,7 @@ from raftkv.sim.check.history import Operation, Status, Step, decode, encode
 from raftkv.sim.check.transactions import check_transactions
 from raftkv.sim.check.verdict import Result
 from tests.seeds import some
+from tests.sim.check.anomalies import BAD
 from tests.sim.check.build import OPEN, txn
 from tests.sim.check.generate import random_transactions
 from tests.sim.check.naive import naive_serializable
@@ -28,31 +29,6 @@ GOOD: dict[str, list[Operation]] = {
     "aborted": [txn("x+1", 1, 2, Status.FAIL), txn("x=", 3, 4)],
     "appends that nobody saw": [txn("x+1", 1, 2), txn("x+2", 1, 2), txn("y+1", 3, 4)],
     "the same element of an aborted attempt": [txn("x+1", 1, 2, Status.FAIL), txn("x+1", 3, 4), txn("x=1", 5, 6)],
-}
-
-BAD: dict[str, tuple[str, list[Operation]]] = {
-    "dirty write": ("G0", [txn("x+1 y+1", 1, 9), txn("x+2 y+2", 1, 9), txn("x=12", 1, 9), txn("y=21", 1, 9)]),
-    "dirty write against real time": ("G0-realtime", [txn("x+1", 1, 2), txn("x+2", 3, 4), txn("x=21", 1, 9)]),
-    "aborted read": ("G1a", [txn("x+1", 1, 2, Status.FAIL), txn("x=1", 1, 9)]),
-    "intermediate read": ("G1b", [txn("x+1 x+2", 1, 9), txn("x=1", 1, 9)]),
-    "circular information": ("G1c", [txn("x+1 y=1", 1, 9), txn("y+1 x=1", 1, 9)]),
-    "read before it was written": ("G1c-realtime", [txn("x=1", 1, 2), txn("x+1", 3, 4)]),
-    "read skew": ("G-single", [txn("x+1 y+1", 1, 9), txn("x=1 y=", 1, 9)]),
-    "lost update": ("G-single", [txn("x= x+1", 1, 9), txn("x= x+2", 1, 9), txn("x=12", 1, 9)]),
-    "stale read": ("G-single-realtime", [txn("x+1", 1, 2), txn("x=", 3, 4)]),
-    "lost append": ("G-single-realtime", [txn("x+1", 1, 2), txn("x+2", 3, 4), txn("x=1", 5, 6)]),
-    "write skew": ("G2", [txn("x= y+1", 1, 9), txn("y= x+1", 1, 9)]),
-    "long fork": ("G2", [txn("x+1", 1, 9), txn("y+1", 1, 9), txn("x=1 y=", 1, 9), txn("x= y=1", 1, 9)]),
-    "order against real time": ("G2-realtime", [txn("y+1", 1, 2), txn("x=", 3, 4), txn("x+1 y=", 1, 9)]),
-    "disagrees with itself": ("internal", [txn("x+1", 1, 2), txn("x= x=1", 1, 9)]),
-    "doesn't see its own append": ("internal", [txn("x+1 x=", 1, 9)]),
-    "own appends in another order": ("internal", [txn("x+1 x+2", 1, 2), txn("x=21", 3, 4)]),
-    "first own append lost": ("internal", [txn("x+1 x+2", 1, 2), txn("x=2", 3, 4)]),
-    "nobody appended": ("phantom", [txn("x=7", 1, 2)]),
-    "twice": ("duplicate-elements", [txn("x+1", 1, 2), txn("x=11", 3, 4)]),
-    "two orders": ("incompatible-order", [txn("x+1", 1, 9), txn("x+2", 1, 9), txn("x=12", 1, 9), txn("x=21", 1, 9)]),
-    "half of an unknown one": ("G-single", [txn("x+1 y+1", 1, OPEN), txn("x=1 y=", 2, 3)]),
-    "unknown, seen before its call": ("G1c-realtime", [txn("x=1", 1, 2), txn("x+1", 3, OPEN)]),
 }
 
 

@@ -3,28 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 from typing import Any
 
 import pytest
 
-from raftkv.cli.command_table import parse
 from raftkv.cli.commands.admin.status.command import cluster_health
 from raftkv.cli.exit_codes import ExitCode, UsageError
-from raftkv.cli.oneshot import execute
-from raftkv.cli.output.results import ClusterHealth
-from raftkv.cli.words import split_words
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Unavailable
+from tests.cli.commands.admin.rig import run
+from tests.cli.commands.admin.statuses import CONTROLLERS, answer, health, healthy, members
 from tests.cli.fakes import FakeControllers, Shell
 
 INTEGER_MAX = (1 << 63) - 1
-
-
-def run(shell: Shell, line: str) -> tuple[ExitCode, str]:
-    call = parse(shell.table, split_words(line.encode()), environment={}).call()
-    code = asyncio.run(execute(shell.session, shell.printer, call))
-    return code, shell.out.getvalue().decode()
 
 
 @pytest.mark.parametrize(
@@ -90,44 +81,6 @@ def test_invalid_arguments_are_refused_before_anything_is_sent(line: str, compla
         run(shell, line)
     assert str(caught.value) == complaint
     assert shell.fakes.controllers_client.calls == []
-
-
-def answer(
-    gid: int, replica: int, state: str, *, term: int = 1, commit: int = 10, applied: int = 10, serving: bool = True
-) -> Mapping[str, Any]:
-    shards = [[shard, "serving" if serving else "importing"] for shard in range(10)]
-    return {
-        "gid": gid,
-        "replica": replica,
-        "state": state,
-        "term": term,
-        "commit_index": commit,
-        "applied_index": applied,
-        "shards": shards if gid else [],
-        "address": f"g{gid}:{replica + 1}",
-        "members": members(gid),
-    }
-
-
-def members(gid: int) -> dict[str, str]:
-    return {str(replica): f"g{gid}:{replica + 1}" for replica in range(3)}
-
-
-def healthy() -> FakeControllers:
-    """Three controllers and group 1 of three."""
-    fake = FakeControllers(ShardMap(1, (1,) * 10, {1: ("g1:1", "g1:2", "g1:3")}))
-    for gid in (0, 1):
-        for replica in range(3):
-            state = "leader" if replica == 0 else "follower"
-            fake.statuses[f"g{gid}:{replica + 1}"] = answer(gid, replica, state)
-    return fake
-
-
-CONTROLLERS = ("g0:1", "g0:2", "g0:3")
-
-
-def health(fake: FakeControllers) -> ClusterHealth:
-    return asyncio.run(cluster_health(fake, CONTROLLERS, 5))
 
 
 def test_healthy_cluster_has_no_problems() -> None:

@@ -9,7 +9,7 @@ from raftkv.cli.commands.admin.shards.migration_display import SOURCES_POLL_S_MA
 from raftkv.cli.commands.admin.status.command import cluster_health
 from raftkv.cli.output.results import MoveHealth
 from raftkv.machines.shard_map import ShardMap
-from tests.cli.commands.admin.test_migration_wait import AFTER, GROUPS, Moving, leader, moving
+from tests.cli.commands.admin.fake_migrations import AFTER, GROUPS, Moving, leader, moving
 
 MB = 1_000_000
 SIZES = {2: 10 * MB, 3: 30 * MB}

@@ -34,9 +34,9 @@ from raftkv.protocol.node_records import CONTROLLERS as CONTROLLER_GROUP
 from raftkv.protocol.node_records import Decision, GroupId, GroupState, Node, Policy
 from raftkv.protocol.replies.nodes import GroupSummary, NodeSummary, Overview, ReplicaSummary
 from raftkv.protocol.requests.nodes import GetOverview, NodesRequest
-from tests.cli.commands.admin.test_ctl import CONTROLLERS, healthy, run
-from tests.cli.commands.admin.test_members import World
-from tests.cli.commands.admin.test_upgrade import shell_on
+from tests.cli.commands.admin.fake_members import World
+from tests.cli.commands.admin.rig import run, shell_on
+from tests.cli.commands.admin.statuses import CONTROLLERS, healthy
 from tests.cli.fakes import Shell
 from tests.cli.golden import agrees
 from tests.virtual import run_virtual

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.machines.shard_map import ShardMap
-from tests.cli.commands.admin.test_ctl import run
+from tests.cli.commands.admin.rig import run
 from tests.cli.fakes import FakeControllers, Shell
 
 OLD, NEW = bytes(15) + b"\x01", bytes(15) + b"\x02"

@@ -13,7 +13,7 @@ from raftkv.cli.output.results import ClusterHealth
 from raftkv.client.admin.past_owners import LOOK_BACK_MAX, look_back
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import NoSuchConfig
-from tests.cli.commands.admin.test_migration_wait import leader
+from tests.cli.commands.admin.fake_migrations import leader
 from tests.cli.fakes import FakeControllers
 
 GROUPS = {gid: (f"g{gid}:1",) for gid in range(1, 6)}

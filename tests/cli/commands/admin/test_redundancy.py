@@ -16,9 +16,9 @@ from raftkv.client.members import Group
 from raftkv.machines.control.balance import rebalance
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Unavailable
-from tests.cli.commands.admin.test_ctl import health, healthy, run
-from tests.cli.commands.admin.test_members import World, member
-from tests.cli.commands.admin.test_upgrade import shell_on
+from tests.cli.commands.admin.fake_members import World, member
+from tests.cli.commands.admin.rig import run, shell_on
+from tests.cli.commands.admin.statuses import health, healthy
 from tests.cli.fakes import FakeControllers
 
 

@@ -15,12 +15,12 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.oneshot import interrupted
 from raftkv.cli.output.health_forms import RELEASES
 from raftkv.cli.output.results import ClusterReleases
-from raftkv.cli.session import Settings
 from raftkv.cli.words import split_words
 from raftkv.client.admin.upgrade import releases
 from raftkv.machines.shard_map import ShardMap
-from tests.cli.commands.admin.test_ctl import CONTROLLERS, healthy, run
-from tests.cli.fakes import FakeControllers, Shell
+from tests.cli.commands.admin.rig import run, shell_on
+from tests.cli.commands.admin.statuses import CONTROLLERS, healthy
+from tests.cli.fakes import FakeControllers
 
 NEW = {"version": "0.2.0", "levels": ["0.1.0", "0.2.0"], "level": 0}
 OLD = {"version": "0.1.0"}
@@ -33,13 +33,6 @@ def cluster(**changes: dict[str, Any]) -> FakeControllers:
         known = {"role": "shardkv" if answer["gid"] else "controller", "cluster_id": ""}
         fake.statuses[address] = {**answer, **known, **changes.get(address.replace(":", "_"), NEW)}
     return fake
-
-
-def shell_on(fake: FakeControllers) -> Shell:
-    shell = Shell("raftkv-ctl")
-    shell.session.settings = Settings("raftkv-ctl", CONTROLLERS)
-    shell.fakes.controllers_client = fake
-    return shell
 
 
 def test_upgrade_succeeds_if_all_daemons_support_the_version(capsys: pytest.CaptureFixture[str]) -> None:

@@ -23,8 +23,8 @@ from raftkv.client.collections import Collections
 from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.cli.clusters import run
-from tests.cli.commands.data.test_importing import one
-from tests.client.test_collections import other  # noqa: F401
+from tests.cli.commands.data.transfer_rig import one
+from tests.client.clients import other  # noqa: F401
 from tests.waiting import HANG_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("raftkv_cluster")]

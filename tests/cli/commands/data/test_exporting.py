@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.words import quote_word
 from raftkv.protocol.errors import Timeout
-from tests.cli.commands.data.test_importing import filled, one, run, stored
+from tests.cli.commands.data.transfer_rig import filled, one, run, stored
 from tests.cli.fakes import FakeValue, Shell
-from tests.cli.files.test_dialects import ANY
-from tests.cli.test_script import run as run_script
+from tests.cli.scripts import run as run_script
+from tests.cli.strategies import ANY
 from tests.waiting import HANG_S
 
 STORES = st.dictionaries(ANY, ANY, max_size=4)

@@ -10,9 +10,9 @@ import pytest
 import raftkv
 from raftkv.cli.exit_codes import UsageError
 from tests.cli.clusters import BIN, clean_environment
-from tests.cli.commands.data.test_kv import run, stored
+from tests.cli.commands.data.kv_rig import run, stored
 from tests.cli.fakes import FakeValue
-from tests.cli.test_script import run as run_script
+from tests.cli.scripts import run as run_script
 from tests.waiting import HANG_S
 
 

@@ -12,17 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.command_table import parse
 from raftkv.cli.commands.data import importing
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.files import pair_file
 from raftkv.cli.lines import LINE_BYTES_MAX
-from raftkv.cli.oneshot import run_one
-from raftkv.cli.words import Word
 from raftkv.protocol.errors import Busy, OutcomeUnknown, Timeout
-from tests.cli.fakes import FakeValue, Shell
-from tests.cli.files.test_compression import COMPRESS
-from tests.cli.test_script import run as run_script
+from tests.cli.commands.data.transfer_rig import filled, one, run, stored
+from tests.cli.fakes import Shell
+from tests.cli.files.compressors import COMPRESS
+from tests.cli.scripts import run as run_script
 
 
 @pytest.fixture(autouse=True)
@@ -31,29 +29,9 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def run(shell: Shell, *words: str | Path) -> ExitCode:
-    """Run one command as `raftkv-kv WORDS…` does."""
-    return asyncio.run(one(shell, *words))
-
-
-async def one(shell: Shell, *words: str | Path) -> ExitCode:
-    parsed = parse(shell.table, [Word(os.fsencode(word)) for word in words], environment={})
-    return await run_one(shell.session, shell.printer, parsed.call())
-
-
 def file_of(tmp_path: Path, data: bytes) -> Path:
     (tmp_path / "pairs").write_bytes(data)
     return Path("pairs")
-
-
-def stored(shell: Shell) -> dict[bytes, bytes]:
-    return {key: found.value for key, found in shell.fakes.kv_client.data.items()}
-
-
-def filled(pairs: dict[bytes, bytes], output: str = "plain") -> Shell:
-    shell = Shell(output=output)
-    shell.fakes.kv_client.data = {key: FakeValue(value, 1) for key, value in pairs.items()}
-    return shell
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.cli.files import remarks
-from tests.cli.commands.data.test_importing import run, stored
+from tests.cli.commands.data.transfer_rig import run, stored
 from tests.cli.fakes import Shell
 
 

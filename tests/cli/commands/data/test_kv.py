@@ -2,34 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from raftkv.cli.command_table import parse
 from raftkv.cli.confirmation import preview_of, question_about, require_yes
 from raftkv.cli.exit_codes import ExitCode, UsageError
-from raftkv.cli.oneshot import run_one
 from raftkv.cli.words import split_words
 from raftkv.client.batches import BulkWrite
 from raftkv.protocol.errors import Busy, CommitUnknown, Timeout
-from tests.cli.fakes import FakeKv, FakeValue, Shell
-
-
-def stored(output: str = "plain") -> Shell:
-    shell = Shell(output=output)
-    kv = shell.fakes.kv_client
-    kv.data = {key: FakeValue(b"of " + key, 1) for key in (b"a", b"user:1", b"user:2", b"user:3", b"z")}
-    kv.data[b"n"] = FakeValue(b"41", 2, 90.5, 90_500)
-    return shell
-
-
-def run(shell: Shell, line: str) -> tuple[int, str]:
-    """Run a one-shot command; return its exit code and what it printed."""
-    shell.out.truncate(shell.out.seek(0))
-    call = parse(shell.table, split_words(line.encode()), environment={}).call()
-    code = asyncio.run(run_one(shell.session, shell.printer, call))
-    return int(code), shell.out.getvalue().decode()
+from tests.cli.commands.data.kv_rig import run, stored
+from tests.cli.fakes import FakeKv, FakeValue
 
 
 @pytest.mark.parametrize(

@@ -9,8 +9,8 @@ from raftkv.cli.shell.highlighting import styled
 from raftkv.cli.shell.hints import hint
 from raftkv.cli.shell.known import Known
 from tests.cli.fakes import Shell
-from tests.cli.test_command_table import KV, parse_line
-from tests.cli.test_script import run as run_script
+from tests.cli.parsing import KV, parse_line
+from tests.cli.scripts import run as run_script
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from raftkv.client.transactions import TxnPhase
 from raftkv.protocol.error_details import Details
 from raftkv.protocol.errors import Aborted, Busy, CommitUnknown, Conflict, Timeout
 from tests.cli.fakes import FakeValue, Shell
-from tests.cli.test_script import make_script, run
+from tests.cli.scripts import make_script, run
 
 TXID = "0" * 31 + "1"
 

@@ -12,11 +12,10 @@ import pexpect
 import pytest
 
 from raftkv.cli.jobs.processes import ProcessTree, children_of
-from tests.cli.commands.data import test_locks_processes
-from tests.cli.commands.data.test_locks_processes import LONG, is_running
+from tests.cli.commands.data.lock_processes import LONG, environment, is_running, kv, start  # noqa: F401
 from tests.waiting import HANG_S, sockets_of, wait_until
 
-environment, kv, start = test_locks_processes.environment, test_locks_processes.kv, test_locks_processes.start
+# ruff: noqa: F811
 
 KINDS = ("lock", "watch", "elect", "keep")
 SIGNALS = ("TERM", "HUP", "INT", "QUIT", "USR1", "USR2", "ALRM", "ABRT", "XCPU", "PWR", "RTMIN")
