@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -151,6 +152,26 @@ def test_the_source_keeps_to_the_architecture() -> None:
 def test_no_folder_has_more_than_32_modules() -> None:
     sizes = Counter(path.parent.relative_to(ROOT).as_posix() for path in modules())
     assert {folder: size for folder, size in sizes.items() if size > 32} == {}
+
+
+def imports_of_tests(code: str) -> list[str]:
+    """Return the modules `test_*` that the code imports, also in a program that it has as a string."""
+    statements = re.findall(r"\b(?:from +[\w.]+ +import +(?:\([^)]*\)|.*)|import +[\w.]+|import_module\(.*)", code)
+    return [name for statement in statements for name in re.findall(r"\btest_\w+", statement)]
+
+
+def test_no_file_imports_a_test_module() -> None:
+    """What test files share belongs in a support module beside them."""
+    paths = [*ROOT.parent.glob("tests/**/*.py"), *ROOT.parent.glob("bench/**/*.py"), *ROOT.parent.glob("scripts/*")]
+    found = {str(path): imports_of_tests(path.read_text(encoding="utf-8")) for path in paths if path.is_file()}
+    assert {path: names for path, names in found.items() if names} == {}
+
+
+@pytest.mark.parametrize(
+    "code", ["from a.{} import b", "from a import (\n b,\n {},\n)", "import a.{}", "import_module('{}')"]
+)
+def test_import_of_a_test_module_is_found(code: str) -> None:
+    assert imports_of_tests(code.format("test_x")) == ["test_x"]
 
 
 @pytest.mark.parametrize(
