@@ -379,7 +379,7 @@ class Rig(BaseRig[DaemonProcess]):
     def local_get(self, process: DaemonProcess, key: bytes) -> Value | None:
         """What this one replica has applied."""
         assert process.daemon is not None and process.daemon._store is not None
-        machine = process.daemon._role.machine
+        machine = process.daemon.machine
         assert isinstance(machine, KvMachine)
         found = machine.reads.get(process.daemon._store.engine, shard_of(key, machine.shard_count), key)
         value, version = found.value, found.version

@@ -35,7 +35,7 @@ class MovingRig(ShardedRig):
         self.sleep(31 if round_trip_s > 0.001 else 0)  # until the replicas have forgotten the old base latency
 
     def role(self, gid):
-        return self.leader(self.group_of(gid)).daemon._role
+        return self.leader(self.group_of(gid)).daemon.role
 
     def move(self):
         self.admin.do(self.admin.controllers.move(SHARD, 2))
@@ -44,7 +44,7 @@ class MovingRig(ShardedRig):
         return self.wait_until(lambda: self.machine(2).serves(SHARD), "the shard's arrival", within_s)
 
     def report(self):
-        return next(iter(self.role(2).moves.status()), {})
+        return next(iter(self.role(2).status(False)["migrations"]), {})
 
     def check_values(self):
         async def read():
@@ -109,7 +109,7 @@ def test_the_copy_yields_to_queueing_clients_but_finishes(monkeypatch, gid):
 @pytest.mark.release
 def test_writes_that_outrun_the_copy_are_throttled_and_the_freeze_stays_short():
     with MovingRig(3, round_trip_s=0.02) as rig:
-        rig.role(2).moves._limit.bytes_per_s = MB  # a slow link between the groups
+        rig.role(2).totals.copies.bytes_per_s = MB  # a slow link between the groups
         _, stop_heavy = rig.writers(4, list(rig.values), 20_000)
         light_times, stop_light = rig.writers(1, [TAG + b"other"], 10, pause_s=0.02)
         rig.move()
@@ -128,7 +128,7 @@ def test_writes_that_outrun_the_copy_are_throttled_and_the_freeze_stays_short():
 @pytest.mark.release
 def test_large_throttled_writes_do_not_delay_a_light_client():
     with MovingRig(6, round_trip_s=0.02, value_bytes=500_000) as rig:
-        rig.role(2).moves._limit.bytes_per_s = MB // 2
+        rig.role(2).totals.copies.bytes_per_s = MB // 2
         _, stop_heavy = rig.writers(2, list(rig.values), 500_000, pause_s=0.5)
         light_times, stop_light = rig.writers(1, [TAG + b"other"], 10, pause_s=0.2)
         rig.move()
@@ -165,7 +165,7 @@ def test_slow_fetches_rarely_overlap(monkeypatch):
 @pytest.mark.release
 def test_a_throttle_ends_when_the_destination_fails():
     with MovingRig(2, round_trip_s=0.01) as rig:
-        rig.role(2).moves._limit.bytes_per_s = MB
+        rig.role(2).totals.copies.bytes_per_s = MB
         _, stop = rig.writers(2, list(rig.values), 20_000)
         rig.move()
         rig.wait_until(lambda: rig.role(1).throttled_shards, "the throttle", 30)
@@ -235,7 +235,7 @@ def test_a_new_leader_proposes_no_page_before_it_has_applied_those_of_the_old_on
         term, heir = old.daemon.replica.raft.term, next(each for each in group.processes if each is not old)
         old.kill()
         rig.sleep(0.1)
-        applied = heir.daemon._role.machine.imports.progress[SHARD].chunks
+        applied = heir.daemon.machine.imports.progress[SHARD].chunks
         rig.wait_until(lambda: max(first_pages) > term, "the new leader's first page")
         assert first_pages[max(first_pages)] > applied
         old.start()

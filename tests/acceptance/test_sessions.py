@@ -169,7 +169,7 @@ def age(rig: Rig, seconds: float) -> None:
 def map_time_ms(process: DaemonProcess) -> int:
     if not process.running or process.daemon is None:
         return 0
-    return process.daemon._role.machine.map_time_ms
+    return process.daemon.machine.map_time_ms
 
 
 @pytest.mark.long

@@ -45,7 +45,7 @@ class ContentionRig(TxnRig):
 
     def advisory(self, process: DaemonProcess) -> AdvisoryLocks:
         daemon: Any = process.daemon
-        locks: AdvisoryLocks = daemon._role._advisory
+        locks: AdvisoryLocks = daemon.role._advisory
         return locks
 
     def queued(self, key: bytes) -> int:

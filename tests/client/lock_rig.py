@@ -56,7 +56,7 @@ class LockRig(ContentionRig):
         return waiter
 
     def waiting(self):
-        return len(self.leader_of(self.name).daemon._role.watches.lock_queues)
+        return len(self.leader_of(self.name).daemon.role.watches.lock_queues)
 
     def cut_off(self, clerk):
         self.cut([clerk.host], self.group_of_key(self.name).hosts)

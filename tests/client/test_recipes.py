@@ -417,7 +417,7 @@ def test_an_observer_recognises_a_new_leader_without_a_deletion(rig):
     first = candidate(rig, "same").wait()
     observing = observer(rig, 2)
     first.clerk.process.kill()
-    rig.leader_of(rig.name).daemon._role._purges.stop()
+    rig.leader_of(rig.name).daemon.role.leader._purges.close()
     rig.sleep(TTL_S + 0.1)
     candidate(rig, "same").wait()
     seen = rig.finish(observing, 0.1)

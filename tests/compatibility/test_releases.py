@@ -9,6 +9,8 @@ import sys
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 import raftkv
 from raftkv.protocol.levels import PRESENT
 from tests.compatibility.logs import read_logs, replay

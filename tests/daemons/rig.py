@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import random
+from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import msgpack
@@ -11,6 +13,7 @@ import msgpack
 from raftkv.daemons.inspection.events import EventLog
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.replica.runtime import PeerGroup
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_map import ShardMap
@@ -31,6 +34,17 @@ from tests.wire import CONFIG, PUT
 CLIENT = b"c" * 16
 MINUTE_MS = 60_000
 """The election timeout: the replica keeps its leadership while the test lets its peers stay silent."""
+
+
+def idle_listener() -> Any:
+    """Return a replica's listener that does nothing. A test may replace its methods."""
+    return SimpleNamespace(
+        role_changed=lambda role, term: None,
+        applied=lambda: None,
+        has_watchers=lambda: True,
+        imported_bytes=lambda: 0,
+        is_exporting=lambda: False,
+    )
 
 
 class HeldDisk(FakeDisk):
@@ -113,22 +127,21 @@ class Rig:
             stamp_ms=store.applied.stamp_ms,
             is_doubtful=store.wal.is_doubtful,
         )
-        self.replica = Replica(
-            name="rig",
-            raft=raft,
-            store=store,
-            machine=KvMachine(1),
+        options = DaemonOptions("controller", 0, "rig:1", {0: "rig:1"}, "data")
+        options = replace(options, snapshot_bytes=self._snapshot[0], snapshot_entries=self._snapshot[1])
+        peers = PeerGroup(
             send=self._sent,
             address_of=lambda peer: f"peer:{peer}",
+            supports=lambda peer, version: True,
+            known_by_all=lambda: None,
             lagging=lambda level: None,
-            tasks=Tasks(lambda name, error: self.ended.append(f"{name}: {error!r}")),
-            events=EventLog(DaemonOptions("controller", 0, "rig:1", {0: "rig:1"}, "data"), float),
-            fatal=self.ended.append,
-            snapshot_bytes=self._snapshot[0],
-            snapshot_entries=self._snapshot[1],
-            snapshot_bytes_per_s=1 << 26,
+            regressed=lambda peer, reason: None,
+            membership_changed=lambda: None,
         )
-        self.replica.start()
+        tasks = Tasks(lambda name, error: self.ended.append(f"{name}: {error!r}"))
+        events = EventLog(options, float)
+        self.replica = Replica(options, raft, store, KvMachine(1), peers, tasks, events, self.ended.append)
+        self.replica.start(idle_listener())
         return self
 
     async def lead(self) -> Rig:

@@ -39,7 +39,7 @@ SEEDS_OF_LATE_HELLOS = (3, 17)
 def controllers_of(rig: Rig) -> ShardMapMachine:
     process = rig.leader(rig.cluster.groups[0])
     assert process.daemon is not None
-    machine = process.daemon.role.machine
+    machine = process.daemon.machine
     assert isinstance(machine, ShardMapMachine)
     return machine
 

@@ -42,3 +42,26 @@ def test_a_failure_is_reported_once_by_name() -> None:
         return crashed
 
     assert run_virtual(scenario()) == [("failing", "RuntimeError('no')")]
+
+
+def test_a_child_is_cancelled_alone_and_its_parent_reports_and_awaits_its_tasks() -> None:
+    async def scenario() -> None:
+        crashed: list[str] = []
+        parent = Tasks(lambda name, error: crashed.append(name))
+        first, second = parent.child(), parent.child()
+
+        async def failing() -> None:
+            raise RuntimeError("no")
+
+        first.start(failing(), "failing")
+        tasks = [each.start(asyncio.sleep(60), "sleeper") for each in (first, second, parent)]
+        await asyncio.sleep(0.01)
+        first.cancel()
+        late = first.start(failing(), "late")
+        await asyncio.sleep(0.01)
+        assert [task.cancelled() for task in (*tasks, late)] == [True, False, False, True]
+        await parent.cancel_all()
+        assert all(task.cancelled() for task in tasks)
+        assert crashed == ["failing"]
+
+    run_virtual(scenario())

@@ -14,7 +14,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftkv.daemons import daemon
+from raftkv.daemons import member
 from raftkv.daemons.replica import snapshots
 from raftkv.daemons.replica.formation import Formation
 from raftkv.daemons.replica.peers.hello import OwnHello
@@ -286,7 +286,7 @@ async def mislabelled_checkpoint(self: Store, on_read: object = None) -> Checkpo
 def small_chunks_and_short_lived_checkpoints(patch: pytest.MonkeyPatch) -> None:
     """Not a rule: it makes it frequent that a checkpoint is dropped while one read waits for another."""
     patch.setattr(snapshots, "CHECKPOINT_IDLE_S", 0.02)
-    patch.setattr(daemon, "RaftConfig", partial(RaftConfig, snapshot_chunk_bytes=512))
+    patch.setattr(member, "RaftConfig", partial(RaftConfig, snapshot_chunk_bytes=512))
 
 
 def checkpoint_released_while_it_is_read(patch: pytest.MonkeyPatch) -> None:

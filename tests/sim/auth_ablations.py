@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.users import Rollout, UserChange
-from raftkv.daemons import daemon, dispatch
+from raftkv.daemons import dispatch, member
 from raftkv.daemons.access import checks, handshake
 from raftkv.daemons.access.freshness import confirm_table
 from raftkv.daemons.access.logins import Login, Logins
@@ -64,7 +64,7 @@ def table_trusted_after_a_restart(patch: pytest.MonkeyPatch) -> None:
             logins.confirm()
         await confirm_table(logins, *rest)
 
-    patch.setattr(daemon, "confirm_table", trusting)
+    patch.setattr(member, "confirm_table", trusting)
 
 
 def connections_keep_permissions(patch: pytest.MonkeyPatch) -> None:
@@ -102,7 +102,8 @@ def configuration_before_table(patch: pytest.MonkeyPatch) -> None:
     async def hiding(self: ControllerPolls, *args: Any) -> Any:
         assert isinstance(self, MapFollower)
         config, reply = await query(self, *args)
-        return config, reply._replace(users_num=0) if self._machine.config_num < config.num else reply
+        is_behind = self._machine.config_num < config.num
+        return config, reply._replace(auth=reply.auth._replace(users_num=0)) if is_behind else reply
 
     patch.setattr(MapFollower, "_query", hiding)
 

@@ -16,7 +16,6 @@ from raftkv.daemons.replica import backups
 from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.backups import Backups
 from raftkv.daemons.replica.halts import Halts
-from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.shardkv import decisions
 from raftkv.machines.commands.maintenance import RestoreOpen
@@ -109,8 +108,8 @@ def halt_holds_for_one_term(patch: pytest.MonkeyPatch) -> None:
 def copy_of_a_later_state(patch: pytest.MonkeyPatch) -> None:
     """A replica applies on before it copies its state, and doesn't look which state it has copied."""
 
-    async def make(self: Backups, replica: Replica, number: int, copy: backups._Copy) -> EngineCopy:
-        async with replica.halts.stay_at(number, backups.WAIT_S):
+    async def make(self: Backups, number: int, copy: backups._Copy) -> EngineCopy:
+        async with self._replica.halts.stay_at(number, backups.WAIT_S):
             if (machine := self._machine) is not None:
                 copy.held, copy.deciders = machine.placement.held_shards(), machine.participants.deciders()
         await asyncio.sleep(0.2 * self._store.identity.gid)

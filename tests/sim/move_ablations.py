@@ -381,7 +381,7 @@ def deleted_later(patch: pytest.MonkeyPatch, *, prefix_bytes: int | None = None)
         applied(self)
         engine = self._store.engine
         is_due = next(engine.scan(TO_DELETE, prefix_end(TO_DELETE)), None) is not None
-        if is_due and self._running and self not in deleting:
+        if is_due and self not in deleting:
             deleting.add(self)
             self._tasks.start(delete(self), "delete")
 

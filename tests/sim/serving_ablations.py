@@ -120,7 +120,7 @@ def other_group_is_asked_for_its_record(patch: pytest.MonkeyPatch) -> None:
     settle = InDoubtTransactions._settle
 
     async def settle_elsewhere(self: InDoubtTransactions, coordinators: int, txns: Any, named: Any) -> None:
-        others = self._polls.coordinators.keys() - {coordinators}
+        others = self._view.coordinators.keys() - {coordinators}
         await settle(self, min(others, default=coordinators), txns, {txid: [] for txid in named})
 
     patch.setattr(InDoubtTransactions, "_settle", settle_elsewhere)

@@ -17,7 +17,7 @@ from raftkv.client.transactions import Transaction
 from raftkv.client.txn.commit import Commit, _SeveralGroups
 from raftkv.daemons import map_follower
 from raftkv.daemons.coordinator import open_transactions, safe_point
-from raftkv.daemons.coordinator import role as coordinator_daemon
+from raftkv.daemons.coordinator import term as coordinator_daemon
 from raftkv.daemons.coordinator.broadcasts import StateRequests
 from raftkv.daemons.coordinator.fences import Fences
 from raftkv.daemons.coordinator.leader import Leader

@@ -43,7 +43,7 @@ def test_hot_names_the_busiest_key_first_and_counts_each_request_once(cluster):
     assert (key, int(shard)) == (r'"front\x1b[2Jpage"', shard_of(b"front\x1b[2Jpage", 4))
     assert (int(reads), int(writes), conflicts) == (pytest.approx(100, abs=2), pytest.approx(50, abs=2), "0")
     assert (ran.code, summary.endswith("0 conflicts in 1 s"), "value" in ran.out) == (0, True, False)
-    assert not any(each.daemon.role.machine.shards.samples.active for h, each in cluster.daemons.items() if "g" in h)
+    assert not any(each.daemon.machine.shards.samples.active for h, each in cluster.daemons.items() if "g" in h)
 
 
 def test_hot_lists_a_key_that_causes_conflicts_although_others_are_busier(cluster):
@@ -95,7 +95,7 @@ def test_a_replica_takes_four_samples_at_once_and_ends_those_of_closed_connectio
     async def five():
         return await asyncio.gather(*(command("hot --duration 60", WITH_KEY, ctrl_c_s=1) for _ in range(5)))
 
-    samples = cluster.leader().daemon.role.machine.shards.samples.active
+    samples = cluster.leader().daemon.machine.shards.samples.active
     seen = []
     cluster.world.scheduler.after(0.5, lambda: seen.append(len(samples)))
     cluster.run(five)

@@ -164,7 +164,7 @@ class SecureRig(Rig):
 
     @property
     def _map_time_ms(self) -> int:
-        return daemon_of(self.leader(self.controllers)).role.machine.map_time_ms
+        return daemon_of(self.leader(self.controllers)).machine.map_time_ms
 
 
 def packed(*command: Any) -> bytes:

@@ -29,7 +29,7 @@ def rig() -> Iterator[SecureRig]:
 
 
 def machine_of(rig: SecureRig) -> Any:
-    return daemon_of(rig.leader(rig.group)).role.machine
+    return daemon_of(rig.leader(rig.group)).machine
 
 
 def ask(rig: SecureRig, who: Any, request: Request, is_relayed: bool = False) -> Any:
@@ -134,7 +134,7 @@ def test_a_timestamp_in_the_far_future_is_refused(auth: str) -> None:
 @pytest.mark.long
 def test_a_fence_that_an_earlier_release_has_accepted_finishes(rig: SecureRig, monkeypatch: pytest.MonkeyPatch) -> None:
     coordinator: Any = daemon_of(rig.leader(rig.cluster.groups[-1])).role
-    monkeypatch.setattr(coordinator._follower, "check_timestamp", lambda *_: None)
+    monkeypatch.setattr(coordinator._view, "check_timestamp", lambda *_: None)
     reply = ask(rig, KEY, (Verb.COORDINATE, [CoordinateOp.RESOLVE, make_txid(NUMBER_MAX, bytes(8)), [0]]))
     assert not isinstance(reply, RaftKVError)
 

@@ -95,7 +95,7 @@ class Shared:
             daemon = daemon_of(process)
             handlers = daemon._service._dispatcher._handlers
             handlers.update({kind: self._counted(handler) for kind, handler in handlers.items()})
-            daemon._relay.forward = self._counted(daemon._relay.forward)
+            daemon.member.relay.forward = self._counted(daemon.member.relay.forward)
 
     def _counted(self, handler: Callable[..., None]) -> Callable[..., None]:
         def counted(client: ClientConnection, request_id: int, request: Any, *rest: Any) -> None:
@@ -123,7 +123,7 @@ class Shared:
     def state(self) -> Any:
         """Return the group's data, locks and sessions, and the controllers' configuration and users."""
         rows = list(daemon_of(self.rig.leader(self.rig.group)).store.engine.scan(b"s", b"t"))
-        machine = daemon_of(self.rig.leader(self.rig.controllers)).role.machine
+        machine = daemon_of(self.rig.leader(self.rig.controllers)).machine
         return rows, machine.users.num, cast(Any, machine).config_num
 
 

@@ -63,12 +63,12 @@ class TxnRig(Rig):
 
     def controllers_machine(self) -> ShardMapMachine:
         daemon = self.cluster.groups[0].processes[0].daemon
-        assert daemon is not None and isinstance(daemon._role.machine, ShardMapMachine)
-        return daemon._role.machine
+        assert daemon is not None and isinstance(daemon.machine, ShardMapMachine)
+        return daemon.machine
 
     def coordinator_machine(self, process: DaemonProcess) -> CoordinatorMachine:
-        assert process.daemon is not None and isinstance(process.daemon._role.machine, CoordinatorMachine)
-        return process.daemon._role.machine
+        assert process.daemon is not None and isinstance(process.daemon.machine, CoordinatorMachine)
+        return process.daemon.machine
 
     def level_of(self, group: Group) -> int:
         """The highest cluster version that a running replica of the group has applied."""
@@ -77,8 +77,9 @@ class TxnRig(Rig):
 
     def driver(self, process: DaemonProcess) -> TwoPhaseCommit | None:
         """A coordinator's `TwoPhaseCommit`; None unless it leads."""
-        assert process.daemon is not None and isinstance(process.daemon._role, CoordinatorRole)
-        return process.daemon._role._transactions
+        assert process.daemon is not None and isinstance(process.daemon.role, CoordinatorRole)
+        leader = process.daemon.role.leader
+        return None if leader is None else leader.transactions
 
     def group_of_key(self, key: bytes) -> Group:
         return self.group_of_shard(shard_of(key, self.shards))

@@ -48,7 +48,7 @@ class LateGroupRig(TxnRig):
         """Return why the second group still hasn't registered after a while."""
         self.sleep(15.0)
         assert self.registered == [1]
-        return self.second.leader().daemon.role.registration.waits_for
+        return self.second.leader().daemon.role.leader.follower.registration.waits_for
 
     def upgrade(self) -> None:
         for process in self.cluster.daemons:

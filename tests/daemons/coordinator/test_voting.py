@@ -11,7 +11,7 @@ import msgpack
 import pytest
 
 from raftkv.daemons import map_follower
-from raftkv.daemons.coordinator import role, safe_point
+from raftkv.daemons.coordinator import safe_point, term
 from raftkv.daemons.coordinator.broadcasts import Broadcast
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.daemons.coordinator.voting import Ballot
@@ -319,7 +319,7 @@ def test_a_deposed_leader_agrees_with_its_successor(late: str) -> None:
         rig.sleep(0.1)
         driver = rig.driver(old)
         assert driver is not None and old.daemon is not None and old.daemon.replica is not None
-        old.daemon._role.role_changed = lambda *_: None  # type: ignore[method-assign]
+        old.daemon.role.role_changed = lambda *_: None  # type: ignore[method-assign]
         rig.cut([old.host], [host for host in rig.coordinators.hosts if host != old.host])
         rig.wait_until(lambda: rig.coordinators.leader() not in (None, old), "successor", 1.5)
         rig.wait_until(lambda: not locks_at(rig, rig.group_of_key(keys[0])), "recovery", 0.4)
@@ -478,7 +478,7 @@ def short_lifetime(monkeypatch: pytest.MonkeyPatch) -> None:
     """Outcomes live for two seconds, the safe point advances twice a second, and one sweep examines four rows."""
     for module in (participants, coordinator):
         monkeypatch.setattr(module, "OUTCOME_LIFETIME_MS", 2_000)
-    for module in (map_follower, role):
+    for module in (map_follower, term):
         monkeypatch.setattr(module, "MAP_TIME_STEP_MS", 1_000)
     monkeypatch.setattr(safe_point, "ROUND_S", 0.5)
     monkeypatch.setattr(sweeps, "SWEEP_ROWS_MAX", 4)

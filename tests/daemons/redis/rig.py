@@ -305,9 +305,10 @@ class RedisRig:
         self.logins.confirm()
         slow_log = SlowLog("rig", options.slow_threshold_s, asyncio.get_running_loop().time)
         listener = RedisListener(
-            options, role, store, self.logins, slow_log, tasks, rng, 1, self.holdings, _launch_inline
+            options, role.machine, store, self.logins, slow_log, tasks, rng, 1, self.holdings, _launch_inline
         )
         self.gateway = listener.gateway
+        self.gateway.local.role = role
         self.executor = self.gateway.executor
         self.remote = FakeRemote(self.gateway)
         self.executor.remote = cast(Any, self.remote)

@@ -13,6 +13,7 @@ from raftkv.daemons.replica.compaction import ENTRIES_PER_ITERATION, REST_BYTES_
 from raftkv.daemons.tasks import Tasks
 from raftkv.storage.disk import OsDisk
 from raftkv.storage.rocks.engine import RocksEngine
+from tests.daemons.rig import idle_listener
 from tests.virtual import run_virtual
 from tests.waiting import HANG_S
 
@@ -22,6 +23,7 @@ class Cut:
 
     def __init__(self, flushed: int, pinned_from: int = 1 << 60, installing_after: int = 1 << 60) -> None:
         self.name = "it"
+        self.listener = idle_listener()
         self.applied_index = flushed
         self.snapshots = SimpleNamespace(installing=False)
         self.catch_up = SimpleNamespace(droppable=lambda index: index)
@@ -174,7 +176,7 @@ def test_import_that_slows_down_keeps_compactions_deferred() -> None:
         )
         flusher = Compaction(replica, replica.machine, replica.snapshots, replica.catch_up, tasks, 1 << 30, 1 << 30)
         imported = []
-        flusher.imported_bytes = lambda: sum(imported)
+        replica.listener.imported_bytes = lambda: sum(imported)
         for size_bytes in [compaction.BULK_BYTES] * 4 + [1] * 30:
             imported.append(size_bytes)
             flusher.consider()

@@ -45,9 +45,9 @@ def test_a_leader_that_was_there_before_is_no_change() -> None:
         rig = await Rig(3).start()
         rig.replica.step(AppendEntries(1, 1, 0, 0, (), 0, 1))
         await rig.until(lambda: rig.sent)
-        assert rig.replica.raft.leader == 1 and rig.replica.leader_changes == 0
+        assert rig.replica.raft.leader == 1 and rig.replica.elections.leader_changes == 0
         rig.replica.step(AppendEntries(2, 2, 0, 0, (), 0, 1))
-        await rig.until(lambda: rig.replica.leader_changes == 1)
+        await rig.until(lambda: rig.replica.elections.leader_changes == 1)
 
     run_virtual(scenario())
 

@@ -32,6 +32,7 @@ class Leader:
 
     name = "1/1"
     events = Mock()
+    store = SimpleNamespace(level=PRESENT.level(1))
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -50,11 +51,11 @@ class Leader:
         deliver(token, [0])
 
 
-def members() -> Members:
+def members(cluster: Cluster) -> Members:
     options = DaemonOptions(
         role="shardkv", gid=1, replica=1, listen="h:1", peers={1: "h:1"}, controllers=("c:1",), data_dir="d"
     )
-    return Members(options, cast(Any, SimpleNamespace(level=PRESENT.level(1))), cast(Any, None), cast(Any, None))
+    return Members(options, cast(Any, Leader(cluster)), cast(Any, None), cast(Any, None))
 
 
 def test_a_member_that_got_its_vote_meanwhile_is_replaced_as_any_other(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -69,7 +70,7 @@ def test_a_member_that_got_its_vote_meanwhile_is_replaced_as_any_other(monkeypat
 
     monkeypatch.setattr(Members, "_who_waits", who_waits)
     request = ReplaceReplica(3, "second:1", -1)
-    number, is_over = run_virtual(members()._admit(cast(Any, Leader(cluster)), request))
+    number, is_over = run_virtual(members(cluster)._admit(request))
     membership = cluster.raft(LEADER).membership
     assert not is_over and membership.plan == Plan(number, first)
     assert membership.voters == (1, 2, first)
@@ -89,9 +90,9 @@ def test_another_daemon_has_to_wait_unless_it_is_where_the_first_has_lost_its_di
     monkeypatch.setattr(Members, "_who_waits", who_waits)
     refused = "the daemon at new:1 is already joining as 1/3; wait for that change to finish, or cancel it with"
     with pytest.raises(BadRequest, match=refused):
-        run_virtual(members()._admit(cast(Any, Leader(cluster)), ReplaceReplica(3, "other:1", -1)))
+        run_virtual(members(cluster)._admit(ReplaceReplica(3, "other:1", -1)))
     request = ReplaceReplica(3, "new:1", -1)
-    assert run_virtual(members()._admit(cast(Any, Leader(cluster)), request)) == [first + 1, False]
+    assert run_virtual(members(cluster)._admit(request)) == [first + 1, False]
     assert cluster.raft(LEADER).membership.plan == Plan(first + 1, 3)
 
 
@@ -104,7 +105,7 @@ def test_a_group_has_no_more_replicas_than_the_map_can_name(monkeypatch: pytest.
     monkeypatch.setattr(Members, "_who_waits", who_waits)
     request = AddReplica(ADDRESSES_MAX + 1, "second:1", -1)
     with pytest.raises(BadRequest, match="a group has at most 16 replicas"):
-        run_virtual(members()._admit(cast(Any, Leader(cluster)), request))
+        run_virtual(members(cluster)._admit(request))
 
 
 def test_a_removal_is_over_only_once_it_is_committed() -> None:
@@ -112,6 +113,6 @@ def test_a_removal_is_over_only_once_it_is_committed() -> None:
     request = RemoveReplica(3, None, -1)
     cluster.servers[LEADER].step(lambda raft: raft.dismiss(3, cluster.now_ms))
     with pytest.raises(Busy):
-        run_virtual(members()._remove(cast(Any, Leader(cluster)), request))
+        run_virtual(members(cluster)._remove(request))
     cluster.run(1000)
-    assert run_virtual(members()._remove(cast(Any, Leader(cluster)), request)) == [-1, True]
+    assert run_virtual(members(cluster)._remove(request)) == [-1, True]

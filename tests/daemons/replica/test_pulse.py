@@ -29,7 +29,7 @@ def run_long_entries(seed: int) -> None:
         clerk.do(clerk.put(b"k", b"before"))
         for server in rig.servers:
             assert server.replica is not None
-            server.replica.on_role = lambda *change: changes.append(change)
+            server.replica.listener.role_changed = lambda *change: changes.append(change)
         for _ in range(3):
             entries = rng.randint(1, 3)
             for server in rig.servers:

@@ -37,7 +37,7 @@ def test_a_replica_knows_a_leader_or_is_not_ready() -> None:
         assert problems(rig) == {}
         assert problems(rig, config_num=0) == {"configuration": "no configuration is known yet"}
         assert problems(rig, config_num=7) == {}
-        assert (rig.replica.leader_changes, rig.replica.writes.failed) == (1, 0)
+        assert (rig.replica.elections.leader_changes, rig.replica.writes.failed) == (1, 0)
 
     asyncio.run(run())
 
@@ -78,7 +78,7 @@ def test_doubtful_follower_asks_only_a_leader_that_knows_the_request(leaders_ver
         rig.replica.stop()
         rig.store.close()
         await rig.start(is_doubtful=True)
-        rig.replica.peer_supports = lambda peer, version: version <= leaders_version
+        rig.replica.peers = rig.replica.peers._replace(supports=lambda peer, version: version <= leaders_version)
         rig.sent.clear()
         rig.replica.step(AppendEntries(1, 1, 0, 0, (), 0, 2))
         await rig.until(lambda: rig.sent)

@@ -389,7 +389,7 @@ def test_follower_delays_applying_only_while_nobody_waits(hurry: str | None) -> 
     async def scenario() -> None:
         rig = await Rig(3).start()
         follower = rig.replica
-        follower.has_watchers = lambda: hurry == "watcher"
+        follower.listener.has_watchers = lambda: hurry == "watcher"
         follower.step(AppendEntries(1, 1, 0, 0, (Entry.make(1, 1, EntryKind.NOOP, 5, b""),), 1, 1))
         await rig.until(lambda: follower.applied_index == 1)
         if hurry == "earlier read":

@@ -1,15 +1,19 @@
 """What a leader refuses on a low disk: a real replica in virtual time."""
 
 import asyncio
+import random
 from itertools import count
 from types import SimpleNamespace
 
 import pytest
 
+from raftkv.daemons.context import Context
+from raftkv.daemons.controller_view import ControllerView
+from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.shardkv import disk_demands, disk_reserve
-from raftkv.daemons.shardkv.disk_reserve import GRACE_S, PAUSE_S, DiskReserve, Space, Stage, fullest_needed
-from raftkv.daemons.shardkv.serving import Serving
+from raftkv.daemons.shardkv.disk_reserve import GRACE_S, PAUSE_S, Space, Stage, fullest_needed
+from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections import operations as op
 from raftkv.machines.commands.keys import Delete, Operate, Put
@@ -54,15 +58,16 @@ class Leader:
         await self.run(operate(b"long", [op.LIST_PUSH, 0, *[b"job"] * 150]))
         await self.run(operate(b"heavy", [op.LIST_PUSH, 0, *[b"job"] * 50]))
         await self.run(operate(b"huge", [op.SORTED_ADD, 0, *(each for n in range(200) for each in (1.0, b"%d" % n))]))
-        serving = Serving(machine)
-        serving.replica = rig.replica
         self.free_mib = free_mib
         rig.store.free_bytes = lambda: self.free_mib * MIB
         options = DaemonOptions(
             "shardkv", 0, "rig:1", {0: "rig:1"}, "data", gid=1, controllers=("c:1",), supervision=SimpleNamespace()
         )
-        self.reserve = DiskReserve(options, rig.store, machine, serving, Tasks(lambda name, error: pytest.fail(name)))
-        self.reserve.start()
+        tasks = Tasks(lambda name, error: pytest.fail(name))
+        context = Context(options, rig.replica, ControllerView("rig"), tasks, random.Random(1), Failpoints())
+        self.role = ShardKvRole(context, machine)
+        self.role.role_changed("leader", 1)
+        self.reserve = self.role.leader.reserve
         return self
 
     async def run(self, command):
@@ -166,7 +171,7 @@ def test_pause_from_another_group_stops_only_pops_and_expires():
     async def scenario():
         leader = await Leader().start(500)
         text = Space("2/0", DiskRoom(0, 0)).refusal(Stage.POPS)
-        leader.reserve.pause_pops(SimpleNamespace(reply=lambda *_: None), 1, PausePops(2, text))
+        leader.role.handlers[PausePops](SimpleNamespace(reply=lambda *_: None), 1, PausePops(2, text))
         assert "replica 2/0" in str(await leader.run(operate(b"long", POP)))
         assert not await leader.refuses(operate(b"long", PUSH))
         await asyncio.sleep(PAUSE_S)
@@ -180,8 +185,8 @@ def test_pause_from_another_group_stops_only_pops_and_expires():
 def test_only_its_sender_ends_a_pause_early_and_leaves_time_for_a_handover(gid, ends):
     async def scenario():
         leader, client = await Leader().start(500), SimpleNamespace(reply=lambda *_: None)
-        leader.reserve.pause_pops(client, 1, PausePops(2, Space("2/0", DiskRoom(0, 0)).refusal(Stage.POPS)))
-        leader.reserve.pause_pops(client, 2, PausePops(gid, ""))
+        leader.role.handlers[PausePops](client, 1, PausePops(2, Space("2/0", DiskRoom(0, 0)).refusal(Stage.POPS)))
+        leader.role.handlers[PausePops](client, 2, PausePops(gid, ""))
         await asyncio.sleep(disk_reserve.ANNOUNCE_S + 0.5)
         assert await leader.refuses(operate(b"long", POP))
         await asyncio.sleep(1)

@@ -5,6 +5,7 @@ import random
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+from raftkv.daemons.context import Context
 from raftkv.daemons.shardkv import in_doubt
 from tests.machines.group.participant_rig import ONE, S1, S2, TWO, A, B, group, part
 from tests.wire import TXN_DECIDE, TXN_VOTE, CoordinateOp
@@ -28,11 +29,9 @@ def test_doubt_is_never_sent_for_a_vote(monkeypatch):
     monkeypatch.setattr(in_doubt, "IN_DOUBT_AFTER_S", 0)
     monkeypatch.setattr(in_doubt, "named_client", lambda *_: None)
     monkeypatch.setattr(in_doubt, "GroupCalls", lambda *_, **__: SimpleNamespace(ask=ask))
-    options, polls = SimpleNamespace(name="g", client_ssl=None), SimpleNamespace(coordinators={7: ["a"], 8: ["b"]})
-    doubts = in_doubt.InDoubtTransactions(
-        options, None, replica.machine, polls, random.Random(0), SimpleNamespace(reach=reach)
-    )
-    doubts.replica = Mock()
+    options, view = SimpleNamespace(name="g", client_ssl=None), SimpleNamespace(coordinators={7: ["a"], 8: ["b"]})
+    context = Context(options, Mock(), view, None, random.Random(0), SimpleNamespace(reach=reach))
+    doubts = in_doubt.InDoubtTransactions(context, replica.machine)
 
     async def run():
         task = asyncio.ensure_future(doubts.watch())

@@ -37,7 +37,7 @@ def put(rig, key, value, ttl_s=100):
 
 
 def descriptions(rig):
-    return rig.leader_of(rig.name).daemon._role.watches.lock_holders.by_key
+    return rig.leader_of(rig.name).daemon.role.watches.lock_holders.by_key
 
 
 def test_locks_and_elections_are_listed_without_values_or_ordinary_keys(rig):
@@ -61,7 +61,7 @@ def test_locks_and_elections_are_listed_without_values_or_ordinary_keys(rig):
 def test_a_waiter_is_counted_between_its_requests(rig):
     rig.holder()
     rig.waiter()
-    queues = rig.leader_of(rig.name).daemon._role.watches.lock_queues
+    queues = rig.leader_of(rig.name).daemon.role.watches.lock_queues
     rig.wait_until(lambda: not len(queues), "the end of a wait", 3)
     assert queues.waiting_for(rig.name, queues._tick_s) == 1
 

@@ -62,7 +62,7 @@ def test_a_timed_out_waiter_is_removed_with_its_queue(rig):
     with pytest.raises(LockTimeout):
         rig.finish(waiter.task, 1)
     rig.sleep(TICK_S)
-    assert (rig.waiting(), rig.leader_of(rig.name).daemon._role.watches.lock_queues.queues) == (0, {})
+    assert (rig.waiting(), rig.leader_of(rig.name).daemon.role.watches.lock_queues.queues) == (0, {})
 
 
 def pass_lock_to_each(rig, holder, waiters):
@@ -90,5 +90,5 @@ def test_the_holder_and_the_waiters_follow_a_moved_shard(rig):
     holder, waiters, old = rig.holder(), [rig.waiter() for _ in range(3)], rig.leader_of(rig.name)
     rig.other.do(rig.other.controllers.move(shard_of(rig.name, rig.shards), rig.group_of_key(rig.b).gid))
     rig.sleep(TTL_S)
-    assert (rig.waiting(), len(old.daemon._role.watches.lock_queues)) == (3, 0)
+    assert (rig.waiting(), len(old.daemon.role.watches.lock_queues)) == (3, 0)
     pass_lock_to_each(rig, holder, waiters)

@@ -18,10 +18,8 @@ async def start_leader() -> tuple[Rig, KvMachine, Purges]:
     rig = await (await Rig().start()).lead()
     machine = rig.replica.machine
     assert isinstance(machine, KvMachine)
-    watched = Purges(machine)
-    watched.replica = rig.replica
-    rig.replica.on_applied = watched.applied
-    watched.start()
+    watched = Purges(rig.replica, machine)
+    rig.replica.listener.applied = watched.applied
     return rig, machine, watched
 
 
@@ -71,7 +69,7 @@ def test_the_leader_logs_ticks_while_a_key_has_an_expiry(monkeypatch: Any) -> No
         last = rig.replica.raft.last_index
         await rig.until(lambda: rig.replica.raft.last_index >= last + 3)
         assert rig.replica.raft.node.log.entry_at(last + 2).kind == EntryKind.TICK
-        watched.stop()
+        watched.close()
         last = rig.replica.raft.last_index
         await asyncio.sleep(0.06)
         assert rig.replica.raft.last_index == last

@@ -27,7 +27,7 @@ class Leader:
         self.has_clients = lambda: has_clients
         self.client_pressure = lambda: 0.0
         self.client = Mock(closed=False)
-        self.queue = SliceQueue(Mock(shards=Mock(serving={})), Mock(), Mock(require_replica=lambda: self))
+        self.queue = SliceQueue(Mock(shards=Mock(serving={})), Mock(), Mock(replica=self))
         for number in range(count):
             self.queue.add(self.client, number, DeleteSlice(*NO_SESSION, b"", b"", None, keys))
 
@@ -108,7 +108,7 @@ def test_logged_slice_ends_where_the_leaders_engine_stops(monkeypatch: pytest.Mo
     async def run() -> None:
         group, replica = Filled(KEYS), Mock()
         stop_at(group, KEYS[3], monkeypatch)
-        queue = SliceQueue(group.machine, Mock(engine=group.engine), Mock(require_replica=lambda: replica))
+        queue = SliceQueue(group.machine, Mock(engine=group.engine), Mock(replica=replica))
         queue.add(Mock(closed=False), 1, group.machine.codec.decode(msgpack.packb(group.slice())))
         raw, _, _ = replica.submit.call_args.args
         assert group.run_one(msgpack.unpackb(raw))[1] == [3, [], KEYS[3]]

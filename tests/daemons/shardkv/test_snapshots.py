@@ -44,7 +44,7 @@ async def refresh_map(cluster):
 
 
 def readers_at(rig):
-    return sum(len(process.daemon._role.pins) for group in rig.cluster.serving_groups for process in group.processes)
+    return sum(len(process.daemon.role.pins) for group in rig.cluster.serving_groups for process in group.processes)
 
 
 @pytest.mark.release

@@ -14,7 +14,7 @@ from msgspec import structs
 
 from raftkv.client.admin import drain, nodes
 from raftkv.client.rpc import calls
-from raftkv.daemons.controller import role as controller
+from raftkv.daemons.controller import term as controller
 from raftkv.daemons.controller.reconciler import Reconciler
 from raftkv.daemons.coordinator import broadcasts
 from raftkv.daemons.node import children, directory, node
@@ -22,6 +22,7 @@ from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded
 from raftkv.daemons.node.front import Front
 from raftkv.daemons.node.hangs import Activity, Silence
 from raftkv.daemons.node.redis_port import RedisPort
+from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.redis import pipeline
 from raftkv.daemons.redis.execution import executor, router
 from raftkv.daemons.replica import reachability
@@ -29,9 +30,10 @@ from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers.bootstrap import Bootstrap
 from raftkv.daemons.shardkv import disk_demands, disk_reserve
 from raftkv.daemons.shardkv.disk_demands import Demand, Demands
-from raftkv.daemons.shardkv.disk_reserve import DiskReserve, Stage
+from raftkv.daemons.shardkv.disk_reserve import DiskReserve, ReserveState, Stage
 from raftkv.machines.collections.operations import BY_CONSUMER, QUIET
 from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.kv import KvMachine
 from raftkv.machines.nodes import (
     bookkeeping,
     facts,
@@ -140,9 +142,7 @@ def damaged_directory_deleted(patch: pytest.MonkeyPatch) -> None:
 def removal_is_unconditional(patch: pytest.MonkeyPatch) -> None:
     """`seen` and the store ID each make a repeated REMOVE harmless."""
     remove = Members._remove
-    patch.setattr(
-        Members, "_remove", lambda self, at, body: remove(self, at, structs.replace(body, seen=-1, store=b""))
-    )
+    patch.setattr(Members, "_remove", lambda self, body: remove(self, structs.replace(body, seen=-1, store=b"")))
 
 
 def silent_node_is_dead(patch: pytest.MonkeyPatch) -> None:
@@ -273,6 +273,16 @@ def new_leader_awaits_all_voters(patch: pytest.MonkeyPatch) -> None:
         self._stage = self._stage if self._is_settled else Stage.NOTHING
 
     patch.setattr(DiskReserve, "_note", note_only)
+
+
+def restarted_leader_pops_at_once(patch: pytest.MonkeyPatch) -> None:
+    init = ReserveState.__init__
+
+    def informed(self: ReserveState, options: DaemonOptions, machine: KvMachine) -> None:
+        init(self, options, machine)
+        self.informed_s = 0.0
+
+    patch.setattr(ReserveState, "__init__", informed)
 
 
 def demand_as(change: Callable[[Demand], Demand]) -> Patch:
@@ -493,9 +503,7 @@ ABLATIONS = {
     "pops stop only in the full group": Ablation(
         returning(DiskReserve, "_announce", None), LOW_DISKS, "PoppedJobIsRecorded"
     ),
-    "restarted leader pops at once": Ablation(
-        returning(DiskReserve, "attach", None), LOW_DISKS, "PoppedJobIsRecorded", 2
-    ),
+    "restarted leader pops at once": Ablation(restarted_leader_pops_at_once, LOW_DISKS, "PoppedJobIsRecorded", 2),
     "pause only expires": Ablation(setting(disk_reserve, "HANDOVER_S", 60), LOW_DISKS, "BacklogDrains"),
     "pause ends without a handover": Ablation(
         setting(disk_reserve, "HANDOVER_S", 0), LOW_DISKS, "PoppedJobIsRecorded", 4
