@@ -235,7 +235,7 @@ def _output(name: str, key: bytes, body: list[Any], form: str) -> bytes | None:
     if name == "get" and not isinstance(body[VERSION], int):
         return None
     if (result is None or result is False) and (b"\\x" in key or key.endswith(b"*")):
-        return None  # see `commands/key_hints.py`
+        return None  # see `commands/data/key_hints.py`
     if name == "delete" and form == "table" and sys.stdout.isatty():
         return b"1 key deleted\n" if result else b"0 keys deleted\n"
     if name != "get" and form != "json":

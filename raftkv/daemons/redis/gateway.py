@@ -91,7 +91,7 @@ class Gateway:
         self.boot = self._last_id = public_rng.getrandbits(ID_BITS)
         self.local = local = LocalStore(machine, store, rng, tasks)
         self.is_cluster = options.redis_mode == "cluster"
-        self.nodes = Nodes(options, machine, local, rng, node_key(options, store)) if self.is_cluster else None
+        self.nodes = Nodes(options, local, rng, node_key(options, store)) if self.is_cluster else None
         """None outside of cluster mode, where commands are forwarded instead of redirected."""
         kv = RaftKV(
             known_controllers(options, store),

@@ -28,7 +28,6 @@ from raftkv.protocol.transport.channel import Channel
 if TYPE_CHECKING:
     from raftkv.daemons.options import DaemonOptions
     from raftkv.daemons.redis.execution.local import LocalStore
-    from raftkv.machines.kv import KvMachine
     from raftkv.protocol.credentials import ClusterKey
     from raftkv.protocol.replies.status import StatusReply
 
@@ -63,17 +62,10 @@ class Node(NamedTuple):
 class Nodes:
     """All daemons of the cluster, as far as this one knows them."""
 
-    def __init__(
-        self,
-        options: DaemonOptions,
-        machine: KvMachine,
-        local: LocalStore,
-        rng: random.Random,
-        key: ClusterKey | None = None,
-    ) -> None:
+    def __init__(self, options: DaemonOptions, local: LocalStore, rng: random.Random, key: ClusterKey | None) -> None:
         self._key = key
         self._options = options
-        self._machine = machine
+        self._machine = local.machine
         self._local = local
         self._rng = rng
         self._channels: dict[str, Channel] = {}

@@ -124,6 +124,14 @@ class ReserveState:
         """Why pops are paused in all groups; empty if they aren't."""
         return self._pause.refusal if self._pause is not None and self._now_s() < self._pause_s + PAUSE_S else ""
 
+    @property
+    def may_stop_pops(self) -> bool:
+        return bool(self.pause) or self._now_s() < self.informed_s
+
+    def screen(self, command: Command, size_bytes: int) -> RaftKVError | None:
+        """Stand in for the term's screen: a replica accepts commands a moment before it learns of its election."""
+        return Unavailable("this replica has just been elected") if self.may_stop_pops else None
+
     def note(self, request: PausePops) -> None:
         if not request.refusal:
             if self._pause is not None and self._pause.gid == request.gid:
@@ -173,7 +181,7 @@ class DiskReserve:
         return self._fullest.refusal(self._stage) if self._stage and self._is_settled else ""
 
     def close(self) -> None:
-        self._replica.writes.screen = None
+        self._replica.writes.screen = self._state.screen
         self._calls.close()
 
     # ---- admission
@@ -183,14 +191,14 @@ class DiskReserve:
         self._replica.writes.screen = self._screen
 
     def _screen(self, command: Command, size_bytes: int) -> RaftKVError | None:
-        is_informed, engine = self._now_s() >= self._state.informed_s, self._store.engine
-        if not self._stage and not self._state.pause and is_informed:
+        if not self._stage and not self._state.may_stop_pops:
             self._replica.writes.screen = None
             return None
+        engine = self._store.engine
         demand = self._demands.of(engine, command, size_bytes)
         if text := self._refusal_of(demand, size_bytes):
             return None if self._demands.is_repeated(engine, command) else Busy(text)
-        if demand.pops and not is_informed:  # gateways and coordinators retry this error
+        if demand.pops and self._now_s() < self._state.informed_s:  # gateways and coordinators retry this error
             return Unavailable("this replica has just started, and doesn't know yet whether other groups have space")
         return None
 

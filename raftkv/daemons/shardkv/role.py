@@ -85,6 +85,7 @@ class ShardKvRole:
         self._view = view
         self._serving = serving = Serving(replica, machine)
         self._reserve = ReserveState(options, machine)
+        replica.writes.screen = self._reserve.screen
 
         self._decisions = decisions = Decisions(machine, serving)
         self._waits = waits = LockWaits(machine, decisions.flush)

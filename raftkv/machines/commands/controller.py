@@ -146,7 +146,7 @@ class FinishLastLeave(LeaveCommand, tag=71):
 class DeclareLost(AdminCommand, tag=75):
     """Declare groups lost with all their disks.
 
-    For shard groups, the client has determined `shards` and `kept` (`protocol.losses.Loss`) in configuration
+    For shard groups, the client has determined `shards` and `kept` (`protocol.replies.losses.Loss`) in configuration
     `config_num`.
     """
 

@@ -28,7 +28,7 @@ class ApplyConfig(Command, tag=32):
 
 
 class ApplyConfigWithLoss(Command, tag=47):
-    """Apply the next configuration, which declares groups lost. `protocol.losses.Loss` describes the other fields."""
+    """Apply the next configuration, which declares groups lost. `replies.losses.Loss` describes the other fields."""
 
     label = "config_lost"
     since = 1

@@ -20,7 +20,7 @@ from contextlib import suppress
 
 from raftkv.storage.engine import TABLE_SUFFIX
 
-log = logging.getLogger("raftkv.storage.rocks.writeback")
+log = logging.getLogger("raftkv.storage.writeback")
 
 PIECE_BYTES = 256 << 10
 """Only whole pieces are sent, because appending to a page that is being written out may have to wait for it."""

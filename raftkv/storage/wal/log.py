@@ -46,7 +46,7 @@ from raftkv.storage.wal.format import (
 from raftkv.storage.wal.mark import MARK_FILE, Mark
 from raftkv.storage.wal.recovery import Segment, recover, segment_name
 
-log = logging.getLogger("raftkv.storage.wal.log")
+log = logging.getLogger("raftkv.storage.wal")
 
 SEGMENT_BYTES = 16 << 20
 BATCH_BYTES_MAX = 1 << 19

@@ -40,7 +40,7 @@ from raftkv.storage.wal.format import (
 from raftkv.storage.wal.mark import MARK_FILE, Mark, read_mark
 from raftkv.storage.wal.tail import is_torn
 
-log = logging.getLogger("raftkv.storage.wal.log")
+log = logging.getLogger("raftkv.storage.wal")
 
 _ZEROS = bytes(1 << 16)
 _NAME = re.compile(r"^([0-9]{12})\.wal$")

@@ -19,6 +19,7 @@ from raftkv.machines.collections import operations as op
 from raftkv.machines.commands.keys import Delete, Operate, Put
 from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.protocol.error_texts import is_out_of_space
+from raftkv.protocol.errors import Unavailable
 from raftkv.protocol.parts import Part
 from raftkv.protocol.replies.migration import DiskRoom
 from raftkv.protocol.requests.migration import PausePops
@@ -191,6 +192,22 @@ def test_only_its_sender_ends_a_pause_early_and_leaves_time_for_a_handover(gid, 
         assert await leader.refuses(operate(b"long", POP))
         await asyncio.sleep(1)
         assert await leader.refuses(operate(b"long", POP)) != ends
+
+    run_virtual(scenario())
+
+
+@pytest.mark.parametrize("has_led", [False, True])
+def test_pause_also_stops_a_pop_that_arrives_before_the_new_term_has_begun(has_led):
+    """The core leads as soon as it has counted the votes. The role learns that at the end of the iteration."""
+
+    async def scenario():
+        leader = await Leader().start(500)
+        if has_led:
+            leader.role.role_changed("follower", 2)
+        else:
+            leader.role = ShardKvRole(leader.role._context, leader.role.machine)
+        leader.role.handlers[PausePops](SimpleNamespace(reply=lambda *_: None), 1, PausePops(2, "group 2 is full"))
+        assert isinstance(await leader.run(operate(b"long", POP)), Unavailable)
 
     run_virtual(scenario())
 

@@ -75,7 +75,7 @@ class LocalStore:
         self.waits = store.waits
         self._rng = rng
         self._tasks = tasks
-        self._machine = machine
+        self.machine = machine
         self.samples: KeySamples = machine.shards.samples
         self._now_s = asyncio.get_running_loop().time
         self._client_id = rng.getrandbits(8 * ID_BYTES).to_bytes(ID_BYTES, "big")
@@ -107,11 +107,11 @@ class LocalStore:
 
     def shard_here(self, key: bytes) -> int:
         """Return the key's shard if this group serves it, else -1. A key that is too long has -1, too."""
-        shards = self._machine.shard_count
+        shards = self.machine.shard_count
         if not shards or len(key) > KEY_BYTES_MAX:
             return -1
         shard = shard_of(key, shards)
-        return shard if self._machine.serves(shard) else -1
+        return shard if self.machine.serves(shard) else -1
 
     def leads_all(self, keys: Request) -> bool:
         return self.leads and all(self.shard_here(key) >= 0 for key in keys)
@@ -119,7 +119,7 @@ class LocalStore:
     def is_throttled(self, keys: Iterable[bytes]) -> bool:
         """Whether a migration throttles the writes to the shard of any of these keys. They must be forwarded."""
         shards = () if self.role is None else self.role.throttled_shards
-        return bool(shards) and any(shard_of(key, self._machine.shard_count) in shards for key in keys)
+        return bool(shards) and any(shard_of(key, self.machine.shard_count) in shards for key in keys)
 
     def has_lock_waiters(self, shard: int, key: bytes) -> bool:
         """Whether writes of the key wait for a lock or a throttle. A further write must not overtake them."""
@@ -136,7 +136,7 @@ class LocalStore:
                 raise Unavailable("this group has no leader, so the shards that it serves can't be determined")
             await asyncio.sleep(LEADER_POLL_S)
         serving = leaving = 0
-        for shard, state in self._machine.shards.states():
+        for shard, state in self.machine.shards.states():
             serving |= (state == ShardState.SERVING) << shard
             leaving |= (state == ShardState.EXPORTING) << shard
         return serving, leaving
@@ -165,7 +165,7 @@ class LocalStore:
         if self.waits.is_cold and len(keys) <= LOAD_STEP:
             plan = self._plan(keys)
             if not all(type(job) is CommandJob and not job.command.spec.uses_pages for job in batch.jobs):
-                add_dry_run(plan, self._machine, keys, [job.run for job in batch.jobs])
+                add_dry_run(plan, self.machine, keys, [job.run for job in batch.jobs])
             self._prefetch(plan, batch.first.timeout, self._after_prefetch, (batch, is_current))
         else:
             self._load_and_run(batch, is_current)
@@ -242,11 +242,11 @@ class LocalStore:
         plan = self._plan([key for command in commands for key in command.keys][:LOAD_STEP])
         for command in commands:
             if command.spec.uses_pages:
-                add_dry_run(plan, self._machine, command.keys, [command.run])
+                add_dry_run(plan, self.machine, command.keys, [command.run])
         self._prefetch(plan, owner, deliver, None)
 
     def _plan(self, keys: Request) -> ReadPlan:
-        return ReadPlan(self._machine.planner.rows_of(keys), VALUE, LOAD_BYTES)
+        return ReadPlan(self.machine.planner.rows_of(keys), VALUE, LOAD_BYTES)
 
     def _prefetch(self, plan: ReadPlan, owner: object, deliver: Deliver, token: Any) -> None:
         replica = self.replica
@@ -257,7 +257,7 @@ class LocalStore:
 
     async def _prefetch_step(self, keys: Request, at: int, deadline: Deadline, need: int) -> None:
         if self.waits.is_cold:
-            rows = self._machine.planner.rows_of(keys[at : at + LOAD_STEP])
+            rows = self.machine.planner.rows_of(keys[at : at + LOAD_STEP])
             await self.check_readable().prefetcher.wait(ReadPlan(rows, need, LOAD_BYTES), deadline)
             self.check_readable()
 
@@ -271,11 +271,11 @@ class LocalStore:
 
     def value(self, shard: int, key: bytes) -> bytes | None:
         """Return the key's value in the applied state. Raise WrongGroup or Locked."""
-        return self._machine.reads.value(self._store.engine, shard, key)
+        return self.machine.reads.value(self._store.engine, shard, key)
 
     def _fetch_page(self, key: bytes, version: int, number: int, siblings: list[int]) -> bytes:
-        shard = shard_of(key, self._machine.shard_count)
-        return self._machine.reads.pages(self._store.engine, shard, key, version, [number])[0]
+        shard = shard_of(key, self.machine.shard_count)
+        return self.machine.reads.pages(self._store.engine, shard, key, version, [number])[0]
 
     def load(self, keys: Request) -> dict[bytes, Found]:
         """Read all keys from one applied state. Raise WrongGroup, Locked or TooMuchToLoad."""
@@ -289,7 +289,7 @@ class LocalStore:
 
         Also stop if the engine turns cold, so that the other keys are prefetched.
         """
-        shards = self._machine.shard_count or 1
+        shards = self.machine.shard_count or 1
         end = min(at + count, len(keys))
         size_bytes, was_cold = 0, self.waits.is_cold
         while at < end and size_bytes <= LOAD_BYTES and self.waits.is_cold == was_cold:
@@ -334,7 +334,7 @@ class LocalStore:
 
     def _has_changed(self, key: bytes, loaded: Found) -> bool:
         """Like `has_changed`, but the engine needn't read a large value again."""
-        shard, reads = shard_of(key, self._machine.shard_count or 1), self._machine.reads
+        shard, reads = shard_of(key, self.machine.shard_count or 1), self.machine.reads
         read = reads.get if loaded.value is None else reads.header
         return has_changed(state_of(loaded), read(self._store.engine, shard, key))
 
@@ -342,12 +342,12 @@ class LocalStore:
 
     def commit(self, view: View, deliver: Deliver, token: Any) -> bool:
         """Submit the view's changes, on condition that no loaded key has changed. Return False if there are none."""
-        shards = self._machine.shard_count or 1
+        shards = self.machine.shard_count or 1
         if self.is_throttled(view.written):
             deliver(token, Unavailable("writes to a migrating shard are throttled"))  # forwarded, and queued there
             return True
         write = view.single_write()
-        if write is not None and (write.item is not None or DeleteIf not in self._machine.above):
+        if write is not None and (write.item is not None or DeleteIf not in self.machine.above):
             self.write(shard_of(write.key, shards), write, deliver, token)
             return True
         changes = view.changes
@@ -360,7 +360,7 @@ class LocalStore:
             part_of(parts, shard_of(key, shards)).writes.append((key, item_to_wire(item)))
         txid = make_txid(self._role.map_time_ms, self._rng.getrandbits(64).to_bytes(8))
         command = TxnCommit(txid, [parts[shard] for shard in sorted(parts)])
-        refusal = refuse(command, self._machine.shard_count, self._machine.level)
+        refusal = refuse(command, self.machine.shard_count, self.machine.level)
         if refusal is not None:
             deliver(token, refusal)
         else:
@@ -378,7 +378,7 @@ class LocalStore:
 
     def write(self, shard: int, write: Write, deliver: Deliver, token: Any) -> None:
         """Submit the cheapest log command for `write` that the cluster version allows."""
-        key, item, version, edit, too_new = write.key, write.item, write.if_version, write.edit, self._machine.above
+        key, item, version, edit, too_new = write.key, write.item, write.if_version, write.edit, self.machine.above
         if item is not None and version is None and (not too_new or Set not in too_new):
             self.submit(Set(shard, key, item.value, item.ttl_ms, item.expires_ms), deliver, token)
             return
