@@ -50,23 +50,29 @@ def _run(program: str, arguments: Sequence[str]) -> None:
         os._exit(130)
     interrupts.end_at_once()
     interrupts.expect_to_be_stopped(is_daemon=program == "raftkv" and arguments[:1] in _DAEMONS)
+    sent_with = None
+    if program == "raftkv-kv":
+        from raftkv.cli import quick
+
+        sent_with = quick.try_first(arguments)  # ends the process if it succeeds
+    import gc
+
+    gc.set_threshold(_YOUNG_OBJECTS_MAX)
     if program == "raftkv":
         status = _run_click(arguments)
     else:
-        sent_with = None
-        if program == "raftkv-kv":
-            from raftkv.cli import quick
-
-            sent_with = quick.try_first(arguments)  # ends the process if it succeeds
         from raftkv.cli.programs import main
 
         status = main(program, arguments, sent_with)
     interrupts.ignore()
     if "obstore" in sys.modules:  # its threads can abort an interpreter that shuts down; the output is flushed already
         os._exit(status)
+    gc.freeze()  # the interpreter's shutdown would otherwise examine all modules' objects, several times
     sys.exit(status)
 
 
+_YOUNG_OBJECTS_MAX = 5_000
+"""With Python's default of 700, collections that find no garbage take a tenth of the time for imports."""
 _DAEMONS = (["node"], ["controller"], ["shardkv"], ["coordinator"])
 _NEED_SERVER_PACKAGES = (
     *_DAEMONS,

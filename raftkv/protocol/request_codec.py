@@ -5,6 +5,7 @@ Decoding has two steps, so that a daemon can check the sender's permission befor
 
 from __future__ import annotations
 
+from functools import cache
 from importlib import import_module
 from typing import Any, Final, cast, final
 
@@ -69,7 +70,8 @@ def in_relay(verb: int, body: list[object]) -> tuple[int, list[object]]:
     return int(Verb.RELAY), [verb, *body]
 
 
-def declared_requests() -> list[type[Request]]:
+@cache
+def declared_requests() -> tuple[type[Request], ...]:
     """Import all of `protocol/requests/`, and return the classes that can be sent: those without subclasses."""
     from pkgutil import iter_modules
 
@@ -77,7 +79,7 @@ def declared_requests() -> list[type[Request]]:
     modules = [import_module(f"{package.__name__}.{each.name}") for each in iter_modules(package.__path__)]
     kinds = [kind for module in modules for kind in vars(module).values() if type(kind) is type(Request)]
     bases = {base for kind in kinds for base in kind.__bases__}
-    return [kind for kind in dict.fromkeys(kinds) if hasattr(kind, "verb") and kind not in bases]
+    return tuple([kind for kind in dict.fromkeys(kinds) if hasattr(kind, "verb") and kind not in bases])
 
 
 @final
