@@ -293,7 +293,7 @@ def test_a_relay_ignores_the_cluster_version_in_a_clients_hello() -> None:
         user, follower = rig.user("app", "read"), rig.follower(rig.group)
         for level in (0, 1, 99):
             assert rig.ask(rig.open(follower, user, level=level, highest=level), relayed(GET)) == ABSENT
-        assert len(daemon_of(follower)._relay._dialling) == 1
+        assert len(daemon_of(follower).member.relay._dialling) == 1
 
 
 # ---- transaction IDs

@@ -81,6 +81,11 @@ class TxnRig(Rig):
         leader = process.daemon.role.leader
         return None if leader is None else leader.transactions
 
+    def tasks_of_term(self) -> list[asyncio.Task[None]]:
+        """The running tasks of the coordinators' leader, except for its polls of the controllers."""
+        tasks = self.leader(self.coordinators).daemon.role.leader._tasks._tasks
+        return [task for task in tasks if task.get_name() != "map-follower"]
+
     def group_of_key(self, key: bytes) -> Group:
         return self.group_of_shard(shard_of(key, self.shards))
 

@@ -781,7 +781,7 @@ def test_a_thousand_transactions_leak_no_state_or_tasks(level: int) -> None:
         assert driver is not None and not driver.in_progress and not driver._commits._ended
         assert driver._logged.size_bytes == driver._voted.size_bytes == 0
         lasting = ["take-over"] if level == LOGGED_LEVEL else ["safe point", "take-over"]
-        assert sorted(task.get_name() for task in driver._groups._running) == lasting
+        assert sorted(task.get_name() for task in rig.tasks_of_term()) == lasting
         of_storage = ("disk space", "log-mark", "scrub")
         tasks = [task for task in leader.daemon._tasks._tasks if task.get_name() not in of_storage]
         assert len(tasks) < 4 + len(lasting)

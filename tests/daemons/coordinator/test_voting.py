@@ -553,7 +553,7 @@ def test_nothing_of_a_transaction_stays_in_the_leaders_memory() -> None:
         rig.sleep(2.0)
         driver = rig.driver(rig.leader(rig.coordinators))
         assert driver is not None and driver.in_progress == driver._voted.size_bytes == 0
-        assert sorted(task.get_name() for task in driver._groups._running) == ["safe point", "take-over"]
+        assert sorted(task.get_name() for task in rig.tasks_of_term()) == ["safe point", "take-over"]
         assert alive() == before
 
 
@@ -588,7 +588,7 @@ def test_votes_for_an_unreachable_group_are_dropped_with_their_transaction() -> 
             refused = client.do(client.commit(client.txid(), rig.part({two: b"value"}, {one: 999})))
             assert isinstance(refused, Conflict)
         rig.sleep(0.01)
-        running = rig.driver(rig.leader(rig.coordinators))._groups._running
+        running = rig.tasks_of_term()
         requests = [task.get_coro().cr_frame.f_locals.get("request") for task in running]
         assert any(requests) and not any(b"value" in request.command for request in requests if request)
         rig.heal()

@@ -26,10 +26,9 @@ class View(Nodes):
             "shardkv", 1, "a:2", dict(enumerate(GROUPS[1])), "d", gid=1, redis_listen="a:12", controllers=("c:1",)
         )
         replica = SimpleNamespace(is_leader=False, not_leader=lambda: NotLeader(self.leader_address))
-        role = SimpleNamespace(
-            replica=replica, machine=SimpleNamespace(config=ShardMap(1, (1, 1, 2, 2), GROUPS), groups=GROUPS)
-        )
-        super().__init__(options, cast(Any, role), random.Random(0))
+        machine = SimpleNamespace(config=ShardMap(1, (1, 1, 2, 2), GROUPS), groups=GROUPS)
+        local = SimpleNamespace(replica=replica, leads=False, machine=machine)
+        super().__init__(options, cast(Any, local), random.Random(0), None)
         self._listeners = {a: f"{a[0]}:1{a[2]}" for group in GROUPS.values() for a in group if a != "a:2"}
         self._terms = {"b:1": 3}
 
