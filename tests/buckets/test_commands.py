@@ -172,7 +172,9 @@ def test_a_mistyped_prefix_stays_empty(s3_server, url):
     assert not s3_server.names(url)
 
 
-@pytest.mark.parametrize("version", ["0.2.0", "0.3.0", "0.4.0"])
+@pytest.mark.parametrize(
+    "version", [*(pytest.param(each, marks=pytest.mark.release) for each in ("0.2.0", "0.3.0")), "0.4.0"]
+)
 def test_backups_of_an_earlier_release_restore_from_a_bucket(s3_server, url, tmp_path, version):
     """These releases write only to directories."""
     old = Cluster(tmp_path / "old", groups=2, replicas=1, controllers=1)

@@ -134,6 +134,7 @@ def test_a_deleted_file_in_a_stale_listing_is_sent_again(s3_server, proxy, url):
     assert numbers(s3_server, url) == [3]
 
 
+@pytest.mark.release
 def test_no_failed_request_damages_a_backup(s3_server, proxy):
     def fail_request(nth):
         url, counter = new_url(), itertools.count()
@@ -216,14 +217,9 @@ async def overtake(server, proxy, is_held, *, how):
     return True
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
-    ("how", "methods"),
-    [
-        ("paused", "PUT POST"),
-        pytest.param("paused", "GET", marks=pytest.mark.release),
-        pytest.param("killed", "PUT POST", marks=pytest.mark.release),
-        pytest.param("retries", "PUT POST", marks=pytest.mark.release),
-    ],
+    ("how", "methods"), [("paused", "PUT POST"), ("paused", "GET"), ("killed", "PUT POST"), ("retries", "PUT POST")]
 )
 def test_no_delayed_request_damages_a_backup(s3_server, proxy, monkeypatch, how, methods):
     expire_writers(monkeypatch)

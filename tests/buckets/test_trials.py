@@ -14,6 +14,8 @@ import time
 from collections import Counter
 from contextlib import ExitStack, suppress
 
+import pytest
+
 from raftkv.cli.programs import main
 from tests.buckets.faults import FAULTS
 from tests.buckets.proxy import error, proxy_of
@@ -72,6 +74,7 @@ def start(stack, server, rng, timers, arguments):
     return process
 
 
+@pytest.mark.release
 @seeds(1, 80, quick=False)
 def test_every_listed_backup_is_whole(s3_server, proxy, url, tmp_path, capfd, seed):
     rng, timers, outcomes = random.Random(seed), [], Counter()

@@ -107,6 +107,7 @@ def test_it_fails_if_a_recovery_is_not_atomic(temporary, tmp_path):
     assert ran.code == 1 and re.fullmatch(r"raftkv: demo: this check failed: the (money|transfer) .*\n", ran.err), ran
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("columns", "rows"), [(80, 24), (120, 40)])
 def test_on_a_terminal_the_stories_are_a_keypress_apart(temporary, tmp_path, columns, rows):
     """The small window sees all stories; the large one is left with Ctrl-C during the second."""
@@ -150,6 +151,7 @@ def test_a_signal_during_the_start_leaves_nothing(temporary, number):
         wait_until(lambda: not leftovers(temporary))
 
 
+@pytest.mark.release
 def test_the_tutorial_prints_what_it_shows(tmp_path):
     """One shell runs all commands. Where a reader has five seconds, the test waits for the state instead."""
     shown = [step for block in blocks("docs/tutorial.md", "console") for step in steps(block)]

@@ -65,7 +65,8 @@ def check_login(cluster: Cluster, secret: str) -> None:
             kv.put("other", "v")
 
 
-@pytest.mark.parametrize("release", [OLD, pytest.param("0.4.0", marks=pytest.mark.release)])
+@pytest.mark.release
+@pytest.mark.parametrize("release", [OLD, "0.4.0"])
 def test_data_and_backups_open_in_both_releases_until_the_upgrade(release: str, tmp_path: Path) -> None:
     """In each direction one group stops and the other crashes, both with the vote of an acknowledged transaction."""
     old, old_backup, new_backup = old_environment(release), str(tmp_path / "old-backup"), str(tmp_path / "new-backup")

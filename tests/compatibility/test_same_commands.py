@@ -17,8 +17,7 @@ from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GRO
 from raftkv.machines.results import BAD_REQUEST, BUSY
 from raftkv.machines.rules import refuse
 from tests.compatibility.mutated_commands import SAMPLES, mutated, states, verdict
-from tests.compatibility.old_release import LEVELS, NEWEST, ROOT, old_environment
-from tests.compatibility.releases import releases_since
+from tests.compatibility.old_release import LEVELS, NEWEST, ROOT, mixed_with_releases_since, old_environment
 
 CODECS = {"group": GROUP_COMMANDS, "controller": CONTROLLER_COMMANDS, "coordinator": COORDINATOR_COMMANDS}
 
@@ -39,7 +38,7 @@ def test_every_released_command_has_a_valid_sample_that_encodes_to_the_same_byte
 
 @pytest.mark.long
 @pytest.mark.parametrize("role", CODECS)
-@releases_since("0.4.0")
+@mixed_with_releases_since("0.4.0")
 def test_mutated_commands_get_the_same_verdicts(version, role):
     environment, numbers = old_environment(version), numbers_of(role, version)
     environment["PYTHONPATH"] += os.pathsep + str(ROOT)

@@ -107,9 +107,8 @@ def wait_locked(*, gids: set[int]) -> None:
         time.sleep(stack.POLL_S)
 
 
-@pytest.mark.parametrize(
-    "per_group", [pytest.param(1, id="leaders"), pytest.param(3, id="all", marks=pytest.mark.release)]
-)
+@pytest.mark.release
+@pytest.mark.parametrize("per_group", [1, 3], ids=["leaders", "all"])
 def test_any_container_crashes_and_comes_back_from_its_volume(tmp_path: Path, per_group: int) -> None:
     """Money is handed on, a ring changes its order and lists grow all the while, in transactions."""
     with Load(tmp_path, "crashed", transactors=3) as load:

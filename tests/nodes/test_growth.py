@@ -19,7 +19,7 @@ from tests.nodes.cluster import NodeCluster, loopback_addresses, start, supervis
 from tests.nodes.load import Load
 from tests.waiting import HANG_S, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.cluster, pytest.mark.release, pytest.mark.timeout(1200)]
 
 CLIENT = """
 import sys

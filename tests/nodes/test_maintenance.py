@@ -183,6 +183,7 @@ def test_drain_times_out_while_a_group_needs_the_node(cluster: NodeCluster) -> N
         hold.unlink()
 
 
+@pytest.mark.release
 def test_all_nodes_drain_and_restart_at_once_under_load(cluster: NodeCluster) -> None:
     def restart(node: Node) -> None:
         reply = json.loads(cluster.ctl("--timeout", str(4 * HANG_S), "drain", node.address, "-o", "json"))

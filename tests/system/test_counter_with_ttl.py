@@ -14,7 +14,9 @@ from tests.waiting import wait_until
 CLIENTS = 16
 
 
-@pytest.mark.parametrize("release", ["present", "0.4.0", pytest.param("0.1.0", marks=pytest.mark.release)])
+@pytest.mark.parametrize(
+    "release", ["present", *(pytest.param(old, marks=pytest.mark.release) for old in ("0.4.0", "0.1.0"))]
+)
 def test_the_count_is_exact_and_the_key_always_has_its_ttl(folder, caplog, release):
     """Below cluster version 4 the call is a transaction."""
     caplog.set_level(logging.DEBUG, "raftkv")

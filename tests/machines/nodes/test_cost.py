@@ -124,7 +124,7 @@ def balance(cluster):
         cluster.leaders |= {each.group: each.replica for each in chain}
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize("zones", ["", "abc", "aabbc"])
 def test_leaders_end_as_even_as_with_the_exhaustive_search(zones, monkeypatch):
     for seed in range(40):
