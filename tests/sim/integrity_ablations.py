@@ -44,6 +44,10 @@ def damaging(name: str, fault: str, *, earlier_release: bool = False, **settings
 TAILS = damaging("garbled tails", "garbled_tail")
 VOTES = damaging("garbled votes", "garbled_vote")
 LOST_ENDS = damaging("lost log ends", "lost_log_end")
+ONE_WRITE = damaging(
+    "one garbled write", "garbling_power_loss", nemesis={"start_s": [2, 3], "every_s": [100, 100]}
+).with_seconds(20)
+"""The term lasts, and the group stays undisturbed for longer than a doubt may last."""
 POWER = damaging("garbling power failures", "garbling_power_failure")
 POWER_MIXED = damaging("garbling power failures, two releases", "garbling_power_failure", earlier_release=True)
 BLOCKS = damaging("bad blocks", "bad_block")
@@ -149,7 +153,7 @@ INTEGRITY_ABLATIONS = {
         setting(Doubt, "has_regained_entries", lambda self: False), POWER, ("DoubtEnds",)
     ),
     "leader doesn't report its last index": Ablation(
-        setting(Doubt, "on_request", lambda *_: None), TAILS, ("DoubtEnds",)
+        setting(Doubt, "on_request", lambda *_: None), ONE_WRITE, ("DoubtEnds",)
     ),
     "mark's offset ignored": Ablation(
         mark_read_as(lambda mark: mark._replace(offset=0)), LOST_ENDS, ("DurableEntriesStay", *FORGOTTEN)

@@ -236,19 +236,29 @@ def lost_log_end(nemesis: Nemesis, victim: DaemonProcess, leader: DaemonProcess)
     yield from _restart(nemesis, victim)
 
 
+def _garble_write_in_flight(nemesis: Nemesis, process: DaemonProcess) -> Script:
+    media = process.media
+    media.stalled = True  # so that there probably is one
+    yield 0.3
+    media.garbles = True
+    process.lose_power()
+    media.garbles = media.stalled = False
+    yield nemesis.rng.uniform(0.1, 0.5)
+    yield from _restart(nemesis, process)
+
+
+@_harming(Harm.UNACKNOWLEDGED_WRITE)
+def garbling_power_loss(nemesis: Nemesis, victim: DaemonProcess, leader: DaemonProcess) -> Script:
+    """One machine loses its power during a write. A follower returns doubtful, and in the same term."""
+    yield from _garble_write_in_flight(nemesis, victim)
+
+
 @fault
 def garbling_power_failure(nemesis: Nemesis) -> Undo | None:
     """All machines of all undamaged groups lose their power, which leaves random bytes in the writes in flight."""
 
     def script(process: DaemonProcess, group: Group) -> Script:
-        media = process.media
-        media.stalled = True  # so that most replicas have a write in flight
-        yield 0.3
-        media.garbles = True
-        process.lose_power()
-        media.garbles = media.stalled = False
-        yield nemesis.rng.uniform(0.1, 0.5)
-        yield from _restart(nemesis, process)
+        yield from _garble_write_in_flight(nemesis, process)
         yield POLL_S
         if all(mark_of(each.media).is_doubtful for each in group.processes):
             nemesis.cluster.probes.hit("all replicas doubtful")
