@@ -62,6 +62,7 @@ def test_a_bucket_and_a_directory_hold_the_same_backups(s3_server, source, url, 
         assert "the backups of another cluster" in ctl(target, "backup", url).err
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", ["bucket", pytest.param("directory", marks=pytest.mark.release)])
 def test_a_backup_is_selected_by_its_time(source, url, tmp_path, kind):
     place, made = url if kind == "bucket" else tmp_path, []
@@ -85,6 +86,7 @@ def test_a_backup_is_selected_by_its_time(source, url, tmp_path, kind):
     assert ctl(source, "restore", made[0]["manifest"], "--at", made[0]["made"], "--check").code == 2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_an_interrupted_backup_resumes(s3_server, proxy, source, url, number):
     reached, over = threading.Event(), threading.Event()

@@ -84,6 +84,7 @@ def wait_until_gone(pids: list[int]) -> None:
     wait_until(lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_a_scenario_measures_something(reports: dict[str, Ran], scenario: str) -> None:
     ran = reports[scenario]

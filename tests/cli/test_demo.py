@@ -140,6 +140,7 @@ def test_on_a_terminal_the_stories_are_a_keypress_apart(temporary, tmp_path, col
     assert not demo.cursor_hidden and "raftkv local kill 1/leader" in transcript and "Traceback" not in demo.written
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
 def test_a_signal_during_the_start_leaves_nothing(temporary, number):
     environment = clean_environment(TMPDIR=str(temporary))

@@ -93,6 +93,7 @@ def test_leave_says_what_moved_and_join_is_completed(cluster, tmp_path):
     assert cluster.ctl("move", "0", "1", "--timeout", "600").out == b"OK\n"
 
 
+@pytest.mark.release
 @each_size
 def test_top_in_the_shell_shows_a_killed_leader_and_its_return(cluster, tmp_path, size):
     columns, rows = size

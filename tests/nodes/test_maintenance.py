@@ -30,7 +30,7 @@ from tests.nodes.load import Load
 from tests.ports import free_port
 from tests.waiting import HANG_S, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.release, pytest.mark.cluster, pytest.mark.timeout(1200)]
 
 
 def redis_address(node: Node) -> tuple[str, int]:
@@ -183,7 +183,6 @@ def test_drain_times_out_while_a_group_needs_the_node(cluster: NodeCluster) -> N
         hold.unlink()
 
 
-@pytest.mark.release
 def test_all_nodes_drain_and_restart_at_once_under_load(cluster: NodeCluster) -> None:
     def restart(node: Node) -> None:
         reply = json.loads(cluster.ctl("--timeout", str(4 * HANG_S), "drain", node.address, "-o", "json"))

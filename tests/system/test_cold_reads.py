@@ -31,6 +31,7 @@ def value_of(key: bytes) -> bytes:
     return random.Random(key).randbytes(1_000)
 
 
+@pytest.mark.release
 def test_slow_and_hung_reads(tmp_path):
     disk = SlowReads(tmp_path)
     cluster = Cluster(tmp_path, controllers=1, shards=2, redis="plain", options=["--slow-threshold", "0.004"])

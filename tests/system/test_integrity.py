@@ -95,6 +95,7 @@ def test_verify_raises_no_false_alarm_under_transactions_expiry_and_migration(tm
         print("transactions, expiring keys, moves:", [load.result() for load in loads])
 
 
+@pytest.mark.release
 def test_the_scrub_finds_cold_damage_and_the_leader_steps_aside(tmp_path):
     with running(Cluster(tmp_path, controllers=1)) as cluster:
         write_everywhere(cluster)

@@ -80,7 +80,7 @@ def calls_between_pulses(work):
     return [*marks, calls]
 
 
-@pytest.mark.long
+@pytest.mark.release
 @pytest.mark.parametrize(
     "prepare", [settled, observing, zone_outage, growth, all_groups_leave, scale, raise_replicas, decommission]
 )
