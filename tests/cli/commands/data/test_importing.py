@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.commands.data import importing
+from raftkv.cli.commands.data import sources
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.files import pair_file
 from raftkv.cli.lines import LINE_BYTES_MAX
@@ -261,7 +261,7 @@ def test_only_a_one_shot_command_imports_standard_input(
 ) -> None:
     shell = Shell()
     with file_of(tmp_path, b"a\t1\nb\t2").open("rb") as file:
-        monkeypatch.setattr(importing, "STDIN", file.fileno())
+        monkeypatch.setattr(sources, "STDIN", file.fileno())
         assert run(shell, "import", "-") is ExitCode.DONE
         os.fstat(file.fileno())  # Import must not close standard input
     assert stored(shell) == {b"a": b"1", b"b": b"2"}
@@ -278,7 +278,7 @@ def test_only_a_one_shot_command_imports_standard_input(
 def test_a_pipe_is_imported_as_data_arrives(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shell = Shell()
     read_end, write_end = os.pipe()
-    monkeypatch.setattr(importing, "STDIN", read_end)
+    monkeypatch.setattr(sources, "STDIN", read_end)
 
     async def dialogue() -> ExitCode:
         running = asyncio.get_running_loop().create_task(one(shell, "import", "-"))
@@ -297,7 +297,7 @@ def test_a_pipe_is_imported_as_data_arrives(tmp_path: Path, monkeypatch: pytest.
 def test_records_from_a_slow_pipe_are_stored_before_it_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     shell = Shell()
     read_end, write_end = os.pipe()
-    monkeypatch.setattr(importing, "STDIN", read_end)
+    monkeypatch.setattr(sources, "STDIN", read_end)
 
     async def dialogue() -> ExitCode:
         running = asyncio.get_running_loop().create_task(one(shell, "import", "-"))
@@ -321,7 +321,7 @@ def test_a_failed_write_stops_the_import_while_the_pipe_is_idle(
     shell.fakes.kv_client.errors = {b"b": Busy("queue")}
     shell.fakes.kv_client.delays_s = {b"b": 0.02}
     read_end, write_end = os.pipe()
-    monkeypatch.setattr(importing, "STDIN", read_end)
+    monkeypatch.setattr(sources, "STDIN", read_end)
     os.write(write_end, b"a\t1\nb\t2\n")
     assert run(shell, "import", "-") is ExitCode.REFUSED
     assert "line 2: the server is busy: queue; try again later; lines up to 1 are stored" in capsys.readouterr().err
@@ -348,7 +348,7 @@ def test_import_and_export_are_refused_inside_a_transaction(tmp_path: Path, caps
 def run_on_pipe(shell: Shell, path: Path, monkeypatch: pytest.MonkeyPatch) -> ExitCode:
     with subprocess.Popen(["cat", path], stdout=subprocess.PIPE) as cat:
         assert cat.stdout is not None
-        monkeypatch.setattr(importing, "STDIN", cat.stdout.fileno())
+        monkeypatch.setattr(sources, "STDIN", cat.stdout.fileno())
         return run(shell, "import", "-")
 
 

@@ -1,0 +1,167 @@
+"""Opens the file that a command reads its pairs from, and defines the options that say how to read it."""
+
+from __future__ import annotations
+
+import os
+import stat
+import sys
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftkv.cli.command_table import (
+    Call,
+    Option,
+    parse_choice,
+)
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
+from raftkv.cli.files.encodings import check_encoding
+from raftkv.cli.files.pair_file import PairFile
+from raftkv.cli.files.recognition import FORMATS, Stated
+from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.files.remarks import Remarks
+from raftkv.cli.files.tables import SEPARATORS
+from raftkv.cli.output.printers import note
+from raftkv.cli.words import show_word
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
+
+STDIN = 0
+PATH_MAX = 4096
+
+
+class Unsupported(Unreadable):
+    """A line has a collection, which the cluster version doesn't allow."""
+
+
+@asynccontextmanager
+async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tuple[PairFile, Remarks]]:
+    """Open the file, and tell the user how it is read. Raises LocalFailure if it is refused."""
+
+    def tell(text: str) -> None:
+        note(f"{session.settings.program}: {call}: {text}")
+
+    descriptor = _open(session, name)
+    try:
+        with closing(PairFile(descriptor, _stated(call), call.options.get("from_line", 1))) as file:
+            try:
+                await file.open()
+            except (Unreadable, OSError) as error:
+                raise unreadable(call, error, "nothing was stored") from None
+            tell(file.how)
+            is_id = call.options.get("key", "") not in ("", "key")  # the "key" of an export may be empty
+            with closing(Remarks(tell, skips_blank_keys=is_id)) as remarks:
+                yield file, remarks
+    finally:
+        if descriptor != STDIN:
+            os.close(descriptor)
+
+
+def _stated(call: Call) -> Stated:
+    """Return the file's format as far as the options specify it."""
+    options = call.options
+    if options.get("header") and options.get("no_header"):
+        raise UsageError("Import takes --header or --no-header, not both")
+    header = True if options.get("header") else False if options.get("no_header") else None
+    names = options.get("key", ""), options.get("value", "")
+    whole_record = bool(options.get("record"))
+    if whole_record and "value" in options:
+        raise UsageError("Import takes --value or --record, not both")
+    if whole_record and not options.get("key"):
+        raise UsageError("Import --record needs --key NAME: the column or JSON member that holds the keys")
+    strips_spaces = options["spaces"] == "strip" if "spaces" in options else None
+    return Stated(
+        options.get("format"),
+        options.get("encoding"),
+        options.get("separator"),
+        *names,
+        header,
+        strips_spaces,
+        whole_record,
+    )
+
+
+def _open(session: Session, name: bytes) -> int:
+    """Return a descriptor of the file to import; the name `-` is standard input.
+
+    Raises UsageError if it can't be read.
+    """
+    if name == b"-":
+        if not session.one_shot:
+            raise UsageError("Import: - (standard input) can't be used in a script or the shell: specify a file")
+        if sys.stdin is None:
+            raise UsageError("Import: standard input is closed: specify a file")
+        return STDIN
+    try:
+        descriptor = os.open(os.fsdecode(name), os.O_RDONLY | os.O_CLOEXEC)
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else str(error)
+        raise UsageError(
+            f"Import: can't read {show_word(name, PATH_MAX)}: {reason}; use - for standard input"
+        ) from None
+    if stat.S_ISDIR(os.fstat(descriptor).st_mode):
+        os.close(descriptor)
+        raise UsageError(f"Import: {show_word(name, PATH_MAX)} is a directory: specify a file, or - for standard input")
+    return descriptor
+
+
+def to_store(records: Iterator[Record], remarks: Remarks, prefix: bytes) -> Iterator[Record]:
+    """Yield the records that are not skipped, with `prefix` before their keys."""
+    for record in filter(remarks.admit, records):
+        yield record._replace(key=prefix + record.key, size_bytes=len(prefix) + record.size_bytes) if prefix else record
+
+
+def unreadable(call: Call, error: Unreadable | OSError, rest: str) -> LocalFailure:
+    if isinstance(error, OSError):
+        return LocalFailure(f"{call}: can't read the file: {error.strerror}; {rest}")
+    where = f"{call}: line {error.line}" if error.line else str(call)
+    return LocalFailure(f"{where}: {error}; {rest}", ExitCode.REFUSED if type(error) is Unsupported else ExitCode.USAGE)
+
+
+def _parse_separator(text: str) -> str:
+    found = SEPARATORS.get(text.lower(), text)
+    if found not in SEPARATORS.values():
+        raise ValueError(f"{text!r} is not one of {', '.join(SEPARATORS)}")
+    return found
+
+
+_SPACES = ("keep", "strip")
+
+FILE_OPTIONS = (
+    Option(
+        ("--format",),
+        "input format: " + ", ".join(FORMATS),
+        partial(parse_choice, choices=FORMATS),
+        "FORM",
+        "auto-detected",
+        variable=False,
+        choices=FORMATS,
+    ),
+    Option(("--key",), "the column or JSON member that holds the keys", str, "NAME", variable=False),
+    Option(("--value",), "the column or JSON member that holds the values", str, "NAME", variable=False),
+    Option(("--record",), "store each whole row or object as JSON under its --key", variable=False),
+    Option(("--header",), "the first row of a table is a header", variable=False),
+    Option(("--no-header",), "the first row of a table is data", variable=False),
+    Option(
+        ("--separator",), "field delimiter: comma, semicolon, tab or pipe", _parse_separator, "CHAR", variable=False
+    ),
+    Option(
+        ("--spaces",),
+        "keep or strip leading spaces in a table's fields",
+        partial(parse_choice, choices=_SPACES),
+        "HOW",
+        variable=False,
+        choices=_SPACES,
+    ),
+    Option(
+        ("--encoding",),
+        "character encoding, such as windows-1252; raw leaves the bytes unchanged",
+        check_encoding,
+        "NAME",
+        "utf-8",
+        variable=False,
+    ),
+)
+"""The options that say how a source is read."""
