@@ -117,7 +117,7 @@ def _table_options(options: tuple[Option, ...]) -> tuple[OptionRow, ...]:
             option.help,
             option.environment if option.variable else "",
             option.default,
-            option.choices or ((FILE,) if option.metavar == FILE else ()),
+            option.choices or ((_METAVARS[option.metavar],) if option.metavar in _METAVARS else ()),
         )
         for option in options
     )
@@ -137,6 +137,7 @@ def _words(argument: Argument) -> tuple[str, ...]:
 
 
 _KINDS = {"files": FILE, "commands": COMMAND}
+_METAVARS = {"FILE": FILE, "PATH": FILE, "DIR": DIRECTORY}
 
 
 def shell_rows() -> tuple[CommandRow, ...]:

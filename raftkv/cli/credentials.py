@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -80,6 +81,35 @@ def click_target() -> Target:
     access = select_access(controllers, given, environment, file)
     arguments = client_arguments(access, context)
     return Target(controllers, settings["timeout_s"], access, arguments, settings.get("output", "plain"))
+
+
+class ContextAccess(NamedTuple):
+    """A context's settings, and how to log in to its cluster. `arguments` are for an SDK client."""
+
+    table: Mapping[str, Any]
+    access: Access
+    arguments: dict[str, Any]
+
+
+def context_access(config: SettingsFile, name: str, *, may_read_stdin: bool) -> ContextAccess:
+    """Resolve a context without any option or variable, while the event loop runs. Raise UsageError."""
+    if not name:
+        raise UsageError(f"the context's name is empty; the settings file has {', '.join(config.contexts) or 'none'}")
+    _, table = in_context(config, name, {})
+    access = select_access(table["controllers"], {}, {}, table)
+    if not may_read_stdin and reads_stdin(access):
+        raise UsageError(f"context {name!r} reads a secret or TLS file from standard input, which has the commands")
+    # The loop's handler of Ctrl-C can't run while the password prompt blocks the loop.
+    handler = signal.signal(signal.SIGINT, signal.default_int_handler) if access.lacks_password else None
+    try:
+        return ContextAccess(table, access, client_arguments(access, name))
+    except KeyboardInterrupt:
+        raise UsageError(f"context {name!r}: no password was entered") from None
+    except UsageError as error:
+        raise UsageError(f"context {name!r}: {error}") from None
+    finally:
+        if handler is not None:
+            signal.signal(signal.SIGINT, handler)
 
 
 def client_arguments(access: Access, context: str = "") -> dict[str, Any]:

@@ -280,6 +280,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         os.environ.pop(CONTEXT_VARIABLE, None)
     environment, file = config_file.in_context(config, context, environment)
     parsed = parse(table, words, environment=environment)
+    explicit_timeout_s = parsed.options.get("timeout")
     for key, value in file.items():
         parsed.options.setdefault(key, value)
     controllers = parsed.options.get("controllers") or local_controllers()
@@ -304,8 +305,9 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         ca,
         "" if "controllers" in given else context,
         is_protected,
+        explicit_timeout_s,
     )
-    session = Session(settings, connector)
+    session = Session(settings, connector, config)
     out = sys.stdout.buffer
     if call is not None:
         preview = preview_of(call)

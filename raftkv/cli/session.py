@@ -7,14 +7,16 @@ has one session with the servers, and `help` opens none. This module never print
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from raftkv.cli.exit_codes import UsageError, one_line
+from raftkv.client.access import is_rereadable
 from raftkv.client.settings import TIMEOUT_S_DEFAULT as TIMEOUT_S_DEFAULT
-from raftkv.client.settings import local_controllers
+from raftkv.client.settings import SettingsFile, local_controllers
 
 if TYPE_CHECKING:
     import ssl
@@ -100,6 +102,8 @@ class Settings:
     context: str = ""
     """The name of the context that has selected the controllers, if one has."""
     is_protected: bool = False
+    explicit_timeout_s: float | None = None
+    """The timeout on the command line or in the environment, which overrides that of any context."""
 
     @property
     def cluster(self) -> str:
@@ -128,8 +132,11 @@ class Session:
     There is one client for each timeout that was asked for.
     """
 
-    def __init__(self, settings: Settings, connector: Connector | None = None) -> None:
+    def __init__(
+        self, settings: Settings, connector: Connector | None = None, file: SettingsFile | None = None
+    ) -> None:
         self.settings = settings
+        self._file = file
         self._connector = connector or SdkConnector()
         self._kv: dict[float, RaftKV] = {}
         self._controllers: dict[float, Controllers] = {}
@@ -220,6 +227,39 @@ class Session:
         if not self.settings.controllers:
             raise UsageError(NO_CONTROLLERS)
         return self.settings.controllers
+
+    # ---- other clusters
+
+    def settings_file(self) -> SettingsFile:
+        """Return the settings file as it is now; a pipe is read only once. Raises UsageError."""
+        from raftkv.cli.config_file import load
+
+        if self._file is None or not self._file.contexts or is_rereadable(self._file.path or ""):
+            self._file = load(os.environ)
+        return self._file
+
+    def in_context(self, name: str) -> Session:
+        """Return a new session for a context of the settings file, which the caller must close. Raises UsageError.
+
+        It has only the context's controllers, TLS files and credentials, never this session's. A missing password is
+        prompted for. No server is contacted.
+        """
+        from raftkv.cli.credentials import context_access
+
+        file = self.settings_file()
+        table, access, arguments = context_access(file, name, may_read_stdin=self.one_shot)
+        settings = replace(
+            self.settings,
+            controllers=table["controllers"],
+            timeout_s=self.settings.explicit_timeout_s or table.get("timeout", TIMEOUT_S_DEFAULT),
+            tls_cert=access.tls[0],
+            tls_ca=access.tls[2],
+            context=name,
+            is_protected=table.get("protected", False),
+        )
+        other = Session(settings, SdkConnector(**arguments), file)
+        other.one_shot = self.one_shot
+        return other
 
     # ---- the transaction that Begin has opened
 

@@ -138,3 +138,30 @@ def test_daemons_and_the_local_cluster_ignore_the_context(monkeypatch):
     monkeypatch.setattr(command, "callback", lambda **options: options["controllers"])
     arguments = ["--id", "0", "--listen", "h:1", "--peers", "0=h:1", "--data-dir", "d", "--controllers", "c:1"]
     assert _root().main(["coordinator", *arguments], standalone_mode=False) == ("c:1",)
+
+
+def session_of(arguments, monkeypatch):
+    sessions = []
+    monkeypatch.setattr(programs, "_script", lambda session, *_: sessions.append(session))
+    programs._run("raftkv-kv", arguments, os.environ)
+    return sessions[0]
+
+
+@pytest.mark.parametrize("name", ["open", "prod"])
+@pytest.mark.parametrize("shared", [[], ["--timeout", "2"]])
+@pytest.mark.parametrize("first", [[], ["--controllers", "x:1", "--user", "env"], ["--context", "prod"]])
+def test_session_in_context_equals_the_option_and_inherits_no_credentials(first, shared, name, monkeypatch):
+    monkeypatch.setenv("RAFTKV_USER", "env")
+    monkeypatch.setenv("RAFTKV_PASSWORD", "secret-of-env")
+    session = session_of([*first, *shared], monkeypatch)
+    for variable, text in FOREIGN.items():
+        monkeypatch.setenv(f"RAFTKV_{variable}", text)
+    other, expected = session.in_context(name), session_of(["--context", name, *shared], monkeypatch)
+    assert other.settings == expected.settings
+    assert other._connector._arguments == expected._connector._arguments
+
+
+@pytest.mark.parametrize("name", ["", "nope"])
+def test_session_in_unknown_context_lists_the_contexts(name, monkeypatch):
+    with pytest.raises(UsageError, match="has open, prod"):
+        session_of([], monkeypatch).in_context(name)

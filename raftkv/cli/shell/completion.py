@@ -14,7 +14,7 @@ from typing import NamedTuple
 from prompt_toolkit.completion import CompleteEvent, Completer, Completion
 from prompt_toolkit.document import Document
 
-from raftkv.cli.command_table import Argument, Command, CommandTable
+from raftkv.cli.command_table import Argument, Command, CommandTable, Option
 from raftkv.cli.output.forms import as_typed, ranges
 from raftkv.cli.shell.known import Known
 from raftkv.cli.shell.typed_line import Role, TypedWord, begin_word, typed_commands
@@ -95,15 +95,15 @@ def _of_role(
     if role.kind == "command":
         yield from _commands(table.commands, word)
     elif role.kind == "value" and role.option is not None:
-        yield from _choices(role.option.choices, word)
+        yield from _value(known, role.option, word)
     elif role.kind in ("option", "dashes") or (begins_option and role.kind in ("argument", "extra")):
-        yield from _options(table, role.command, roles, word)
+        yield from _options(table, known, role.command, roles, word)
     elif role.kind == "argument" and role.argument is not None:
         yield from _argument(table, known, role.argument, word)
     elif role.kind == "program" and word.data:
         yield from _files(word, word.data)
     elif role.kind == "extra" and word.start == word.end:
-        yield from _options(table, role.command, roles, word)
+        yield from _options(table, known, role.command, roles, word)
 
 
 def _commands(commands: Iterable[Command], word: TypedWord) -> Iterator[Candidate]:
@@ -121,15 +121,31 @@ def _choices(choices: Iterable[str], word: TypedWord) -> Iterator[Candidate]:
             yield Candidate(word.start, choice)
 
 
-def _options(table: CommandTable, command: Command | None, roles: list[Role], word: TypedWord) -> Iterator[Candidate]:
+def _value(known: Known, option: Option, word: TypedWord) -> Iterator[Candidate]:
+    """Yield the values of an option: its choices, or what its metavar stands for."""
+    yield from _choices(option.choices, word)
+    if option.metavar in ("FILE", "PATH", "DIR"):
+        yield from _files(word, word.data)
+    elif option.metavar == "CONTEXT":
+        yield from _contexts(known, word)
+
+
+def _contexts(known: Known, word: TypedWord) -> Iterator[Candidate]:
+    names = (name.encode() for name in known.contexts)
+    return (Candidate(word.start, as_typed(name), "context") for name in names if name.startswith(word.data))
+
+
+def _options(
+    table: CommandTable, known: Known, command: Command | None, roles: list[Role], word: TypedWord
+) -> Iterator[Candidate]:
     name, equals, value = word.readable.partition("=")
     given = {role.option.key for role in roles[:-1] if role.option is not None}
     own = command.options if command is not None else ()
     for option in (*own, *(option for option in table.options if not option.program_only)):
         if equals:
             if name in option.names:
-                after = word.start + len(name) + 1
-                yield from (Candidate(after, each) for each in option.choices if each.startswith(value.lower()))
+                typed = quote_word(os.fsencode(value)).decode()
+                yield from _value(known, option, TypedWord(word.start + len(name) + 1, word.end, typed))
         elif option.key not in given:
             shown = option.names[-1]
             if shown.startswith(word.readable.lower()):

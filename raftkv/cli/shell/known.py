@@ -36,6 +36,8 @@ class Known:
         self.shard_map: ShardMap | None = None
         self.departed: dict[int, Sequence[str]] = {}
         """The last addresses of the groups that have left."""
+        self.contexts: Sequence[str] = ()
+        """The names of the contexts in the settings file."""
         self.listing: Listing | None = None
         self.members: dict[str, Members] = {}
         """Who belongs to each group and who waits to, by the group's name: 1, controller."""

@@ -16,6 +16,7 @@ import sys
 import termios
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -159,6 +160,8 @@ class Shell:
             while True:
                 self._print_notices()
                 self._known.listing = None
+                with suppress(UsageError):  # a command that needs the file reports that
+                    self._known.contexts = tuple(self.session.settings_file().contexts)
                 try:
                     return await self._prompt.prompt_async(self._prompt_text, set_exception_handler=False)
                 except KeyboardInterrupt:
