@@ -21,7 +21,7 @@ from raftkv.cli.exit_codes import LocalFailure, UsageError, one_line
 from raftkv.cli.help import help_text, overview
 from raftkv.cli.oneshot import error_message
 from raftkv.cli.output.folding import folded
-from raftkv.cli.output.forms import TEXT
+from raftkv.cli.output.forms import TEXT, width_of
 from raftkv.cli.output.printers import note, without_secrets
 from raftkv.cli.output.results import Done, Nothing, Result, Text
 from raftkv.cli.shell.editor import edit, find_editor, kept_unless_stored
@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 WATCH_S_DEFAULT = 2.0
 HISTORY_LINES_DEFAULT = 20
 SHELL_TOPIC = "Shell"
+CONNECT = "\\c"
 
 SHELL_HELP = r"""On any line:
   COMMAND | SHELL COMMAND  pipe the output to a shell command
@@ -55,7 +56,9 @@ class Interpreter(Protocol):
     """The part of the shell that its own commands use: its commands, and how it parses and runs them."""
 
     table: CommandTable
+    first_session: Session
 
+    async def switch_to(self, session: Session) -> None: ...
     def parse_line(self, line: str) -> tuple[Call | None, str | None]: ...
     async def execute(self, call: Call, shell_command: str | None, *, paged: bool) -> None: ...
     async def run_script(self, descriptor: int) -> int: ...
@@ -121,6 +124,21 @@ def with_backslash_commands(table: CommandTable, state: ShellState, interpreter:
             in_transaction=InTransaction.PART,
         ),
         Command(
+            CONNECT,
+            "list the contexts, or switch to one",
+            partial(connect, interpreter),
+            (Argument("CONTEXT", required=False, completes="contexts"),),
+            details=(
+                "Contexts are the [contexts.NAME] tables of the settings file. `\\c -` returns to the cluster on which\n"
+                "the shell started. If the new cluster doesn't respond or refuses the login, the shell stays on the\n"
+                "current one. Switching is not allowed inside a transaction or in a script."
+            ),
+            examples=("\\c", "\\c staging", "\\c -"),
+            forms=TEXT,
+            in_transaction=InTransaction.BESIDE,
+            aliases=("\\connect",),
+        ),
+        Command(
             "Clear",
             "clear the screen; no key is deleted",
             partial(clear, interpreter),
@@ -181,6 +199,42 @@ async def show_shell_help(interpreter: Interpreter, session: Session, call: Call
     width = max(len(row.usage) for row in rows)
     lines = [f"  {row.usage:<{width}}  {row.summary}" for row in rows]
     return Text(folded("\n".join(["Shell commands:", *lines, SHELL_HELP]), sys.stdout))
+
+
+async def connect(interpreter: Interpreter, session: Session, call: Call) -> Result:
+    """List the contexts, or switch to one after its controllers have accepted the login."""
+    if not call.words:
+        return Text(_contexts(session))
+    if session.in_transaction:
+        raise UsageError(f"{call}: not allowed inside a transaction; Commit or Abort it first")
+    is_first = call.words == (b"-",) and not call.quoted[0]
+    other = interpreter.first_session if is_first else session.in_context(os.fsdecode(call.words[0]))
+    if other is not session:
+        try:
+            if other.settings.controllers:
+                await other.controllers(call.options).query()
+        except BaseException as error:
+            await other.close()
+            if isinstance(error, Exception):  # the message must name the other cluster's controllers
+                raise LocalFailure(error_message(other, call, error)) from None
+            raise
+        await interpreter.switch_to(other)
+    note(f"{other.settings.program}: {', '.join(other.settings.controllers) or 'no controllers'}")
+    return Nothing()
+
+
+def _contexts(session: Session) -> str:
+    file = session.settings_file()
+    if not file.contexts:
+        return f"no contexts; add a table [contexts.NAME] to {one_line(file.path or 'the settings file')}"
+    width = max(width_of(one_line(name)) for name in file.contexts)
+    lines = []
+    for name in file.contexts:
+        _, table = file.in_context(name, {})
+        mark, shown = "*" if name == session.settings.context else " ", one_line(name)
+        about = "(protected) " * table.get("protected", False) + ", ".join(table["controllers"])
+        lines.append(f"{mark} {shown}{' ' * (width - width_of(shown))}  {about}")
+    return "\n".join(lines)
 
 
 async def clear(interpreter: Interpreter, session: Session, call: Call) -> Result:

@@ -158,6 +158,8 @@ def _argument(table: CommandTable, known: Known, argument: Argument, word: Typed
     if argument.completes == "keys":
         for key in known.keys(typed):
             yield Candidate(word.start, _key_word(key), "keys" if key.endswith(DELIMITERS) else "key")
+    elif argument.completes == "contexts":
+        yield from _contexts(known, word)
     elif argument.completes == "txids":
         yield from _choices(known.txids(), word)
     elif argument.completes == "users":

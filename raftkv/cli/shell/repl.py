@@ -42,7 +42,7 @@ from raftkv.cli.output.printers import OutputClosed, Printer, note
 from raftkv.cli.output.results import Configuration, Done, DoneSoFar, Feed, Found, Result, UserList
 from raftkv.cli.script import Script
 from raftkv.cli.session import Session
-from raftkv.cli.shell.backslash import is_own, with_backslash_commands
+from raftkv.cli.shell.backslash import CONNECT, is_own, with_backslash_commands
 from raftkv.cli.shell.completion import LineCompleter
 from raftkv.cli.shell.highlighting import STYLE, LineLexer
 from raftkv.cli.shell.hints import SuggestEarlierLines, hints
@@ -56,6 +56,7 @@ from raftkv.cli.shell.typed_line import typed_commands
 from raftkv.cli.shell.watcher import CLIENT_TIMEOUT_S, Notice, Watcher
 from raftkv.cli.slips import check_call, warn
 from raftkv.cli.words import WordError, show_word, split_words
+from raftkv.client.settings import CONTEXT_VARIABLE
 
 if TYPE_CHECKING:
     from raftkv.client.transactions import Transaction
@@ -88,34 +89,28 @@ class Shell:
         source: Input | None = None,
         screen: Output | None = None,
     ) -> None:
-        self.session = session
+        self.first_session = session
         # RAFTKV_OUTPUT was read at startup. From now on the session holds the output format, which \o changes.
         self.state = ShellState({name: value for name, value in environment.items() if name != "RAFTKV_OUTPUT"})
         self._script_table = table
         self.table = with_backslash_commands(table, self.state, self)
         self._printer = printer
         self._pager = find_pager(environment)
-        self._cluster = session.settings.cluster
-        self._known = Known()
+        self._first_context = os.environ.get(CONTEXT_VARIABLE)
         self._operations = 0
-        self._own_configs: set[int] = set()
-        self._notices: list[Notice] = []
         self._source = source
         # The prompt is for the terminal, and standard output may be a file. prompt_toolkit has a prompt for dumb
         # terminals only if it chooses the output itself.
         is_dumb = screen is None and is_dumb_terminal(environment.get("TERM", "")) and sys.stdout.isatty()
         self._screen = None if is_dumb else screen or create_output(always_prefer_tty=True)
         self._colours = ColorDepth.DEPTH_1_BIT if environment.get("NO_COLOR") else None
-        is_open = Condition(lambda: typed_commands(self.table, self._prompt.default_buffer.text)[-1].is_open)
-        is_line = has_focus(DEFAULT_BUFFER)
+        self._is_open = Condition(lambda: typed_commands(self.table, self._prompt.default_buffer.text)[-1].is_open)
         self._prompt: PromptSession[str] = PromptSession(
             history=open_history(table.program, environment),
-            completer=LineCompleter(self.table, self._known),
             lexer=LineLexer(self.table),
             auto_suggest=SuggestEarlierLines(),
             input_processors=[hints(self.table)],
-            key_bindings=line_keys(is_open & is_line, is_line, TabKey(self.table, self._known, session)),
-            multiline=is_open,
+            multiline=self._is_open,
             prompt_continuation=continuation,
             enable_open_in_editor=True,
             enable_suspend=True,
@@ -125,7 +120,35 @@ class Shell:
             input=source,
             output=self._screen,
         )
+        self._watching: asyncio.Task[None] | None = None
+        self._attach(session)
+
+    def _attach(self, session: Session) -> None:
+        """Set everything that belongs to one cluster."""
+        self.session = session
+        self.state.last_line = ""  # \watch must not repeat it on another cluster
+        self._cluster = session.settings.cluster
+        self._known = Known()
+        self._own_configs: set[int] = set()
+        self._notices: list[Notice] = []
         self._watcher: Watcher | None = None
+        is_line, tab = has_focus(DEFAULT_BUFFER), TabKey(self.table, self._known, session)
+        self._prompt.completer = LineCompleter(self.table, self._known)
+        self._prompt.key_bindings = line_keys(self._is_open & is_line, is_line, tab)
+
+    async def switch_to(self, session: Session) -> None:
+        """Continue with another session, and close the current one. The switch is complete before the first await."""
+        former, watching = self.session, self._watching
+        session.settings = replace(session.settings, output=former.settings.output)
+        context = self._first_context if session is self.first_session else session.settings.context
+        if context is None:
+            os.environ.pop(CONTEXT_VARIABLE, None)
+        else:  # for the programs that run in a pipe or under a lock
+            os.environ[CONTEXT_VARIABLE] = context
+        self._attach(session)
+        self._start_watcher()
+        await _stop(watching)
+        await former.close()
 
     async def run(self) -> ExitCode:
         """Run the shell until `exit` or Ctrl-D."""
@@ -135,21 +158,20 @@ class Shell:
         _ignore_interrupts()
         if not self.state.environment.get(TRACEBACK_VARIABLE):
             asyncio.get_running_loop().set_exception_handler(self._note_background_error)
-        watching, secret_changes = self._start_watcher(), self.session.secret_changes
+        self._start_watcher()
         try:
             while True:
-                if watching is not None and secret_changes != self.session.secret_changes:
-                    await _stop(watching)  # it has the old secret, and may have been refused already
+                if self._secret_changes != self.session.secret_changes:
+                    await _stop(self._watching)  # it has the old secret, and may have been refused already
                     self._notices = [notice for notice in self._notices if not notice.is_refusal]
-                    watching, secret_changes = self._start_watcher(), self.session.secret_changes
+                    self._start_watcher()
                 try:
                     await self._run_text(await self._read_text())
                 except LeaveShell:
                     if await self._confirm_exit():
                         return ExitCode.DONE
         finally:
-            if watching is not None:
-                await _stop(watching)
+            await _stop(self._watching)
             await self.session.close()
 
     # ---- the prompt
@@ -175,14 +197,15 @@ class Shell:
         connected = self._watcher is not None and self._watcher.connected is not False
         return prompt_pieces(self.session, self._cluster, self._operations, connected)
 
-    def _start_watcher(self) -> asyncio.Task[None] | None:
-        """Start the watcher, which monitors the cluster; None if no controllers are known."""
+    def _start_watcher(self) -> None:
+        """Start the watcher, which monitors the cluster, if any controllers are known."""
+        self._secret_changes = self.session.secret_changes
         controllers = self.session.settings.controllers
         if not controllers:
-            return None
+            return
         client = self.session.own_controllers(CLIENT_TIMEOUT_S)
         self._watcher = Watcher(client, controllers, self._known, self._notify, self._prompt.app.invalidate)
-        return asyncio.get_running_loop().create_task(self._watcher.run(), name="watch the cluster")
+        self._watching = asyncio.get_running_loop().create_task(self._watcher.run(), name="watch the cluster")
 
     async def _notify(self, notice: Notice) -> None:
         """Show a notice of the watcher above the prompt if the user can type there now, else before the next one."""
@@ -240,9 +263,14 @@ class Shell:
                 return
 
     async def _contain_failure(self, line: str) -> None:
-        """After a line has failed or was interrupted, ensure that no part of its transaction can be written."""
-        if self.session.in_transaction:
-            command = self.state.running.command if self.state.running else typed_commands(self.table, line)[0].command
+        """After a line has failed or was interrupted, ensure that no part of its transaction can be written.
+
+        After a failed switch, ensure that no line that was meant for the other cluster runs on this one.
+        """
+        command = self.state.running.command if self.state.running else typed_commands(self.table, line)[0].command
+        if command is not None and command.name == CONNECT:
+            note(f"the shell is still on {self._cluster or 'no cluster'}")
+        elif self.session.in_transaction:
             if command is None or command.in_transaction is not InTransaction.BESIDE:
                 await self.session.fail_transaction(f"{self.state.running or 'an earlier command'} failed")
                 note("the transaction is aborted; end it with Abort or Rollback")
@@ -452,9 +480,10 @@ class Shell:
         return os.terminal_size((size.columns, size.rows))
 
 
-async def _stop(task: asyncio.Task[None]) -> None:
-    task.cancel()
-    await asyncio.wait([task], timeout=WATCHER_STOP_TIMEOUT_S)
+async def _stop(task: asyncio.Task[None] | None) -> None:
+    if task is not None:
+        task.cancel()
+        await asyncio.wait([task], timeout=WATCHER_STOP_TIMEOUT_S)
 
 
 def _ignore_interrupts() -> None:
