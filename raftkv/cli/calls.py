@@ -33,7 +33,15 @@ async def run_call(session: Session, call: Call) -> Result:
     if not session.in_transaction and place is InTransaction.NEEDED:
         where = "; one-shot commands can't use one" if session.one_shot else "; Begin opens one"
         raise UsageError(f"{name}: no transaction is open{where}")
-    result = await call.command.run(session, call)
+    if name == "Abort" and session.transaction_failure is None:
+        session.drafts.clear()
+    try:
+        result = await call.command.run(session, call)
+        if name == "Commit":
+            session.drafts.clear()
+    finally:
+        if not session.in_transaction:
+            session.keep_drafts()
     if isinstance(result, Missing):
         hint_at_absent_key(session.settings.program, result.key)
     return result

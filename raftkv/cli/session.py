@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol
@@ -145,6 +145,8 @@ class Session:
         self.transaction: Transaction | None = None
         self.transaction_failure: str | None = None
         """Why the open transaction has failed, such as `line 3 failed`. Its commands are then refused."""
+        self.drafts: dict[bytes, Callable[[], None]] = {}
+        """For each key that the open transaction has edited, a function that saves the text if the transaction fails."""
         self._outcomes: dict[bytes, str] = {}
         self.unsettled_at_interrupt: list[str] = []
         """The writes that were in flight at Ctrl-C."""
@@ -288,6 +290,7 @@ class Session:
             self.transaction_failure = self.transaction_failure or reason
             self.note_outcome(self.transaction.txid, "aborted")
             await self.transaction.abort()
+            self.keep_drafts()
 
     async def end_transaction(self) -> None:
         """Abort the open transaction, if there is one. Nothing of it is written."""
@@ -295,6 +298,12 @@ class Session:
         if txn is not None:
             self.note_outcome(txn.txid, "aborted")
             await txn.abort()
+            self.keep_drafts()
+
+    def keep_drafts(self) -> None:
+        """Save the texts that were edited in a transaction that has failed."""
+        while self.drafts:
+            self.drafts.popitem()[1]()
 
     def note_outcome(self, txid: bytes, outcome: str) -> None:
         """Remember for `Txn status` how a transaction of this session ended.

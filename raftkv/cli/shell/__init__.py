@@ -8,7 +8,7 @@
     hints         inline argument hints and history suggestions
     completion    Tab completion; known caches keys and the shard map for it, and tab lists keys from the servers
     history       persistent command history
-    backslash     backslash commands, clear and history; editor opens a value in an external editor
+    backslash     backslash commands, clear and history
     output        sends results to the screen, a pager, a file or another program
 
 One-shot commands and scripts don't import this package, because they must start fast.

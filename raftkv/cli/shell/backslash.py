@@ -16,15 +16,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTransaction, parse_count
-from raftkv.cli.commands.data.expiry import expiry_of
+from raftkv.cli.commands.data.editing import EDIT, edit_value
 from raftkv.cli.exit_codes import LocalFailure, UsageError, one_line
 from raftkv.cli.help import help_text, overview
 from raftkv.cli.oneshot import error_message
 from raftkv.cli.output.folding import folded
 from raftkv.cli.output.forms import TEXT, width_of
 from raftkv.cli.output.printers import note, without_secrets
-from raftkv.cli.output.results import Done, Nothing, Result, Text
-from raftkv.cli.shell.editor import edit, find_editor, kept_unless_stored
+from raftkv.cli.output.results import Nothing, Result, Text
 from raftkv.cli.shell.state import ShellState
 from raftkv.cli.words import WordError, show_word
 from raftkv.client.settings import OUTPUTS, parse_seconds
@@ -155,7 +154,8 @@ def with_backslash_commands(table: CommandTable, state: ShellState, interpreter:
         ),
     )
     if "put" in table.by_name:
-        own = (*own, _edit_command(state))
+        run = partial(edit_value, environment=state.environment)
+        own = (*own, replace(EDIT, name="\\e", run=run, examples=("\\e greeting",)))
     about = Command(
         "\\?",
         "list backslash commands and key bindings",
@@ -166,23 +166,6 @@ def with_backslash_commands(table: CommandTable, state: ShellState, interpreter:
     own = tuple(replace(command, topic=SHELL_TOPIC) for command in (*own, about))
     rows = [replace(row, run=partial(show_help, interpreter)) if row.name == "Help" else row for row in table.commands]
     return replace(table, commands=(*rows, *own), by_name={})
-
-
-def _edit_command(state: ShellState) -> Command:
-    return Command(
-        "\\e",
-        "edit KEY's value in $EDITOR; fails if the key changes meanwhile",
-        partial(edit_value, state),
-        (Argument("KEY", completes="keys"),),
-        details=(
-            "A missing key starts with an empty value. Nothing is stored if the value is unchanged or the editor\n"
-            "fails. A trailing newline added by the editor is removed. If the value can't be stored, it is saved\n"
-            "to a file."
-        ),
-        examples=("\\e greeting",),
-        writes=True,
-        in_transaction=InTransaction.PART,
-    )
 
 
 async def show_help(interpreter: Interpreter, session: Session, call: Call) -> Result:
@@ -346,24 +329,3 @@ async def watch(state: ShellState, interpreter: Interpreter, session: Session, c
         state.running = None  # Ctrl-C during the pause interrupts no command
         await asyncio.sleep(interval_s)
     return Nothing()
-
-
-async def edit_value(state: ShellState, session: Session, call: Call) -> Result:
-    """Open a value in the editor, and store what was saved unless the key has changed meanwhile."""
-    (key,) = call.words
-    txn = session.open_transaction(call.options)
-    editor = find_editor(state.environment)
-    found = await (txn.get(key) if txn is not None else session.kv(call.options).get(key))
-    before = found.value if found is not None else b""
-    with state.in_foreground():
-        after = await edit(before, editor)
-    if after == before:
-        note("nothing was changed")
-        return Nothing()
-    with kept_unless_stored(after):
-        if txn is not None:
-            await txn.put(key, after, **expiry_of(found))
-            return Done()
-        version = found.version if found is not None else 0
-        stored = await session.kv(call.options).put(key, after, if_version=version, **expiry_of(found))
-        return Done({"version": stored})

@@ -25,7 +25,7 @@ class ShellState:
 
     @contextmanager
     def in_foreground(self) -> Iterator[None]:
-        """Leave Ctrl-C to another program, such as an editor, which has the terminal during the block."""
+        """Leave Ctrl-C to another program, such as a pager, which has the terminal during the block."""
         self.has_foreground_program, self.foreground_was_interrupted = True, False
         try:
             yield

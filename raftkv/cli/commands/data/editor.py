@@ -1,0 +1,107 @@
+"""Opens a value in the user's editor, as git opens a commit message.
+
+The value is written unchanged to a temporary file that only its owner can read, so binary data is preserved.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+import signal
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+
+from raftkv.cli.exit_codes import ExitCode, LocalFailure
+from raftkv.cli.output.printers import note
+from raftkv.cli.words import show_word
+
+_KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
+_EXTENSION = re.compile(rb"\.[A-Za-z0-9]{1,12}\Z")
+"""The only part of a key that reaches a file name, so that the editor can choose its highlighting."""
+
+
+def find_editor(environment: Mapping[str, str]) -> str:
+    """Return the command in `$VISUAL` or `$EDITOR`, or else an editor that is installed. Raises LocalFailure."""
+    for name in ("VISUAL", "EDITOR"):
+        if command := environment.get(name, "").strip():
+            return command
+    if not os.isatty(2):
+        raise LocalFailure("there is no terminal for the default editor: set EDITOR")
+    for name in ("sensible-editor", "nano", "vi"):
+        if shutil.which(name):
+            return name
+    raise LocalFailure("no editor found: set EDITOR")
+
+
+async def edit(key: bytes, value: bytes, editor: str, *, may_read_stdin: bool) -> bytes:
+    """Open `value` in the editor, and return what the user has saved. Raises LocalFailure if the editor fails.
+
+    Most editors add a newline to a text that has none, so that newline is removed.
+    """
+    path = _new_file(key, value)
+    try:
+        status = await _run(editor, path, may_read_stdin)
+        if status > 0:
+            raise LocalFailure(f"{editor} exited with status {status}: nothing was changed")
+        edited = _read(path)
+    finally:
+        path.unlink(missing_ok=True)
+    if status < 0:
+        if edited != value:
+            keep(key, edited)
+        code = ExitCode.INTERRUPTED if -status == signal.SIGINT else ExitCode.REFUSED
+        raise LocalFailure(f"{editor} was ended by signal {-status}: nothing was changed", code)
+    if edited.endswith(b"\n") and not value.endswith(b"\n") and not edited.endswith(b"\n\n"):
+        return edited[:-1]
+    return edited
+
+
+def keep(key: bytes, value: bytes) -> None:
+    """Save an edited value that could not be stored, and tell the user where."""
+    note(f"your edited value of {show_word(key)} was saved to {_new_file(key, value)}")
+
+
+async def _run(editor: str, path: Path, may_read_stdin: bool) -> int:
+    """Run the editor, and return its exit status, or minus the signal that ended it.
+
+    Ctrl-C and Ctrl-\\ are left to the editor. It stays in this process group, so Ctrl-Z stops both programs.
+    """
+    is_name = re.fullmatch(r"[\w./+-]+", editor) or shutil.which(editor)
+    command = [editor, str(path)] if is_name else ["/bin/sh", "-c", f'{editor} "$@"', "sh", str(path)]
+    # Standard output carries only data, and a script's standard input has its remaining commands.
+    redirections: list[tuple[object, ...]] = [] if os.isatty(1) else [(os.POSIX_SPAWN_DUP2, 2, 1)]
+    if not may_read_stdin and not os.isatty(0):
+        redirections.append((os.POSIX_SPAWN_OPEN, 0, os.ttyname(2) if os.isatty(2) else os.devnull, os.O_RDWR, 0))
+    handlers = {number: signal.signal(number, signal.SIG_IGN) for number in _KEYBOARD_SIGNALS}
+    try:
+        defaults = (*_KEYBOARD_SIGNALS, signal.SIGPIPE)
+        pid = os.posix_spawnp(command[0], command, os.environ, file_actions=redirections, setsigdef=defaults)
+        _, status = await asyncio.to_thread(os.waitpid, pid, 0)
+    except OSError as error:
+        raise LocalFailure(f"can't run {editor}: {error.strerror}; set EDITOR to another editor") from None
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+    return os.waitstatus_to_exitcode(status)
+
+
+def _new_file(key: bytes, value: bytes) -> Path:
+    """Write `value` to a new file that only its owner can read."""
+    extension = _EXTENSION.search(key)
+    try:
+        descriptor, name = tempfile.mkstemp(prefix="raftkv-", suffix=extension[0].decode() if extension else ".txt")
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(value)
+    except OSError as error:
+        raise LocalFailure(f"can't write a temporary file: {error.strerror}; set TMPDIR to another directory") from None
+    return Path(name)
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise LocalFailure(f"can't read the edited file {path}: {error.strerror}") from None
