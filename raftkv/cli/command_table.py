@@ -29,7 +29,7 @@ class Argument:
 
     `is_value`: the word is a value, which may also come from a file (`@FILE`) or from standard input (`-`).
     `completes` says what a shell offers for it: keys, gids, departed groups, shards, txids, files, commands, places
-    of replicas, waiting daemons, nodes, users, permissions, or line (a whole command).
+    of replicas, waiting daemons, nodes, users, permissions, contexts, or line (a whole command).
     If there are `choices`, it must be one of them.
     `is_destructive`: a stray word here loses data, so scripts and the shell refuse one that looks like shell syntax.
     """

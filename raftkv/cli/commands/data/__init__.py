@@ -2,6 +2,7 @@
 
 kv           Get, Put, Delete and the other commands on individual keys; the list of all commands
 show         Show, which prints a key of any type
+editing      Edit; editor runs the user's editor
 ranges       Scan, Count, Delete --prefix
 browsing     Ls, Where
 key_hints    hints for an absent key that looks escaped or like a glob pattern

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count, parse_lifetime
 from raftkv.cli.commands.data.browsing import LS, WHERE
+from raftkv.cli.commands.data.editing import EDIT
 from raftkv.cli.commands.data.expiry import EXPIRY_COMMANDS, expiry_of, in_one_transaction
 from raftkv.cli.commands.data.exporting import EXPORT, SNAPSHOT
 from raftkv.cli.commands.data.importing import IMPORT
@@ -322,6 +323,7 @@ COMMANDS = (
         in_transaction=InTransaction.REFUSED,
         topic="Keys",
     ),
+    EDIT,
     WHERE,
     LS,
     *RANGE_COMMANDS,
