@@ -50,7 +50,11 @@ async def run_one(session: Session, printer: Printer, call: Call) -> int:
     program = session.settings.program
     session.one_shot = True
     try:
-        return await execute(session, printer, call)
+        code = await execute(session, printer, call)
+        is_one_key = len(call.words) == 1 and call.command.arguments[0].name == "KEY"
+        if code is ExitCode.NOT_FOUND and is_one_key and printer.output != "json" and printer.stream.isatty():
+            note(f"{program}: {call}: key not found")
+        return code
     except LeaveShell:
         return ExitCode.DONE
     except ProgramFailed as error:

@@ -310,6 +310,10 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
     session = Session(settings, connector, config)
     out = sys.stdout.buffer
     if call is not None:
+        if os.isatty(2):
+            from raftkv.cli.local.stopped import check_one_shot
+
+            session.check_cluster = partial(check_one_shot, program)
         preview = preview_of(call)
         if preview is not None:
             code = interrupts.run(run_one(session, Printer(settings.output, out), preview), session.interrupt)

@@ -236,6 +236,8 @@ def _output(name: str, key: bytes, body: list[Any], form: str) -> bytes | None:
         return None
     if (result is None or result is False) and (b"\\x" in key or key.endswith(b"*")):
         return None  # see `commands/data/key_hints.py`
+    if result is None and form != "json" and sys.stdout.isatty():
+        return None  # `oneshot.py` says that the key is missing
     if name == "delete" and form == "table" and sys.stdout.isatty():
         return b"1 key deleted\n" if result else b"0 keys deleted\n"
     if name != "get" and form != "json":

@@ -142,6 +142,8 @@ class Session:
         self._controllers: dict[float, Controllers] = {}
         self.one_shot = False
         """Whether the program runs only one command, so that no transaction can be begun."""
+        self.check_cluster: Callable[[Sequence[str]], None] | None = None
+        """Called once with the controllers when a client is next needed. It may raise LocalFailure."""
         self.transaction: Transaction | None = None
         self.transaction_failure: str | None = None
         """Why the open transaction has failed, such as `line 3 failed`. Its commands are then refused."""
@@ -171,9 +173,9 @@ class Session:
 
         Raises UsageError if no controllers are known.
         """
-        timeout_s = self.timeout_s(options)
+        timeout_s, addresses = self.timeout_s(options), self._addresses()
         if timeout_s not in self._kv:
-            self._kv[timeout_s] = self._connector.kv(self._addresses(), timeout_s)
+            self._kv[timeout_s] = self._connector.kv(addresses, timeout_s)
         return self._kv[timeout_s]
 
     def collections(self, options: Mapping[str, Any], kv: RaftKV | None = None) -> Collections:
@@ -197,9 +199,9 @@ class Session:
 
         Raises UsageError if no controllers are known.
         """
-        timeout_s = self.timeout_s(options)
+        timeout_s, addresses = self.timeout_s(options), self._addresses()
         if timeout_s not in self._controllers:
-            self._controllers[timeout_s] = self._connector.controllers(self._addresses(), timeout_s)
+            self._controllers[timeout_s] = self._connector.controllers(addresses, timeout_s)
         return self._controllers[timeout_s]
 
     def own_controllers(self, timeout_s: float) -> Controllers:
@@ -228,6 +230,9 @@ class Session:
     def _addresses(self) -> tuple[str, ...]:
         if not self.settings.controllers:
             raise UsageError(NO_CONTROLLERS)
+        check, self.check_cluster = self.check_cluster, None
+        if check is not None:
+            check(self.settings.controllers)
         return self.settings.controllers
 
     # ---- other clusters

@@ -10,6 +10,7 @@
     state      the state file in the cluster's data directory, and the port layout
     notes      a second state file, because the format of the first is frozen
     traces     finds the cluster's processes if the state file can't be read
+    stopped    tells a client on a terminal that the cluster is stopped
     wiping     deletes the data of stopped daemons
 
 The cluster's processes are the ordinary daemons, with ordinary options.

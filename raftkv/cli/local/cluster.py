@@ -34,6 +34,7 @@ from raftkv.cli.local.ready import (
     log_path,
     wait_until_served,
 )
+from raftkv.cli.local.state import LOCK_FILE as LOCK_FILE
 from raftkv.cli.local.state import LocalProcess, LocalState, is_paused, is_running
 from raftkv.cli.local.wiping import wipe_cluster
 from raftkv.cli.output.results import count
@@ -45,7 +46,6 @@ if TYPE_CHECKING:
     from raftkv.protocol.replies.status import StatusReply
 
 STOP_TIMEOUT_S = 15.0
-LOCK_FILE = "local.lock"
 PRIVATE = 0o700
 """The mode of a folder that only its owner can use."""
 _POLL_S = 0.05

@@ -18,6 +18,7 @@ from typing import Any
 from raftkv.client.settings import STATE_FILE as STATE_FILE
 from raftkv.client.settings import STATE_FORMAT
 
+LOCK_FILE = "local.lock"
 HOST = "127.0.0.1"
 CONTROLLERS = 3
 COORDINATORS = 3

@@ -19,6 +19,7 @@ from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTr
 from raftkv.cli.commands.data.editing import EDIT, edit_value
 from raftkv.cli.exit_codes import LocalFailure, UsageError, one_line
 from raftkv.cli.help import help_text, overview
+from raftkv.cli.local.stopped import refuse_if_stopped
 from raftkv.cli.oneshot import error_message
 from raftkv.cli.output.folding import folded
 from raftkv.cli.output.forms import TEXT, width_of
@@ -195,6 +196,7 @@ async def connect(interpreter: Interpreter, session: Session, call: Call) -> Res
     if other is not session:
         try:
             if other.settings.controllers:
+                refuse_if_stopped(other.settings.controllers)
                 await other.controllers(call.options).query()
         except BaseException as error:
             await other.close()

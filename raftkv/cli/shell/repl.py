@@ -37,6 +37,7 @@ from raftkv.cli.commands.admin.nodes.report import NodeReport
 from raftkv.cli.commands.data.transaction import may_begin
 from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
+from raftkv.cli.local.stopped import STOPPED, is_stopped, refuse_if_stopped
 from raftkv.cli.oneshot import LeaveShell, error_message, interrupted
 from raftkv.cli.output.printers import OutputClosed, Printer, note
 from raftkv.cli.output.results import Configuration, Done, DoneSoFar, Feed, Found, Result, UserList
@@ -155,6 +156,8 @@ class Shell:
         controllers = ", ".join(self.session.settings.controllers) or "no controllers"
         note(f"{self.table.program}: {controllers}")
         note("`help` lists the commands, Ctrl-D exits")
+        if is_stopped(self.session.settings.controllers):
+            note(STOPPED)
         _ignore_interrupts()
         if not self.state.environment.get(TRACEBACK_VARIABLE):
             asyncio.get_running_loop().set_exception_handler(self._note_background_error)
@@ -181,7 +184,7 @@ class Shell:
         with self._prompt.input.raw_mode():  # also between two prompts, or the terminal would consume a Ctrl-D
             while True:
                 self._print_notices()
-                self._known.listing = None
+                self._known.listing = self.session.check_cluster = None
                 with suppress(UsageError):  # a command that needs the file reports that
                     self._known.contexts = tuple(self.session.settings_file().contexts)
                 try:
@@ -199,7 +202,7 @@ class Shell:
 
     def _start_watcher(self) -> None:
         """Start the watcher, which monitors the cluster, if any controllers are known."""
-        self._secret_changes = self.session.secret_changes
+        self._secret_changes, self.session.check_cluster = self.session.secret_changes, None
         controllers = self.session.settings.controllers
         if not controllers:
             return
@@ -397,6 +400,7 @@ class Shell:
         began_s = time.perf_counter()
         if shell_command and self.session.settings.output == "table":
             call = replace(call, options={"output": "plain", **call.options})
+        self.session.check_cluster = refuse_if_stopped
         result = await run_call(self.session, call)
         self._known.note_call(call)
         self._note_result(call, before, result)
