@@ -69,13 +69,6 @@ Ctrl-C stops the run, prints the results so far and exits with 130. The exit sta
 """
 
 
-class SecondsOrZero(Seconds):
-    """The type of an option that takes a time such as 0.5 or 500ms, or 0, as in `--warmup 0`."""
-
-    def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        return 0.0 if str(value) in ("0", "0.0", "0s") else super().convert(value, param, ctx)
-
-
 class Number(click.FloatRange):
     """The type of an option that takes a number in a range. It also rejects `nan`, which click accepts."""
 
@@ -101,7 +94,7 @@ def _option(*names: str, **details: Any) -> Callable[[F], F]:
 )
 @_option("--clients", type=click.IntRange(1, CLIENTS_MAX), default=16, help="Number of concurrent clients.")
 @_option("--duration", type=Seconds(), default="10", help="Length of the measurement.")
-@_option("--warmup", type=SecondsOrZero(), default="2", help="Length of the warm-up, which is not measured.")
+@_option("--warmup", type=Seconds(may_be_zero=True), default="2", help="Length of the warm-up, which is not measured.")
 @_option("--keys", type=click.IntRange(1, KEYS_MAX), default=10_000, help="Number of keys.")
 @_option("--value-size", type=click.IntRange(0, VALUE_BYTES_MAX), default=100, metavar="BYTES", help="Value size.")
 @_option(

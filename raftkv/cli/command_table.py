@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any
@@ -15,12 +16,14 @@ from typing import TYPE_CHECKING, Any
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import OK, Forms
 from raftkv.cli.words import JSON_HINT, SHELL_SYNTAX, Word, begins_json, show_word
+from raftkv.protocol.durations import DAY_S, parse_duration
 
 if TYPE_CHECKING:
     from raftkv.cli.output.results import Result
     from raftkv.cli.session import Session
 
 PROGRAM_USAGE = "[-- COMMAND …]"
+LIFETIME_S_MAX = 36_525 * DAY_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,9 +233,11 @@ class Command:
         """Yield advice on the likely causes of extra arguments: an expiry without --ttl, or missing quotes."""
         if any(option.key == "ttl" for option in self.options):
             text = b" ".join(words[len(self.arguments) :]).decode("ascii", "replace").lower()
-            found = re.fullmatch(rf"(?:(ex|px|ttl|expires?)[ =])?({_LIFETIME.pattern})", text)  # as in Redis: EX 30
-            if found:
-                yield f"to set an expiry, use --ttl {found[2]}{'ms' if found[1] == 'px' and not found[4] else ''}"
+            found = re.fullmatch(r"(?:(ex|px|ttl|expires?)[ =])?(.*)", text, re.DOTALL)  # as in Redis: EX 30
+            assert found is not None
+            with suppress(ValueError):
+                parse_lifetime(ttl := found[2] + ("ms" if found[1] == "px" and found[2][-1:].isdigit() else ""))
+                yield f"to set an expiry, use --ttl {show_word(ttl.encode())}"
                 if found[1]:
                     return
         for argument in self.arguments:
@@ -508,17 +513,8 @@ def _value(option: Option, name: str, text: str | None) -> Any:
 
 
 def parse_lifetime(text: str) -> float:
-    """Convert how long a key is to live, such as `30`, `30s`, `10m`, `1h` or `7d`, to seconds. Raises ValueError."""
-    found = _LIFETIME.fullmatch(text)
-    seconds = float(found[1]) * _UNITS_S[found[2]] if found else 0.0
-    if found is None or not 0 < seconds <= _LIFETIME_S_MAX:
-        raise ValueError(f"{text!r} is not a valid TTL; use 30, 30s, 10m, 1h or 7d, at most 100 years")
-    return seconds
-
-
-_LIFETIME = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,9})?)(ms|s|m|h|d|)", re.ASCII)
-_UNITS_S = {"ms": 0.001, "": 1, "s": 1, "m": 60, "h": 3_600, "d": 86_400}
-_LIFETIME_S_MAX = 36_525 * 86_400
+    """Convert how long a key is to live to seconds. Raises ValueError."""
+    return parse_duration(text, LIFETIME_S_MAX, noun="valid TTL")
 
 
 def parse_bytes(text: str) -> bytes:

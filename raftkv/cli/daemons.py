@@ -73,13 +73,16 @@ class AddressesType(click.ParamType[tuple[str, ...]]):
 
 
 class Seconds(click.ParamType[float]):
-    """The type of an option that takes a time such as 10, 0.5 or 500ms, and makes seconds of it."""
+    """The type of an option that takes a duration of at most a day, and makes seconds of it."""
 
     name = "SECONDS"
 
+    def __init__(self, *, may_be_zero: bool = False) -> None:
+        self._may_be_zero = may_be_zero
+
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> float:
         try:
-            return value if isinstance(value, float) else parse_seconds(str(value))
+            return value if isinstance(value, float) else parse_seconds(str(value), may_be_zero=self._may_be_zero)
         except ValueError as error:
             self.fail(str(error), param, ctx)
 

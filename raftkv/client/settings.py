@@ -271,19 +271,11 @@ def age_text(age_ms: int) -> str:
     return f"{minutes}m{seconds:02}s" if minutes else f"{seconds}s"
 
 
-def parse_seconds(text: str) -> float:
-    """Convert a time such as `10`, `0.5`, `10s` or `500ms` to seconds.
+def parse_seconds(text: str, *, may_be_zero: bool = False) -> float:
+    """Convert a timeout or an interval of at most a day to seconds. Raises ValueError."""
+    from raftkv.protocol.durations import DAY_S, parse_duration
 
-    Raises ValueError unless it is above 0 and at most a day.
-    """
-    number, scale = (text[:-2], 0.001) if text.endswith("ms") else (text.removesuffix("s"), 1.0)
-    try:
-        seconds = float(number) * scale
-    except ValueError:
-        raise ValueError(f"{text!r} is not a duration; use seconds, such as 10 or 0.5, or 500ms") from None
-    if not 0 < seconds <= 86_400:
-        raise ValueError(f"{text!r} is out of range: a duration must be more than 0 and at most 86400 seconds")
-    return seconds
+    return parse_duration(text, DAY_S, may_be_zero=may_be_zero)
 
 
 def parse_controllers(text: str) -> tuple[str, ...]:

@@ -12,6 +12,8 @@ import os
 from collections.abc import Callable
 from typing import Any
 
+from raftkv.protocol.durations import parse_duration
+
 NAMES = (
     "coordinator took over",
     "coordinator resolved a group",
@@ -84,7 +86,7 @@ def from_environment(crash: Callable[[str], None]) -> Failpoints:
         kind, _, seconds = what.partition(":")
         if name not in NAMES or kind not in ("crash", "stall"):
             raise ValueError(f"{VARIABLE}: {part!r} is not NAME=crash or NAME=stall:SECONDS")
-        failpoints.arm(name, _crash(crash, name) if kind == "crash" else _stall(float(seconds)))
+        failpoints.arm(name, _crash(crash, name) if kind == "crash" else _stall(parse_duration(seconds)))
     return failpoints
 
 

@@ -19,6 +19,7 @@ from raftkv.kubernetes import pod
 from raftkv.kubernetes.api import Kubernetes
 from raftkv.kubernetes.nodes import Nodes
 from raftkv.kubernetes.release import Release, Values
+from raftkv.protocol.durations import parse_duration
 
 log = logging.getLogger("raftkv.kubernetes")
 
@@ -46,7 +47,7 @@ def programs() -> None:
 @required("--replicas", type=int)
 @required("--shards", type=int)
 @required("--storage")
-@required("--dns-cache", "dns_cache_s", type=float)
+@required("--dns-cache", "dns_cache_s", type=parse_duration, metavar="SECONDS")
 def hook(event: str, domain: str, **values: Any) -> None:
     """Bring the cluster to these values."""
     HOOKS[event](Release(Values(**values), Kubernetes(), Nodes(domain)))
@@ -64,7 +65,7 @@ def zone(machine: str, settings: Path) -> None:
 @required("--pod", "name", envvar="POD")
 @required("--domain")
 @required("--service")
-@required("--timeout", type=float)
+@required("--timeout", type=parse_duration, metavar="SECONDS")
 def stop(name: str, domain: str, service: str, timeout: float) -> None:
     """Wait until this pod's node may stop."""
     with suppress(OSError):  # the kubelet discards a preStop's output, so it goes into the container's log

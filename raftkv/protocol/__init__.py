@@ -23,6 +23,11 @@ Messages:
     timeouts          the deadlines that follow the election timeout
     levels            the cluster versions that this release supports
 
+Times that users write:
+
+    durations         the parser for all durations
+    timestamps        the parser for all points in time
+
 Connections:
 
     transport/        asyncio connections between clients and daemons, and between replicas

@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftkv.protocol.local_paths import check_local
-from raftkv.sim.arguments import OneLineParser
+from raftkv.sim.arguments import OneLineParser, duration
 from raftkv.sim.loop import SimLoop
 from raftkv.sim.nemesis import check_faults
 from raftkv.sim.probes import KNOWN
@@ -81,7 +81,7 @@ def arguments() -> argparse.ArgumentParser:
     known = ", ".join(names())
     parser.add_argument("--scenario", default="mix", metavar="FILE", help=f"a TOML file, or one of {known}")
     parser.add_argument(
-        "--virtual-seconds", type=_above_zero(float), metavar="S", help="override the scenario's duration"
+        "--virtual-seconds", type=_above_zero(duration), metavar="S", help="override the scenario's duration"
     )
     parser.add_argument(
         "--jobs", type=_above_zero(int), default=1, metavar="N", help="number of seeds to run in parallel"

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
+from raftkv.protocol.durations import parse_duration
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT, WATCH_HISTORY_BYTES_MIN
 
@@ -395,7 +396,19 @@ def _fill(default: T, values: dict[str, Any], where: str) -> T:
     return dataclasses.replace(default, **changes)  # type: ignore[type-var]
 
 
+def _in_unit(value: Any, unit_s: float, where: str) -> Any:
+    """Return a duration, or a range of them, with its texts converted to numbers of `unit_s`."""
+    if isinstance(value, list):
+        return [_in_unit(each, unit_s, where) for each in value]
+    try:
+        return parse_duration(value, 1e9, may_be_zero=True, bare_s=unit_s) / unit_s if isinstance(value, str) else value
+    except ValueError as error:
+        raise ScenarioError(f"{where}: {error}") from None
+
+
 def _convert(default: Any, value: Any, where: str) -> Any:
+    if where.endswith(("_s", "_seconds", "_ms")) and not where.endswith("_per_s"):
+        value = _in_unit(value, 0.001 if where.endswith("_ms") else 1, where)
     number = isinstance(value, int | float) and not isinstance(value, bool)
     if isinstance(default, tuple):
         if number:

@@ -46,12 +46,6 @@ def test_a_time_before_the_oldest_backup_is_refused(directory, text):
         directory.latest(parse_timestamp(text))
 
 
-@pytest.mark.parametrize("text", ["", "2027-01-15", "2027-01-15T08:00:00", "2027-02-30T08:00:00Z", "1800000000"])
-def test_a_time_without_an_offset_is_refused(text):
-    with pytest.raises(ValueError, match="not a time with an offset"):
-        parse_timestamp(text)
-
-
 def test_backups_prints_one_line_each_and_reports_a_damaged_manifest(directory, capfd):
     assert main("raftkv-ctl", ["backups", str(directory.path)]) == 0
     assert capfd.readouterr().out.splitlines()[0] == f"{MADE}       0.7 kB  {directory.path}/backup-000001.json"

@@ -17,6 +17,7 @@ ALLOWED = {
     *("raftkv.client.access", "raftkv.protocol", "raftkv.protocol.addresses", "raftkv.protocol.limits"),
     *(f"raftkv.protocol.runtime.{name}" for name in ("signal_errors", "native_thread", "unpatched")),
     *("raftkv.protocol.runtime", "select", "_queue", "raftkv.client.hedging"),
+    "raftkv.protocol.durations",  # only if a timeout is set
 }
 """What a one-shot command may import besides msgpack and the parser of its settings. Measure before you add to it."""
 

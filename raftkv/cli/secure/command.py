@@ -13,6 +13,7 @@ from raftkv.cli import interrupts
 from raftkv.cli.secure import directory as layout
 from raftkv.cli.secure.names import Host, parse_hosts, parse_users
 from raftkv.cli.written_path import WrittenPath
+from raftkv.protocol.durations import DAY_S, parse_duration
 
 DAYS_DEFAULT = 730
 DAYS_MAX = 36_500
@@ -58,6 +59,19 @@ Daemons and clients reload the files, and daemons log that. Restart, one at a ti
 to 0.5.0, services with deploy/systemd/secure.conf, and Redis clients that read their files once."""
 
 
+class _Days(click.IntRange):
+    """The type of an option that takes a number of days, or a duration of whole days."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        try:
+            days = parse_duration(str(value), bare_s=DAY_S) / DAY_S
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        if not days.is_integer():
+            self.fail(f"{value!r} is not a whole number of days", param, ctx)
+        return super().convert(int(days), param, ctx)
+
+
 def _parsed(
     parse: Callable[[str], Sequence[object]],
 ) -> Callable[[click.Context, click.Parameter, tuple[str, ...]], Any]:
@@ -88,7 +102,7 @@ def _parsed(
 )
 @click.option(
     "--days",
-    type=click.IntRange(1, DAYS_MAX),
+    type=_Days(1, DAYS_MAX),
     default=DAYS_DEFAULT,
     show_default=True,
     help="Validity of new certificates. None outlives the CA, which is valid for at least ten years.",

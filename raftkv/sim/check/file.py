@@ -12,7 +12,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import TextIO
 
-from raftkv.sim.arguments import OneLineParser
+from raftkv.sim.arguments import OneLineParser, duration
 from raftkv.sim.check.appends import check_appends, is_append_only
 from raftkv.sim.check.history import History, HistoryError, Kind
 from raftkv.sim.check.linearizability import DEADLINE_S, check_linearizability
@@ -83,7 +83,7 @@ def arguments() -> argparse.ArgumentParser:
     parser.add_argument("files", nargs="+", metavar="FILE", help="a history file in JSON Lines format")
     parser.add_argument(
         "--deadline",
-        type=float,
+        type=duration,
         default=DEADLINE_S,
         metavar="SECONDS",
         help="time limit per file; if exceeded, the verdict is undecided",

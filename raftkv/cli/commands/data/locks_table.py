@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from typing import TYPE_CHECKING, Any
 
-from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_lifetime
+from raftkv.cli.command_table import LIFETIME_S_MAX, Argument, Call, Command, InTransaction, Option, parse_lifetime
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import Forms, json_bytes, printable
 from raftkv.cli.output.results import Done, Result
 from raftkv.cli.words import escape_bytes
+from raftkv.protocol.durations import parse_duration
 
 if TYPE_CHECKING:
     from raftkv.cli.commands.data.locks_listing import LockList
@@ -113,10 +113,7 @@ def _refuse_options(call: Call, where: str) -> None:
 
 
 def _parse_wait(text: str) -> float:
-    try:
-        return 0.0 if re.fullmatch(r"0+(\.0+)?(ms|s|m|h|d)?", text) else parse_lifetime(text)
-    except ValueError:
-        raise ValueError(f"{text!r} is not a duration; use 0, 500ms, 30s, 10m or 1h") from None
+    return parse_duration(text, LIFETIME_S_MAX, may_be_zero=True)
 
 
 def _parse_kill_mode(text: str) -> str:

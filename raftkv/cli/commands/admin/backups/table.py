@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.command_table import Argument, Call, Command, Option, parse_bytes, parse_count
@@ -18,7 +17,6 @@ if TYPE_CHECKING:
 RATE_MIN = 64 << 10
 _RATE = re.compile(r"([0-9]{1,15}(?:\.[0-9]{1,3})?) ?(?:([kmg])i?)?b?(?:/s)?", re.ASCII | re.IGNORECASE)
 _SHARDS = re.compile(r"([0-9]{1,9})(?:-([0-9]{1,9}))?")
-_TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d+)?(?:Z|[+-]\d\d:\d\d)", re.ASCII)
 _UNITS = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
 
 _SUMMARY = Forms(
@@ -51,20 +49,9 @@ def parse_shards(text: str) -> frozenset[int]:
 
 
 def parse_timestamp(text: str) -> int:
-    """Convert an RFC 3339 time to Unix milliseconds. Raises ValueError.
+    from raftkv.protocol import timestamps  # slow to import
 
-    A time without a fraction includes its whole second, because that is how the times of backups are printed.
-    """
-    from datetime import datetime
-
-    with suppress(ValueError):
-        if found := _TIMESTAMP.fullmatch(text.upper()):
-            moment = datetime.fromisoformat(found[0])
-            whole_ms = int(moment.replace(microsecond=0).timestamp()) * 1000
-            return whole_ms + (moment.microsecond // 1000 if found[1] else 999)
-    raise ValueError(
-        f"{text!r} is not a time with an offset; write it like 2027-01-31T09:30:00Z or 2027-01-31T10:30:00+01:00"
-    )
+    return timestamps.parse_timestamp(text)
 
 
 def _backup_line(backup: Mapping[str, Any]) -> list[str]:
@@ -178,7 +165,7 @@ RESTORE = Command(
     "`Leave --lost`.\n"
     "BACKUP is a backup directory or s3://BUCKET/PREFIX (its latest backup is used), a backup-NUMBER.json there, a\n"
     "file written by `Backup -`, or - for standard input. Streams and buckets are copied to $TMPDIR first.\n"
-    "TIMESTAMP is in RFC 3339 with an offset, as `Backups` prints it.\n"
+    "TIMESTAMP is a time as `Backups`, `date` or a log prints it, or such as '2h ago'. Without a zone, it is local.\n"
     "The cluster is closed to clients until a full restore completes. Run the same command to resume an\n"
     "interrupted restore.\n"
     "Users are restored only on request, because a backup may hold secrets that were revoked since. Existing users\n"

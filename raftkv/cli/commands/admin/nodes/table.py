@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftkv.cli.command_table import Argument, Call, Command, Handler, Option, parse_count, parse_lifetime
+from raftkv.cli.command_table import LIFETIME_S_MAX, Argument, Call, Command, Handler, Option, parse_count
 from raftkv.cli.output.forms import Forms
+from raftkv.protocol.durations import parse_duration
 
 if TYPE_CHECKING:
     from raftkv.cli.output.results import Result
@@ -27,10 +28,7 @@ def _handler(name: str) -> Handler:
 
 
 def _parse_delay(text: str) -> int:
-    try:
-        return round(1000 * parse_lifetime(text))
-    except ValueError:
-        raise ValueError(f"{text!r} is not a duration; use 30s, 10m or 1h") from None
+    return round(1000 * parse_duration(text, LIFETIME_S_MAX))
 
 
 NODE_COMMANDS = (
