@@ -181,6 +181,16 @@ _OPTIONS_ELSEWHERE = {
     **{name: dict.fromkeys(_PREFIX_OPTIONS, f"{name} PREFIX") for name in ("Count", "Watch", "Export", "Ls")},
 }
 """What to type for the options of etcdctl, consul and redis-cli, by command."""
+_ETCDCTL_OPTIONS = {
+    **dict.fromkeys(("--endpoints", "--endpoint"), "use `--controllers HOST:PORT,…`, with the controllers' addresses"),
+    **dict.fromkeys(("-w", "-wjson", "-wtable", "--write-out"), "use `-o json`, `-o table` or `-o plain`"),
+    **dict.fromkeys(("--command-timeout", "--dial-timeout"), "use `--timeout SECONDS`"),
+    "--cacert": "use `--tls-ca FILE`",
+    "--cert": "use `--tls-cert FILE --tls-key FILE`",
+    "--rev": "old revisions can't be read; `Get KEY -o json` shows the current version, `Watch --after TOKEN` resumes "
+    "a watch, and `raftkv-ctl Restore BACKUP --key KEY --into NEW` recovers an old value",
+}
+"""Advice on the options that etcdctl takes with any command, or with several."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -475,6 +485,8 @@ def _option(
         return name, known[name], value if equals else None
     if not text.startswith("--") and text[:2] in known and known[text[:2]].parse is not None:
         return text[:2], known[text[:2]], text[2:]
+    if name in _ETCDCTL_OPTIONS:
+        raise UsageError(f"unknown option {name}; {_ETCDCTL_OPTIONS[name]}")
     near = _nearest(name, known, 0.75) if name.startswith("--") else ""
     hint = f"did you mean {near}? " if near else ""
     shown = show_word(data.partition(b"=")[0] if name.startswith("--") else data)  # --password=… must not be echoed

@@ -192,3 +192,19 @@ def test_too_many_arguments_names_the_likely_cause(line: str, hints: str) -> Non
 def test_a_list_with_spaces_gets_a_hint(line: str) -> None:
     with pytest.raises(UsageError, match="write PERMISSION,… with commas and without spaces"):
         parse_line(line, CTL).call()
+
+
+@pytest.mark.parametrize(("program", "command"), [("raftkv-kv", "get k"), ("raftkv-ctl", "status")])
+@pytest.mark.parametrize(
+    ("options", "hint"),
+    [
+        (("--endpoints h:1", "--endpoints=http://user:secret@h:1"), "use `--controllers HOST:PORT,…`"),
+        (("-w json", "-w=json", "-wjson", "--write-out json", "--write-out=table"), "use `-o json`"),
+        (("--rev 5", "--rev=5"), "old revisions can't be read; `Get KEY -o json` shows the current version"),
+    ],
+)
+def test_options_of_etcdctl_get_a_hint(program: str, command: str, options: tuple[str, ...], hint: str) -> None:
+    for line in (line for option in options for line in (f"{option} {command}", f"{command} {option}")):
+        with pytest.raises(UsageError) as raised:
+            parse_line(line, command_table(program))
+        assert hint in str(raised.value) and "secret" not in str(raised.value)
