@@ -78,6 +78,7 @@ from raftkv.protocol.errors import ShuttingDown as ShuttingDown
 from raftkv.protocol.errors import SnapshotLost as SnapshotLost
 from raftkv.protocol.errors import StatusWithheld as StatusWithheld
 from raftkv.protocol.errors import Superseded as Superseded
+from raftkv.protocol.errors import TargetExists as TargetExists
 from raftkv.protocol.errors import Timeout as Timeout
 from raftkv.protocol.errors import TlsRefused as TlsRefused
 from raftkv.protocol.errors import TooLarge as TooLarge

@@ -110,8 +110,10 @@ class Collections:
 
     async def chunks(self, key: bytes, found: Collection) -> AsyncGenerator[list[Any], None]:
         """Yield the elements as `Chunks` describes. Raise Conflict if the key has changed since it was `found`."""
+        for chunk in found.chunks or ():
+            yield chunk
         chunks, count = Chunks(found.kind), CHUNK_ELEMENTS
-        while not chunks.is_done:
+        while found.chunks is None and not chunks.is_done:
             version, (reply,), count = await self._next_chunk(key, chunks, count, [])
             if version != found.version:
                 raise Conflict([key])

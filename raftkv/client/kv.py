@@ -57,7 +57,7 @@ from raftkv.machines.slots import key_bytes, shard_of
 from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.errors import BadRequest, VersionMismatch, WrongType
 from raftkv.protocol.frames import first_fields
-from raftkv.protocol.levels import INCR_LEVEL, TTL_WRITES_LEVEL
+from raftkv.protocol.levels import INCR_LEVEL, TTL_CAP_LEVEL, TTL_WRITES_LEVEL
 from raftkv.protocol.requests.reads import FOLLOWER_OK, NO_FLAGS, TYPED, Exists, Get, Gets, KeysRead, ReadRequest
 
 if TYPE_CHECKING:
@@ -199,26 +199,36 @@ class RaftKV:
         """
         return await self._write(*writes.append(key, suffix, if_version))
 
-    async def incr(self, key: bytes | str, by: int = 1, *, ttl_s: float | timedelta | None = None) -> int:
+    async def incr(
+        self,
+        key: bytes | str,
+        by: int = 1,
+        *,
+        ttl_s: float | timedelta | None = None,
+        max_ttl_s: float | timedelta | None = None,
+    ) -> int:
         """Atomically add `by`, which may be negative, to the key's counter. Return the new value.
 
         A counter is a signed 64-bit decimal integer, such as b"42". A missing key counts as 0, and an existing key
         keeps its expiry: `ttl_s` applies only if this call creates the key. Raise BadCounter if the value is not a
         counter, or if the sum would overflow.
 
-        Below cluster version (level) 2, or 4 with `ttl_s`, this runs a transaction, which is slower and may raise
-        CommitUnknown.
+        If the key would have no TTL afterwards, or a longer one than `max_ttl_s`, it gets that. Use this for a rate
+        limit, whose counter must always expire.
+
+        Below cluster version (level) 2, or 4 with `ttl_s`, or 5 with `max_ttl_s`, this runs a transaction, which is
+        slower and may raise CommitUnknown.
         """
-        name, command, result_type = writes.incr(key, by, ttl_s)
+        name, command, result_type = writes.incr(key, by, ttl_s, max_ttl_s)
         call = self._cluster.call(name, command.key, is_write=True)
         with self._cluster.span(name, command.key):
             shard = await self._shard_of(call, command.key)
-            level = INCR_LEVEL if ttl_s is None else TTL_WRITES_LEVEL
+            level = TTL_CAP_LEVEL if max_ttl_s is not None else INCR_LEVEL if ttl_s is None else TTL_WRITES_LEVEL
             if call.first is not None or self._cluster.router.level >= level:
                 # BadRequest: the group hasn't reached the controllers' level yet, and no attempt can have applied.
                 with contextlib.suppress(BadRequest):
                     return await self._cluster.write(call, shard, command, result_type)
-            return await self.run_transaction(lambda txn: txn.incr(key, by, ttl_s=ttl_s))
+            return await self.run_transaction(lambda txn: txn.incr(key, by, ttl_s=ttl_s, max_ttl_s=max_ttl_s))
 
     async def expire(self, key: bytes | str, ttl_s: float | timedelta | None, *, if_version: int | None = None) -> int:
         """Atomically set the key to expire in `ttl_s` seconds, or never if `ttl_s` is None. Return its new version.
@@ -391,6 +401,47 @@ class RaftKV:
         scanner = self._scanner(keys, keys_only=True)
         with self._cluster.span("delete_prefix", keys.prefix):
             return await PrefixDeletion(self._cluster, scanner, self.transaction, self.delete, progress).run()
+
+    async def copy(
+        self,
+        source: bytes | str,
+        target: bytes | str,
+        *,
+        recursive: bool = False,
+        overwrite: bool = False,
+        batches: bool = False,
+        progress: Callable[[int], object] | None = None,
+    ) -> int:
+        """Atomically copy a key of any type with its TTL, or with `recursive` all keys that begin with `source`.
+
+        Return the number of copied keys, which is 0 if there is no source. Unless `overwrite` is true, raise
+        TargetExists if one of the new keys exists. Raise BadRequest if one prefix begins with the other.
+
+        This is a transaction, so it raises TooLarge beyond 5,000 keys or 8 MiB, and `recursive` requires cluster
+        version (level) 3. With `batches` there is no such limit, but only each batch is atomic. Repeat the call to
+        resume it: targets that equal their sources are skipped. `progress` is then as in `count`.
+        """
+        from raftkv.client.ranges.copying import Copy
+
+        return await Copy.of(source, target, recursive, overwrite, moves=False).run(self, batches, progress)
+
+    async def move(
+        self,
+        source: bytes | str,
+        target: bytes | str,
+        *,
+        recursive: bool = False,
+        overwrite: bool = False,
+        batches: bool = False,
+        progress: Callable[[int], object] | None = None,
+    ) -> int:
+        """Like `copy`, and delete the source keys. Each is deleted atomically with the write of its target.
+
+        A concurrent write under `source` is never lost: it is either moved, or stays where it was written.
+        """
+        from raftkv.client.ranges.copying import Copy
+
+        return await Copy.of(source, target, recursive, overwrite, moves=True).run(self, batches, progress)
 
     def snapshot(self) -> Snapshot:
         """Return an atomic, read-only view of all keys, of any size. Use it as a context manager.

@@ -13,6 +13,7 @@ import os
 import random
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
@@ -146,17 +147,28 @@ class SyncRaftKV:
         """
         return self._write(writes.append(key, suffix, if_version))
 
-    def incr(self, key: bytes | str, by: int = 1, *, ttl_s: float | timedelta | None = None) -> int:
+    def incr(
+        self,
+        key: bytes | str,
+        by: int = 1,
+        *,
+        ttl_s: float | timedelta | None = None,
+        max_ttl_s: float | timedelta | None = None,
+    ) -> int:
         """Atomically add `by`, which may be negative, to the key's counter. Return the new value.
 
         A counter is a signed 64-bit decimal integer, such as b"42". A missing key counts as 0, and an existing key
         keeps its expiry: `ttl_s` applies only if this call creates the key. Raise BadCounter if the value is not a
         counter, or if the sum would overflow.
 
-        Below cluster version (level) 2, or 4 with `ttl_s`, this runs a transaction, which is slower and may raise
-        CommitUnknown.
+        If the key would have no TTL afterwards, or a longer one than `max_ttl_s`, it gets that. Use this for a rate
+        limit, whose counter must always expire.
+
+        Below cluster version (level) 2, or 4 with `ttl_s`, or 5 with `max_ttl_s`, this runs a transaction, which is
+        slower and may raise CommitUnknown.
         """
-        return self._write(writes.incr(key, by, ttl_s), lambda: self._kv.incr(key, by, ttl_s=ttl_s))
+        write = writes.incr(key, by, ttl_s, max_ttl_s)
+        return self._write(write, lambda: self._kv.incr(key, by, ttl_s=ttl_s, max_ttl_s=max_ttl_s))
 
     def expire(self, key: bytes | str, ttl_s: float | timedelta | None, *, if_version: int | None = None) -> int:
         """Atomically set the key to expire in `ttl_s` seconds, or never if `ttl_s` is None. Return its new version.
@@ -284,6 +296,45 @@ class SyncRaftKV:
         """
         progress = self._runner.in_caller(progress)
         return self._runner.run(self._kv.delete_prefix(prefix, start=start, end=end, progress=progress))
+
+    def copy(
+        self,
+        source: bytes | str,
+        target: bytes | str,
+        *,
+        recursive: bool = False,
+        overwrite: bool = False,
+        batches: bool = False,
+        progress: Callable[[int], object] | None = None,
+    ) -> int:
+        """Atomically copy a key of any type with its TTL, or with `recursive` all keys that begin with `source`.
+
+        Return the number of copied keys, which is 0 if there is no source. Unless `overwrite` is true, raise
+        TargetExists if one of the new keys exists. Raise BadRequest if one prefix begins with the other.
+
+        This is a transaction, so it raises TooLarge beyond 5,000 keys or 8 MiB, and `recursive` requires cluster
+        version (level) 3. With `batches` there is no such limit, but only each batch is atomic. Repeat the call to
+        resume it: targets that equal their sources are skipped. `progress` is then as in `count`.
+        """
+        call = partial(self._kv.copy, source, target, recursive=recursive, overwrite=overwrite, batches=batches)
+        return self._runner.run(call(progress=self._runner.in_caller(progress)))
+
+    def move(
+        self,
+        source: bytes | str,
+        target: bytes | str,
+        *,
+        recursive: bool = False,
+        overwrite: bool = False,
+        batches: bool = False,
+        progress: Callable[[int], object] | None = None,
+    ) -> int:
+        """Like `copy`, and delete the source keys. Each is deleted atomically with the write of its target.
+
+        A concurrent write under `source` is never lost: it is either moved, or stays where it was written.
+        """
+        call = partial(self._kv.move, source, target, recursive=recursive, overwrite=overwrite, batches=batches)
+        return self._runner.run(call(progress=self._runner.in_caller(progress)))
 
     def snapshot(self) -> SyncSnapshot:
         """Return an atomic, read-only view of all keys, of any size. Use it as a context manager.

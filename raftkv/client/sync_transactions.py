@@ -113,13 +113,20 @@ class SyncTransaction:
         """Read the value, and store it with `suffix` appended at commit. The key keeps its expiry."""
         self._locally(self._txn.append(self._read(key), suffix))
 
-    def incr(self, key: bytes | str, by: int = 1, *, ttl_s: float | timedelta | None = None) -> int:
+    def incr(
+        self,
+        key: bytes | str,
+        by: int = 1,
+        *,
+        ttl_s: float | timedelta | None = None,
+        max_ttl_s: float | timedelta | None = None,
+    ) -> int:
         """Read the counter, add `by`, and return the sum, which is stored at commit.
 
-        A missing key counts as 0, and gets `ttl_s`. An existing key keeps its expiry. Raise BadCounter as the client's
-        `incr` does.
+        A missing key counts as 0, and gets `ttl_s`. An existing key keeps its expiry. `max_ttl_s` and BadCounter are as
+        in the client's `incr`.
         """
-        return self._locally(self._txn.incr(self._read(key), by, ttl_s=ttl_s))
+        return self._locally(self._txn.incr(self._read(key), by, ttl_s=ttl_s, max_ttl_s=max_ttl_s))
 
     def expire(self, key: bytes | str, ttl_s: float | timedelta | None) -> None:
         """Set the key to expire `ttl_s` after the commit, or never if `ttl_s` is None.
@@ -165,6 +172,21 @@ class SyncTransaction:
     ) -> int:
         """Delete the keys in the range at commit, and return their number. The commit depends on them as in `scan`."""
         return self._in_loop(self._txn.delete_prefix(prefix, start=start, end=end))
+
+    def copy(
+        self, source: bytes | str, target: bytes | str, *, recursive: bool = False, overwrite: bool = False
+    ) -> int:
+        """Like the client's `copy`, but with the transaction's own writes. TTLs count from the commit.
+
+        After TargetExists or TooLarge, the transaction has none of the copy's writes.
+        """
+        return self._in_loop(self._txn.copy(source, target, recursive=recursive, overwrite=overwrite))
+
+    def move(
+        self, source: bytes | str, target: bytes | str, *, recursive: bool = False, overwrite: bool = False
+    ) -> int:
+        """Like `copy`, and delete the source keys at commit."""
+        return self._in_loop(self._txn.move(source, target, recursive=recursive, overwrite=overwrite))
 
     def lock(self, *keys: bytes | str) -> None:
         """Lock keys against writes by other clients until the transaction ends. Wait for keys that are already locked.

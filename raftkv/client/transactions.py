@@ -369,19 +369,29 @@ class Transaction:
             raise TooLarge("the value with the suffix", VALUE_BYTES_MAX)
         self._write(key, keeping_expiry(value, found))
 
-    async def incr(self, key: bytes | str, by: int = 1, *, ttl_s: float | timedelta | None = None) -> int:
+    async def incr(
+        self,
+        key: bytes | str,
+        by: int = 1,
+        *,
+        ttl_s: float | timedelta | None = None,
+        max_ttl_s: float | timedelta | None = None,
+    ) -> int:
         """Read the counter, add `by`, and return the sum, which is stored at commit.
 
-        A missing key counts as 0, and gets `ttl_s`. An existing key keeps its expiry. Raise BadCounter as the client's
-        `incr` does.
+        A missing key counts as 0, and gets `ttl_s`. An existing key keeps its expiry. `max_ttl_s` and BadCounter are as
+        in the client's `incr`.
         """
         key = as_key(key)
         check_step(by)
-        as_ttl_ms(ttl_s)
+        ttl_ms, ttl_ms_max = as_ttl_ms(ttl_s), as_ttl_ms(max_ttl_s, "max_ttl_s")
         found = await self._latest(key, self.get)
         total = incremented(None if found is None else found.value, by)
         value = b"%d" % total
-        self._write(key, expiring(value, ttl_s, None) if found is None else keeping_expiry(value, found))
+        if ttl_ms_max and not 0 < (ttl_ms if found is None else round((found.ttl_s or 0) * 1000)) <= ttl_ms_max:
+            self._write(key, expiring(value, max_ttl_s, None))
+        else:
+            self._write(key, expiring(value, ttl_s, None) if found is None else keeping_expiry(value, found))
         return total
 
     async def expire(self, key: bytes | str, ttl_s: float | timedelta | None) -> None:
@@ -393,7 +403,11 @@ class Transaction:
         found = await self._latest(key, self._get)
         if found is None:
             raise VersionMismatch(0, key)
-        if type(found) is Collection:
+        if type(found) is Collection and found.chunks is not None:
+            from raftkv.client.txn.replacing import replace
+
+            replace(self, {key: Collection.of(found.kind, found.chunks, ttl_ms / 1000 or None)})
+        elif type(found) is Collection:
             from raftkv.machines.collections.editor import digest_of
             from raftkv.machines.collections.operations import EXPIRE, encode_operations
 
@@ -442,11 +456,27 @@ class Transaction:
         listing = await self._list(keys, _ALL_KEYS)
         own = {key: item for key, item in self._writes.items() if keys.holds(key)}  # other tasks may have added some
         unwritten = [key for key in listing.versions if key not in own] if listing else []
-        freed_bytes = sum(len(value_of(item) or b"") for item in own.values())
-        self._check_room(0, sum(map(len, unwritten)) - freed_bytes, ADVICE)
-        for key in [*own, *unwritten]:
-            self._write(key, None)
+        self._write_all(dict.fromkeys([*own, *unwritten]), ADVICE)
         return len(unwritten) + sum(item is not None for item in own.values())
+
+    async def copy(
+        self, source: bytes | str, target: bytes | str, *, recursive: bool = False, overwrite: bool = False
+    ) -> int:
+        """Like the client's `copy`, but with the transaction's own writes. TTLs count from the commit.
+
+        After TargetExists or TooLarge, the transaction has none of the copy's writes.
+        """
+        from raftkv.client.ranges.copying import Copy
+
+        return len(await Copy.of(source, target, recursive, overwrite, moves=False).within(self))
+
+    async def move(
+        self, source: bytes | str, target: bytes | str, *, recursive: bool = False, overwrite: bool = False
+    ) -> int:
+        """Like `copy`, and delete the source keys at commit."""
+        from raftkv.client.ranges.copying import Copy
+
+        return len(await Copy.of(source, target, recursive, overwrite, moves=True).within(self))
 
     async def lock(self, *keys: bytes | str) -> None:
         """Lock keys against writes by other clients until the transaction ends. Wait for keys that are already locked.
@@ -687,6 +717,25 @@ class Transaction:
         self._writes[key] = item
         self._bytes += size_bytes
 
+    def _write_all(self, items: dict[bytes, WireItem], advice: str = "", *, dry_run: bool = False) -> None:
+        """Like `_write`, but write none of the items unless there is room for all."""
+        self._check_open()
+        new = [key for key in items if key not in self._writes]
+        keys = sum(key not in self._versions for key in new)
+        size_bytes = sum(map(len, new)) + sum(
+            len(value_of(item) or b"") - len(value_of(self._writes.get(key)) or b"") for key, item in items.items()
+        )
+        self._check_room(keys, size_bytes, advice)
+        if not dry_run:
+            self._writes.update(items)
+            self._keys += keys
+            self._bytes += size_bytes
+
+    def _copies(self) -> dict[bytes, Collection]:
+        """Return the collections that the transaction writes whole."""
+        written = ((key, self._values.get(key)) for key, item in self._writes.items() if has_operations(item))
+        return {key: found for key, found in written if type(found) is Collection and found.chunks is not None}
+
     async def _read(self, key: bytes, found: Found | None = None) -> None:
         """Add a key to the read set. `found` is the reply, if the caller has made the request."""
         if key not in self._versions:
@@ -718,6 +767,7 @@ class Transaction:
             return None
         own = [key for key, item in self._writes.items() if keys.holds(key) and not has_operations(item)]
         written = {key: self._written(key) for key in own}
+        written.update((key, found) for key, found in self._copies().items() if keys.holds(key))
         with self._traced("scan", keys.prefix):
             listing = await list_range(self._cluster, self._read_at, self.timeout_s, keys, options, written)
         self._check_open()

@@ -75,6 +75,17 @@ class Collection(Value):
     expires_ms: int | None = None
     _read_s = 0.0
     kind = 0
+    chunks: list[list[Any]] | None = None
+    """The elements, as `machines/collections/copying.py` has them, if the client holds them instead of a server."""
+    work_bytes = 0
+    """What writing the `chunks` counts in a transaction's `Budget`."""
+
+    @classmethod
+    def of(cls, kind: int, chunks: list[list[Any]], ttl_s: float | None) -> Collection:
+        """Return a collection that is not stored yet."""
+        made = cls(b"", 0)
+        made.kind, made.chunks, made.ttl_s = kind, chunks, ttl_s
+        return made
 
     @property
     def type_name(self) -> str:
@@ -181,13 +192,13 @@ def as_expiry(ttl_s: float | timedelta | None, expires_ms: int | None) -> tuple[
     return as_ttl_ms(ttl_s), expires_ms or 0
 
 
-def as_ttl_ms(ttl_s: float | timedelta | None) -> int:
+def as_ttl_ms(ttl_s: float | timedelta | None, what: str = "ttl_s") -> int:
     """Return a TTL as a command has it: in ms, and 0 for none. Raise BadRequest."""
     if ttl_s is None:
         return 0
-    ttl_s = as_seconds(ttl_s, "ttl_s")
+    ttl_s = as_seconds(ttl_s, what)
     if not ttl_s > 0:
-        raise BadRequest(f"ttl_s must be more than 0, not {ttl_s!r}")
+        raise BadRequest(f"{what} must be more than 0, not {ttl_s!r}")
     return max(1, round(min(ttl_s * 1000, NUMBER_MAX)))
 
 

@@ -18,6 +18,7 @@ from raftkv.machines.commands.keys import (
     DeleteIf,
     ExpireIf,
     Incr,
+    IncrCapped,
     IncrExpiring,
     KeyWrite,
     Overwrite,
@@ -80,8 +81,16 @@ def cas(key: bytes | str, expected: bytes | str, new: bytes | str, keep_ttl: boo
     return "cas", Cas(*NO_SESSION, key, expected, new), int
 
 
-def incr(key: bytes | str, by: int, ttl_s: float | timedelta | None) -> Write[int]:
+def incr(
+    key: bytes | str, by: int, ttl_s: float | timedelta | None, max_ttl_s: float | timedelta | None = None
+) -> Write[int]:
     check_step(by)
+    if max_ttl_s is not None:
+        return (
+            "incr",
+            IncrCapped(*NO_SESSION, as_key(key), by, as_ttl_ms(ttl_s), as_ttl_ms(max_ttl_s, "max_ttl_s")),
+            int,
+        )
     if ttl_s is not None:
         return "incr", IncrExpiring(*NO_SESSION, as_key(key), by, as_ttl_ms(ttl_s)), int
     return "incr", Incr(*NO_SESSION, as_key(key), by), int

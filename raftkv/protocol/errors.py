@@ -34,6 +34,7 @@
     ├── DrainOver                 30   never      the shard map changed while the last group was leaving
     ├── CasMismatch               12   never      final: logged as this request's reply
     ├── VersionMismatch           13   never      final: logged as this request's reply
+    │   └── TargetExists           –   never      client side: a copy or move would overwrite a key
     ├── BadCounter                32   never      final: the value is not an integer, or the sum would overflow
     ├── WrongType                 35   never      final: the key holds a collection, and the request needs a string
     ├── SnapshotLost              36   never      no replica has the snapshot any more
@@ -500,7 +501,7 @@ class CasMismatch(RaftKVError):
 class VersionMismatch(RaftKVError):
     """The key is at `version` (0 if absent), not at the version the write required. Only `commit_if` sets `key`."""
 
-    code: ClassVar[int] = 13
+    code: ClassVar[int | None] = 13
     final = True
     shape = (_INT,)
 
@@ -513,6 +514,18 @@ class VersionMismatch(RaftKVError):
         key = "the key" if self.key is None else f"key {show(self.key)}"
         state = "does not exist" if self.version == 0 else f"is at version {self.version}"
         return f"version mismatch: {key} {state}; nothing was written"
+
+
+class TargetExists(VersionMismatch):
+    """A copy or move without `overwrite` has found its target `key` at `version`."""
+
+    code = None
+
+    def __init__(self, version: int, key: bytes) -> None:
+        super().__init__(version, key)
+
+    def __str__(self) -> str:
+        return f"the target {show(self.key or b'')} exists; pass overwrite=True to replace it"
 
 
 class BadCounter(RaftKVError):

@@ -123,6 +123,9 @@ DIAL_BACK_LEVEL: Final = 4
 CONSUMERS_LEVEL: Final = 5
 """From this cluster version on, gateways flag consumers' pushes, and a full group pauses the other groups' pops."""
 
+TTL_CAP_LEVEL: Final = 5
+"""From this cluster version on, one command increments a counter and limits its TTL."""
+
 LONG_PAUSES_LEVEL: Final = 5
 """From this cluster version on, a snapshot may pause writes and commits for more than a second."""
 

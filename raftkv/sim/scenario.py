@@ -147,7 +147,8 @@ class PrefixPlan:
 class CounterPlan:
     """The `keys` counters, which `users` of each client process increment.
 
-    `reads` and `transactions` are shares of the operations. The rest are calls of the client's `incr`.
+    `reads` and `transactions` are shares of the operations. The rest are calls of the client's `incr`. With `caps`
+    there is one more counter, and this share of its increments passes `max_ttl_s`.
     """
 
     users: int = 0
@@ -155,6 +156,7 @@ class CounterPlan:
     think_s: Range = (0.02, 0.15)
     reads: float = 0.15
     transactions: float = 0.15
+    caps: float = 0.0
 
 
 @dataclass(frozen=True)

@@ -30,6 +30,7 @@ from tests.wire import (
     DELETE,
     DELETE_SLICE,
     INCR,
+    INCR_CAPPED,
     INCR_EXPIRING,
     INIT,
     JOIN,
@@ -325,6 +326,10 @@ def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
                     [(INCR_EXPIRING, 1, rng.choice([1, 900])), (OVERWRITE, b"1", version, expected)]
                 )
                 write = rng.choice(active).next(number, shard_of(key, SHARDS), now_ms, key, *fields)
+                commands.append(spoil(rng, write) if rng.random() < 0.1 else write)
+            if level >= 5 and rng.random() < 0.3:
+                key, times_ms = rng.choice(keys), (rng.choice([0, 1, 900]), rng.choice([1, 500]))
+                write = rng.choice(active).next(INCR_CAPPED, shard_of(key, SHARDS), now_ms, key, 1, *times_ms)
                 commands.append(spoil(rng, write) if rng.random() < 0.1 else write)
             kind = EntryKind.HALT if rng.random() < 0.02 else kind
             now_ms += 3_600_000 * (index == entries * 4 // 5)

@@ -22,13 +22,14 @@ from raftkv.machines.results import (
 )
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors
-from raftkv.protocol.levels import INCR_LEVEL, TTL_WRITES_LEVEL
+from raftkv.protocol.levels import INCR_LEVEL, TTL_CAP_LEVEL, TTL_WRITES_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.machines.group.move_rig import KEYS, SHARD, Group
 from tests.machines.support import Client, DictEngine, read_key
 from tests.wire import (
     DELETE,
     INCR,
+    INCR_CAPPED,
     INCR_EXPIRING,
     OVERWRITE,
     PURGE,
@@ -139,6 +140,24 @@ def test_a_ttl_applies_only_when_the_increment_creates_the_key(group: Counters) 
     assert group.write(INCR_EXPIRING, OTHER, 1, 500) == [0, 8, 6]
     assert group.get(OTHER) == (b"8", 6)
     assert group.write(INCR_EXPIRING, KEY, 1, 0)[0] == BAD_REQUEST
+
+
+def test_a_cap_sets_a_missing_ttl_shortens_a_longer_one_and_keeps_a_shorter_one(group: Counters) -> None:
+    group.machine.set_level(TTL_CAP_LEVEL)
+    group.write(PUT, KEY, b"7", None)
+    assert group.write(INCR_CAPPED, KEY, 1, 10, 500) == [0, 8, 2]
+    assert group.get() == (b"8", 2, 500, 5_500)
+    group.write(INCR_CAPPED, KEY, 1, 0, 100)
+    group.tick(99)
+    group.write(INCR_CAPPED, KEY, 1, 0, 100)
+    assert group.get() == (b"10", 4, 1, 5_100)
+    assert group.machine.keyspace.expiry.next_due() == 5_100
+    group.tick(1)  # expired, but not purged
+    assert group.write(INCR_CAPPED, KEY, 1, 20, 100) == [0, 1, 5]
+    assert group.get() == (b"1", 5, 20, 5_120)
+    group.write(INCR_CAPPED, OTHER, 1, 900, 100)
+    assert group.get(OTHER) == (b"1", 6, 100, 5_200)
+    assert group.write(INCR_CAPPED, KEY, 1, 0, 0)[0] == BAD_REQUEST
 
 
 def test_overwrite_keeps_the_expiry_of_a_live_key_only(group: Counters) -> None:

@@ -44,6 +44,7 @@ COMMANDS = """\
 3 GROUP 13 DELETE_SLICE … prefix low high rows_max
 4 GROUP 14 INCR_EXPIRING … key by ttl_ms
 4 GROUP 15 OVERWRITE … key value if_version expected
+5 GROUP 16 INCR_CAPPED … key by ttl_ms ttl_ms_max
 2 GROUP 62 REAP shard owner
 0 GROUP 32 CONFIG encoded_map
 0 GROUP 33 MAP_TIME map_time_ms

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.client.kv import RaftKV
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.keys import Incr, IncrExpiring, ShardWrite
+from raftkv.machines.commands.keys import Incr, IncrCapped, IncrExpiring, ShardWrite
 from raftkv.machines.group.kv_writes import Writes
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import Result
@@ -25,9 +25,11 @@ COUNTERS = replace(
     operations_min=0,
     faults_min=0,
     cluster=replace(_WHOLE.cluster, level_share=0.0, next_release=0.0),
+    counters=replace(_WHOLE.counters, caps=0.0),
     nemesis=replace(_WHOLE.nemesis, faults={**_WHOLE.nemesis.faults, "upgrade": 0.0}),
 )
 """A short form of the scenario that begins at the latest cluster version, so that every `incr` is one command."""
+CAPPED = replace(COUNTERS, counters=replace(_WHOLE.counters, keys=1))
 
 
 def bypass_session(patch: pytest.MonkeyPatch, kind: type[ShardWrite] = Incr) -> None:
@@ -58,7 +60,7 @@ def fallback_after_unknown_outcome(patch: pytest.MonkeyPatch) -> None:
     """The client runs the transaction although its INCR may have applied."""
     incr = RaftKV.incr
 
-    async def incr_or_transaction(self: RaftKV, key: bytes | str, by: int = 1, *, ttl_s: Any = None) -> int:
+    async def incr_or_transaction(self: RaftKV, key: bytes | str, by: int = 1, *, ttl_s: Any = None, **_: Any) -> int:
         try:
             return await incr(self, key, by, ttl_s=ttl_s)
         except OutcomeUnknown:
@@ -84,7 +86,7 @@ def ttl_set_separately(patch: pytest.MonkeyPatch) -> None:
     """The client sets the TTL with a second command, as Redis clients do after INCR."""
     incr = RaftKV.incr
 
-    async def incr_then_expire(self: RaftKV, key: bytes | str, by: int = 1, *, ttl_s: Any = None) -> int:
+    async def incr_then_expire(self: RaftKV, key: bytes | str, by: int = 1, *, ttl_s: Any = None, **_: Any) -> int:
         total = await incr(self, key, by)
         if total == by and ttl_s is not None:
             try:
@@ -96,7 +98,30 @@ def ttl_set_separately(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RaftKV, "incr", incr_then_expire)
 
 
+def cap_only_without_ttl(patch: pytest.MonkeyPatch) -> None:
+    """INCR_CAPPED leaves a longer TTL alone."""
+
+    def incr(self: Writes, view: Any, shard: Any, incr: IncrCapped) -> Result:
+        has_ttl = self._keyspace.live(view, shard, incr.key).ttl_ms
+        return self._add(view, shard, incr.key, incr.by, incr.ttl_ms, 0 if has_ttl else incr.ttl_ms_max)
+
+    patch.setattr(Writes, "_incr_capped", incr)
+
+
+def cap_extends_ttl(patch: pytest.MonkeyPatch) -> None:
+    """INCR_CAPPED always sets its TTL, so a busy counter never expires."""
+
+    def incr(self: Writes, view: Any, shard: Any, incr: IncrCapped) -> Result:
+        result = self._add(view, shard, incr.key, incr.by, 0)
+        self._keyspace.set_ttl(view, shard, incr.key, self._keyspace.live(view, shard, incr.key), incr.ttl_ms_max)
+        return result
+
+    patch.setattr(Writes, "_incr_capped", incr)
+
+
 COUNTER_ABLATIONS = {
+    "a cap leaves a longer TTL": Ablation(cap_only_without_ttl, CAPPED, ("IncrementsApplyOnce",)),
+    "a cap extends a shorter TTL": Ablation(cap_extends_ttl, CAPPED, ("IncrementsApplyOnce",)),
     "a retried INCR_EXPIRING applies again": Ablation(
         partial(bypass_session, kind=IncrExpiring), COUNTERS, ("IncrementsApplyOnce",)
     ),

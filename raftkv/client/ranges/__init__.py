@@ -5,4 +5,6 @@ groups     scans and counts whole groups, from cluster version 3
 names      lists the names one level below a prefix
 pins       takes a snapshot, and routes its reads
 deleting   deletes the keys with a prefix
+copying    copies and moves keys, atomically or in batches
+comparing  merges the scans of two prefixes, and compares their values
 """

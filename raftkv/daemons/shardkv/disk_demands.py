@@ -26,7 +26,7 @@ HUGE_SET_MEMBERS: Final = 10_000
 
 _STRING_WRITES: Final = (
     keys.Put, keys.PutExpiring, keys.Set, keys.Append, keys.AppendIf, keys.Cas, keys.Incr, keys.IncrExpiring,
-    keys.Overwrite,
+    keys.IncrCapped, keys.Overwrite,
 )  # fmt: skip
 _ADDING: Final = frozenset((
     ops.HASH_PUT, ops.HASH_INCR, ops.HASH_INCR_FLOAT, ops.SET_ADD, ops.LIST_PUSH, ops.LIST_SET, ops.LIST_INSERT,

@@ -124,6 +124,16 @@ class IncrExpiring(KeyWrite, tag=14):
     ttl_ms: Positive
 
 
+class IncrCapped(KeyWrite, tag=16):
+    """Like `IncrExpiring`, but `ttl_ms` may be 0. A key that would have no TTL or a longer one gets `ttl_ms_max`."""
+
+    since = 5
+
+    by: Annotated[int, Meta(ge=COUNTER_MIN, le=COUNTER_MAX)]
+    ttl_ms: Number
+    ttl_ms_max: Positive
+
+
 class Overwrite(KeyWrite, tag=15):
     """Store a value, and keep the key's expiry. This is a `Put`, or with an `expected` value a `Cas`."""
 

@@ -20,6 +20,7 @@ from raftkv.machines.commands.keys import (
     DeleteSlice,
     ExpireIf,
     Incr,
+    IncrCapped,
     IncrExpiring,
     KeyWrite,
     Operate,
@@ -72,6 +73,7 @@ class Writes:
                 _on(AppendIf, self._append_if),
                 _on(Incr, self._incr),
                 _on(IncrExpiring, self._incr_expiring),
+                _on(IncrCapped, self._incr_capped),
                 _on(Cas, self._cas),
                 _on(Overwrite, self._overwrite),
                 _on(ExpireIf, self._expire_if),
@@ -130,7 +132,10 @@ class Writes:
     def _incr_expiring(self, view: Overlay, shard: Shard, incr: IncrExpiring) -> Result:
         return self._add(view, shard, incr.key, incr.by, incr.ttl_ms)
 
-    def _add(self, view: Overlay, shard: Shard, key: bytes, by: int, new_ttl_ms: int) -> Result:
+    def _incr_capped(self, view: Overlay, shard: Shard, incr: IncrCapped) -> Result:
+        return self._add(view, shard, incr.key, incr.by, incr.ttl_ms, incr.ttl_ms_max)
+
+    def _add(self, view: Overlay, shard: Shard, key: bytes, by: int, new_ttl_ms: int, ttl_ms_max: int = 0) -> Result:
         """The result is [0, sum, version]. `new_ttl_ms` applies only if the key is absent."""
         found = self._keyspace.live(view, shard, key)
         if found.kind:
@@ -139,8 +144,10 @@ class Writes:
             total = incremented(found.value, by)
         except errors.BadCounter as error:
             return error.to_result()
-        ttl_ms = new_ttl_ms if found.value is None else 0
-        return [OK, total, self._keyspace.put(view, shard, key, str(total).encode(), ttl_ms, found.expires_ms)]
+        ttl_ms, expires_ms = new_ttl_ms if found.value is None else 0, found.expires_ms
+        if ttl_ms_max and not 0 < (ttl_ms or found.ttl_ms) <= ttl_ms_max:
+            ttl_ms, expires_ms = ttl_ms_max, 0
+        return [OK, total, self._keyspace.put(view, shard, key, str(total).encode(), ttl_ms, expires_ms)]
 
     def _cas(self, view: Overlay, shard: Shard, cas: Cas) -> Result:
         refusal = _refuse_value(self._keyspace.live(view, shard, cas.key), cas.expected)

@@ -24,7 +24,7 @@ TXID = bytes(16)
 
 TABLE = """
 WRITE      | user               | 1=put 2=append 3=delete 4=cas 5=put_expiring 6=append_if 7=expire_if 9=delete_if
-WRITE      | user               | 11=incr 12=operate 14=incr_expiring 15=overwrite
+WRITE      | user               | 11=incr 12=operate 14=incr_expiring 15=overwrite 16=incr_capped
 WRITE      | user audited       | 10=clear 13=delete_slice
 READ       | user               | 1=get 2=scan 3=txn_status 4=check 5=scan 6=get 7=shards 8=exists 9=queue 10=read
 READ       | user               | 11=read 12=scan 13=check 14=check
@@ -124,6 +124,7 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (WRITERS, write(op.DELETE_SLICE, b"k/", b"", None, 9)),
         (WRITERS, write(op.INCR, K, 1)),
         (WRITERS, write(op.INCR_EXPIRING, K, 1, 10**9)),
+        (WRITERS, write(op.INCR_CAPPED, K, 1, 0, 10**9)),
         (WRITERS, write(op.OVERWRITE, K, b"v", None, None)),
         (WRITERS, write(op.OPERATE, K, encode_operations([]))),
         (READERS, read(ReadOp.QUERY, K, encode_operations([]))),

@@ -117,6 +117,7 @@ def value_row_writers(patch: pytest.MonkeyPatch) -> set[str]:
         client.command(op.APPEND_IF, b"a", b"3", None),
         client.command(op.INCR, b"a", 1),
         client.command(op.INCR_EXPIRING, b"a", 0, 50),
+        client.command(op.INCR_CAPPED, b"a", 0, 0, 50),
         client.command(op.OVERWRITE, b"a", b"124", None, None),
         client.command(op.CAS, b"a", b"124", b"x"),
         client.command(op.EXPIRE_IF, b"a", None, 50),

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.client import kv
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.keys import Incr, IncrExpiring
+from raftkv.machines.commands.keys import Incr, IncrCapped, IncrExpiring
 from raftkv.machines.leveled import Leveled
 from raftkv.machines.results import Result
 from raftkv.sim.run import run_seed
@@ -73,8 +73,9 @@ def test_increments_apply_once_while_groups_are_behind_the_controllers(monkeypat
     monkeypatch.setattr(Leveled, "too_early", note_refusal)
     monkeypatch.setattr(kv, "INCR_LEVEL", 0)
     monkeypatch.setattr(kv, "TTL_WRITES_LEVEL", 0)
+    monkeypatch.setattr(kv, "TTL_CAP_LEVEL", 0)
     scenario = load("counters").with_seconds(6)
     report = run_seed(2, replace(scenario, faults_min=0, cluster=replace(scenario.cluster, level_share=1.0)))
     assert report.passed, report.violations
-    assert {Incr, IncrExpiring} <= set(refused)
+    assert {Incr, IncrExpiring, IncrCapped} <= set(refused)
     assert report.probes["increment before INCR"] > 0
