@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Call, Handler, Option
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.output.results import Done, Nothing, Result
+from raftkv.cli.output.results import Done, Nothing, Previewed, Result
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -20,9 +20,13 @@ if TYPE_CHECKING:
 
 def _danger_of(call: Call, cluster: str) -> str | None:
     for option in call.command.options:
-        if option.danger and _is_given(call, option) and not call.options.get("yes"):
+        if option.danger and _is_given(call, option) and not _needs_no_question(call):
             return f"{call} {option.names[-1]}{cluster and f' on cluster {cluster}'}: {option.danger}"
     return None
+
+
+def _needs_no_question(call: Call) -> bool:
+    return bool(call.options.get("yes") or call.options.get("dry_run"))
 
 
 def question_about(call: Call, cluster: str, *, has_slips: bool = False) -> str | None:
@@ -36,7 +40,7 @@ def preview_of(call: Call) -> Call | None:
 
     Return None if the question says it all, or if there is none.
     """
-    if call.options.get("yes"):
+    if _needs_no_question(call):
         return None
     given = [option.preview for option in call.command.options if option.preview and _is_given(call, option)]
     return replace(call, command=replace(call.command, run=_Preview(given[0]), writes=False)) if given else None
@@ -62,6 +66,8 @@ def after_preview(call: Call, preview: Call) -> Call:
     """
     assert isinstance(preview.command.run, _Preview)
     result = preview.command.run.result
+    if isinstance(result, Previewed):
+        return replace(call, options={**call.options, **result.options})
     if not isinstance(result, Done):
         return call
 

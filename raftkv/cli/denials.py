@@ -18,7 +18,7 @@ def for_command(call: Call, error: BaseException) -> BaseException:
     """Return the error to report for `call`."""
     match = _WEAKER.fullmatch(error.reason) if isinstance(error, Denied) else None
     name = call.command.name
-    writes = call.command.writes or name in ("Backup", "Verify", "Delete", "Keep")  # Delete's preview only reads
+    writes = call.command.writes or name in ("Backup", "Verify", "Delete", "Import", "Keep")  # a preview only reads
     if match is None or not writes or name == "Commit" or call.options.get("dry_run"):
         return error
     user, weaker, where = match.groups()

@@ -27,6 +27,7 @@ class ExitCode(IntEnum):
     OUTCOME_UNKNOWN = 6  # or expired: the write may have applied
     CONFLICT = 7  # transaction aborted by a conflict: safe to run again
     LOCK_LOST = 8
+    DIFFERENT = 9
     REFUSED_FOR_GOOD = 78  # a daemon that would be refused again after a restart: EX_CONFIG of sysexits.h
     CANNOT_EXECUTE = 126  # the command after --, as in a Unix shell
     COMMAND_NOT_FOUND = 127
@@ -48,6 +49,7 @@ EXIT_CODE_HELP = {
     ),
     ExitCode.CONFLICT: "transaction aborted by a conflict, or a collection changed while it was read: safe to retry",
     ExitCode.LOCK_LOST: "the lock, leadership or kept key was lost (Lock, Elect, Keep)",
+    ExitCode.DIFFERENT: "the two sides differ (Diff)",
     ExitCode.REFUSED_FOR_GOOD: "a daemon was permanently rejected, for example by its group; a restart will not help",
     ExitCode.CANNOT_EXECUTE: "the command after -- can't be executed",
     ExitCode.COMMAND_NOT_FOUND: "the command after -- was not found",

@@ -268,6 +268,8 @@ class Script:
                     f"{entry.call}: key not found" if one else f"{entry.call.command.name}: some keys weren't found"
                 )
                 self._note(entry.line_number, missing)
+            elif code is ExitCode.DIFFERENT:
+                self._note(entry.line_number, f"{entry.call}: the two sides differ")
         if code is ExitCode.DONE:
             return
         if self._code is ExitCode.DONE:

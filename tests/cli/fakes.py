@@ -137,8 +137,8 @@ class FakeKv:
         if keys:
             yield sorted({Name.of(key, prefix, delimiters_of(delimiter)) for key in keys})
 
-    async def incr(self, key: bytes, by: int = 1, *, ttl_s: float | None = None) -> int:
-        return await self.run_transaction(lambda txn: txn.incr(key, by, ttl_s=ttl_s))
+    async def incr(self, key: bytes, by: int = 1, **times: float | None) -> int:
+        return await self.run_transaction(lambda txn: txn.incr(key, by, **times))
 
     async def count(self, prefix=b"", *, progress=None) -> int:
         return len([key async for key, _ in self.scan(prefix)])
@@ -240,7 +240,8 @@ class FakeTransaction:
         self._written.add(key)
         self._data[key] = FakeValue((found.value if found else b"") + suffix, 0)
 
-    async def incr(self, key: bytes, by: int = 1, *, ttl_s: float | None = None) -> int:
+    async def incr(self, key: bytes, by: int = 1, *, ttl_s: float | None = None, max_ttl_s: None = None) -> int:
+        assert max_ttl_s is None, "only the real client is tested with it"
         found = await self.get(key)
         total = incremented(found and found.value, by)
         await self.put(key, b"%d" % total, ttl_s=None if found else ttl_s, keep_ttl=True)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 from raftkv.cli.output.forms import printable
+from raftkv.machines.collections.operations import STREAM
 
 EXPIRES = "expires_unix_ms"
 NO_VALUE = "skipped: the value is null"
@@ -26,6 +28,12 @@ class Part(NamedTuple):
     @property
     def end(self) -> int:
         return self.offset + len(self.elements)
+
+    @property
+    def chunk(self) -> list[Any]:
+        """The elements as one chunk. That of a stream's last part ends with its last ID."""
+        chunk = list(self.elements if self.kind == STREAM else chain.from_iterable(self.elements))
+        return chunk if self.last_id is None or self.end < self.length else [*chunk, [self.last_id, None]]
 
 
 class Record(NamedTuple):

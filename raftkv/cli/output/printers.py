@@ -56,7 +56,9 @@ class Printer:
         columns = shutil.get_terminal_size().columns if form == "table" and self._stream.isatty() else None
         pending = bytearray()
         held: list[str | bytes] = []
-        code = result.exit_code
+        code, code_if_any = result.exit_code, ExitCode.DONE
+        if isinstance(result, Lines):
+            code_if_any, may_block = result.code_if_any, may_block and not result.reads_snapshot
 
         def release() -> list[bytes]:
             rows, held[:] = held[:], []
@@ -76,6 +78,7 @@ class Printer:
                         self._write(lines_of(part), forms.terminator)
                     else:
                         await self._write_when_ready(lines_of(part), forms.terminator, pending)
+                    code = code or code_if_any
                     if isinstance(part, Outcome):
                         code = max(code, part.exit_code)
             elif isinstance(result, Feed):

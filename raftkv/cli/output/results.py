@@ -58,6 +58,13 @@ class Nothing(Outcome):
 
 
 @dataclass(frozen=True, slots=True)
+class Previewed(Outcome):
+    """What a preview returns to pass `options` to the call that follows it."""
+
+    options: Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
 class Found(Outcome):
     """What Get returns for a key that exists: its value and version."""
 
@@ -116,9 +123,15 @@ class Pairs(Outcome):
 
 @dataclass(frozen=True, slots=True)
 class Lines(Outcome):
-    """A result that arrives in parts, such as the lines of Export. A part that is an `Outcome` sets the exit code."""
+    """A result that arrives in parts, such as the lines of Export. A part that is an `Outcome` sets the exit code.
+
+    `code_if_any` is the exit code if there is at least one part. A result that `reads_snapshot` needs the event loop to
+    keep its snapshot alive, even while the output is blocked.
+    """
 
     lines: AsyncIterator[Any]
+    code_if_any: ExitCode = ExitCode.DONE
+    reads_snapshot: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -397,7 +410,9 @@ ClusterReport = ClusterHealth | ClusterReleases | Transactions | Verification | 
 """The results of the commands that query all daemons."""
 ReadResult = Found | Missing | Values | Existence | Lifetime | Pairs
 """The results of the commands that read keys."""
-Result = Done | Nothing | ReadResult | Lines | Feed | Configuration | Moves | ClusterReport | UserList | Text
+Result = (
+    Done | Nothing | Previewed | ReadResult | Lines | Feed | Configuration | Moves | ClusterReport | UserList | Text
+)
 
 
 def count(number: int, noun: str) -> str:

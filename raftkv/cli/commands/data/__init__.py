@@ -5,6 +5,10 @@ show         Show, which prints a key of any type
 editing      Edit; editor runs the user's editor
 ranges       Scan, Count, Delete --prefix
 browsing     Ls, Where
+tree         Tree
+copying      Cp, Mv
+comparing    Diff; sorted_source has a file's pairs in key order
+deploying    Import --atomic and --prune
 key_hints    hints for an absent key that looks escaped or like a glob pattern
 expiry       Ttl, Expire, Persist
 transaction  Begin, Commit, Abort, Txn

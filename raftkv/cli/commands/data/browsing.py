@@ -26,8 +26,7 @@ LEADER_TIMEOUT_S = 3.0
 async def ls(session: Session, call: Call) -> Result:
     """Return the names one level below PREFIX."""
     prefix = call.words[0] if call.words else b""
-    if session.in_transaction:
-        note(f"{session.settings.program}: Ls is not part of the transaction, and doesn't see its writes")
+    note_if_in_transaction(session, call)
 
     async def names() -> AsyncIterator[Name]:
         is_empty = True
@@ -40,6 +39,12 @@ async def ls(session: Session, call: Call) -> Result:
             hint_at_glob(session, prefix)
 
     return Lines(names())
+
+
+def note_if_in_transaction(session: Session, call: Call) -> None:
+    if session.in_transaction:
+        name = call.command.name
+        note(f"{session.settings.program}: {name} is not part of the transaction, and doesn't see its writes")
 
 
 def _parse_delimiter(text: str) -> bytes:
@@ -125,12 +130,13 @@ def _location_sentence(found: Location) -> list[str]:
     return [Paragraph(f"{as_typed(key)}: shard {shard}, " + (f"group {gid}, {led}" if gid else "no group"))]
 
 
+DELIMITER = Option(("--delimiter",), "the text that ends a name", _parse_delimiter, "D", "both / and :", variable=False)
 LS = Command(
     "Ls",
     "list the names one level below PREFIX",
     ls,
     (Argument("PREFIX", required=False, completes="keys"),),
-    (Option(("--delimiter",), "the text that ends a name", _parse_delimiter, "D", "both / and :", variable=False),),
+    (DELIMITER,),
     "Prints one full name per line, in byte order and escaped as by Scan. A name is a key of any type, cut after\n"
     "the first delimiter that follows PREFIX. A name costs at most one seek in each shard, however many keys are\n"
     "below it. The listing is not atomic, and not part of the open transaction.",

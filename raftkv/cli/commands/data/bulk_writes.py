@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import time
-from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from raftkv.cli.files.records import Part, Record
 from raftkv.client.batches import BatchWriter
@@ -90,10 +89,7 @@ class BulkWrites(BatchWriter[Record]):
 
     async def _store_part(self, record: Record, part: Part) -> None:
         """Add the elements. The first part atomically replaces the key, so a repeated import duplicates nothing."""
-        chunk: list[Any] = part.elements if part.kind == op.STREAM else list(chain.from_iterable(part.elements))
-        if part.last_id is not None and part.end == part.length:
-            chunk = [*chunk, [part.last_id, None]]
-        operations = ([] if part.offset else [[op.DELETE]]) + operations_adding(part.kind, chunk)
+        operations = ([] if part.offset else [[op.DELETE]]) + operations_adding(part.kind, part.chunk)
         if (ttl_s := _ttl_s(record)) is not None:  # with every part: the key may have expired since the last one
             operations.append([op.EXPIRE, min(round(ttl_s * 1000), NUMBER_MAX)])
         try:

@@ -30,6 +30,7 @@ from raftkv.cli.files.json_collections import summary_of
 from raftkv.cli.files.pair_file import PairFile
 from raftkv.cli.files.records import Misread, Record, Unreadable
 from raftkv.cli.files.remarks import Remarks
+from raftkv.cli.output.differences import DIFFERENCES_OR_OK
 from raftkv.cli.output.forms import PAIRS
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Pairs, Result, count
@@ -109,6 +110,10 @@ class Import:
 
 async def import_file(session: Session, call: Call) -> Result:
     """Store the pairs in a file, or in standard input, and return how many there were."""
+    if call.options.get("atomic") or call.options.get("prune"):
+        from raftkv.cli.commands.data.deploying import deploy
+
+        return await deploy(session, call)
     if call.options.get("dry_run"):
         return Pairs(_first_pairs(session, call))
     client = session.kv(call.options)
@@ -128,6 +133,12 @@ async def import_file(session: Session, call: Call) -> Result:
                 raise _failure(session, call, run, error) from None
     note(f"{session.settings.program}: {call}: {_summary(run)}")
     return Done({"pairs": run.pairs, "lines": writes.lines, "new": writes.new, "replaced": writes.replaced})
+
+
+async def _preview_pruning(session: Session, call: Call) -> Result:
+    from raftkv.cli.commands.data.deploying import preview_pruning
+
+    return await preview_pruning(session, call)
 
 
 async def _first_pairs(session: Session, call: Call) -> AsyncIterator[tuple[bytes, bytes]]:
@@ -191,8 +202,23 @@ IMPORT: Command = Command(
     (Argument("FILE", completes="files"),),
     (
         Option(
+            ("--atomic",),
+            "write only the keys that differ, in one commit of at most 10,000 keys and 8 MiB",
+            variable=False,
+            forms=DIFFERENCES_OR_OK,
+        ),
+        Option(
+            ("--prune",),
+            "write only the keys that differ, and delete the others with the --prefix; prompts like Delete --prefix",
+            variable=False,
+            danger="the keys that the source lacks will be permanently deleted",
+            preview=_preview_pruning,
+            forms=DIFFERENCES_OR_OK,
+        ),
+        Option(("--yes",), "skip the confirmation prompt of --prune", variable=False),
+        Option(
             ("--dry-run",),
-            "print the first key-value pairs and the total count; store nothing",
+            "store nothing; print the first pairs and their count, or with --atomic or --prune the differences",
             variable=False,
             forms=PAIRS,
         ),

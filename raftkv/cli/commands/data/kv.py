@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count, parse_lifetime
 from raftkv.cli.commands.data.browsing import LS, WHERE
+from raftkv.cli.commands.data.comparing import DIFF
+from raftkv.cli.commands.data.copying import COPY_COMMANDS
 from raftkv.cli.commands.data.editing import EDIT
 from raftkv.cli.commands.data.expiry import EXPIRY_COMMANDS, expiry_of, in_one_transaction
 from raftkv.cli.commands.data.exporting import EXPORT, SNAPSHOT
@@ -17,10 +19,12 @@ from raftkv.cli.commands.data.locks_table import LOCK_COMMANDS
 from raftkv.cli.commands.data.ranges import PREFIX_OPTIONS, RANGE_COMMANDS, delete_prefix
 from raftkv.cli.commands.data.show import SHOW
 from raftkv.cli.commands.data.transaction import TRANSACTION_COMMANDS
+from raftkv.cli.commands.data.tree import TREE
 from raftkv.cli.commands.data.watch_table import WATCH
-from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.output.forms import DELETION, EXISTENCE, VALUE, VALUES, one_line_of
 from raftkv.cli.output.results import Done, Existence, Found, Missing, Result, Values
+from raftkv.cli.words import show_word
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
 
 if TYPE_CHECKING:
@@ -40,8 +44,8 @@ async def put(session: Session, call: Call) -> Result:
     if keeps_ttl and ttl_s is not None:
         raise UsageError("Put takes --ttl or --keep-ttl, not both")
     txn = session.open_transaction(call.options)
-    _check_if_version(call, txn)
-    if keeps_ttl and if_version is None:
+    await _check_if_version(session, call, txn)
+    if keeps_ttl and (if_version is None or txn is not None):
 
         async def replace(txn: Transaction) -> Result:
             await txn.put(key, value, keep_ttl=True)
@@ -58,12 +62,19 @@ async def put(session: Session, call: Call) -> Result:
     return Done({"version": await client.put(key, value, if_version=if_version, ttl_s=ttl_s)})
 
 
-def _check_if_version(call: Call, txn: Transaction | None) -> None:
-    if txn is not None and "if_version" in call.options:
-        raise UsageError(
-            f"{call.command.name} --if-version is not allowed inside a transaction: Get the key instead, and Commit "
-            "checks that it is unchanged"
+async def _check_if_version(session: Session, call: Call, txn: Transaction | None) -> None:
+    """Check the condition of a write in a transaction. The key is read, so Commit checks that it still holds."""
+    if txn is None or "if_version" not in call.options:
+        return
+    from raftkv.protocol.errors import VersionMismatch
+
+    found = await session.look_up(call.options, call.words[0])
+    if found is not None and not found.version:
+        raise LocalFailure(
+            f"{call}: version mismatch: this transaction has already written the key; nothing was written"
         )
+    if (version := 0 if found is None else found.version) != call.options["if_version"]:
+        raise VersionMismatch(version)
 
 
 def _hint_if_absent(session: Session, key: bytes, existed: bool) -> bool:
@@ -137,9 +148,9 @@ async def delete(session: Session, call: Call) -> Result:
         raise UsageError(f"Delete needs more arguments: usage: {call.command.usage}")
     if_version = call.options.get("if_version")
     if if_version is not None and len(call.words) > 1:
-        raise UsageError("Delete --if-version takes one key; for several, Get and Delete them in a transaction")
+        raise UsageError("Delete --if-version takes one key; for several, use one Delete each in a transaction")
     txn = session.open_transaction(call.options)
-    _check_if_version(call, txn)
+    await _check_if_version(session, call, txn)
     if txn is not None:
         for key in call.words:
             await txn.delete(key)
@@ -161,20 +172,23 @@ async def delete(session: Session, call: Call) -> Result:
 async def cas(session: Session, call: Call) -> Result:
     """Replace a value if it is the expected one (compare and set)."""
     key, expected, new = call.words
-    client = session.kv(call.options)
-    if not call.options.get("keep_ttl"):
-        return Done({"version": await client.cas(key, expected, new)})
+    keeps_ttl = bool(call.options.get("keep_ttl"))
+    if not keeps_ttl and not session.in_transaction:
+        return Done({"version": await session.kv(call.options).cas(key, expected, new)})
 
     async def replace(txn: Transaction) -> Result:
         from raftkv.protocol.errors import CasMismatch
 
         found = await txn.get(key)
+        if found is not None and not found.version and found.value != expected:
+            written = f"this transaction has written {show_word(found.value)}"
+            raise LocalFailure(f"{call}: compare failed: {written}; nothing was written")
         if found is None or found.value != expected:
             raise CasMismatch(None if found is None else found.value, 0 if found is None else found.version)
-        await txn.put(key, new, keep_ttl=True)
+        await txn.put(key, new, keep_ttl=keeps_ttl)
         return Done()
 
-    return await client.run_transaction(replace)
+    return await in_one_transaction(session, call, replace)
 
 
 async def incr(session: Session, call: Call) -> Result:
@@ -186,7 +200,8 @@ async def incr(session: Session, call: Call) -> Result:
         raise UsageError(f"Incr: {error}") from None
 
     target = session.open_transaction(call.options) or session.kv(call.options)
-    return Done({"value": await target.incr(key, step, ttl_s=call.options.get("ttl"))})
+    option = call.options.get
+    return Done({"value": await target.incr(key, step, ttl_s=option("ttl"), max_ttl_s=option("max_ttl"))})
 
 
 _KEY = Argument("KEY", completes="keys")
@@ -282,9 +297,19 @@ COMMANDS = (
         "add N (default 1) to a counter and print the result",
         incr,
         (_KEY, Argument("N", required=False)),
-        (Option(("--ttl",), "if this creates the key, expire it after TIME", parse_lifetime, "TIME", variable=False),),
-        details="An atomic increment; a negative N decrements. A missing key counts as 0. The key keeps its TTL.",
-        examples=("Incr visits", "Incr stock:4711 -3", "Incr requests:ann --ttl 1m"),
+        (
+            Option(("--ttl",), "if this creates the key, expire it after TIME", parse_lifetime, "TIME", variable=False),
+            Option(
+                ("--max-ttl",),
+                "if the key would have no TTL or a longer one, expire it after TIME",
+                parse_lifetime,
+                "TIME",
+                variable=False,
+            ),
+        ),
+        details="An atomic increment; a negative N decrements. A missing key counts as 0. The key keeps its TTL.\n"
+        "For a rate limit, use --max-ttl: the counter then expires even if another write has removed its TTL.",
+        examples=("Incr visits", "Incr stock:4711 -3", "Incr requests:ann --max-ttl 1m"),
         writes=True,
         pipelines=True,
         forms=one_line_of("{value}"),
@@ -320,7 +345,7 @@ COMMANDS = (
         ("Cas counter 41 42",),
         writes=True,
         pipelines=True,
-        in_transaction=InTransaction.REFUSED,
+        in_transaction=InTransaction.PART,
         topic="Keys",
     ),
     EDIT,
@@ -328,6 +353,9 @@ COMMANDS = (
     LS,
     *RANGE_COMMANDS,
     WATCH,
+    TREE,
+    *COPY_COMMANDS,
+    DIFF,
     *EXPIRY_COMMANDS,
     IMPORT,
     EXPORT,

@@ -181,7 +181,7 @@ async def preview_prefix_deletion(session: Session, call: Call) -> Result:
 
 async def delete_prefix(session: Session, call: Call) -> Result:
     """Delete all keys that begin with --prefix, in batches. Return how many there were."""
-    from raftkv.protocol.errors import CommitUnknown, Denied, NotAuthenticated, RaftKVError
+    from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
 
     prefix = _prefix_to_delete(call)
     txn = session.open_transaction(call.options)
@@ -205,17 +205,23 @@ async def delete_prefix(session: Session, call: Call) -> Result:
             session.interrupt_advice = resume_advice()
             raise
         except RaftKVError as failure:
-            error = failure.__cause__ or failure  # the exit code is the cause's; the text reports the partial deletion
-            text = describe(for_command(call, error), controllers=session.settings.controllers)
-            if isinstance(error, CommitUnknown):  # its advice warns against a retry, which is safe here
-                text = error.problem
-            is_refused = isinstance(error, Denied | NotAuthenticated) and not deleted
-            raise LocalFailure(
-                f"{call}: {text}" + ("" if is_refused else f"; {resume_advice()}"), exit_code_of(error)
-            ) from None
+            is_refused = isinstance(failure, Denied | NotAuthenticated) and not deleted
+            raise partial_failure(session, call, failure, "" if is_refused else resume_advice()) from None
     if deleted == 0:
         hint_at_glob(session, prefix, suggest=False)
     return Done({"deleted": deleted})
+
+
+def partial_failure(session: Session, call: Call, failure: Exception, advice: str) -> LocalFailure:
+    """Return the error of a write in batches, which is safe to repeat. `advice` says how far it has come."""
+    from raftkv.protocol.errors import CommitUnknown
+
+    error = failure.__cause__ or failure  # the exit code is the cause's
+    text = describe(for_command(call, error), controllers=session.settings.controllers)
+    if isinstance(error, CommitUnknown):  # its advice warns against a retry
+        text = error.problem
+    text = text.replace("; nothing was written", "")  # true only of one batch
+    return LocalFailure(f"{call}: {text}" + (advice and f"; {advice}"), exit_code_of(error))
 
 
 def _prefix_to_delete(call: Call) -> bytes:

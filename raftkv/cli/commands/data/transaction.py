@@ -94,9 +94,10 @@ TRANSACTION_COMMANDS = (
         "start a transaction",
         begin,
         details=(
-            "Put, Get, Append, Delete, Scan and Count are part of the transaction until Commit or Abort.\n"
+            "Put, Get, Delete, Mv, Scan and similar commands are part of the transaction until Commit or Abort.\n"
             "Prints OK TXID. Writes are buffered until Commit, but Get sees them (read-your-writes).\n"
             "A failed command aborts the transaction: later commands are refused, and Commit writes nothing.\n"
+            "So Cas and --if-version are conditions of the whole transaction: if one fails, the exit code is 1.\n"
             "Available only in the shell and in scripts."
         ),
         examples=("Begin",),

@@ -4,10 +4,8 @@ import asyncio
 import json
 import time
 from contextlib import aclosing
-from io import BytesIO
 from math import inf
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -15,36 +13,18 @@ from raftkv.cli.command_table import Call
 from raftkv.cli.commands.data import exporting
 from raftkv.cli.files import pair_file
 from raftkv.cli.files.json_pairs import EXPIRES
-from raftkv.cli.output.printers import Printer
-from raftkv.cli.programs import command_table
 from raftkv.cli.session import Session, Settings
 from raftkv.client import collections
 from raftkv.client.collections import Collections
 from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.cli.clusters import run
-from tests.cli.commands.data.transfer_rig import one
+from tests.cli.commands.data.cluster_rig import cli  # noqa: F401
 from tests.client.clients import other  # noqa: F401
 from tests.waiting import HANG_S
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("raftkv_cluster")]
 # ruff: noqa: F811
-
-
-@pytest.fixture
-def cli(raftkv_cluster, capsys, tmp_path, monkeypatch):
-    """A function that runs one command in this process, and returns its exit code, output and errors."""
-    monkeypatch.chdir(tmp_path)
-
-    async def call(words):
-        session, out = Session(Settings("raftkv-kv", tuple(raftkv_cluster.controllers), HANG_S)), BytesIO()
-        shell = SimpleNamespace(table=command_table("raftkv-kv"), session=session, printer=Printer("plain", out))
-        try:
-            return await one(shell, *words), out.getvalue().decode(), capsys.readouterr().err
-        finally:
-            await session.close()
-
-    return lambda line: asyncio.run(call(line.split()))
 
 
 @pytest.fixture

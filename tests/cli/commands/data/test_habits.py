@@ -41,7 +41,7 @@ def test_delete_shows_a_count_only_on_a_terminal(arguments: str, shown: str) -> 
         (b"delete n --if-version 0\n", 1),
         (b"delete a z --if-version 1\n", 2),
         (b"delete --prefix a --yes --if-version 0\n", 2),
-        (b"begin\ndelete a --if-version 1\ncommit\n", 2),
+        (b"begin\ndelete a --if-version 2\ncommit\n", 1),
     ],
 )
 def test_refused_conditional_delete_keeps_all_keys(script: bytes, code: int, tmp_path) -> None:

@@ -184,7 +184,7 @@ def test_misused_transaction_commands_are_usage_errors(
     assert capsys.readouterr().err == f"raftkv-kv: {message}\n"
 
 
-@pytest.mark.parametrize("line", [b"begin", b"scan --snapshot", b"cas a 1 2", b"put a 1 --if-version 3"])
+@pytest.mark.parametrize("line", [b"begin", b"scan --snapshot", b"diff a b"])
 def test_non_transactional_commands_are_refused_inside_a_transaction(
     tmp_path: Path, line: bytes, capsys: pytest.CaptureFixture[str]
 ) -> None:

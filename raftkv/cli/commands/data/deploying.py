@@ -1,0 +1,197 @@
+"""`Import --atomic` and `--prune`, which compare the source with the cluster and write only what differs.
+
+The entries of these options are in `importing.py`, which imports this module only when one of them is given.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing, closing
+from typing import TYPE_CHECKING
+
+import msgpack
+
+from raftkv.cli.command_table import Call
+from raftkv.cli.commands.data.ranges import partial_failure
+from raftkv.cli.commands.data.sorted_source import SortedSource
+from raftkv.cli.commands.progress import progress
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
+from raftkv.cli.output.differences import ADDED, CHANGED, REMOVED, Difference, summary_of
+from raftkv.cli.output.printers import note
+from raftkv.cli.output.results import Done, Lines, Previewed, Result, count
+from raftkv.cli.words import WORDS_SHOWN, show_word, show_words
+from raftkv.client.batches import BatchWriter, BulkWrite
+from raftkv.client.ranges.comparing import Side
+from raftkv.client.ranges.names import DELIMITERS
+from raftkv.client.ranges.scan import key_range
+from raftkv.client.txn.replacing import collections_of, replace
+from raftkv.client.txn.scanned import ScanOptions
+from raftkv.client.values import Collection
+from raftkv.protocol.errors import RaftKVError, TooLarge
+from raftkv.protocol.limits import TXN_KEYS_MAX
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
+    from raftkv.client.ranges.groups import Pair
+    from raftkv.client.transactions import Transaction
+
+ELEMENT_BYTES = 32
+"""What an element adds to the size of a batch, so that a batch stays within a transaction's limit on elements."""
+
+
+async def deploy(session: Session, call: Call) -> Result:
+    """Make the stored keys equal to the source's."""
+    if call.options.get("dry_run"):
+        return Lines(_planned(session, call))
+    with closing(call.options.get("source") or await _load(session, call)) as source:
+        if call.options.get("atomic"):
+            counts = Counter(each.change for each in await _atomic(session, call, source))
+        else:
+            counts = await _in_batches(session, call, source)
+    fields = {"new": counts[ADDED], "replaced": counts[CHANGED], "deleted": counts[REMOVED]}
+    fields["unchanged"] = source.pairs - counts[ADDED] - counts[CHANGED]
+    summary = ", ".join(f"{number} {name}" for name, number in fields.items())
+    note(f"{session.settings.program}: {call}: {count(source.pairs, 'pair')}: {summary}")
+    return Done({"pairs": source.pairs, **fields})
+
+
+async def preview_pruning(session: Session, call: Call) -> Result:
+    """Tell the user which keys --prune would delete. The confirmed call gets the source as it was read here."""
+    source, number = await _load(session, call), 0
+    sample: list[bytes] = []
+    async with aclosing(_differences(session, call, source)) as differences:
+        async for name, _, new in differences:
+            number += new is None
+            if new is None and len(sample) <= WORDS_SHOWN:
+                sample.append(source.prefix + name)
+    if not number:  # unconfirmed, so it must not delete keys that are created from now on
+        return Previewed({"source": source, "yes": True, "spares_all": True})
+    lacks = f"the source lacks {count(number, 'key')} with the prefix {show_word(source.prefix)}"
+    note(f"{session.settings.program}: {lacks}: {show_words(sample)}")
+    return Previewed({"source": source})
+
+
+async def _load(session: Session, call: Call) -> SortedSource:
+    prefix, prunes = call.options.get("prefix", b""), call.options.get("prune")
+    if prunes and not prefix:
+        raise UsageError("Import --prune needs a --prefix that is not empty")
+    if "from_line" in call.options:
+        raise UsageError("Import takes --from-line only without --atomic and --prune, which need the whole source")
+    if prunes and not prefix.endswith(DELIMITERS):
+        also = f"so --prune also covers keys such as {show_word(prefix + b'2/KEY')}"
+        note(f"{session.settings.program}: warning: the prefix doesn't end with / or :, {also}")
+    source = await SortedSource.load(session, call, call.words[0], prefix)
+    if prunes and not source.pairs:
+        source.close()
+        advice = "to delete all keys with the prefix, use `Delete --prefix`"
+        raise LocalFailure(f"{call}: the source is empty, so nothing was pruned; {advice}", ExitCode.USAGE)
+    return source
+
+
+def _prunes(call: Call) -> bool:
+    return bool(call.options.get("prune")) and not call.options.get("spares_all")
+
+
+def _differences(session: Session, call: Call, source: SortedSource) -> AsyncGenerator[Difference, None]:
+    return source.differences(Side.scanned(session.collections(call.options), source.prefix))
+
+
+async def _planned(session: Session, call: Call) -> AsyncIterator[Difference]:
+    counts: Counter[str] = Counter()
+    with closing(await _load(session, call)) as source:
+        if call.options.get("atomic"):
+            for difference in await _atomic(session, call, source):
+                counts[difference.change] += 1
+                yield difference
+        else:
+            async with aclosing(_differences(session, call, source)) as differences:
+                async for difference in differences:
+                    counts[difference.change] += 1
+                    yield difference
+    note(f"{session.settings.program}: {call}: {summary_of(counts)}; nothing was stored")
+
+
+async def _atomic(session: Session, call: Call, source: SortedSource) -> list[Difference]:
+    async def body(txn: Transaction) -> list[Difference]:
+        stored = Side(source.prefix, _read(txn, source, _prunes(call)), collections_of(txn))
+        differences = [each async for each in source.differences(stored)]
+        _write(txn, source, differences, dry_run=bool(call.options.get("dry_run")))
+        return differences
+
+    try:
+        if source.pairs > TXN_KEYS_MAX:
+            raise TooLarge("the number of the transaction's keys", TXN_KEYS_MAX)
+        return await session.kv(call.options).run_transaction(body)
+    except TooLarge as error:
+        error.advice = "without --atomic there is no such limit"
+        raise LocalFailure(f"{call}: {error}; nothing was stored") from None
+
+
+async def _read(txn: Transaction, source: SortedSource, prunes: bool) -> AsyncIterator[list[Pair]]:
+    """Yield the stored pairs on which the import depends: all with the prefix, or only those that the source has."""
+    if prunes:
+        keys = [key for key, _ in await txn._scan(key_range(source.prefix), ScanOptions(None, False, False))]
+    else:
+        keys = [key async for batch in source.batches() for key, _ in batch]
+    await txn.read_ahead(keys)
+    yield [(key, found) for key in keys if (found := await txn._get(key)) is not None]
+
+
+def _write(txn: Transaction, source: SortedSource, differences: Sequence[Difference], *, dry_run: bool = False) -> None:
+    replace(txn, {source.prefix + each.name: each.new for each in differences}, dry_run=dry_run)
+
+
+async def _in_batches(session: Session, call: Call, source: SortedSource) -> Counter[str]:
+    """Write what differs, and only then delete, so that a renamed key is never missing under both names."""
+    kv, bulk = session.kv(call.options), BulkWrite("the import")
+    counts: Counter[str] = Counter()
+
+    async def store(batch: list[Difference]) -> None:
+        async def body(txn: Transaction) -> int:
+            _write(txn, source, batch)
+            return len(batch)
+
+        await bulk.step(lambda: kv.run_transaction(body))
+        counts.update(each.change for each in batch)
+        show(counts.total(), "")
+
+    async def one_pass(deletes: bool) -> bool:
+        """Apply the deletions or the other differences. Return whether any were left out."""
+        has_more = False
+        async with aclosing(_differences(session, call, source)) as differences:
+            async for each in differences:
+                if (each.new is None) == deletes:
+                    bulk.has_begun = True
+                    await writer.add(each, source.prefix + each.name, len(source.prefix) + _size_bytes(each))
+                else:
+                    has_more = True
+        await writer.finish()
+        return has_more
+
+    def resume_advice() -> str:
+        changed = f"at least {count(counts.total(), 'key')} changed; run the same command again to resume"
+        return changed if bulk.has_begun else "nothing was stored"
+
+    writer = BatchWriter(store, await kv.shard_count())
+    with progress(str(call), None) as show:
+        try:
+            with bulk:
+                if await one_pass(deletes=False) and _prunes(call):
+                    await one_pass(deletes=True)
+        except asyncio.CancelledError:
+            session.interrupt_advice = resume_advice()
+            raise
+        except RaftKVError as error:
+            raise partial_failure(session, call, error, resume_advice()) from None
+        finally:
+            await writer.cancel()
+    return counts
+
+
+def _size_bytes(difference: Difference) -> int:
+    name, new = difference.name, difference.new
+    if type(new) is Collection:
+        return len(name) + sum(len(msgpack.packb(chunk)) + ELEMENT_BYTES * len(chunk) for chunk in new.chunks or ())
+    return len(name) + (0 if new is None else len(new.value))

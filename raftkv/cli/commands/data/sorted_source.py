@@ -1,0 +1,144 @@
+"""`SortedSource`: the pairs of a file or directory in key order, for Diff and for an Import that compares.
+
+The whole source is read before anything is compared, so a damaged one changes nothing. It is sorted in a temporary
+SQLite database, which spills to disk.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing, contextmanager
+from typing import TYPE_CHECKING, NamedTuple
+
+import msgpack
+
+from raftkv.cli.command_table import Call
+from raftkv.cli.commands.data.exporting import expiry_in_files
+from raftkv.cli.commands.data.sources import opened, to_store, unreadable
+from raftkv.cli.exit_codes import LocalFailure
+from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.output.differences import Difference
+from raftkv.cli.words import show_word
+from raftkv.client.batches import BATCH_BYTES
+from raftkv.client.ranges.comparing import Match, Side, is_equal, matches
+from raftkv.client.values import Collection, ExpiringValue, Value, as_key, as_value
+from raftkv.machines.collections.operations import STREAM
+from raftkv.protocol.errors import TooLarge
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
+    from raftkv.client.ranges.groups import Pair
+
+CACHE_KIB = 32 * 1024
+EXPIRY_TOLERANCE_MS = 2_000
+"""Expiry times are converted between a shard's clock and this machine's, which is not exact."""
+
+
+class _Row(NamedTuple):
+    """A string has `kind` 0. The `value` of a collection is its packed chunks."""
+
+    key: bytes
+    value: bytes
+    expires_ms: int | None
+    kind: int
+
+    def decoded(self) -> Value:
+        ttl_s = None if self.expires_ms is None else self.expires_ms / 1000 - time.time()
+        if self.kind:
+            return Collection.of(self.kind, msgpack.unpackb(self.value), ttl_s)
+        return Value(self.value, 0) if ttl_s is None else ExpiringValue(self.value, 0, ttl_s)
+
+
+class SortedSource:
+    """The pairs of a source, with `prefix` before their keys. Of duplicate keys the last wins."""
+
+    def __init__(self, call: Call, prefix: bytes) -> None:
+        import sqlite3
+
+        self.prefix = prefix
+        self.pairs = 0
+        self._call = call
+        self._chunks: list[list[object]] = []
+        self._database = sqlite3.connect("")
+        self._database.executescript(
+            f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -{CACHE_KIB};"
+            "CREATE TABLE pairs (key BLOB PRIMARY KEY, value BLOB, expires_ms, kind) WITHOUT ROWID"
+        )
+
+    @classmethod
+    async def load(cls, session: Session, call: Call, name: bytes, prefix: bytes) -> SortedSource:
+        """Read the file or directory `name`. Raise LocalFailure or UsageError unless all of it can be read."""
+        source = cls(call, prefix)
+        try:
+            async with opened(session, call, name) as (file, remarks):
+                while (records := await file.more()) is not None:
+                    with source._on_disk():
+                        rows = source._rows(to_store(records, remarks, prefix))
+                        source._database.executemany("REPLACE INTO pairs VALUES (?, ?, ?, ?)", rows)
+            [(source.pairs,)] = source._database.execute("SELECT count(*) FROM pairs")
+        except BaseException as error:
+            source.close()
+            if isinstance(error, Unreadable | OSError):
+                raise unreadable(call, error, "nothing was changed") from None
+            raise
+        return source
+
+    def close(self) -> None:
+        self._database.close()
+
+    def _rows(self, records: Iterator[Record]) -> Iterator[_Row]:
+        for record in records:
+            assert record.value is not None
+            try:
+                key, value, part = as_key(record.key), as_value(record.value), record.part
+            except TooLarge as error:
+                raise LocalFailure(f"{self._call}: key {show_word(record.key)}: {error}; nothing was changed") from None
+            if part is None:
+                yield _Row(key, value, record.expires_ms, 0)
+                continue
+            if not part.offset:
+                self._chunks = []
+            self._chunks.append(part.chunk)
+            if part.end == part.length:
+                if part.kind == STREAM and part.last_id is None and part.elements:
+                    last_id, _ = part.elements[-1]
+                    self._chunks.append([[last_id, None]])
+                yield _Row(key, msgpack.packb(self._chunks), record.expires_ms, part.kind)
+
+    @contextmanager
+    def _on_disk(self) -> Iterator[None]:
+        import sqlite3
+
+        try:
+            yield
+        except (sqlite3.Error, OverflowError) as error:
+            raise LocalFailure(
+                f"{self._call}: can't sort the source in a temporary file: {error}; set TMPDIR"
+            ) from None
+
+    async def batches(self) -> AsyncIterator[list[Pair]]:
+        batch: list[Pair] = []
+        size_bytes = 0
+        with self._on_disk():
+            for row in map(_Row._make, self._database.execute("SELECT * FROM pairs ORDER BY key")):
+                batch.append((row.key, row.decoded()))
+                size_bytes += 256 + len(row.key) + len(row.value)
+                if size_bytes >= BATCH_BYTES:
+                    yield batch
+                    batch, size_bytes = [], 0
+        yield batch
+
+    async def differences(self, stored: Side) -> AsyncGenerator[Difference, None]:
+        """Yield what would make the `stored` pairs equal to the source, including their expiry times."""
+        source = Side(self.prefix, self.batches(), stored.collections)
+        async with aclosing(matches(stored, source, skips_equal=True)) as batches:
+            async for batch in batches:
+                for match in batch:
+                    if not await is_equal(stored, source, match) or _has_other_expiry(match):
+                        yield Difference(*match)
+
+
+def _has_other_expiry(match: Match) -> bool:
+    before, after = (0 if value is None else expiry_in_files(value) or 0 for value in (match.old, match.new))
+    return abs(after - before) > EXPIRY_TOLERANCE_MS
