@@ -8,6 +8,7 @@ Talking to the cluster:
     fetching    downloads the checkpoint files
     restoring   a full restore into an empty cluster, or a partial one into a live cluster
     rebuilding  restores collections into a live cluster
+    preview     says what a partial restore would do with each key
     outcomes    asks a live cluster how the transactions ended that a backup leaves undecided
     lost_votes  commits the transactions whose missing votes are in a lost group's salvaged backup
     throttle    the rate limiter for backups and restores

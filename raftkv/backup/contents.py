@@ -7,7 +7,9 @@ barrier sealed those votes, so the cluster can't abort it afterwards.
 
 from __future__ import annotations
 
+import heapq
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import islice
 
 from raftkv.backup.at_rest import Saved, SavedCollection, ShardAtRest
 from raftkv.backup.manifest import Manifest
@@ -17,6 +19,7 @@ from raftkv.machines.group.receipts import Requeued
 from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Root
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.users import User
 from raftkv.storage.engine import StorageEngine
 from raftkv.storage.store import read_level
@@ -64,12 +67,20 @@ class Contents:
         """
         for shard, gid in enumerate(self.manifest.places):
             if gid and shard >= start[0] and (shards is None or shard in shards):
-                at_rest = self._at_rest(shard)
                 _, first_key = max((shard, prefix), start)
-                for pair in at_rest.pairs(first_key):
-                    if prefix and not pair.key.startswith(prefix):
-                        break
-                    yield shard, SavedCollection(pair.key, pair, at_rest) if isinstance(pair, Root) else pair
+                yield from self._pairs_of(shard, prefix, first_key)
+
+    def sorted_pairs(self, prefix: bytes = b"", shards: Collection[int] | None = None) -> Iterator[tuple[int, Saved]]:
+        """Like `pairs`, but in the order of the keys."""
+        selected = [self._pairs_of(each, prefix, prefix) for each in self.shards if shards is None or each in shards]
+        return heapq.merge(*selected, key=lambda each: each[1].key)
+
+    def named(self, keys: Collection[bytes], shards: Collection[int] | None = None) -> Iterator[tuple[int, Saved]]:
+        """Like `sorted_pairs`, but for those of exactly these `keys` that exist."""
+        for key in sorted(set(keys)):
+            shard = shard_of(key, len(self.manifest.places))
+            if shard in self.shards and (shards is None or shard in shards):
+                yield from (each for each in islice(self._pairs_of(shard, key, key), 1) if each[1].key == key)
 
     def requeued(self, prefix: bytes = b"", shards: Collection[int] | None = None) -> list[Requeued]:
         """Return what `pairs` does with the elements of unacknowledged blocking pops."""
@@ -100,6 +111,13 @@ class Contents:
         if prepared.shards:  # a fence also leaves tombstones in shards that have no vote
             return None if outcomes.keys().isdisjoint(prepared.shards) else False
         return False if state == TxnState.ABORTED or outcomes else None
+
+    def _pairs_of(self, shard: int, prefix: bytes, first_key: bytes) -> Iterator[tuple[int, Saved]]:
+        at_rest = self._at_rest(shard)
+        for pair in at_rest.pairs(first_key):
+            if prefix and not pair.key.startswith(prefix):
+                break
+            yield shard, SavedCollection(pair.key, pair, at_rest) if isinstance(pair, Root) else pair
 
     def _at_rest(self, number: int) -> ShardAtRest:
         votes = sorted(self.shards[number][0].locks.prepared.items())

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -20,8 +20,10 @@ import msgpack
 
 from raftkv.backup.at_rest import SavedCollection
 from raftkv.backup.throttle import Throttle
+from raftkv.client.collections import Collections
 from raftkv.client.kv import RaftKV
 from raftkv.client.transactions import Transaction
+from raftkv.client.values import Value
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import operations_adding
 from raftkv.machines.collections.editor import ABSENT, Editor, digest_of
@@ -43,6 +45,7 @@ MARKER = b":restore-incomplete:"
 _SUFFIX_BYTES_MAX = 64
 _AHEAD_MS = 24 * 3_600_000
 """Far less than a full restore adds to the cluster time (`restoring.GAP_MS`)."""
+_Get = Callable[[bytes], Awaitable[Value | None]]
 
 
 class _Changed(Exception):
@@ -101,6 +104,18 @@ class Rebuilder:
         self._incomplete.discard(key)
         return True
 
+    async def would_rebuild(self, saved: SavedCollection) -> bool | None:
+        """Return what `rebuild` would, without writing."""
+        if self._overwrite:
+            return True
+        async with self._slots:
+            step = next(_steps(saved))
+            marker = b"" if step.is_last else marker_of(saved.key, await self._kv.shard_count())
+            try:
+                return await self._may_write(Collections(self._kv).get, step, marker, b"")
+            except _Changed:
+                return None
+
     async def _new_token(self) -> bytes:
         """Return a marker's value. Its random part tells this restore from a concurrent one."""
         cluster = self._kv._cluster
@@ -119,7 +134,7 @@ class Rebuilder:
             txn = Transaction(self._kv._cluster, self._kv._read, flags=TYPED)
             try:
                 async with txn:
-                    if not await self._may_write(txn, step, marker, token):
+                    if not await self._may_write(txn._get, step, marker, token):
                         return False
                     txn._write(key, item_to_wire(item))
                     if marker:
@@ -132,12 +147,12 @@ class Rebuilder:
                 await self._commit(step._replace(elements=step.elements[:half], is_last=False), marker, token)
                 return await self._commit(step._replace(elements=step.elements[half:]), marker, token)
 
-    async def _may_write(self, txn: Transaction, step: _Step, marker: bytes, token: bytes) -> bool:
+    async def _may_write(self, get: _Get, step: _Step, marker: bytes, token: bytes) -> bool:
         """Return False if the key is to stay. Raise _Changed."""
         if step.is_first and self._overwrite:
             return True
-        found = await txn._get(step.saved.key)
-        mark = await txn._get(marker) if marker else None
+        found = await get(step.saved.key)
+        mark = await get(marker) if marker else None
         if step.is_first and (found is None or mark is None):
             return found is None
         if found is None or mark is None or found.version != mark.version:

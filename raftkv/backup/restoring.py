@@ -221,6 +221,16 @@ async def check_target(client: BackupClient, kv: RaftKV) -> None:
             raise BackupError(NOT_EMPTY)
 
 
+async def check_begin(client: BackupClient, backup_id: bytes) -> bool:
+    """Raise BackupError where `Restoring.begin` would be refused. Return whether it would resume a restore."""
+    standing = await client.standing()
+    if not ShardMap.decode(standing.encoded_map).groups:
+        raise BackupError("the cluster has no groups to restore into; add them with Join first")
+    if standing.restore.is_on and standing.restore.backup_id != backup_id:
+        raise BackupError("another backup is being restored; resume that restore, or run `raftkv-ctl Restore --cancel`")
+    return standing.restore.is_on
+
+
 async def level_of(client: BackupClient) -> int:
     """Return the lowest cluster version among the controllers and the groups whose leaders respond."""
     standing = await client.standing()

@@ -71,6 +71,7 @@ class Option:
     preview: Handler | None = None  # says what exactly is lost, before the question; returns Done if nothing is
     forms: Forms | None = None  # how the result looks with this option; None: as without it
     if_empty: str = ""  # what an empty value does, for a warning if the command writes
+    many: bool = False  # it may be given several times, and its value is a tuple; no variable can set it
 
     @property
     def key(self) -> str:
@@ -355,6 +356,7 @@ def parse(
     given: dict[str, tuple[Option, str, str | None]] = {}  # as typed: what a value means depends on the command
     program: list[Word] | None = None
     repeated: list[str] = []
+    texts: dict[str, list[str | None]] = {}
     swallowed = ""
     has_options = True
     rest = iter(words)
@@ -379,7 +381,8 @@ def parse(
             text = following.data.decode("utf-8", "surrogateescape")
             if not following.quoted and text.startswith("--") and text.partition("=")[0] in known:
                 swallowed = f"{name} needs a value before {text}; if that is the value, write {name}={text}"
-        if given.get(option.key, (option, name, text)) != (option, name, text):
+        texts.setdefault(option.key, []).append(text)
+        if not option.many and given.get(option.key, (option, name, text)) != (option, name, text):
             repeated.append(option.key)
         given[option.key] = (option, name, text)
     command_row = table.find(plain[0].data) if plain else None
@@ -396,7 +399,8 @@ def parse(
     for option in (*table.options, *own):
         if option.key in given:
             _, name, text = given.pop(option.key)
-            options[option.key] = _value(option, name, text)
+            values = tuple(_value(option, name, each) for each in (texts[option.key] if option.many else [text]))
+            options[option.key] = values if option.many else values[0]
         elif on_a_line and option not in own:
             continue  # the program has read the variable, and its command line may have overruled that
         elif option.variable and environment.get(option.environment):

@@ -22,7 +22,7 @@ def for_command(call: Call, error: BaseException) -> BaseException:
     if match is None or not writes or name == "Commit" or call.options.get("dry_run"):
         return error
     user, weaker, where = match.groups()
-    if name == "Restore" and not call.options.keys() & {"only", "shards"}:
+    if name == "Restore" and not call.options.keys() & {"only", "key", "shards"}:
         return Denied(f"{user}admin permission")
     needed = "write" if weaker == "read" else "backup" if name in ("Backup", "Verify") else "admin"
     return Denied(f"{user}{needed} permission{where}")

@@ -9,6 +9,7 @@ import pytest
 
 from raftkv.backup import rebuilding
 from raftkv.backup.at_rest import SavedCollection
+from raftkv.backup.preview import Action, preview
 from raftkv.backup.rebuilding import MARKER, marker_of
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.restoring import GAP_MS, Restoring, bring_back, wait_until_open
@@ -64,11 +65,14 @@ async def restore(
 ) -> str:
     done: list[bool] = []
     incomplete: set[bytes] = set()
+    ((change,),) = [batch async for batch in preview(kv, iter([saved]), overwrite=overwrite)]
     try:
         await bring_back(kv, iter([saved]), throttle or Throttle(), done.append, incomplete, overwrite=overwrite)
     except InterruptedError:
         assert (done, incomplete) == ([], {KEY})
         return "interrupted"
+    if throttle is None:  # no other client has interfered since the preview
+        assert done == {Action.FAIL: [], Action.KEEP: [False]}.get(change.action, [True])
     return {((True,), ()): "stored", ((False,), ()): "kept", ((), (KEY,)): "incomplete"}[tuple(done), tuple(incomplete)]
 
 

@@ -58,7 +58,12 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Login]:
         run(source, f"import {folder}/pairs.tsv", app, program="kv")
         assert not run(source, f"backup {folder}/backups", saver).err
         run(source, f"restore {folder}/backups --only a: --overwrite", app)
+        run(source, f"restore {folder}/backups --key a:1 --overwrite", app)
+        assert run(source, f"restore {folder}/backups --key a:1 --overwrite --dry-run", app).out.startswith("rewrite")
         assert not has_refused(source)
+        elsewhere = f"restore {folder}/backups --key a:1 --into b"
+        assert "no write permission on 'b'" in run(source, elsewhere, app, code=1).err
+        assert "no read permission on 'b'" in run(source, f"{elsewhere} --dry-run", app, code=1).err
         for login in (app, user(source, "watcher", "monitor")):
             ran = run(source, f"backup {folder}/refused", login, code=1)
             assert "no backup permission" in ran.err and "attempts" not in ran.err
@@ -83,6 +88,9 @@ def test_users_are_restored_on_request_and_change_nothing_that_exists(
     with secured(tmp_path) as target:
         saver = user(target, "saver", "monitor")
         assert "stays closed" not in run(target, f"restore {path} --users", saver, code=1).err
+        listed = run(target, f"restore {path} --users --dry-run").out
+        assert listed.startswith("create     string  a:1\ncreate     user    app\nOK would restore 1 key and 1 user ")
+        assert "\nOK would restore 1 user " in run(target, f"restore {path} --only-users --dry-run").out
         fields = json.loads(run(target, f"restore {path} --users -o json").out)
         assert (fields["keys"], fields["users"], fields["users_kept"]) == (1, 1, 2)
         assert run(target, "get a:1", app, program="kv").out == "one\n"

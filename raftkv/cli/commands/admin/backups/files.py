@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
-from raftkv.backup.at_rest import SavedCollection
+from raftkv.backup.at_rest import Saved, SavedCollection
 from raftkv.backup.contents import Contents
 from raftkv.backup.errors import BackupError
 from raftkv.cli.command_table import Call
@@ -85,13 +85,11 @@ def stream_descriptor(session: Session, call: Call, stream: TextIO | None, name:
     return stream.fileno()
 
 
-async def count_contents(
-    contents: Contents, prefix: bytes = b"", shards: Collection[int] | None = None
-) -> tuple[int, int, int]:
-    """Read a backup's keys with all their pages. Return the numbers of keys, of expiring keys, and of bytes."""
+async def count_contents(contents: Contents, pairs: Iterator[tuple[int, Saved]] | None = None) -> tuple[int, int, int]:
+    """Read all or some `pairs` with their pages. Return the numbers of keys, of expiring keys, and of bytes."""
     keys = expiring = size_bytes = 0
     with progress("Checking", len(contents.manifest.places), counted=False) as show:
-        for keys, (shard, pair) in enumerate(contents.pairs(prefix, shards=shards), 1):
+        for keys, (shard, pair) in enumerate(pairs or contents.pairs(), 1):
             expiring += bool(pair.left_ms)
             size_bytes += len(pair.key) + len(pair.value)
             if isinstance(pair, SavedCollection):

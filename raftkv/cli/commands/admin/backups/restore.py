@@ -7,22 +7,25 @@ import stat
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftkv.backup.at_rest import Saved
 from raftkv.backup.contents import Contents
 from raftkv.backup.directory import Advance, Directory, read_manifest
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import Manifest
 from raftkv.backup.outcomes import ask_outcomes
+from raftkv.backup.preview import preview
 from raftkv.backup.restoring import (
     Gauge,
     Mark,
     Restoring,
     bring_back,
     cancel,
+    check_begin,
     check_target,
     floor_of,
     level_of,
@@ -33,6 +36,7 @@ from raftkv.backup.scratch import scratch_directory
 from raftkv.backup.stream import StreamReader, open_stream
 from raftkv.backup.throttle import Throttle
 from raftkv.cli.command_table import Call
+from raftkv.cli.commands.admin.backups.dry_run import creations, kept_text, list_changes
 from raftkv.cli.commands.admin.backups.errors import Advise, errors_with_advice
 from raftkv.cli.commands.admin.backups.files import (
     bucket_argument,
@@ -45,7 +49,7 @@ from raftkv.cli.commands.progress import byte_progress, progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import ranges, shards_text
 from raftkv.cli.output.printers import note
-from raftkv.cli.output.results import Done, Result, count, size_text
+from raftkv.cli.output.results import Done, Emit, Feed, Result, count, size_text
 from raftkv.cli.server_packages import STORAGE_PACKAGES, missing_packages
 from raftkv.cli.words import show_word
 from raftkv.client.users import check_level
@@ -58,6 +62,7 @@ if TYPE_CHECKING:
 
 BAR_STEPS = 1_000
 KEYS_SHOWN = 20
+SELECTORS = {"only", "key", "shards"}
 SOME_KEYS_RESTORED = "some keys may have been restored; it is safe to run the command again"
 CLOSED = "the cluster stays closed: run the same command to resume, or `raftkv-ctl Restore --cancel` to reopen it empty"
 OPENING = "the restore has ended, and each group reopens once the controllers notify it"
@@ -83,6 +88,17 @@ class _Source(NamedTuple):
 
 async def restore(session: Session, call: Call) -> Result:
     _check_options(call)
+    if "dry_run" not in call.options:
+        return await _restore(session, call, None)
+
+    async def run(emit: Emit) -> None:
+        await emit([await _restore(session, call, emit)])
+
+    return Feed(run)
+
+
+async def _restore(session: Session, call: Call, emit: Emit | None) -> Result:
+    """With `emit`, list the changes instead of making them."""
     with errors_with_advice(session, call, "the temporary directory ($TMPDIR)") as advise:
         if call.options.get("cancel"):
             return await _cancel(session, call, advise)
@@ -97,13 +113,17 @@ async def restore(session: Session, call: Call) -> Result:
             if call.options.get("users") or call.options.get("only_users"):
                 await _check_may_add_users(session, call)
             if call.options.get("only_users"):
+                if emit:
+                    return await list_changes(session, call, await source.open(), creations(iter(())), emit)
                 advise(SOME_USERS_RESTORED)
                 summary, users = await _restore_users(session, call, await source.open())
                 return Done(
                     {"summary": f"{summary} as of {source.manifest.made}", "made": source.manifest.made, **users}
                 )
-            if "only" in call.options or "shards" in call.options:
-                return await _restore_selected(session, call, await source.open(), advise)
+            if call.options.keys() & SELECTORS:
+                return await _restore_selected(session, call, await source.open(), advise, emit)
+            if emit:
+                return await _preview_all(session, call, source, emit)
             return await _restore_all(session, call, source, advise)
 
 
@@ -113,12 +133,18 @@ def _check_options(call: Call) -> None:
         raise UsageError("Restore: --cancel can't be combined with other options")
     if "cancel" not in given and not call.words:
         raise UsageError("Restore: specify the backup: its directory or s3:// URL, or - for standard input")
-    if "only_users" in given and given - {"only_users", "at"}:
-        raise UsageError("Restore: --only-users can't be combined with other options, except --at")
-    if "users" in given and given & {"check", "only", "shards"}:
+    if "only_users" in given and given - {"only_users", "at", "dry_run"}:
+        raise UsageError("Restore: --only-users can't be combined with other options, except --at and --dry-run")
+    if "users" in given and given & {"check", *SELECTORS}:
         raise UsageError("Restore: --users is for a full restore; --only-users restores the users alone")
-    if "only" not in given and ("into" in given or ("overwrite" in given and "shards" not in given)):
-        raise UsageError('Restore: --into and --overwrite need --only PREFIX; --only "" selects all keys')
+    if given >= {"check", "dry_run"}:
+        raise UsageError("Restore: use either --check, which verifies the backup, or --dry-run, which lists changes")
+    if given >= {"only", "key"}:
+        raise UsageError("Restore: use either --only PREFIX or --key KEY; --key may be repeated")
+    if not given & {"only", "key"} and ("into" in given or ("overwrite" in given and "shards" not in given)):
+        raise UsageError('Restore: --into and --overwrite need --only PREFIX or --key KEY; --only "" selects all keys')
+    if given >= {"key", "into"} and (len(set(call.options["key"])) > 1 or not call.options["into"]):
+        raise UsageError("Restore: --into renames one --key, so specify one key, and a new name that is not empty")
 
 
 def _check_shards(session: Session, call: Call, manifest: Manifest) -> None:
@@ -131,7 +157,7 @@ def _check_shards(session: Session, call: Call, manifest: Manifest) -> None:
         return
     stale, missing, omitted = (sorted(wanted.intersection(shards)) for shards in manifest.salvage)
     held = ranges(sorted(set(everything).difference(manifest.salvage.missing, manifest.salvage.omitted)))
-    is_full_restore = not call.options.keys() & {"shards", "only", "check"}
+    is_full_restore = not call.options.keys() & {"check", *SELECTORS}
     if (omitted and is_full_restore) or ("shards" in call.options and (missing or omitted)):
         raise BackupError(f"this backup was salvaged, and has only some shards: select from them with --shards {held}")
     remarks = [
@@ -195,11 +221,22 @@ def _scratch(cleanup: AsyncExitStack, manifest: Manifest, purpose: str) -> Direc
     return directory
 
 
+def _selected(call: Call, contents: Contents) -> Iterator[tuple[int, Saved]]:
+    """Return the pairs that the options select. Raise LocalFailure if the backup lacks a key that they name."""
+    shards = call.options.get("shards")
+    if "key" not in call.options:
+        pairs = contents.sorted_pairs if "dry_run" in call.options else contents.pairs
+        return pairs(call.options.get("only", b""), shards=shards)
+    found = list(contents.named(call.options["key"], shards))
+    if missing := set(call.options["key"]) - {pair.key for _, pair in found}:
+        where = f"the backup of {contents.manifest.made}{'' if shards is None else ', in these shards,'}"
+        raise LocalFailure(f"{call}: {where} has no key {_keys_text(missing)}; nothing was changed", ExitCode.NOT_FOUND)
+    return iter(found)
+
+
 async def _check(contents: Contents, call: Call) -> Result:
     manifest = contents.manifest
-    keys, expiring, size_bytes = await count_contents(
-        contents, call.options.get("only", b""), call.options.get("shards")
-    )
+    keys, expiring, size_bytes = await count_contents(contents, _selected(call, contents))
     summary = (
         f"{count(keys, 'key')} ({expiring} expiring, {size_text(size_bytes)}) as of {manifest.made}, "
         f"of cluster {manifest.cluster_id}"
@@ -208,6 +245,18 @@ async def _check(contents: Contents, call: Call) -> Result:
     summary += f", with {count(len(contents.users), 'user')}" if contents.users else ""
     found["salvaged"] = manifest.salvage is not None
     return Done({"summary": summary, "made": manifest.made, "cluster_id": manifest.cluster_id, **found})
+
+
+async def _preview_all(session: Session, call: Call, source: _Source, emit: Emit) -> Result:
+    async with session.own_backup_client(call.options) as client:
+        await check_target(client, session.kv(call.options))
+        if await check_begin(client, source.manifest.id):
+            note(f"{session.settings.program}: {call}: this would resume a restore, which has stored some of the keys")
+        contents = await source.open()
+        if source.manifest.level >= COLLECTIONS_LEVEL and (level := await level_of(client)) < COLLECTIONS_LEVEL:
+            await refuse_collections(contents.pairs(), level)
+    _note_requeued(session, call, contents)
+    return await list_changes(session, call, contents, creations(pair for _, pair in contents.sorted_pairs()), emit)
 
 
 async def _restore_all(session: Session, call: Call, source: _Source, advise: Advise) -> Result:
@@ -264,6 +313,7 @@ async def _restore_all(session: Session, call: Call, source: _Source, advise: Ad
 
 def _note_requeued(session: Session, call: Call, contents: Contents) -> None:
     requeued = contents.requeued(call.options.get("only", b""), call.options.get("shards"))
+    requeued = [each for each in requeued if each.key in call.options.get("key", [each.key])]
     for is_dropped, fate in (
         (False, "put back, so that jobs may run twice"),
         (True, "left out, because the key has another type"),
@@ -304,18 +354,27 @@ async def _restore_users(session: Session, call: Call, contents: Contents) -> tu
     return count(added, "user"), {"users": added, "users_kept": kept}
 
 
-async def _restore_selected(session: Session, call: Call, contents: Contents, advise: Advise) -> Result:
-    only: bytes = call.options.get("only", b"")
+async def _restore_selected(
+    session: Session, call: Call, contents: Contents, advise: Advise, emit: Emit | None
+) -> Result:
+    only: bytes = call.options["key"][0] if "key" in call.options else call.options.get("only", b"")
     shards: frozenset[int] | None = call.options.get("shards")
     if shards is not None:
         await _ask_outcomes(session, call, contents, shards)
     async with session.own_backup_client(call.options) as client:
         level = (await client.standing()).level.number
     if level < COLLECTIONS_LEVEL <= contents.manifest.level:
-        await refuse_collections(contents.pairs(only, shards=shards), level)
+        await refuse_collections(_selected(call, contents), level)
     _note_requeued(session, call, contents)
-    into: bytes = call.options.get("into", only)
-    pairs = (pair._replace(key=into + pair.key[len(only) :]) for _, pair in contents.pairs(only, shards=shards))
+    if "only" in call.options and next(contents.pairs(only, shards=shards), None) is None:
+        made = contents.manifest.made
+        raise LocalFailure(f"{call}: no key in the backup of {made} begins with {show_word(only)}", ExitCode.NOT_FOUND)
+    pairs = (pair for _, pair in _selected(call, contents))
+    if "into" in call.options:
+        pairs = (pair._replace(key=call.options["into"] + pair.key[len(only) :]) for pair in pairs)
+    kv, overwrite = session.kv(call.options), "overwrite" in call.options
+    if emit:
+        return await list_changes(session, call, contents, preview(kv, pairs, overwrite=overwrite), emit)
     stored: Counter[bool] = Counter()
     incomplete: set[bytes] = set()
     advise(SOME_KEYS_RESTORED)
@@ -327,9 +386,7 @@ async def _restore_selected(session: Session, call: Call, contents: Contents, ad
 
         throttle = Throttle(call.options.get("rate", 0))
         try:
-            await bring_back(
-                session.kv(call.options), pairs, throttle, done, incomplete, overwrite="overwrite" in call.options
-            )
+            await bring_back(kv, pairs, throttle, done, incomplete, overwrite=overwrite)
         finally:
             if incomplete:
                 advise(f"these collections may be incomplete: {_keys_text(incomplete)}; run the command again")
@@ -341,10 +398,7 @@ async def _restore_selected(session: Session, call: Call, contents: Contents, ad
             f"changed them before their restore had finished: {_keys_text(incomplete)}; stop those clients, delete the "
             "collections, and run the command again"
         )
-    if not stored and "only" in call.options:
-        raise LocalFailure(f"{call}: no key in the backup of {made} begins with {show_word(only)}", ExitCode.NOT_FOUND)
-    kept = f"; {count(stored[False], 'key')} left as found, which --overwrite replaces" if stored[False] else ""
-    summary = f"{count(stored[True], 'key')} as of {made}{kept}"
+    summary = f"{count(stored[True], 'key')} as of {made}{kept_text(stored[False])}"
     return Done({"summary": summary, "made": made, "keys": stored[True], "kept": stored[False]})
 
 

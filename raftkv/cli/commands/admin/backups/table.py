@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.command_table import Argument, Call, Command, Option, parse_bytes, parse_count
-from raftkv.cli.output.forms import Forms, printable
-from raftkv.cli.output.results import Result, size_text
+from raftkv.cli.output.forms import Forms, OutputLines, as_typed, json_bytes, printable
+from raftkv.cli.output.results import Done, Result, size_text
 from raftkv.protocol.limits import SHARDS_MAX
 
 if TYPE_CHECKING:
+    from raftkv.backup.preview import Change
     from raftkv.cli.session import Session
 
 RATE_MIN = 64 << 10
@@ -56,6 +57,19 @@ def parse_timestamp(text: str) -> int:
 
 def _backup_line(backup: Mapping[str, Any]) -> list[str]:
     return [f"{backup['made']}  {size_text(backup['bytes']):>11}  {printable(backup['manifest'].encode())}"]
+
+
+def _change_line(part: Change | Done) -> OutputLines:
+    if isinstance(part, Done):
+        return _SUMMARY.plain(part)
+    return [f"{part.action:<9}  {part.type_name:<6}  {as_typed(part.key)}"]
+
+
+def _change_object(part: Change | Done) -> Mapping[str, Any]:
+    if isinstance(part, Done):
+        return {"ok": True, **part.fields}
+    name = "user" if part.type_name == "user" else "key"
+    return {"action": part.action, "type": part.type_name, name: json_bytes(part.key)}
 
 
 async def _list(session: Session, call: Call) -> Result:
@@ -132,12 +146,26 @@ RESTORE = Command(
         ),
         Option(("--check",), "only verify the backup and summarise its contents; needs no cluster", variable=False),
         Option(
+            ("--dry-run",),
+            "only list what would change",
+            variable=False,
+            forms=Forms(plain=_change_line, json=_change_object),
+        ),
+        Option(
             ("--only",),
             "restore only keys that begin with PREFIX, using ordinary writes",
             parse_bytes,
             "PREFIX",
             variable=False,
             if_empty="restores all keys of the backup; the explicit form is --shards with all its shards",
+        ),
+        Option(
+            ("--key",),
+            "restore exactly this key, using ordinary writes; may be repeated",
+            parse_bytes,
+            "KEY",
+            variable=False,
+            many=True,
         ),
         Option(
             ("--shards",),
@@ -148,20 +176,20 @@ RESTORE = Command(
         ),
         Option(
             ("--into",),
-            "with --only: replace that prefix with this PREFIX",
+            "with --only or one --key: replace that prefix or key with PREFIX",
             parse_bytes,
             "PREFIX",
             variable=False,
             if_empty="removes the prefix from the restored keys; omit it to keep their names",
         ),
-        Option(("--overwrite",), "with --only or --shards: overwrite existing keys", variable=False),
+        Option(("--overwrite",), "with --only, --key or --shards: overwrite existing keys", variable=False),
         Option(("--users",), "also create the backup's users that don't exist, with their secrets", variable=False),
         Option(("--only-users",), "like --users, but restore no keys", variable=False),
         Option(("--cancel",), "cancel an unfinished restore and reopen the cluster, empty", variable=False),
         _rate("0"),
     ),
-    "Restores into an empty cluster with any number of groups, replicas and shards. With --only or --shards, restores\n"
-    "selected keys into a cluster that is in use, and deletes none. --shards refills a group's shards after\n"
+    "Restores into an empty cluster with any number of groups, replicas and shards. With --only, --key or --shards,\n"
+    "restores selected keys into a cluster that is in use, and deletes none. --shards refills a group's shards after\n"
     "`Leave --lost`.\n"
     "BACKUP is a backup directory or s3://BUCKET/PREFIX (its latest backup is used), a backup-NUMBER.json there, a\n"
     "file written by `Backup -`, or - for standard input. Streams and buckets are copied to $TMPDIR first.\n"
@@ -175,6 +203,7 @@ RESTORE = Command(
         "Restore /backups/kv --users",
         "Restore /backups/kv/backup-000007.json --check",
         "Restore /backups/kv --only user:7: --into old:user:7:",
+        "Restore /backups/kv --key db/host --overwrite --dry-run",
         "Restore /backups/kv --shards 3,5",
         "Restore s3://backups/kv --at 2027-01-31T09:30:00Z",
     ),
