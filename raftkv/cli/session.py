@@ -148,7 +148,7 @@ class Session:
         self.transaction_failure: str | None = None
         """Why the open transaction has failed, such as `line 3 failed`. Its commands are then refused."""
         self.drafts: dict[bytes, Callable[[], None]] = {}
-        """For each key that the open transaction has edited, a function that saves the text if the transaction fails."""
+        """For each key that the open transaction has edited, a function that saves the text if that fails."""
         self._outcomes: dict[bytes, str] = {}
         self.unsettled_at_interrupt: list[str] = []
         """The writes that were in flight at Ctrl-C."""

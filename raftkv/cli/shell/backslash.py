@@ -129,9 +129,9 @@ def with_backslash_commands(table: CommandTable, state: ShellState, interpreter:
             partial(connect, interpreter),
             (Argument("CONTEXT", required=False, completes="contexts"),),
             details=(
-                "Contexts are the [contexts.NAME] tables of the settings file. `\\c -` returns to the cluster on which\n"
-                "the shell started. If the new cluster doesn't respond or refuses the login, the shell stays on the\n"
-                "current one. Switching is not allowed inside a transaction or in a script."
+                "Contexts are the [contexts.NAME] tables of the settings file. `\\c -` returns to the first cluster.\n"
+                "If the new cluster doesn't respond or refuses the login, the shell stays on the current one.\n"
+                "Switching is not allowed inside a transaction or in a script."
             ),
             examples=("\\c", "\\c staging", "\\c -"),
             forms=TEXT,

@@ -78,7 +78,9 @@ async def _run(editor: str, path: Path, may_read_stdin: bool) -> int:
     handlers = {number: signal.signal(number, signal.SIG_IGN) for number in _KEYBOARD_SIGNALS}
     try:
         defaults = (*_KEYBOARD_SIGNALS, signal.SIGPIPE)
-        pid = os.posix_spawnp(command[0], command, os.environ, file_actions=redirections, setsigdef=defaults)
+        pid = os.posix_spawnp(  # noqa: ASYNC221 - asyncio can't restore the ignored signals in the child
+            command[0], command, os.environ, file_actions=redirections, setsigdef=defaults
+        )
         _, status = await asyncio.to_thread(os.waitpid, pid, 0)
     except OSError as error:
         raise LocalFailure(f"can't run {editor}: {error.strerror}; set EDITOR to another editor") from None
