@@ -82,7 +82,8 @@ def _value(word: bytes) -> bytes:
         return word
     name = word[1:]
     try:
-        with Path(os.fsdecode(name)).open("rb") as file:
+        path = os.fsdecode(name)  # no Unix shell expands a ~ after the @
+        with Path(path if os.path.lexists(path) else os.path.expanduser(path)).open("rb") as file:  # noqa: PTH111
             return file.read(_value_bytes_max() + 1)  # one more than allowed: the refusal is the SDK's
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)

@@ -32,12 +32,19 @@ function __raftkv_is
     end
 end
 
-# The files of a value that begins with @.
-function __raftkv_value_files
-    set -l token (commandline -ct)
-    string match -q -- '@*' $token; or return
-    for name in (__fish_complete_path (string sub -s 2 -- $token))
-        echo "@$name"
+# The files for the current argument, after a mark such as the @ of a value. Each ends with a NUL.
+function __raftkv_files -a mark
+    set -l typed (commandline -ct | string replace -r -- '^--[^=]*=' '')
+    if string match -qr -- "^$mark"'(?<expanded>(~|\$)\w*/.*)' "$typed"
+        printf '%s\0' "$mark"(complete -C "__raftkv_none $expanded")
+        return
+    end
+    set -l token (string unescape -- $typed | string collect)
+    string match -qr -- "(?s)^$mark(?<folder>.*/|)(?<dot>\.?)" "$token"; or return
+    for path in "$folder$dot"*
+        test -d $path; and set path $path/
+        string match -qr -- '^[-@~]' $path; and set path ./$path
+        printf '%s\0' "$mark$path"
     end
 end
 

@@ -131,7 +131,7 @@ def _fish() -> Iterator[str]:
         for number, words in enumerate(_words(row)):
             there = _fish_quoted(f"__raftkv_is '{row.path}' {number}")
             if words:
-                yield f"{begin} {there}{_fish_value(words).replace(' -x', '').replace(' -r', '')}"
+                yield f"{begin} {there}{_fish_value(words).replace(' -x', '')}"
 
 
 def _fish_value(words: str) -> str:
@@ -139,7 +139,11 @@ def _fish_value(words: str) -> str:
 
     If `words` is a kind such as FILE, fish offers what there is of that kind.
     """
-    kinds = {FILE: " -r -F", DIRECTORY: " -x -a '(__fish_complete_directories)'", "@": " -a '(__raftkv_value_files)'"}
+    kinds = {
+        FILE: " -x -a '(__raftkv_files | string split0)'",
+        DIRECTORY: " -x -a '(__fish_complete_directories)'",
+        "@": " -a '(__raftkv_files @ | string split0)'",
+    }
     return kinds.get(words) or (f" -x -a {_fish_quoted(words)}" if words else " -x")
 
 

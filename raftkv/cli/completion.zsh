@@ -9,6 +9,13 @@ _raftkv_row() {
     esac
 }
 
+# Like _files, but puts ./ before a name that would be taken for an option or an escaped @.
+_raftkv_files() {
+    local -a special=([-@]*(N))
+    [[ $PREFIX != */* ]] && compadd -f -P ./ -a special
+    [[ $PREFIX == [-@]* && $PREFIX != */* ]] || _files -F '([-@]*)'
+}
+
 _raftkv() {
     local at=${words[1]:t} takes= kind= word i number=1
     local -a commands_ options_ words_ kinds
@@ -30,12 +37,12 @@ _raftkv() {
     done
     if [[ -z $takes && $PREFIX == --*=* ]]; then
         takes=${PREFIX%%=*}
-        compset -P '*='
+        compset -p $(( $#takes + 1 ))
     fi
     if [[ -n $takes ]]; then
         kind=${values_[$takes]}
     elif [[ $PREFIX == -* ]]; then
-        _describe -o option options_
+        _describe -o option options_ || { [[ ${words_[number]} == FILE ]] && _raftkv_files }
         return
     elif (( $#commands_ )); then
         PREFIX=${(L)PREFIX}
@@ -45,9 +52,9 @@ _raftkv() {
         kind=${words_[number]}
     fi
     case $kind in
-    FILE) _files ;;
+    FILE) _raftkv_files ;;
     DIR) _files -/ ;;
-    @) compset -P @ && _files ;;
+    @) compset -P @ && _raftkv_files ;;
     *) kinds=(${=kind}) && compadd -a kinds ;;
     esac
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -138,6 +139,26 @@ def test_words_of_commands(typing: Typing) -> None:
     typing.completes("raftkv check pai", "raftkv check pairs.tsv")
     typing.completes("raftkv salvage fo", "raftkv salvage folder/")
     typing.offers_nothing("raftkv-kv get pai")  # a key, which nobody asks a server for
+
+
+@pytest.mark.parametrize(
+    ("name", "typed"),
+    [("a $b`c'd\"e\\*|#日\n\udcff", "a"), ("p:q=r@s t", "p:q=r@"), ("x y/z z", "x\t"), ("@at", ""), ("-dash", "")],
+)
+def test_any_file_name_is_completed(typing: Typing, tmp_path: Path, name: str, typed: str) -> None:
+    directory, out = tmp_path / "files", tmp_path / "out"
+    (directory / name).parent.mkdir(parents=True)
+    (directory / name).touch()
+    stub = tmp_path / "raftkv-kv"
+    stub.write_text(f'#!/bin/sh\nfor last; do :; done; printf %s "$last" > {out}; echo finished\n')
+    stub.chmod(0o700)
+    for begin, mark in (("import", ""), ("put k", "@")):
+        typing._screen.child.send(f"\x15cd {directory}\r")
+        typing._clear()
+        typing._screen.child.send(f"{stub} {begin} {mark}{typed}\t\r")
+        typing._screen.wait_for(lambda lines: "finished" in lines and lines[-1] == PROMPT)
+        assert os.fsdecode(out.read_bytes()) == mark + ("./" if name[0] in "-@" else "") + name
+    typing._screen.child.send("cd\r")
 
 
 @pytest.mark.release

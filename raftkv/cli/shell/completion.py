@@ -7,8 +7,9 @@ system. Commands and options match case-insensitively, keys case-sensitively.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterable, Iterator
-from pathlib import Path
+from itertools import islice
 from typing import NamedTuple
 
 from prompt_toolkit.completion import CompleteEvent, Completer, Completion
@@ -45,7 +46,11 @@ class LineCompleter(Completer):
         """Yield the completions of the word at the cursor."""
         text = document.text_before_cursor
         for candidate in candidates(self._table, self._known, text, asked=complete_event.completion_requested):
-            yield Completion(candidate.text, candidate.start - len(text), display_meta=candidate.meta)
+            word, following = candidate.text, document.current_char
+            is_inside_quotes = following in ("'", '"') and text[candidate.start :].startswith(following)
+            if is_inside_quotes and word.startswith(following):
+                word = word.removesuffix(following)
+            yield Completion(word, candidate.start - len(text), display_meta=candidate.meta)
 
 
 def candidates(table: CommandTable, known: Known, text: str, *, asked: bool = True) -> list[Candidate]:
@@ -57,6 +62,9 @@ def candidates(table: CommandTable, known: Known, text: str, *, asked: bool = Tr
     if command.comment is not None or command.pipe is not None:
         return []
     word = begin_word(table, command, len(text))
+    if word.wrong is not None and text[word.start : word.wrong].endswith(f"/{word.quote}"):
+        # The user has typed on after a completed directory, such as "my files/".
+        word = word._replace(readable=quote_word(word.data + os.fsencode(text[word.wrong :])).decode(), wrong=None)
     if word.wrong is not None or (not asked and word.start == word.end):
         return []
     begins_option = not word.quote and word.readable.startswith("-")
@@ -98,10 +106,12 @@ def _of_role(
         yield from _value(known, role.option, word)
     elif role.kind in ("option", "dashes") or (begins_option and role.kind in ("argument", "extra")):
         yield from _options(table, known, role.command, roles, word)
+        if role.command is not None and any(each.completes == "files" for each in role.command.arguments):
+            yield from _files(word)
     elif role.kind == "argument" and role.argument is not None:
         yield from _argument(table, known, role.argument, word)
     elif role.kind == "program" and word.data:
-        yield from _files(word, word.data)
+        yield from _files(word)
     elif role.kind == "extra" and word.start == word.end:
         yield from _options(table, known, role.command, roles, word)
 
@@ -125,7 +135,7 @@ def _value(known: Known, option: Option, word: TypedWord) -> Iterator[Candidate]
     """Yield the values of an option: its choices, or what its metavar stands for."""
     yield from _choices(option.choices, word)
     if option.metavar in ("FILE", "PATH", "DIR"):
-        yield from _files(word, word.data)
+        yield from _files(word)
     elif option.metavar == "CONTEXT":
         yield from _contexts(known, word)
 
@@ -144,8 +154,9 @@ def _options(
     for option in (*own, *(option for option in table.options if not option.program_only)):
         if equals:
             if name in option.names:
-                typed = quote_word(os.fsencode(value)).decode()
-                yield from _value(known, option, TypedWord(word.start + len(name) + 1, word.end, typed))
+                typed = TypedWord(word.start + len(name) + 1, word.end, quote_word(os.fsencode(value)).decode())
+                for each in _value(known, option, typed):  # only a whole word can be quoted
+                    yield Candidate(word.start, f"{name} {each.text}", each.meta) if each.text[0] == '"' else each
         elif option.key not in given:
             shown = option.names[-1]
             if shown.startswith(word.readable.lower()):
@@ -193,9 +204,9 @@ def _argument(table: CommandTable, known: Known, argument: Argument, word: Typed
             Candidate(word.start, at, state) for at, state in known.nodes.items() if at.encode().startswith(typed)
         )
     elif argument.completes == "files":
-        yield from _files(word, typed)
-    elif argument.is_value and typed.startswith(b"@") and not typed.startswith(b"@@") and not word.quote:
-        yield from (Candidate(file.start + 1, file.text, file.meta) for file in _files(word, typed[1:]))
+        yield from _files(word)
+    elif argument.is_value and typed.startswith(b"@") and not typed.startswith(b"@@"):
+        yield from _files(word, "@")
 
 
 def _replicas(known: Known, word: TypedWord, *, is_waiting: bool) -> Iterator[Candidate]:
@@ -208,19 +219,30 @@ def _replicas(known: Known, word: TypedWord, *, is_waiting: bool) -> Iterator[Ca
         yield from (Candidate(word.start, text, about) for text, about in there if text.startswith(typed))
 
 
-def _files(word: TypedWord, typed: bytes) -> Iterator[Candidate]:
-    """Yield the files whose path begins with `typed`; of a very large folder only some."""
-    folder, slash, name = os.fsdecode(typed).rpartition("/")
-    if word.quote:
-        return
+def _files(word: TypedWord, mark: str = "") -> Iterator[Candidate]:
+    """Yield the files and directories whose path begins with the word after its `mark`, such as the @ of a value.
+
+    Each path means its file to every command: ~ is expanded, and ./ precedes a name that has a special meaning.
+    """
+    folder, slash, name = os.fsdecode(word.data).removeprefix(mark).rpartition("/")
     try:
-        with os.scandir(Path(folder + slash).expanduser() if folder + slash else ".") as entries:
-            seen = [entry for entry, _ in zip(entries, range(FILES_SEEN_MAX), strict=False)]
-    except (OSError, RuntimeError, ValueError):
+        folder = os.path.expanduser(folder + slash)  # noqa: PTH111 - Path's own fails for an unknown user
+        with os.scandir(folder or ".") as entries:
+            matches = (each.name for each in entries if each.name.startswith(name) and (name or each.name[0] != "."))
+            paths = sorted(folder + each for each in islice(matches, FILES_SEEN_MAX))
+    except (OSError, ValueError):
         return
-    for entry in sorted(seen, key=lambda entry: entry.name):
-        if entry.name.startswith(name) and (name or not entry.name.startswith(".")) and entry.name.isprintable():
-            path = f"{folder}{slash}{entry.name}"
-            if quote_word(os.fsencode(path)) == os.fsencode(path):
-                is_folder = entry.is_dir()
-                yield Candidate(word.start, path + ("/" if is_folder else ""), "folder" if is_folder else "file")
+    for path in paths:
+        is_folder = os.path.isdir(path)  # noqa: PTH112 - Path's own raises PermissionError
+        safe = f"{mark}{'./' * path.startswith(('-', '~', '@'))}{path}{'/' * is_folder}"
+        yield Candidate(word.start, _file_word(safe, word.quote), "folder" if is_folder else "file")
+
+
+def _file_word(path: str, quote: str) -> str:
+    """Return a word that is read back as `path`. It has quotes if it needs them, or if the user has typed a `quote`."""
+    if quote == "'" and quote not in path and path.isprintable():
+        return f"'{path}'"
+    if not quote and path.isprintable() and not re.search(r"""[ ;&<>|]|\$[({]|\A["'#]""", path):
+        return path
+    typed = as_typed(os.fsencode(path))
+    return typed if typed.startswith('"') else f'"{typed}"'

@@ -123,12 +123,12 @@ def test_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / name).write_text("")
     (tmp_path / "folder").mkdir()
     (tmp_path / "folder" / "inside").write_text("")
-    assert texts("import ") == ["folder/", "pairs.jsonl", "pairs.tsv"]
+    assert texts("import ") == ['"a b"', "folder/", "pairs.jsonl", "pairs.tsv"]
     assert texts("import pairs.t") == ["pairs.tsv"]
     assert texts("import folder/") == ["folder/inside"]
     assert texts("import /no/such/") == []
     (found,) = candidates(KV, known(), "put k @pairs.t")
-    assert (found.start, found.text) == (7, "pairs.tsv")
+    assert (found.start, found.text) == (6, "@pairs.tsv")
     assert texts("put k @@p") == []
 
 
