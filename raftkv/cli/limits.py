@@ -365,9 +365,29 @@ _NODES = (
         f"{NO_ERROR}older ones are only in the controllers' logs",
     ),
 )
+_FILES = (
+    Limit("cli.files.documents.DOCUMENT_BYTES_MAX", "size of a `.env`, TOML or YAML file", "files are limited to"),
+    Limit("cli.files.nested.NESTING_MAX", "levels of nesting in TOML, YAML or a directory", "is nested more than"),
+    Limit(
+        "cli.files.nested.NODES_MAX",
+        "names and values in a YAML file; an alias counts as all that it stands for",
+        "with its aliases expanded, the document has more than",
+    ),
+    Limit(
+        "cli.files.nested.EXPANDED_BYTES_MAX",
+        "total size of the keys and values of a TOML or YAML file",
+        "the document expands to more than",
+    ),
+    Limit(
+        "cli.files.directories.LINKED_ENTRIES_MAX",
+        "files and subdirectories that are reached through symbolic links to directories",
+        "links to directories lead to more than",
+    ),
+)
 SECTIONS = {
     "Data": _DATA,
     "Transactions": _TRANSACTIONS,
+    "Import": _FILES,
     "Users": _USERS,
     "Nodes": _NODES,
     "Per daemon": _DAEMON,

@@ -134,6 +134,8 @@ HEAVY = (
     "uvloop",
     "click",
     "sortedcontainers",
+    "yaml",
+    "dotenv",
     "raftkv.daemons",
     "raftkv.storage",
 )

@@ -7,13 +7,17 @@
     json_collections  the JSON lines of hashes, lists, sets, sorted sets and streams
     stores            etcd and Consul exports
     tables            CSV and other delimited formats: separators, quotes, headers, columns
+    env               `.env` files
+    nested            TOML and YAML, whose nested names are joined into keys
+    documents         reads these three formats whole, and recognises their file names
     recognition       format detection
     escapes           detects whether backslashes in a tab-separated file are escapes
     compression       gzip and zstd
     encodings         transcoding to UTF-8
     content           the decompressed and decoded text of a file or pipe
     pair_file         the file reader that combines these modules
+    directories       reads and writes a directory with one file per key
 
 Every input record is either stored or reported as skipped with its line number; otherwise the file is rejected.
-Only `content` and `pair_file` do I/O, and no module here contacts a server.
+Only `content`, `pair_file` and `directories` do I/O, and no module here contacts a server.
 """

@@ -1,7 +1,7 @@
 """Reads key-value pairs from a file or pipe in any supported format, encoding and compression.
 
 No record is returned until the checksums of a compressed file are verified and the first chunk is parsed. After that,
-records are streamed, and memory use does not depend on the file size.
+records are streamed, and memory use does not depend on the file size. A configuration file is parsed whole instead.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from contextlib import ExitStack, suppress
 
 from raftkv.cli.files.compression import Decompressor, decompressor_of
 from raftkv.cli.files.content import MARK_BYTES, Content, Read, read_from
+from raftkv.cli.files.documents import DOCUMENTS, DocumentRecords
 from raftkv.cli.files.encodings import RAW
 from raftkv.cli.files.recognition import FirstPart, Stated, is_recognisable, needs_more_rows, recognise
 from raftkv.cli.files.records import Record, RecordReader, Unreadable
@@ -31,13 +32,21 @@ class PairFile:
     """Reads the pairs of one file, from `from_line` on. Call `open` first, and `close` in any case.
 
     After `open`, `how` tells the user how the file is read. `size_bytes` is None for a pipe.
+
+    `named` is the format that the file's name suggests. It applies only if detection refuses the file, because scripts
+    rely on what detection reads. With `is_strict`, a file that the two read differently is refused.
     """
 
     _content: Content
     _reader: RecordReader
 
-    def __init__(self, descriptor: int, stated: Stated, from_line: int = 1) -> None:
+    def __init__(
+        self, descriptor: int, stated: Stated, from_line: int = 1, named: str | None = None, *, is_strict: bool = False
+    ) -> None:
         self.how = ""
+        self.is_resumable = True
+        self._named = None if stated.form or stated.is_table else named
+        self._is_strict = is_strict
         self._descriptor = descriptor
         status = os.fstat(descriptor)
         self._is_regular = stat.S_ISREG(status.st_mode)
@@ -73,9 +82,48 @@ class PairFile:
         self._content = self._content_of(start, read)
         part = await self._first_part()
         whole = _parts(self._content_of(start, read_from(self._descriptor, offset))) if self._is_regular else None
-        self._reader, self.how = await recognise(part, self._stated, self._from_line, whole)
-        text, self._rest = part.text[: 2 * FIRST_PART_BYTES], part.text[2 * FIRST_PART_BYTES :]
-        self._first = list(self._records(text))
+        if self._stated.form in DOCUMENTS:
+            await self._open_document(self._stated.form, part.text)
+            return
+        try:
+            self._reader, self.how = await recognise(part, self._stated, self._from_line, whole)
+            text, self._rest = part.text[: 2 * FIRST_PART_BYTES], part.text[2 * FIRST_PART_BYTES :]
+            self._first = list(self._records(text))
+        except Unreadable:
+            if self._named is None:
+                raise
+            try:
+                await self._open_document(self._named, part.text)
+            except Unreadable as error:
+                raise Unreadable(f"{error} (the file's name selected --format {self._named})", error.line) from None
+        else:
+            if self._named is not None:
+                self._report_name(self._named, part, self._first)
+
+    async def _open_document(self, form: str, text: bytes) -> None:
+        if self._stated.is_table:
+            raise Unreadable(f"--format {form} has no header or selectable columns: omit those options")
+        if self._from_line > 1:
+            raise Unreadable(f"{form} files are read whole: omit --from-line")
+        self._reader, self.how = DocumentRecords(form), DOCUMENTS[form]
+        self._reader.feed(text)
+        while not self._is_read:
+            self._reader.feed(await self._read())
+        self._first = list(self._reader.end())
+        self._is_over, self.is_resumable, self.size_bytes = True, False, None
+
+    def _report_name(self, named: str, part: FirstPart, detected: list[Record]) -> None:
+        """Tell the user that the file is not read as its name suggests, unless that would give the same pairs."""
+        document = DocumentRecords(named)
+        pairs = None
+        with suppress(Unreadable):
+            document.feed(part.text if part.is_whole else part.text[: part.text.rfind(b"\n") + 1])
+            pairs = [record[:2] for record in document.end()]
+        if pairs == [record[:2] for record in detected]:
+            return
+        if self._is_strict:
+            raise Unreadable(f"the file is named like {named}, but reads as {self.how.split(';')[0]}: specify --format")
+        self.how += f"; NOT read as {named}, despite its name: --format {named} does that"
 
     def close(self) -> None:
         """Remove the temporary file, if there is one. The descriptor stays open."""

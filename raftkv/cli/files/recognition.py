@@ -14,6 +14,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from raftkv.cli.files.dialects import DECODERS, LineRecords, begins_text, has_expiry
+from raftkv.cli.files.documents import DOCUMENTS
 from raftkv.cli.files.escapes import Escapes
 from raftkv.cli.files.json_collections import is_collection
 from raftkv.cli.files.json_pairs import JsonRecords, Shape, first_objects
@@ -34,7 +35,7 @@ from raftkv.cli.files.tables import (
 from raftkv.cli.lines import LINE_BYTES_MAX
 from raftkv.cli.words import show_word
 
-FORMATS = ("tsv", "text", "jsonl", "json", "csv", "scan", *STORES)
+FORMATS = ("tsv", "text", "jsonl", "json", "csv", "scan", *STORES, *DOCUMENTS)
 SAMPLED_OBJECTS = 100
 
 

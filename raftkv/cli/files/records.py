@@ -7,7 +7,9 @@ from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 from raftkv.cli.output.forms import printable
+from raftkv.cli.words import show_word
 from raftkv.machines.collections.operations import STREAM
+from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 EXPIRES = "expires_unix_ms"
 NO_VALUE = "skipped: the value is null"
@@ -42,7 +44,7 @@ class Record(NamedTuple):
     The record begins on `line`, and with it everything is read that stands on the lines up to `lines_read`. `end` is
     about how many bytes of text have been read by then. `expires_ms` is when the pair expires, in Unix time, or None.
     A `remark` is reported to the user with the line number. If `value` is None nothing is stored, and it says why.
-    The record of a collection has a `part`, and an empty `value`.
+    The record of a collection has a `part`, and an empty `value`. `line` is 0 in a directory and in TOML.
     """
 
     key: bytes
@@ -60,6 +62,11 @@ class Record(NamedTuple):
         """Whether it adds to the collection of the previous record, instead of replacing its key."""
         return self.part is not None and self.part.offset > 0
 
+    @property
+    def place(self) -> str:
+        """Where a message says that the record is: its line, or its key if it has no line."""
+        return f"line {self.line}" if self.line else f"key {show_word(self.key, 200)}"
+
 
 class Unreadable(Exception):
     """A file, or one `line` of it, can't be read as pairs; str() says why. Line 0 stands for the whole file."""
@@ -71,6 +78,20 @@ class Unreadable(Exception):
 
 class Misread(Unreadable):
     """A line of a pipe shows that earlier lines, which are already stored, may have been read in the wrong format."""
+
+
+class Unwritable(Exception):
+    """A format can't represent a pair; str() says why."""
+
+
+def pair_record(name: str, text: str, line: int) -> Record:
+    """Return the record of a pair in a document. Raises Unreadable if it is too large to store."""
+    key, value = name.encode("utf-8", "surrogateescape"), text.encode("utf-8", "surrogateescape")
+    if len(key) > KEY_BYTES_MAX:
+        raise Unreadable(f"the key {excerpt(key)} is larger than {KEY_BYTES_MAX:,} bytes", line)
+    if len(value) > VALUE_BYTES_MAX:
+        raise Unreadable(f"the value of {excerpt(key)} is larger than {VALUE_BYTES_MAX:,} bytes", line)
+    return Record(key, value, line, 0, len(key) + len(value), 0)
 
 
 def excerpt(text: bytes) -> str:

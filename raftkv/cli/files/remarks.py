@@ -70,4 +70,4 @@ class Remarks:
     def _report(self, remark: str) -> None:
         ranges = self._ranges.pop(remark)
         numbers = ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
-        self._tell(f"{'line' if numbers.isdecimal() else 'lines'} {numbers}: {remark}")
+        self._tell(remark if numbers == "0" else f"{'line' if numbers.isdecimal() else 'lines'} {numbers}: {remark}")

@@ -30,8 +30,8 @@ class BulkWrites(BatchWriter[Record]):
         self.collections = collections
         self._client = client
         self._skipped = lines
-        self._refused: dict[int, int] = {}
-        """Maps the first line of a failed batch to the line of the record that was refused."""
+        self._refused: dict[int, Record] = {}
+        """Maps the `id` of a failed batch's first record to the record that was refused."""
 
     @property
     def lines(self) -> int:
@@ -39,16 +39,16 @@ class BulkWrites(BatchWriter[Record]):
         return self._skipped if self.last is None else max(self._skipped, self.last.lines_read)
 
     @property
-    def failed_line(self) -> int:
-        """The number of the line at which storing has failed."""
-        return self._refused.get(self.first_record.line, self.first_record.line)
+    def failed(self) -> Record:
+        """The record at which storing has failed."""
+        return self._refused.get(id(self.first_record), self.first_record)
 
     async def _store_batch(self, records: list[Record]) -> None:
         try:
             await self._store_records(records)
         except Denied as error:  # the request had many keys, and the error names one of them
-            named = (record.line for record in records if f" on {show(record.key)}" in error.reason)
-            self._refused.setdefault(records[0].line, next(named, records[0].line))
+            named = (record for record in records if f" on {show(record.key)}" in error.reason)
+            self._refused.setdefault(id(records[0]), next(named, records[0]))
             raise
 
     async def _store_records(self, records: list[Record]) -> None:
@@ -68,7 +68,7 @@ class BulkWrites(BatchWriter[Record]):
                 try:
                     await txn.put(record.key, record.value, ttl_s=_ttl_s(record))
                 except Exception:
-                    self._refused[records[0].line] = record.line
+                    self._refused[id(records[0])] = record
                     raise
 
         async def build(key_records: list[Record]) -> None:
@@ -77,7 +77,7 @@ class BulkWrites(BatchWriter[Record]):
                 try:
                     await self._store_part(record, record.part)
                 except Exception:
-                    self._refused[records[0].line] = record.line
+                    self._refused[id(records[0])] = record
                     raise
 
         if strings:

@@ -1,4 +1,7 @@
-"""`Export` prints key-value pairs in a format that Import reads. `Scan --format text` shares its text format."""
+"""`Export` prints key-value pairs in a format that Import reads, or writes them to a directory.
+
+`Scan --format text` shares its text format.
+"""
 
 from __future__ import annotations
 
@@ -7,20 +10,25 @@ import os
 import stat
 import sys
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import ExitStack, aclosing, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import ExitStack, aclosing, closing, suppress
 from functools import partial
+from pathlib import Path
 from typing import IO, TYPE_CHECKING, TextIO
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_choice
 from raftkv.cli.commands.progress import progress
-from raftkv.cli.exit_codes import ExitCode, LocalFailure, describe, exit_code_of
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, encode_tsv
+from raftkv.cli.files.directories import DirectoryWriter
+from raftkv.cli.files.documents import DOCUMENT_BYTES_MAX
+from raftkv.cli.files.env import encode_env
 from raftkv.cli.files.json_collections import encode_collection
 from raftkv.cli.files.json_pairs import encode_jsonl
-from raftkv.cli.output.forms import LINES
+from raftkv.cli.files.records import Unwritable
+from raftkv.cli.output.forms import LINES, OK
 from raftkv.cli.output.printers import note
-from raftkv.cli.output.results import Lines, Result, count
+from raftkv.cli.output.results import Done, Lines, Result, count
 from raftkv.cli.words import escape_exactly, show_word, unescape
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import Collection, Value
@@ -31,7 +39,12 @@ if TYPE_CHECKING:
     from raftkv.client.collections import Collections
     from raftkv.client.kv import RaftKV
 
-ENCODERS = {"tsv": encode_tsv, "text": encode_text, "jsonl": encode_jsonl}
+ENCODERS = {"tsv": encode_tsv, "text": encode_text, "jsonl": encode_jsonl, "env": encode_env}
+DIRECTORY = "a directory"
+"""Takes the place of a format's name."""
+_RELATIVE = ("env", DIRECTORY)
+"""These formats omit PREFIX from their keys."""
+Encode = Callable[[bytes, bytes, int | None], bytes]
 _DEFAULT_FORMATS = {"plain": "tsv", "json": "jsonl", "table": "tsv"}
 """The format of exported lines for each output format. An Export without --format uses it."""
 PROGRESS_EVERY = 64
@@ -45,25 +58,48 @@ SPOOLED_BYTES_MAX = 1 << 20
 async def export(session: Session, call: Call) -> Result:
     """Return the pairs whose keys begin with PREFIX, as lines that Import reads."""
     prefix = call.words[0] if call.words else b""
+    if "directory" in call.options:
+        return await _to_directory(session, call, prefix, call.options["directory"])
     output = call.options.get("output", session.settings.output)
     form = call.options.get("format") or _DEFAULT_FORMATS[output]
-    return Lines(_from_reader(session, call, prefix, form))
+    return Lines(_from_reader(session, call, prefix, form, ENCODERS[form]))
 
 
-async def _from_reader(session: Session, call: Call, prefix: bytes, form: str) -> AsyncIterator[bytes]:
-    async with session.reader(call.options) as kv, aclosing(_exported(session, call, kv, prefix, form)) as lines:
+async def _to_directory(session: Session, call: Call, prefix: bytes, path: Path) -> Done:
+    if "format" in call.options:
+        raise UsageError("Export takes --format or --directory, not both")
+    shown = show_word(os.fsencode(path))
+    try:
+        with closing(DirectoryWriter(path)) as writer:
+            async for _ in _from_reader(session, call, prefix, DIRECTORY, writer.add):
+                pass
+            writer.finish()
+    except OSError as error:
+        raise LocalFailure(f"{call}: can't export to {shown}: {error.strerror}") from None
+    note(f"{session.settings.program}: {call}: {count(writer.files, 'file')} written to {shown}")
+    return Done({"pairs": writer.files})
+
+
+async def _from_reader(session: Session, call: Call, prefix: bytes, form: str, encode: Encode) -> AsyncIterator[bytes]:
+    async with (
+        session.reader(call.options) as kv,
+        aclosing(_exported(session, call, kv, prefix, form, encode)) as lines,
+    ):
         async for line in lines:
             yield line
 
 
-async def _exported(session: Session, call: Call, kv: RaftKV, prefix: bytes, form: str) -> AsyncGenerator[bytes, None]:
-    encode = ENCODERS[form]
+async def _exported(
+    session: Session, call: Call, kv: RaftKV, prefix: bytes, form: str, encode: Encode
+) -> AsyncGenerator[bytes, None]:
+    omitted = prefix if form in _RELATIVE else b""
+    outcome = "nothing was written" if form == DIRECTORY else "the output is incomplete"
     last: bytes | None = call.options.get("after")
     number = size_bytes = expiring = skipped = 0
     skips = bool(call.options.get("skip_collections"))
     if form == "text":
         yield TEXT_HEADER
-    with progress(str(call), None, counted=False, wanted=_is_file(sys.stdout)) as show:
+    with progress(str(call), None, counted=False, wanted=form == DIRECTORY or _is_file(sys.stdout)) as show:
         try:
             client = session.collections(call.options, kv)
             async for key, found, spool in _read(client, prefix, last, form, skips):
@@ -73,19 +109,27 @@ async def _exported(session: Session, call: Call, kv: RaftKV, prefix: bytes, for
                     size_bytes += spool.tell()
                 elif type(found) is not Collection:
                     expires_ms = expiry_in_files(found)
-                    yield (line := encode(key, found.value, expires_ms))
+                    line = encode(key.removeprefix(omitted), found.value, expires_ms)
                     size_bytes += len(line) + 1
+                    if form == "env" and size_bytes > DOCUMENT_BYTES_MAX:
+                        raise Unwritable(f"env files are limited to {DOCUMENT_BYTES_MAX >> 20} MiB")
+                    yield line
                     expiring += expires_ms is not None
                 elif skips:
                     skipped += 1
                 else:
                     raise LocalFailure(
-                        f"{call}: key {show_word(key)} holds a {found.type_name}, which {form} can't store, so the "
-                        "output is incomplete; use --format jsonl, or --skip-collections to export only strings"
+                        f"{call}: key {show_word(key)} holds a {found.type_name}, which {form} can't store, so "
+                        f"{outcome}; use --format jsonl, or --skip-collections to export only strings"
                     )
                 last, number = key, number + 1
                 if number % PROGRESS_EVERY == 0:
                     show(size_bytes, f"{count(number, 'pair')}, {size_bytes / 1e6:.1f} MB")
+        except Unwritable as error:
+            lacks_slash = key.startswith(prefix + b"/") and prefix[-1:] not in (b"", b"/")
+            advice = "end PREFIX with /" if lacks_slash else "--format jsonl can store any key"
+            problem = f"can't export key {show_word(key)} to {form}: {error}"
+            raise LocalFailure(f"{call}: {problem}; {outcome}; {advice}") from None
         except asyncio.CancelledError:
             session.interrupt_advice = _resume_advice(call, last)
             raise
@@ -103,10 +147,10 @@ async def _exported(session: Session, call: Call, kv: RaftKV, prefix: bytes, for
             raise LocalFailure(f"{call}: {problem}; {_resume_advice(call, last)}") from None
     if skipped:
         note(f"{session.settings.program}: {call}: skipped {count(skipped, 'collection')}")
-    if expiring and form == "tsv":
+    if expiring and form in ("tsv", *_RELATIVE):
         note(
-            f"{session.settings.program}: {call}: the TTL of {count(expiring, 'key')} was omitted, because tsv can't "
-            "store it; use --format text or jsonl"
+            f"{session.settings.program}: {call}: the TTL of {count(expiring, 'key')} was omitted, because {form} "
+            "can't store it; use --format text or jsonl"
         )
 
 
@@ -176,6 +220,8 @@ def _is_file(stream: TextIO | None) -> bool:
 def _resume_advice(call: Call, last: bytes | None) -> str:
     import shlex
 
+    if "directory" in call.options:
+        return "nothing was written: start again"
     if call.options.get("snapshot"):
         return "the output is incomplete, and a snapshot can't be resumed: start again"
     if last is None:
@@ -188,6 +234,12 @@ def parse_key(text: str) -> bytes:
     return unescape(text.encode("utf-8", "surrogateescape"))
 
 
+def _parse_directory(text: str) -> Path:
+    if not text or "\0" in text:
+        raise ValueError("expected the path of a new or empty directory")
+    return Path(text)
+
+
 SNAPSHOT = Option(("--snapshot",), "read from a consistent snapshot", variable=False)
 
 EXPORT = Command(
@@ -198,25 +250,34 @@ EXPORT = Command(
     (
         Option(
             ("--format",),
-            "output format: tsv (the default), text or jsonl",
+            "output format: tsv (the default), text, jsonl or env",
             partial(parse_choice, choices=tuple(ENCODERS)),
             "FORM",
             variable=False,
             choices=tuple(ENCODERS),
         ),
+        Option(
+            ("--directory",),
+            "write one file per key into DIR, which must be new or empty",
+            _parse_directory,
+            "DIR",
+            variable=False,
+            forms=OK,
+        ),
         Option(("--after",), "export only keys after KEY, which uses tsv escapes", parse_key, "KEY", variable=False),
         Option(("--skip-collections",), "export only strings, and report how many keys were skipped", variable=False),
         SNAPSHOT,
     ),
-    "All formats are lossless for binary data:\n"
+    "tsv, text and jsonl are lossless for binary data:\n"
     "tsv is KEY<TAB>VALUE in ASCII, with the escapes \\\\ \\n \\r \\t \\0 \\xHH for other bytes.\n"
     "text is like tsv, but leaves non-ASCII letters unescaped and includes expiry times.\n"
     'jsonl is {"key": …, "value": …}, with {"b64": "…"} for non-UTF-8 data, and includes expiry times.\n'
+    "env is NAME=VALUE, quoted for sh. env and --directory omit PREFIX, and fail at a key that they can't represent.\n"
     "Only jsonl can store hashes, lists, sets, sorted sets and streams; the other formats fail at such a key.\n"
     "Output is streamed in key order across all shards. Each key is read linearizably, but the export is consistent\n"
     "as a whole only with --snapshot.\n"
     "From a shell: raftkv-kv export --format text > all.txt",
-    ("Export", "Export user: --format text --snapshot", "Export --after user:4711"),
+    ("Export", "Export user: --format text --snapshot", "Export --after user:4711", "Export app/ --directory conf"),
     forms=LINES,
     in_transaction=InTransaction.REFUSED,
     topic="Files",

@@ -1,4 +1,4 @@
-"""`Import` bulk-loads key-value pairs from a file.
+"""`Import` bulk-loads key-value pairs from a file or a directory.
 
 Nothing is stored until the start of the file has been parsed successfully. An import stops at the first line that can't
 be read or written, and reports how many leading lines are stored. The user can resume after those lines, or start over,
@@ -22,12 +22,11 @@ from raftkv.cli.command_table import (
     parse_count,
 )
 from raftkv.cli.commands.data.bulk_writes import BulkWrites
-from raftkv.cli.commands.data.sources import FILE_OPTIONS, Unsupported, opened, to_store, unreadable
+from raftkv.cli.commands.data.sources import FILE_OPTIONS, Source, Unsupported, opened, to_store, unreadable
 from raftkv.cli.commands.progress import Show, progress
 from raftkv.cli.denials import for_command
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.files.json_collections import summary_of
-from raftkv.cli.files.pair_file import PairFile
 from raftkv.cli.files.records import Misread, Record, Unreadable
 from raftkv.cli.files.remarks import Remarks
 from raftkv.cli.output.differences import DIFFERENCES_OR_OK
@@ -49,11 +48,12 @@ class Import:
     """Stores the pairs of one file. `writes` tracks the stored records, and `remarks` the skipped ones."""
 
     def __init__(
-        self, file: PairFile, writes: BulkWrites, remarks: Remarks, from_line: int, show: Show, prefix: bytes = b""
+        self, file: Source, writes: BulkWrites, remarks: Remarks, from_line: int, show: Show, prefix: bytes = b""
     ) -> None:
         self.writes = writes
         self.remarks = remarks
         self.has_begun = False
+        self.is_resumable = file.is_resumable
         self._file = file
         self._from_line = from_line
         self._show = show
@@ -164,7 +164,7 @@ def _failure(session: Session, call: Call, run: Import, error: Exception) -> Loc
     if isinstance(error, Unreadable | OSError):
         return unreadable(call, error, _resume_advice(run))
     text = describe(for_command(call, error), controllers=session.settings.controllers)
-    return LocalFailure(f"{call}: line {run.writes.failed_line}: {text}; {_resume_advice(run)}", exit_code_of(error))
+    return LocalFailure(f"{call}: {run.writes.failed.place}: {text}; {_resume_advice(run)}", exit_code_of(error))
 
 
 def _resume_advice(run: Import) -> str:
@@ -174,6 +174,8 @@ def _resume_advice(run: Import) -> str:
     """
     if not run.has_begun:
         return "nothing was stored"
+    if not run.is_resumable:
+        return "some keys may be stored; it is safe to run the same command again"
     lines = run.writes.lines
     if lines == 0:
         return "no line is known to be stored: start again"
@@ -197,9 +199,9 @@ def _summary(run: Import) -> str:
 
 IMPORT: Command = Command(
     "Import",
-    "load keys and values from FILE (- is standard input)",
+    "load keys and values from a file, a directory, or - (stdin)",
     import_file,
-    (Argument("FILE", completes="files"),),
+    (Argument("PATH", completes="files"),),
     (
         Option(
             ("--atomic",),
@@ -234,15 +236,19 @@ IMPORT: Command = Command(
         Option(("--from-line",), "start at line N (the first line is 1)", parse_count, "N", variable=False),
     ),
     "Reads the output of Export, Scan, `etcdctl get -w json` and `consul kv export`, CSV and tab-separated tables,\n"
-    "JSON lines, and a JSON object or array, optionally compressed with gzip or zstd. Import reports the detected\n"
-    "format, refuses an ambiguous file, and reports each skipped record with its line number. Existing keys are\n"
-    "overwritten, in file order. If Import stops early, it prints how to resume. Importing a line again is safe\n"
-    "unless another client has written that key since.",
+    "JSON lines, a JSON object or array, and .env, TOML and YAML files, optionally compressed with gzip or zstd.\n"
+    "Import reports the detected format, refuses an ambiguous file, and reports each skipped record with its line\n"
+    "number. Nested names in TOML and YAML are joined by /, and values stay as they were typed.\n"
+    "In a directory, each file's relative path is a key, and its content the value; .git is skipped.\n"
+    "Existing keys are overwritten, in file order. If Import stops early, it prints how to resume. Importing a line\n"
+    "again is safe unless another client has written that key since.",
     (
         "Import pairs.tsv",
         "Import users.csv --key id --value email",
         "Import users.csv --key id --record --prefix user:",
         "Import dump.jsonl.gz --dry-run",
+        "Import conf/ --prefix app/",
+        "Import settings.yaml --format yaml --prefix app/",
         "Import -",
     ),
     writes=True,

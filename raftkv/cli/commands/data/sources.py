@@ -1,4 +1,4 @@
-"""Opens the file that a command reads its pairs from, and defines the options that say how to read it."""
+"""Opens the file or directory that a command reads its pairs from, and defines the options that say how to read it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import stat
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, closing
+from contextlib import ExitStack, asynccontextmanager, closing
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -16,6 +16,8 @@ from raftkv.cli.command_table import (
     parse_choice,
 )
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
+from raftkv.cli.files.directories import Directory
+from raftkv.cli.files.documents import form_named
 from raftkv.cli.files.encodings import check_encoding
 from raftkv.cli.files.pair_file import PairFile
 from raftkv.cli.files.recognition import FORMATS, Stated
@@ -31,46 +33,59 @@ if TYPE_CHECKING:
 STDIN = 0
 PATH_MAX = 4096
 
+Source = PairFile | Directory
+
 
 class Unsupported(Unreadable):
     """A line has a collection, which the cluster version doesn't allow."""
 
 
 @asynccontextmanager
-async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tuple[PairFile, Remarks]]:
-    """Open the file, and tell the user how it is read. Raises LocalFailure if it is refused."""
+async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tuple[Source, Remarks]]:
+    """Open the file or directory, and tell the user how it is read. Raises LocalFailure if it is refused."""
 
     def tell(text: str) -> None:
-        note(f"{session.settings.program}: {call}: {text}")
+        note(f"{session.settings.program}: {_subject(call)}: {text}")
 
-    descriptor = _open(session, name)
-    try:
-        with closing(PairFile(descriptor, _stated(call), call.options.get("from_line", 1))) as file:
-            try:
-                await file.open()
-            except (Unreadable, OSError) as error:
-                raise unreadable(call, error, "nothing was stored") from None
-            tell(file.how)
-            is_id = call.options.get("key", "") not in ("", "key")  # the "key" of an export may be empty
-            with closing(Remarks(tell, skips_blank_keys=is_id)) as remarks:
-                yield file, remarks
-    finally:
+    with ExitStack() as stack:
+        descriptor = _open(session, call.command.name, name)
         if descriptor != STDIN:
-            os.close(descriptor)
+            stack.callback(os.close, descriptor)
+        file = stack.enter_context(closing(_source(call, name, descriptor)))
+        try:
+            await file.open()
+        except (Unreadable, OSError) as error:
+            raise unreadable(call, error, f"nothing was {'stored' if call.command.writes else 'compared'}") from None
+        tell(file.how)
+        is_id = call.options.get("key", "") not in ("", "key")  # the "key" of an export may be empty
+        yield file, stack.enter_context(closing(Remarks(tell, skips_blank_keys=is_id)))
+
+
+def _source(call: Call, name: bytes, descriptor: int) -> Source:
+    options = call.options
+    if name == b"-" or not stat.S_ISDIR(os.fstat(descriptor).st_mode):
+        is_strict = bool(options.get("prune"))  # a misread file would delete every key
+        return PairFile(descriptor, _stated(call), options.get("from_line", 1), form_named(name), is_strict=is_strict)
+    if _stated(call) != Stated() or "from_line" in options:
+        raise UsageError(
+            f"{_subject(call)}: a directory's files are read unchanged, so --format, --from-line and the other options "
+            "for files don't apply"
+        )
+    return Directory(name)
 
 
 def _stated(call: Call) -> Stated:
     """Return the file's format as far as the options specify it."""
-    options = call.options
+    options, command = call.options, call.command.name
     if options.get("header") and options.get("no_header"):
-        raise UsageError("Import takes --header or --no-header, not both")
+        raise UsageError(f"{command} takes --header or --no-header, not both")
     header = True if options.get("header") else False if options.get("no_header") else None
     names = options.get("key", ""), options.get("value", "")
     whole_record = bool(options.get("record"))
     if whole_record and "value" in options:
-        raise UsageError("Import takes --value or --record, not both")
+        raise UsageError(f"{command} takes --value or --record, not both")
     if whole_record and not options.get("key"):
-        raise UsageError("Import --record needs --key NAME: the column or JSON member that holds the keys")
+        raise UsageError(f"{command} --record needs --key NAME: the column or JSON member that holds the keys")
     strips_spaces = options["spaces"] == "strip" if "spaces" in options else None
     return Stated(
         options.get("format"),
@@ -83,28 +98,24 @@ def _stated(call: Call) -> Stated:
     )
 
 
-def _open(session: Session, name: bytes) -> int:
+def _open(session: Session, command: str, name: bytes) -> int:
     """Return a descriptor of the file to import; the name `-` is standard input.
 
     Raises UsageError if it can't be read.
     """
     if name == b"-":
         if not session.one_shot:
-            raise UsageError("Import: - (standard input) can't be used in a script or the shell: specify a file")
+            raise UsageError(f"{command}: - (standard input) can't be used in a script or the shell: specify a file")
         if sys.stdin is None:
-            raise UsageError("Import: standard input is closed: specify a file")
+            raise UsageError(f"{command}: standard input is closed: specify a file")
         return STDIN
     try:
-        descriptor = os.open(os.fsdecode(name), os.O_RDONLY | os.O_CLOEXEC)
+        return os.open(os.fsdecode(name), os.O_RDONLY | os.O_CLOEXEC)
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         raise UsageError(
-            f"Import: can't read {show_word(name, PATH_MAX)}: {reason}; use - for standard input"
+            f"{command}: can't read {show_word(name, PATH_MAX)}: {reason}; use - for standard input"
         ) from None
-    if stat.S_ISDIR(os.fstat(descriptor).st_mode):
-        os.close(descriptor)
-        raise UsageError(f"Import: {show_word(name, PATH_MAX)} is a directory: specify a file, or - for standard input")
-    return descriptor
 
 
 def to_store(records: Iterator[Record], remarks: Remarks, prefix: bytes) -> Iterator[Record]:
@@ -115,9 +126,15 @@ def to_store(records: Iterator[Record], remarks: Remarks, prefix: bytes) -> Iter
 
 def unreadable(call: Call, error: Unreadable | OSError, rest: str) -> LocalFailure:
     if isinstance(error, OSError):
-        return LocalFailure(f"{call}: can't read the file: {error.strerror}; {rest}")
-    where = f"{call}: line {error.line}" if error.line else str(call)
+        return LocalFailure(f"{_subject(call)}: can't read the file: {error.strerror}; {rest}")
+    where = f"{_subject(call)}: line {error.line}" if error.line else _subject(call)
     return LocalFailure(f"{where}: {error}; {rest}", ExitCode.REFUSED if type(error) is Unsupported else ExitCode.USAGE)
+
+
+def _subject(call: Call) -> str:
+    """Return the start of a message about a call's source, which is its first argument or its --file."""
+    name = call.options.get("file")
+    return str(call) if name is None else f"{call} --file {show_word(os.fsencode(name))}"
 
 
 def _parse_separator(text: str) -> str:

@@ -329,9 +329,7 @@ def test_a_failed_write_stops_the_import_while_the_pipe_is_idle(
     os.close(read_end)
 
 
-def test_an_unreadable_file_is_a_usage_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run(Shell(), "import", tmp_path) is ExitCode.USAGE
-    assert "is a directory: specify a file, or - for standard input" in capsys.readouterr().err
+def test_an_unreadable_file_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(Shell(), "import", Path("n" * 80)) is ExitCode.USAGE
     expected = f"raftkv-kv: Import: can't read {'n' * 80}: No such file or directory; use - for standard input\n"
     assert capsys.readouterr().err == expected

@@ -1,0 +1,237 @@
+"""Turns TOML and YAML into pairs: nested names are joined by `/`, and every scalar keeps the text that was typed.
+
+A list, or a table without entries, is one value in JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from raftkv.cli.files.records import Record, Unreadable, pair_record
+
+if TYPE_CHECKING:
+    import yaml
+
+NESTING_MAX = 64
+NODES_MAX = 250_000
+"""The names and values of a YAML document. An alias counts as all that it stands for."""
+EXPANDED_BYTES_MAX = 32 << 20
+
+_TOO_DEEP = f"the document is nested more than {NESTING_MAX} levels deep"
+_TOML_TOKEN = re.compile(
+    r"""  "{3} (?: \\. | [^"\\] | "(?!"") )*+ "{0,5}  |  " (?: \\. | [^"\\\n] )*+ "?
+        | '{3} (?: [^'] | '(?!'') )*+ '{0,5}  |  ' [^'\n]* '?  |  \# [^\n]*
+        | (?P<bare> (?: \d{4}-\d\d-\d\d [ ] (?=\d\d:) )? [\w.:+-]+ )  |  [ \t]+  |  .""",
+    re.DOTALL | re.VERBOSE,
+)
+_YAML_TAGS = ("str", "int", "float", "bool", "null", "timestamp", "map", "seq")
+_HARMLESS_TAGS = {None, "!", *(f"tag:yaml.org,2002:{name}" for name in _YAML_TAGS)}
+
+
+class Node(NamedTuple):
+    """A scalar, list or table, and the line on which it begins; 0 if that is unknown."""
+
+    value: str | list[Node] | dict[str, Node]
+    line: int = 0
+
+
+def read_toml(text: str) -> Iterator[Record]:
+    """Yield the pairs of a TOML document. They have no line numbers. Raises Unreadable."""
+    import tomllib
+
+    quoted = "".join(_with_quoted_scalars(text))
+    try:
+        tomllib.loads(text)  # quotes would hide a malformed value
+        return _Flattener().records(_toml_node(tomllib.loads(quoted)))
+    except ValueError as error:
+        place = re.search(r" \(at line (\d+), column \d+\)\Z", str(error))
+        problem, line = (str(error)[: place.start()], int(place[1])) if place else (error, 0)
+        raise Unreadable(f"invalid TOML: {problem}", line) from None
+    except RecursionError:
+        raise Unreadable(_TOO_DEEP) from None
+
+
+def _with_quoted_scalars(text: str) -> Iterator[str]:
+    """Yield TOML's tokens, with numbers, dates and booleans as strings: tomllib would discard their spelling.
+
+    It also limits nesting, which tomllib doesn't.
+    """
+    brackets: list[str] = []
+    is_value, dots = False, 0
+    for found in _TOML_TOKEN.finditer(text):
+        token = found[0]
+        if found["bare"] and is_value:
+            token = f"'{token}'"
+        elif found["bare"]:
+            dots += token.count(".")
+        elif token == "=":
+            is_value, dots = True, 0
+        elif token in ("[", "{") and is_value:
+            brackets.append(token)
+            is_value = token == "["
+        elif token in ("]", "}"):
+            del brackets[-1:]
+        elif token in (",", "\n"):
+            is_value, dots = brackets[-1:] == ["["], 0
+        if len(brackets) + dots > NESTING_MAX:
+            raise Unreadable(_TOO_DEEP, text.count("\n", 0, found.start()) + 1)
+        yield token
+
+
+def _toml_node(item: Any) -> Node:
+    if isinstance(item, dict):
+        return Node({name: _toml_node(value) for name, value in item.items()})
+    return Node([_toml_node(value) for value in item] if isinstance(item, list) else item)
+
+
+def read_yaml(text: str) -> Iterator[Record]:
+    """Yield the pairs of a YAML document. Raises Unreadable."""
+    import yaml
+
+    try:
+        root = _Composer(yaml.parse(text, getattr(yaml, "CBaseLoader", yaml.BaseLoader))).document()
+    except yaml.MarkedYAMLError as error:
+        raise _yaml_refusal(error, text) from None
+    except yaml.reader.ReaderError as error:
+        line = text.count("\n", 0, text.find(chr(error.character))) + 1
+        raise Unreadable(f"YAML allows the character U+{error.character:04X} only as an escape", line) from None
+    return _Flattener().records(root)
+
+
+def _yaml_refusal(error: yaml.MarkedYAMLError, text: str) -> Unreadable:
+    line = error.problem_mark.line + 1 if error.problem_mark else 0
+    if "nesting depth" in str(error.problem):  # the scanner looks ahead, and may reach its own limit first
+        return Unreadable(_TOO_DEEP, line)
+    if any(found.lstrip(" ").startswith("\t") for found in text.split("\n")[line - 1 : line]):
+        return Unreadable("YAML can't be indented with tabs: use spaces", line)
+    context = f" {error.context} from line {error.context_mark.line + 1}" if error.context_mark else ""
+    return Unreadable(f"invalid YAML: {error.problem}{context}", line)
+
+
+class _Composer:
+    """Builds nodes from the parser's events, since PyYAML's loaders have no limits and accept duplicate names."""
+
+    def __init__(self, events: Iterator[yaml.Event]) -> None:
+        self._events: Iterator[Any] = events
+        self._nodes = 0
+        self._anchors: dict[str, tuple[Node, int]] = {}  # each with its number of nodes
+
+    def document(self) -> Node:
+        """Return the only document that is not empty."""
+        roots: list[Node] = []
+        for event in self._events:
+            if _is(event, "DocumentStart") and (root := self._node(next(self._events), 0)).value != "":
+                if roots:
+                    raise Unreadable("a second YAML document begins here: import each from its own file", root.line)
+                roots.append(root)
+        return roots[0] if roots else Node({})
+
+    def _node(self, event: Any, depth: int) -> Node:
+        line, before = event.start_mark.line + 1, self._nodes
+        if _is(event, "Alias"):
+            if event.anchor not in self._anchors:
+                raise Unreadable(f"the alias *{event.anchor} is recursive or undefined; quote it if it is text", line)
+            node, nodes = self._anchors[event.anchor]
+            self._count(nodes, line)
+            return node._replace(line=line)
+        if depth > NESTING_MAX:
+            raise Unreadable(_TOO_DEEP, line)
+        if event.tag not in _HARMLESS_TAGS:
+            tag = event.tag.replace("tag:yaml.org,2002:", "!!")
+            raise Unreadable(f"the tag {tag} is not supported: remove it, or quote it if it is text", line)
+        if event.tag == "!" and _is(event, "Scalar") and not event.style:  # as in `check: ! grep x`
+            raise Unreadable("YAML drops a ! before a value: quote the value", line)
+        self._count(1, line)
+        self._anchors.pop(event.anchor, None)
+        if _is(event, "Scalar"):
+            node = Node(event.value, line)
+        elif _is(event, "SequenceStart"):
+            node = Node([self._node(first, depth + 1) for first in self._until("SequenceEnd")], line)
+        else:
+            node = Node(self._mapping(depth + 1), line)
+        if event.anchor is not None:
+            self._anchors[event.anchor] = node, self._nodes - before
+        return node
+
+    def _mapping(self, depth: int) -> dict[str, Node]:
+        own: dict[str, Node] = {}
+        merged: dict[str, Node] = {}
+        for event in self._until("MappingEnd"):
+            name, line = self._node(event, depth)
+            if not isinstance(name, str):
+                raise Unreadable("a name must be text, not a list or a mapping; quote a value such as {{ x }}", line)
+            if name.startswith("\xa0"):
+                raise Unreadable("YAML must be indented with ordinary spaces", line)
+            if name in own:
+                raise Unreadable(f"the name {name!r} occurs twice in one mapping", line)
+            value = self._node(next(self._events), depth)
+            if name != "<<" or not _is(event, "Scalar") or event.style:
+                own[name] = value
+                continue
+            sources = value.value if isinstance(value.value, list) else [value]
+            if merged or not all(isinstance(source.value, dict) for source in sources):
+                raise Unreadable("a mapping may have one <<, whose value is a mapping or a list of mappings", line)
+            for source in reversed(sources):  # the first takes precedence
+                assert isinstance(source.value, dict)
+                merged |= source.value
+        return merged | own
+
+    def _until(self, end: str) -> Iterator[Any]:
+        while not _is(event := next(self._events), end):
+            yield event
+
+    def _count(self, nodes: int, line: int) -> None:
+        self._nodes += nodes
+        if self._nodes > NODES_MAX:
+            raise Unreadable(f"with its aliases expanded, the document has more than {NODES_MAX:,} nodes", line)
+
+
+def _is(event: yaml.Event, kind: str) -> bool:
+    return type(event).__name__ == f"{kind}Event"
+
+
+class _Flattener:
+    """Makes the records of one document. Aliases and long names multiply its size, so it counts what it makes."""
+
+    def __init__(self) -> None:
+        self._keys: set[str] = set()
+        self._size_bytes = 0
+
+    def records(self, root: Node) -> Iterator[Record]:
+        if not isinstance(root.value, dict):
+            raise Unreadable("the document must be a mapping of names to values, as in `name: value`", root.line)
+        return self._table(root.value, "", 1)
+
+    def _table(self, table: dict[str, Node], path: str, depth: int) -> Iterator[Record]:
+        for name, node in table.items():
+            key = path + name
+            self._charge(key, node, depth)
+            if isinstance(node.value, dict) and node.value:
+                yield from self._table(node.value, f"{key}/", depth + 1)
+                continue
+            if key in self._keys:
+                raise Unreadable(f"two names give the same key {key!r}: rename one", node.line)
+            self._keys.add(key)
+            value = self._plain(node, depth)
+            yield pair_record(
+                key, value if isinstance(value, str) else json.dumps(value, ensure_ascii=False), node.line
+            )
+
+    def _plain(self, node: Node, depth: int) -> object:
+        value = node.value
+        self._charge(
+            value if isinstance(value, str) else "".join(value) if isinstance(value, dict) else "", node, depth
+        )
+        if isinstance(value, dict):
+            return {name: self._plain(child, depth + 1) for name, child in value.items()}
+        return value if isinstance(value, str) else [self._plain(child, depth + 1) for child in value]
+
+    def _charge(self, text: str, node: Node, depth: int) -> None:
+        self._size_bytes += len(text.encode(errors="replace"))
+        if depth > NESTING_MAX:
+            raise Unreadable(_TOO_DEEP, node.line)
+        if self._size_bytes > EXPANDED_BYTES_MAX:
+            raise Unreadable(f"the document expands to more than {EXPANDED_BYTES_MAX >> 20} MiB", node.line)
