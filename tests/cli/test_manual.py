@@ -105,6 +105,37 @@ def test_the_commands_print_what_the_pages_show(home: Home, pages: str) -> None:
         assert agrees(shown, printed), f"$ {command}\n{printed}instead of\n{shown}"
 
 
+@pytest.fixture
+def two_clusters(shared_cluster: Cluster, raftkv_cluster, tmp_path: Path) -> Home:
+    """A home whose default cluster is the shared one, and which has a context `standby`."""
+    home, settings = Home(tmp_path), tmp_path / "config.toml"
+    settings.write_text(f'[contexts.standby]\ncontrollers = "{",".join(raftkv_cluster.controllers)}"\n')
+    home.environment |= {
+        "RAFTKV_CONTROLLERS": shared_cluster.addresses,
+        "RAFTKV_CONFIG": str(settings),
+        "RAFTKV_TIMEOUT": str(HANG_S),
+    }
+    return home
+
+
+def test_the_recipes_print_what_the_page_shows(two_clusters: Home) -> None:
+    chosen = [step for block in blocks("docs/recipes.md", "console") for step in steps(block)]
+    assert len(chosen) >= 15
+    for command, shown in chosen:
+        printed = two_clusters.run(command)
+        assert agrees(shown, printed), f"$ {command}\n{printed}instead of\n{shown}"
+
+
+@pytest.mark.skipif(not shutil.which("jq"), reason="needs jq")
+def test_the_recipe_for_sh_loses_no_concurrent_update(two_clusters: Home) -> None:
+    (script,) = blocks("docs/recipes.md", "sh")
+    (two_clusters.folder / "update").write_text(script.text)
+    assert two_clusters.run("sh update > /dev/null 2>&1; echo $?") == "4\n"
+    two_clusters.run("""raftkv-kv put limits '{"workers": 1}'""")
+    codes = two_clusters.run("for _ in 1 2 3; do (sh update > /dev/null 2>&1; echo $?) & done; wait")
+    assert (codes, two_clusters.run("raftkv-kv get limits | cat")) == ("0\n" * 3, '{"workers":4}\n')
+
+
 def _redis_port(home: Home) -> str:
     found = re.search(r'"redis": "127\.0\.0\.1:(\d+)"', home.run("raftkv local status -o json"))
     return found[1] if found else ""
