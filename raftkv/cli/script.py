@@ -290,8 +290,10 @@ class Script:
         if self._session.transaction is None:
             return
         txid = self._session.transaction.txid.hex()
+        cause = self._session.transaction_failure
         await self._session.end_transaction()
-        note(f"{self._table.program}: transaction {txid} was still open at the end: aborted, nothing was written")
+        what = f"was aborted, because {cause};" if cause else "was still open at the end: aborted,"
+        note(f"{self._table.program}: transaction {txid} {what} nothing was written")
         if self._code is ExitCode.DONE:
             self._code = ExitCode.USAGE
 

@@ -27,7 +27,7 @@ VALID = {
     "raftkv-kv": [
         "put a v", "append a v", "incr a 1", "delete a", "delete --prefix p: --yes", "cas a 1 2", "expire a 1h",
         "persist a", "import pairs.csv", "commit", f"txn resolve {'0' * 32}", "lock l -- true", "elect l v -- true",
-        "keep l v -- true",
+        "keep l v -- true", "edit a", "cp a b", "mv p: q: --recursive", "import pairs.csv --prefix p: --prune --yes",
     ],
     "raftkv-ctl": [
         "init", "scale 1", "drain node", "decommission node", "repair on", f"join 2:{NOBODY}", "leave 2", "move 0 1",
@@ -43,7 +43,8 @@ VALID = {
 }  # fmt: skip
 """Valid lines with all their arguments. Each row changes one word of such a line, or adds an option."""
 READ_ONLY = {
-    "raftkv-kv": "get show exists where ls scan count watch ttl export begin abort locks help ping version exit",
+    "raftkv-kv": "get show exists where ls scan count watch ttl export tree diff begin abort locks "
+    "help ping version exit",
     "raftkv-ctl": "nodes wait plan query status top events shards verify backups txns hot slow clients users "
     "help ping version exit",
     "raftkv": "health status demo top completion sim check",
@@ -101,6 +102,7 @@ def kv(tmp_path, monkeypatch):
     Path("pairs.csv").write_text("key,value\na,imported\n")
     monkeypatch.setenv("RAFTKV_CONFIG", str(tmp_path / "config.toml"))
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    monkeypatch.setenv("VISUAL", "sh -c 'echo edited > $0'")
     for variable in ("RAFTKV_DATA_DIR", "RAFTKV_CONTROLLERS"):
         monkeypatch.delenv(variable, raising=False)
 

@@ -180,7 +180,7 @@ def request_of_general_path(arguments: Sequence[str]) -> tuple[Any, ...]:
     async def get(client: RaftKV, key: bytes) -> None:
         requests.append(("get", key, []))
 
-    async def incr(client: RaftKV, key: bytes, by: int, ttl_s: None) -> int:
+    async def incr(client: RaftKV, key: bytes, by: int, ttl_s: None, max_ttl_s: None) -> int:
         return int(await write(client, *writes.incr(key, by, ttl_s)))
 
     async def write(client: RaftKV, name: str, command: KeyWrite, result_type: type) -> Any:

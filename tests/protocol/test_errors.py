@@ -106,6 +106,7 @@ def test_only_logged_refusals_are_final_and_only_unknown_fates_indefinite() -> N
     logged = {
         errors.CasMismatch,
         errors.VersionMismatch,
+        errors.TargetExists,
         errors.BadCounter,
         errors.WrongType,
         errors.Conflict,

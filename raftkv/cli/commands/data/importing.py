@@ -199,7 +199,7 @@ def _summary(run: Import) -> str:
 
 IMPORT: Command = Command(
     "Import",
-    "load keys and values from a file, a directory, or - (stdin)",
+    "load keys from a file, a directory or - (stdin)",
     import_file,
     (Argument("PATH", completes="files"),),
     (
