@@ -16,7 +16,10 @@ KNOW_EACH_OTHER = {
         "raft.replication", "raft.snapshots", "raft.state", "raft.transfer",
     ),
     "a shard has its locks, and they are loaded from its rows": ("machines.group.locks", "machines.group.shards"),
-    "a client makes snapshots, which run its own reads against a pinned state": ("client.kv", "client.snapshots"),
+    "a client makes snapshots, which run its reads against a pinned state, and copies, which use its transactions": (
+        "client.attempts", "client.collections", "client.kv", "client.ranges.comparing", "client.ranges.copying",
+        "client.ranges.deleting", "client.snapshots", "client.transactions", "client.txn.replacing",
+    ),
     "a simulated loop has its network's sockets, and they call back on the loop": ("sim.loop", "sim.network"),
     "a simulated cluster has its authentication, integrity, queue and watch workloads, which inspect its daemons": (
         "sim.auth.admin", "sim.auth.impostor", "sim.auth.probers", "sim.auth.revocations", "sim.auth.workload",

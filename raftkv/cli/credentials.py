@@ -7,11 +7,12 @@ import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.cli.config_file import by_parameter, in_context
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.session import NO_CONTROLLERS
+from raftkv.cli.session import NO_CONTROLLERS, TIMEOUT_S_DEFAULT, SdkConnector, Session
 from raftkv.cli.slips import check_selection, warn
 from raftkv.cli.tls_files import client_tls
 from raftkv.client.access import Access, is_rereadable, rotatable
@@ -83,26 +84,23 @@ def click_target() -> Target:
     return Target(controllers, settings["timeout_s"], access, arguments, settings.get("output", "plain"))
 
 
-class ContextAccess(NamedTuple):
-    """A context's settings, and how to log in to its cluster. `arguments` are for an SDK client."""
+def context_session(session: Session, name: str) -> Session:
+    """Return a new session for a context of the settings file, which the caller must close. Raise UsageError.
 
-    table: Mapping[str, Any]
-    access: Access
-    arguments: dict[str, Any]
-
-
-def context_access(config: SettingsFile, name: str, *, may_read_stdin: bool) -> ContextAccess:
-    """Resolve a context without any option or variable, while the event loop runs. Raise UsageError."""
+    It has only the context's controllers, TLS files and credentials, never those of `session`. A missing password is
+    prompted for. No server is contacted.
+    """
+    config = session.settings_file()
     if not name:
         raise UsageError(f"the context's name is empty; the settings file has {', '.join(config.contexts) or 'none'}")
     _, table = in_context(config, name, {})
     access = select_access(table["controllers"], {}, {}, table)
-    if not may_read_stdin and reads_stdin(access):
+    if not session.one_shot and reads_stdin(access):
         raise UsageError(f"context {name!r} reads a secret or TLS file from standard input, which has the commands")
     # The loop's handler of Ctrl-C can't run while the password prompt blocks the loop.
     handler = signal.signal(signal.SIGINT, signal.default_int_handler) if access.lacks_password else None
     try:
-        return ContextAccess(table, access, client_arguments(access, name))
+        arguments = client_arguments(access, name)
     except KeyboardInterrupt:
         raise UsageError(f"context {name!r}: no password was entered") from None
     except UsageError as error:
@@ -110,6 +108,18 @@ def context_access(config: SettingsFile, name: str, *, may_read_stdin: bool) -> 
     finally:
         if handler is not None:
             signal.signal(signal.SIGINT, handler)
+    settings = replace(
+        session.settings,
+        controllers=table["controllers"],
+        timeout_s=session.settings.explicit_timeout_s or table.get("timeout", TIMEOUT_S_DEFAULT),
+        tls_cert=access.tls[0],
+        tls_ca=access.tls[2],
+        context=name,
+        is_protected=table.get("protected", False),
+    )
+    other = Session(settings, SdkConnector(**arguments), config)
+    other.one_shot = session.one_shot
+    return other
 
 
 def client_arguments(access: Access, context: str = "") -> dict[str, Any]:

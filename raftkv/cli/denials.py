@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from raftkv.cli.command_table import Call
-from raftkv.protocol.errors import Denied
+from raftkv.protocol.errors import Denied, show
 
 _WEAKER = re.compile(r"(.*?' has no )(read|monitor) permission(.*)")
 
@@ -22,6 +22,10 @@ def for_command(call: Call, error: BaseException) -> BaseException:
     if match is None or not writes or name == "Commit" or call.options.get("dry_run"):
         return error
     user, weaker, where = match.groups()
+    if name == "Cp" and not where.startswith(
+        f" on {show(call.words[1])}"[: -1 if call.options.get("recursive") else None]
+    ):
+        return error  # the source is only read
     if name == "Restore" and not call.options.keys() & {"only", "key", "shards"}:
         return Denied(f"{user}admin permission")
     needed = "write" if weaker == "read" else "backup" if name in ("Backup", "Verify") else "admin"

@@ -10,7 +10,7 @@ import asyncio
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 from raftkv.cli.exit_codes import UsageError, one_line
@@ -244,29 +244,6 @@ class Session:
         if self._file is None or not self._file.contexts or is_rereadable(self._file.path or ""):
             self._file = load(os.environ)
         return self._file
-
-    def in_context(self, name: str) -> Session:
-        """Return a new session for a context of the settings file, which the caller must close. Raises UsageError.
-
-        It has only the context's controllers, TLS files and credentials, never this session's. A missing password is
-        prompted for. No server is contacted.
-        """
-        from raftkv.cli.credentials import context_access
-
-        file = self.settings_file()
-        table, access, arguments = context_access(file, name, may_read_stdin=self.one_shot)
-        settings = replace(
-            self.settings,
-            controllers=table["controllers"],
-            timeout_s=self.settings.explicit_timeout_s or table.get("timeout", TIMEOUT_S_DEFAULT),
-            tls_cert=access.tls[0],
-            tls_ca=access.tls[2],
-            context=name,
-            is_protected=table.get("protected", False),
-        )
-        other = Session(settings, SdkConnector(**arguments), file)
-        other.one_shot = self.one_shot
-        return other
 
     # ---- the transaction that Begin has opened
 

@@ -84,7 +84,7 @@ class Collection(Value):
     def of(cls, kind: int, chunks: list[list[Any]], ttl_s: float | None) -> Collection:
         """Return a collection that is not stored yet."""
         made = cls(b"", 0)
-        made.kind, made.chunks, made.ttl_s = kind, chunks, ttl_s
+        made.kind, made.chunks, made.ttl_s, made._read_s = kind, chunks, ttl_s, time.time()
         return made
 
     @property

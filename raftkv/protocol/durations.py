@@ -53,7 +53,7 @@ def _seconds(text: str, bare_s: float) -> float:
                 return float(text.removesuffix(suffix)) * unit_s
             except ValueError:
                 break
-    text = " ".join(text.split()) if len(text) <= _CHARS_MAX else ""
+    text = " ".join(text.split()).removeprefix("up ") if len(text) <= _CHARS_MAX else ""
     if text.startswith(("P", "p")):  # ISO 8601, where M means months before the T
         date, _, time = text[1:].lower().replace(",", ".").partition("t")
         text = date.replace("m", "mo") + time

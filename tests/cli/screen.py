@@ -38,6 +38,7 @@ class Screen:
             env=clean_environment(**{"TERM": "xterm-256color", **environment}),
             cwd=cwd and str(cwd),
             encoding="utf-8",
+            codec_errors="replace",
             dimensions=(lines, columns),
         )
 

@@ -6,7 +6,7 @@ import click
 import pytest
 
 from raftkv.cli import programs, quick
-from raftkv.cli.credentials import click_target
+from raftkv.cli.credentials import click_target, context_session
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.main import _root
 from raftkv.cli.top.screen import top
@@ -156,7 +156,7 @@ def test_session_in_context_equals_the_option_and_inherits_no_credentials(first,
     session = session_of([*first, *shared], monkeypatch)
     for variable, text in FOREIGN.items():
         monkeypatch.setenv(f"RAFTKV_{variable}", text)
-    other, expected = session.in_context(name), session_of(["--context", name, *shared], monkeypatch)
+    other, expected = context_session(session, name), session_of(["--context", name, *shared], monkeypatch)
     assert other.settings == expected.settings
     assert other._connector._arguments == expected._connector._arguments
 
@@ -164,4 +164,4 @@ def test_session_in_context_equals_the_option_and_inherits_no_credentials(first,
 @pytest.mark.parametrize("name", ["", "nope"])
 def test_session_in_unknown_context_lists_the_contexts(name, monkeypatch):
     with pytest.raises(UsageError, match="has open, prod"):
-        session_of([], monkeypatch).in_context(name)
+        context_session(session_of([], monkeypatch), name)

@@ -106,7 +106,7 @@ def test_the_commands_print_what_the_pages_show(home: Home, pages: str) -> None:
 
 
 @pytest.fixture
-def two_clusters(shared_cluster: Cluster, raftkv_cluster, tmp_path: Path) -> Home:
+def two_clusters(shared_cluster: Cluster, raftkv_cluster, tmp_path: Path) -> Iterator[Home]:
     """A home whose default cluster is the shared one, and which has a context `standby`."""
     home, settings = Home(tmp_path), tmp_path / "config.toml"
     settings.write_text(f'[contexts.standby]\ncontrollers = "{",".join(raftkv_cluster.controllers)}"\n')
@@ -115,7 +115,8 @@ def two_clusters(shared_cluster: Cluster, raftkv_cluster, tmp_path: Path) -> Hom
         "RAFTKV_CONFIG": str(settings),
         "RAFTKV_TIMEOUT": str(HANG_S),
     }
-    return home
+    yield home
+    assert home.run("raftkv-kv delete --all --yes > /dev/null") == ""
 
 
 def test_the_recipes_print_what_the_page_shows(two_clusters: Home) -> None:

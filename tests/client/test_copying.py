@@ -125,10 +125,10 @@ def test_a_copy_beyond_the_limits_adds_no_write_and_names_batches(blocking):
 def test_a_collection_beyond_the_limits_is_named(blocking, other, batches):
     for _ in range(3):
         other.rpush("a/huge", *[b"x" * VALUE_BYTES_MAX] * 3)
-    with pytest.raises(raftkv.TooLarge, match="'a/huge'") as raised:
+    blocking.put_many({"a/a": "1", "a/z": "2"})
+    with pytest.raises(raftkv.TooLarge, match=r"'a/huge'.*export --format jsonl"):
         blocking.move("a/", "b/", recursive=True, batches=batches)
-    assert ("batches=True" in str(raised.value)) is not batches
-    assert other.keys() == [b"a/huge"]
+    assert sorted(other.keys()) == ([b"a/huge", b"b/a", b"b/z"] if batches else [b"a/a", b"a/huge", b"a/z"])
 
 
 @pytest.mark.parametrize("batches", [False, True])

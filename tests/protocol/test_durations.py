@@ -16,7 +16,7 @@ SPELLINGS = {
     5_400: "5400|5400s|5.4e3|5_400|+5400| 5400 |5400 s|5400000ms|5.4e6ms|90m|1.5h|1h30m0s|1h 30min|1 h 30 min|1H30m|"
     "90 Minutes|1 hour and 30 minutes|1 hr, 30 mins|PT1H30M|pt1,5h|P0DT1H30M0S|1:30:00|01:30:00.000|1h\xa030m",
     93_600: "1d2h|1d02h|1 day, 2:00:00|1 day 02:00:00|1 days 02:00:00|1-02:00:00|26:00:00|P1DT2H",
-    1_209_600: "2w|2 weeks|P2W|1w7d|1 week, 7 days",
+    1_209_600: "2w|2 weeks|P2W|1w7d|1 week, 7 days|up 2 weeks",
     0.00025: "250us|250\N{MICRO SIGN}s|250\N{GREEK SMALL LETTER MU}s|250000ns|.25ms|250 usec|0:00:00.000250",
 }
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 
-from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.files.records import NO_NEWLINE, Record, Unreadable
 from raftkv.cli.lines import LineBuffer, LineTooLong
 from raftkv.cli.words import WordError, escape_exactly, show_word, unescape
 
@@ -167,9 +167,7 @@ class LineRecords:
         if self._is_text and begins_text(line):
             _check_header(line)
             return None
-        remark = (
-            "" if line.endswith(b"\n") else "no trailing newline: if the file was truncated, this value is incomplete"
-        )
+        remark = "" if line.endswith(b"\n") else NO_NEWLINE
         if remark and self._is_export:
             raise Unreadable("the export is truncated: this line has no newline; copy the file again, or add one")
         fields = line.removesuffix(b"\n").removesuffix(b"\r")

@@ -25,6 +25,7 @@ LINKED_ENTRIES_MAX = 20_000
 """Links to directories can multiply a small tree without forming a loop."""
 FILES_PER_STEP = 256
 GIT = b".git"
+UNFINISHED = ".raftkv-export-"
 
 
 class _Entry(NamedTuple):
@@ -135,6 +136,8 @@ class Directory:
         is_volume = any(child.name == b"..data" and child.is_symlink() for child in children)
         path, parents = directory.key + b"/" if directory.key else b"", (*directory.parents, directory.path)
         for child in children:
+            if child.name.startswith(UNFINISHED.encode()):
+                raise Unreadable(f"{printable(child.name)} is left from an export that didn't finish: export again")
             if child.name == GIT:
                 self._skipped.add(".git")
             elif is_volume and child.name.startswith(b".."):
@@ -178,9 +181,12 @@ class DirectoryWriter:
         self._path = path
         self._is_new = not path.exists()
         path.mkdir(parents=True, exist_ok=True)
-        if any(child.name != ".git" for child in path.iterdir()):
-            raise FileExistsError(0, "it is not empty, and Export never overwrites files: use a new directory")
-        self._staging = tempfile.TemporaryDirectory(prefix=".raftkv-export-", dir=path)
+        if found := next((child.name for child in path.iterdir() if child.name != ".git"), ""):
+            name = printable(os.fsencode(found))
+            raise FileExistsError(
+                0, f"it is not empty ({name}), and Export never overwrites files: use a new directory"
+            )
+        self._staging = tempfile.TemporaryDirectory(prefix=UNFINISHED, dir=path)
         self._parents: list[str] = []  # of the previous file; in key order, no directory is entered twice
 
     def add(self, name: bytes, value: bytes, expires_ms: int | None = None) -> bytes:

@@ -18,6 +18,7 @@ from raftkv.cli.files.documents import DOCUMENTS, DocumentRecords
 from raftkv.cli.files.encodings import RAW
 from raftkv.cli.files.recognition import FirstPart, Stated, is_recognisable, needs_more_rows, recognise
 from raftkv.cli.files.records import Record, RecordReader, Unreadable
+from raftkv.cli.files.tables import TableRecords
 from raftkv.cli.lines import CHUNK_BYTES, LINE_BYTES_MAX, Input
 
 FIRST_PART_BYTES = 1 << 20
@@ -89,8 +90,10 @@ class PairFile:
             self._reader, self.how = await recognise(part, self._stated, self._from_line, whole)
             text, self._rest = part.text[: 2 * FIRST_PART_BYTES], part.text[2 * FIRST_PART_BYTES :]
             self._first = list(self._records(text))
-        except Unreadable:
+        except Unreadable as refusal:
             if self._named is None:
+                if form := self._document_form(part):
+                    raise Unreadable(f"{refusal}; --format {form} can read this file", refusal.line) from None
                 raise
             try:
                 await self._open_document(self._named, part.text)
@@ -99,6 +102,13 @@ class PairFile:
         else:
             if self._named is not None:
                 self._report_name(self._named, part, self._first)
+            elif self._is_strict and type(self._reader) is TableRecords and (form := self._document_form(part)):
+                raise Unreadable(f"the file can be read as csv and as {form}: specify --format")
+
+    def _document_form(self, part: FirstPart) -> str | None:
+        """Return a format of configuration files that can read the text, unless the user has stated another."""
+        is_stated = self._stated.form or self._stated.is_table
+        return None if is_stated else next((form for form in DOCUMENTS if _pairs_as(form, part)), None)
 
     async def _open_document(self, form: str, text: bytes) -> None:
         if self._stated.is_table:
@@ -114,12 +124,7 @@ class PairFile:
 
     def _report_name(self, named: str, part: FirstPart, detected: list[Record]) -> None:
         """Tell the user that the file is not read as its name suggests, unless that would give the same pairs."""
-        document = DocumentRecords(named)
-        pairs = None
-        with suppress(Unreadable):
-            document.feed(part.text if part.is_whole else part.text[: part.text.rfind(b"\n") + 1])
-            pairs = [record[:2] for record in document.end()]
-        if pairs == [record[:2] for record in detected]:
+        if _pairs_as(named, part) == [record[:2] for record in detected]:
             return
         if self._is_strict:
             raise Unreadable(f"the file is named like {named}, but reads as {self.how.split(';')[0]}: specify --format")
@@ -216,3 +221,13 @@ async def _verify(decompressor: Decompressor, data: bytes, read: Read) -> None:
 async def _parts(content: Content) -> AsyncIterator[bytes]:
     while text := await content.read():
         yield text
+
+
+def _pairs_as(form: str, part: FirstPart) -> list[tuple[bytes, bytes | None]] | None:
+    """Return the pairs in the complete lines of a configuration file; None if they aren't valid in this format."""
+    document = DocumentRecords(form)
+    try:
+        document.feed(part.text if part.is_whole else part.text[: part.text.rfind(b"\n") + 1])
+        return [record[:2] for record in document.end()]
+    except Unreadable:
+        return None

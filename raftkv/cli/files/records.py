@@ -12,6 +12,7 @@ from raftkv.machines.collections.operations import STREAM
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 EXPIRES = "expires_unix_ms"
+NO_NEWLINE = "no trailing newline: if the file was truncated, this value is incomplete"
 NO_VALUE = "skipped: the value is null"
 
 

@@ -18,7 +18,7 @@ from raftkv.client.settings import local_data_dir
 from raftkv.protocol.addresses import split_address
 
 STOPPED = "the local cluster is stopped; start it with `raftkv local up`"
-_DIRECTORY_VARIABLES = (b"RAFTKV_DATA_DIR=", b"XDG_DATA_HOME=", b"HOME=")
+_DIRECTORY_VARIABLES = (b"RAFTKV_DATA_DIR", b"XDG_DATA_HOME", b"HOME")
 
 
 def refuse_if_stopped(controllers: Sequence[str]) -> None:
@@ -57,10 +57,9 @@ def _is_starting(data_dir: Path) -> bool:
     """Whether a `raftkv local` command works on the directory, or is about to, as after `raftkv local up &`."""
     for process in Path("/proc").glob("[0-9]*"):
         words = command_line(int(process.name))
-        if "local" in words and Path(words[words.index("local") - 1]).name == "raftkv":
-            own, other = (_directory_variables(each) for each in (Path("/proc/self"), process))
-            if own == other or any(word.endswith(str(data_dir)) for word in words):
-                return True
+        is_local = "local" in words and Path(words[words.index("local") - 1]).name == "raftkv"
+        if is_local and (_has_same_directory(process) or any(word.endswith(str(data_dir)) for word in words)):
+            return True
     try:
         with (data_dir / LOCK_FILE).open() as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -69,13 +68,12 @@ def _is_starting(data_dir: Path) -> bool:
     return False
 
 
-def _directory_variables(process: Path) -> set[bytes]:
+def _has_same_directory(process: Path) -> bool:
     try:
-        return {
-            each for each in (process / "environ").read_bytes().split(b"\0") if each.startswith(_DIRECTORY_VARIABLES)
-        }
+        variables = dict(each.partition(b"=")[::2] for each in (process / "environ").read_bytes().split(b"\0"))
     except OSError:  # it has ended, or belongs to another user
-        return set()
+        return False
+    return all(variables.get(name) == os.environb.get(name) for name in _DIRECTORY_VARIABLES)
 
 
 def _is_refused(address: str) -> bool:

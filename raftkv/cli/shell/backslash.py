@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTransaction, parse_count
 from raftkv.cli.commands.data.editing import EDIT, edit_value
+from raftkv.cli.credentials import context_session
 from raftkv.cli.exit_codes import LocalFailure, UsageError, one_line
 from raftkv.cli.help import help_text, overview
 from raftkv.cli.local.stopped import refuse_if_stopped
@@ -192,7 +193,7 @@ async def connect(interpreter: Interpreter, session: Session, call: Call) -> Res
     if session.in_transaction:
         raise UsageError(f"{call}: not allowed inside a transaction; Commit or Abort it first")
     is_first = call.words == (b"-",) and not call.quoted[0]
-    other = interpreter.first_session if is_first else session.in_context(os.fsdecode(call.words[0]))
+    other = interpreter.first_session if is_first else context_session(session, os.fsdecode(call.words[0]))
     if other is not session:
         try:
             if other.settings.controllers:

@@ -17,7 +17,7 @@ from raftkv.client.collections import Collections
 from raftkv.client.ranges.comparing import Match, Side, is_equal, matches
 from raftkv.client.ranges.groups import Pair
 from raftkv.client.ranges.scan import Tally, key_range
-from raftkv.client.txn.replacing import collections_of, replace, with_elements
+from raftkv.client.txn.replacing import BY_EXPORT, collections_of, replace, with_elements
 from raftkv.client.txn.scanned import ScanOptions
 from raftkv.client.values import Collection, Value, as_key
 from raftkv.protocol.errors import BadRequest, Conflict, TargetExists, TooLarge, show
@@ -85,7 +85,8 @@ class Copy(NamedTuple):
                 if own == self._own_writes(txn):  # else another task has written one of the keys meanwhile
                     return self._write(txn, values, dry_run)
         except TooLarge as error:
-            error.advice = IN_BATCHES if self.recursive and error.what != "the key" else ""
+            if error.advice != BY_EXPORT:
+                error.advice = IN_BATCHES if self.recursive and error.what != "the key" else ""
             raise
 
     def _own_writes(self, txn: Transaction) -> dict[bytes, object]:
@@ -123,6 +124,7 @@ class BatchedCopy:
         self._call = kv._cluster.call("move" if copy.moves else "copy", is_write=True)
         self._bulk = BulkWrite(self._call.name)
         self._tally = Tally(progress)
+        self._too_large: TooLarge | None = None
 
     @property
     def has_begun(self) -> bool:
@@ -144,7 +146,10 @@ class BatchedCopy:
                         raise TargetExists(match.new.version, copy.target + match.name)
 
     async def run(self) -> int:
-        """Return how many keys were written. A target that exists at the start is refused before any write."""
+        """Return how many keys were written. A target that exists at the start is refused before any write.
+
+        A key that no transaction can write stays behind, and raises TooLarge after all others are written.
+        """
         copy = self._copy
         if not copy.overwrite and [key async for key, _ in self._kv.scan(copy.target, limit=1, keys_only=True)]:
             async for _ in self.steps():
@@ -165,6 +170,8 @@ class BatchedCopy:
                 for task in running:
                     task.cancel()
                 await asyncio.gather(*running, return_exceptions=True)
+        if self._too_large is not None:
+            raise self._too_large
         return self._tally.total
 
     async def _copy_batch(self, batch: list[Pair]) -> None:
@@ -179,9 +186,10 @@ class BatchedCopy:
 
         try:
             count = await self._bulk.step(lambda: self._kv.run_transaction(body))
-        except TooLarge:
+        except TooLarge as error:
             if len(batch) == 1:
-                raise
+                self._too_large = self._too_large or error
+                return
             await self._copy_batch(batch[: len(batch) // 2])
             await self._copy_batch(batch[len(batch) // 2 :])
         else:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 ELEMENTS_MAX = WORK_BYTES_MAX // ELEMENT_WORK_BYTES
 """A field and its value count as two elements, and so do a member and its score."""
+BY_EXPORT = "no transaction can write a collection of this size: use raftkv-kv's `export --format jsonl` and `import`"
 
 
 class _Reader(RaftKV):
@@ -43,14 +44,14 @@ async def with_elements(txn: Transaction, values: Mapping[bytes, Value]) -> dict
     loaded, elements, size_bytes = dict(values), 0, 0
     for key, found in values.items():
         if type(found) is Collection:
-            chunks = []
+            chunks, is_alone = [], not elements
             async for chunk in collections_of(txn).chunks(key, found):
                 chunks.append(chunk)
                 elements, size_bytes = elements + len(chunk), size_bytes + len(op.encode_operations([chunk]))
                 if elements > ELEMENTS_MAX:
-                    raise TooLarge(f"the number of elements to copy, with {show(key)},", ELEMENTS_MAX)
+                    raise _too_large(f"the number of elements to copy, with {show(key)},", ELEMENTS_MAX, is_alone)
                 if size_bytes > TXN_BYTES_MAX:
-                    raise TooLarge(f"the transaction, with {show(key)},", TXN_BYTES_MAX)
+                    raise _too_large(f"the transaction, with {show(key)},", TXN_BYTES_MAX, is_alone)
             loaded[key] = Collection.of(found.kind, chunks, found.ttl_s)
     return loaded
 
@@ -86,11 +87,19 @@ def _item(key: bytes, found: Value | None, budget: Budget) -> WireItem:
     try:
         replies = [editor.apply(operation, budget) for operation in operations]
     except TooLarge:
-        raise TooLarge(f"the number of elements to write, with {show(key)},", ELEMENTS_MAX) from None
+        raise _too_large(f"the number of elements to write, with {show(key)},", ELEMENTS_MAX, not spent_bytes) from None
     if any(type(reply) is str for reply in replies):
         raise BadRequest(f"the elements of {show(key)} are not a valid {found.type_name}")
     found.work_bytes = budget.work_bytes - spent_bytes
-    return [op.encode_operations(operations), digest_of(replies)]
+    if len(encoded := op.encode_operations(operations)) > TXN_BYTES_MAX:
+        raise _too_large(f"the transaction, with {show(key)},", TXN_BYTES_MAX, is_alone=True)
+    return [encoded, digest_of(replies)]
+
+
+def _too_large(what: str, limit: int, is_alone: bool) -> TooLarge:
+    error = TooLarge(what, limit)
+    error.advice = BY_EXPORT if is_alone else ""
+    return error
 
 
 def _no_page(number: int, siblings: list[int]) -> NoReturn:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.cli.command_table import parse
+from raftkv.cli.files.recognition import FORMATS
 from raftkv.cli.programs import command_table
 from raftkv.cli.shell.completion import candidates
 from raftkv.cli.shell.known import KEY_BYTES_MAX, KEYS_MAX, Known
@@ -61,7 +62,7 @@ def texts(line: str, program: str = "kv", *, asked: bool = True) -> list[str]:
         ("get k -o J", ["json"]),
         ("get k --output=t", ["table"]),
         ("put k v ", ["--if-version", "--ttl", "--keep-ttl", "--output", "--timeout"]),
-        ("import x --format ", ["tsv", "text", "jsonl", "json", "csv", "scan", "etcd", "consul", "env", "toml", "yaml"]),
+        ("import x --format ", list(FORMATS)),
         ("txn ", ["status", "resolve"]),
         ("txn status ", ["0a" * 16]),
         ("help c", ["cas", "commit", "count", "cp"]),

@@ -97,7 +97,7 @@ def test_every_command_is_refused_until_rollback(tmp_path: Path) -> None:
         sent = list(rig.fakes.kv_client.order)
         for command in rig.shell.table.commands:
             if command.in_transaction is InTransaction.PART:
-                line = command.name + " 1" * max(1, sum(each.required for each in command.arguments))
+                line = f"{command.name} {' '.join('123'[: max(1, sum(each.required for each in command.arguments))])}"
                 assert "Incr a failed" in (await rig.ask(line, ABORTED))[0]
         assert rig.fakes.kv_client.order == sent
         assert await rig.ask("rollback") == ["OK"]

@@ -421,6 +421,9 @@ def test_a_value_in_the_editor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
         said = "".join(await rig.ask("\\e k")).replace(" ", "")  # the screen breaks lines where it will
         assert "exitedwithstatus1:nothingwaschanged" in said
         assert client.data[b"k"].value == b"old"
+        (kept,) = files.iterdir()
+        assert kept.read_bytes() == b"new"
+        kept.unlink()
         (tmp_path / "editor.fail").unlink()
         txn = "raftkv-kv c:1 (txn: {})>"
         await rig.ask("begin", txn.format(0))

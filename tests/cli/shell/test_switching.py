@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli import session
+from raftkv.cli import credentials
 from raftkv.protocol.errors import NotAuthenticated
 from tests.cli.fakes import Fakes
 from tests.cli.screen import Screen
@@ -24,7 +24,7 @@ def prod(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Fakes:
     monkeypatch.setenv("RAFTKV_CONTEXT", "")  # so that a value that the shell sets is undone
     monkeypatch.delenv("RAFTKV_CONTEXT")
     fakes = Fakes()
-    monkeypatch.setattr(session, "SdkConnector", lambda **_: fakes)
+    monkeypatch.setattr(credentials, "SdkConnector", lambda **_: fakes)
     return fakes
 
 

@@ -52,10 +52,12 @@ async def _snapshot(stack: AsyncExitStack, session: Session, call: Call) -> Coll
 
 
 async def _with_prefix(session: Session, call: Call) -> AsyncGenerator[Difference, None]:
+    from raftkv.cli.credentials import context_session
     from raftkv.client.ranges.comparing import Side, is_equal, matches
 
     async with AsyncExitStack() as stack:
-        other = session.in_context(call.options["other_context"]) if "other_context" in call.options else session
+        name = call.options.get("other_context")
+        other = session if name is None else context_session(session, name)
         if other is not session:
             stack.push_async_callback(other.close)
         here = there = await _snapshot(stack, session, call)

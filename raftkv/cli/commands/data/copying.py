@@ -72,7 +72,7 @@ async def _atomic(session: Session, call: Call, copy: Copy) -> list[Step]:
     except TooLarge as error:
         if error.advice == IN_BATCHES:
             outside = " outside a transaction" if txn is not None else ""
-            error.advice = f"each key counts with its target; --batches{outside} has no such limit, but is not atomic"
+            error.advice = f"each key counts with its target; --batches{outside} takes any number, but is not atomic"
         raise LocalFailure(f"{call}: {error}; nothing was written") from None
     if steps:
         return steps
@@ -91,12 +91,12 @@ def _exists(error: TargetExists) -> str:
 async def _in_batches(session: Session, call: Call, copy: Copy) -> int:
     from raftkv.client.ranges.copying import BatchedCopy
 
-    kv, done = session.kv(call.options), 0
+    kv, done, verb = session.kv(call.options), 0, "moved" if copy.moves else "copied"
 
     def resume_advice() -> str:
         if not batches.has_begun:
             return "nothing was written"
-        return f"at least {count(done, 'key')} {'moved' if copy.moves else 'copied'}; run the command again to resume"
+        return f"at least {count(done, 'key')} {verb}; run the command again to resume"
 
     with progress(str(call), None) as show:
 
@@ -113,6 +113,8 @@ async def _in_batches(session: Session, call: Call, copy: Copy) -> int:
             raise
         except TargetExists as error:
             raise LocalFailure(f"{call}: {_exists(error)}; {resume_advice()}") from None
+        except TooLarge as error:
+            raise LocalFailure(f"{call}: {error}; {count(done, 'other key')} {verb}") from None
         except RaftKVError as error:
             raise partial_failure(session, call, error, resume_advice()) from None
     rest = [key async for key, _ in kv.scan(copy.source, limit=1, keys_only=True)]

@@ -26,7 +26,7 @@ from raftkv.client.batches import BatchWriter, BulkWrite
 from raftkv.client.ranges.comparing import Side
 from raftkv.client.ranges.names import DELIMITERS
 from raftkv.client.ranges.scan import key_range
-from raftkv.client.txn.replacing import collections_of, replace
+from raftkv.client.txn.replacing import BY_EXPORT, collections_of, replace
 from raftkv.client.txn.scanned import ScanOptions
 from raftkv.client.values import Collection
 from raftkv.protocol.errors import RaftKVError, TooLarge
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
 ELEMENT_BYTES = 32
 """What an element adds to the size of a batch, so that a batch stays within a transaction's limit on elements."""
+PLAINLY = "no transaction can write a collection of this size: first import it without --atomic and --prune"
 
 
 async def deploy(session: Session, call: Call) -> Result:
@@ -125,7 +126,7 @@ async def _atomic(session: Session, call: Call, source: SortedSource) -> list[Di
             raise TooLarge("the number of the transaction's keys", TXN_KEYS_MAX)
         return await session.kv(call.options).run_transaction(body)
     except TooLarge as error:
-        error.advice = "without --atomic there is no such limit"
+        error.advice = PLAINLY if error.advice == BY_EXPORT else "without --atomic, any number of keys can be written"
         raise LocalFailure(f"{call}: {error}; nothing was stored") from None
 
 
@@ -184,6 +185,8 @@ async def _in_batches(session: Session, call: Call, source: SortedSource) -> Cou
             session.interrupt_advice = resume_advice()
             raise
         except RaftKVError as error:
+            if isinstance(cause := error.__cause__ or error, TooLarge):
+                cause.advice = PLAINLY
             raise partial_failure(session, call, error, resume_advice()) from None
         finally:
             await writer.cancel()

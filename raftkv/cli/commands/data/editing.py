@@ -23,8 +23,8 @@ async def edit_value(session: Session, call: Call, environment: Mapping[str, str
     from raftkv.protocol.errors import VersionMismatch
 
     (key,) = call.words
-    editor = find_editor(environment)
     txn, client = session.open_transaction(call.options), session.kv(call.options)
+    editor = find_editor(environment)
     found = await (txn or client).get(key)
     before = found.value if found is not None else b""
     after = await edit(key, before, editor, may_read_stdin=session.one_shot)

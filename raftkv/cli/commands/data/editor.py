@@ -18,6 +18,7 @@ from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.cli.output.printers import note
 from raftkv.cli.words import show_word
 
+POLL_S = 0.05
 _KEYBOARD_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 _EXTENSION = re.compile(rb"\.[A-Za-z0-9]{1,12}\Z")
 """The only part of a key that reaches a file name, so that the editor can choose its highlighting."""
@@ -44,19 +45,18 @@ async def edit(key: bytes, value: bytes, editor: str, *, may_read_stdin: bool) -
     path = _new_file(key, value)
     try:
         status = await _run(editor, path, may_read_stdin)
-        if status > 0:
-            raise LocalFailure(f"{editor} exited with status {status}: nothing was changed")
-        edited = _read(path)
+        edited = value if status and not path.exists() else _read(path)
     finally:
         path.unlink(missing_ok=True)
-    if status < 0:
+    if status:
         if edited != value:
             keep(key, edited)
-        code = ExitCode.INTERRUPTED if -status == signal.SIGINT else ExitCode.REFUSED
-        raise LocalFailure(f"{editor} was ended by signal {-status}: nothing was changed", code)
-    if edited.endswith(b"\n") and not value.endswith(b"\n") and not edited.endswith(b"\n\n"):
-        return edited[:-1]
-    return edited
+        how = f"exited with status {status}" if status > 0 else f"was ended by signal {-status}"
+        is_interrupted = status in (-signal.SIGINT, 128 + signal.SIGINT)
+        code = ExitCode.INTERRUPTED if is_interrupted else ExitCode.REFUSED
+        raise LocalFailure(f"{editor} {how}: nothing was changed", code)
+    newline = b"\r\n" if b"\r\n" in value and edited.endswith(b"\r\n") and not value.endswith(b"\r") else b"\n"
+    return edited if value.endswith(b"\n") or edited.endswith(2 * newline) else edited.removesuffix(newline)
 
 
 def keep(key: bytes, value: bytes) -> None:
@@ -70,7 +70,7 @@ async def _run(editor: str, path: Path, may_read_stdin: bool) -> int:
     Ctrl-C and Ctrl-\\ are left to the editor. It stays in this process group, so Ctrl-Z stops both programs.
     """
     is_name = re.fullmatch(r"[\w./+-]+", editor) or shutil.which(editor)
-    command = [editor, str(path)] if is_name else ["/bin/sh", "-c", f'{editor} "$@"', "sh", str(path)]
+    command = [editor, str(path)] if is_name else ["/bin/sh", "-c", f'trap : INT QUIT; {editor} "$@"', "sh", str(path)]
     # Standard output carries only data, and a script's standard input has its remaining commands.
     redirections: list[tuple[object, ...]] = [] if os.isatty(1) else [(os.POSIX_SPAWN_DUP2, 2, 1)]
     if not may_read_stdin and not os.isatty(0):
@@ -81,13 +81,14 @@ async def _run(editor: str, path: Path, may_read_stdin: bool) -> int:
         pid = os.posix_spawnp(  # noqa: ASYNC221 - asyncio can't restore the ignored signals in the child
             command[0], command, os.environ, file_actions=redirections, setsigdef=defaults
         )
-        _, status = await asyncio.to_thread(os.waitpid, pid, 0)
+        while (ended := os.waitpid(pid, os.WNOHANG))[0] != pid:  # noqa: ASYNC110, ASYNC222
+            await asyncio.sleep(POLL_S)
     except OSError as error:
         raise LocalFailure(f"can't run {editor}: {error.strerror}; set EDITOR to another editor") from None
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)
-    return os.waitstatus_to_exitcode(status)
+    return os.waitstatus_to_exitcode(ended[1])
 
 
 def _new_file(key: bytes, value: bytes) -> Path:

@@ -47,17 +47,15 @@ NEEDS_UPGRADE = "collections need cluster version (level) 2: run `raftkv-ctl Upg
 class Import:
     """Stores the pairs of one file. `writes` tracks the stored records, and `remarks` the skipped ones."""
 
-    def __init__(
-        self, file: Source, writes: BulkWrites, remarks: Remarks, from_line: int, show: Show, prefix: bytes = b""
-    ) -> None:
+    def __init__(self, file: Source, writes: BulkWrites, remarks: Remarks, call: Call, show: Show) -> None:
         self.writes = writes
         self.remarks = remarks
         self.has_begun = False
         self.is_resumable = file.is_resumable
         self._file = file
-        self._from_line = from_line
+        self._from_line = call.options.get("from_line", 1)
         self._show = show
-        self._prefix = prefix
+        self._call = call
 
     async def run(self) -> None:
         """Store the pairs of the file, which is open.
@@ -67,7 +65,7 @@ class Import:
         """
         try:
             while (records := await self._next_records()) is not None:
-                for record in to_store(records, self.remarks, self._prefix):
+                for record in to_store(records, self.remarks, self._call, self._call.options.get("prefix", b"")):
                     if record.part is not None and not await self.writes.collections.are_supported():
                         raise Unsupported(NEEDS_UPGRADE, record.line)
                     self.has_begun = True
@@ -121,7 +119,7 @@ async def import_file(session: Session, call: Call) -> Result:
     async with opened(session, call, call.words[0]) as (file, remarks):
         with progress(str(call), file.size_bytes, counted=False) as show:
             writes = BulkWrites(client, session.collections(call.options), await client.shard_count(), from_line - 1)
-            run = Import(file, writes, remarks, from_line, show, call.options.get("prefix", b""))
+            run = Import(file, writes, remarks, call, show)
             try:
                 await run.run()
             except asyncio.CancelledError:
@@ -147,7 +145,7 @@ async def _first_pairs(session: Session, call: Call) -> AsyncIterator[tuple[byte
     async with opened(session, call, call.words[0]) as (file, remarks):
         try:
             while (records := await file.more()) is not None:
-                for record in to_store(records, remarks, call.options.get("prefix", b"")):
+                for record in to_store(records, remarks, call, call.options.get("prefix", b"")):
                     assert record.value is not None
                     number += not record.is_continuation
                     if number <= DRY_RUN_PAIRS and not record.is_continuation:

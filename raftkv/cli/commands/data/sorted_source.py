@@ -17,8 +17,9 @@ from raftkv.cli.command_table import Call
 from raftkv.cli.commands.data.exporting import expiry_in_files
 from raftkv.cli.commands.data.sources import opened, to_store, unreadable
 from raftkv.cli.exit_codes import LocalFailure
-from raftkv.cli.files.records import Record, Unreadable
+from raftkv.cli.files.records import NO_NEWLINE, Record, Unreadable
 from raftkv.cli.output.differences import Difference
+from raftkv.cli.output.printers import note
 from raftkv.cli.words import show_word
 from raftkv.client.batches import BATCH_BYTES
 from raftkv.client.ranges.comparing import Match, Side, is_equal, matches
@@ -59,6 +60,7 @@ class SortedSource:
         self.prefix = prefix
         self.pairs = 0
         self._call = call
+        self._are_all_doubled = bool(prefix) and "strip_prefix" not in call.options
         self._chunks: list[list[object]] = []
         self._database = sqlite3.connect("")
         self._database.executescript(
@@ -74,9 +76,11 @@ class SortedSource:
             async with opened(session, call, name) as (file, remarks):
                 while (records := await file.more()) is not None:
                     with source._on_disk():
-                        rows = source._rows(to_store(records, remarks, prefix))
+                        rows = source._rows(to_store(records, remarks, call, prefix))
                         source._database.executemany("REPLACE INTO pairs VALUES (?, ?, ?, ?)", rows)
             [(source.pairs,)] = source._database.execute("SELECT count(*) FROM pairs")
+            if source.pairs and source._are_all_doubled and file.is_resumable:  # others can't be exports
+                _report_export(session, call, prefix)
         except BaseException as error:
             source.close()
             if isinstance(error, Unreadable | OSError):
@@ -90,6 +94,9 @@ class SortedSource:
     def _rows(self, records: Iterator[Record]) -> Iterator[_Row]:
         for record in records:
             assert record.value is not None
+            if record.remark == NO_NEWLINE and self._call.options.get("prune"):
+                raise Unreadable("the file may be truncated: if it is complete, end it with a newline", record.line)
+            self._are_all_doubled &= record.key.startswith(self.prefix, len(self.prefix))
             try:
                 key, value, part = as_key(record.key), as_value(record.value), record.part
             except TooLarge as error:
@@ -142,3 +149,14 @@ class SortedSource:
 def _has_other_expiry(match: Match) -> bool:
     before, after = (0 if value is None else expiry_in_files(value) or 0 for value in (match.old, match.new))
     return abs(after - before) > EXPIRY_TOLERANCE_MS
+
+
+def _report_export(session: Session, call: Call, prefix: bytes) -> None:
+    """Object to a source that looks like an export of the prefix itself, whose keys would get the prefix twice."""
+    problem = (
+        f"every key in the file already begins with {show_word(prefix)}: add --strip-prefix {show_word(prefix)}, "
+        "or --strip-prefix '' if the keys should have it twice"
+    )
+    if call.options.get("prune"):
+        raise Unreadable(problem)
+    note(f"{session.settings.program}: {call}: warning: {problem}")

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from raftkv.cli.command_table import (
     Call,
     Option,
+    parse_bytes,
     parse_choice,
 )
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
@@ -118,10 +119,16 @@ def _open(session: Session, command: str, name: bytes) -> int:
         ) from None
 
 
-def to_store(records: Iterator[Record], remarks: Remarks, prefix: bytes) -> Iterator[Record]:
-    """Yield the records that are not skipped, with `prefix` before their keys."""
+def to_store(records: Iterator[Record], remarks: Remarks, call: Call, prefix: bytes) -> Iterator[Record]:
+    """Yield the records that are not skipped, with `prefix` in place of the --strip-prefix. Raises Unreadable."""
+    stripped = call.options.get("strip_prefix", b"")
+    if not prefix and not stripped:
+        yield from filter(remarks.admit, records)
+        return
     for record in filter(remarks.admit, records):
-        yield record._replace(key=prefix + record.key, size_bytes=len(prefix) + record.size_bytes) if prefix else record
+        if not record.key.startswith(stripped):
+            raise Unreadable(f"the key {show_word(record.key, 200)} lacks the --strip-prefix", record.line)
+        yield record._replace(key=prefix + record.key[len(stripped) :], size_bytes=len(prefix) + record.size_bytes)
 
 
 def unreadable(call: Call, error: Unreadable | OSError, rest: str) -> LocalFailure:
@@ -180,5 +187,6 @@ FILE_OPTIONS = (
         "utf-8",
         variable=False,
     ),
+    Option(("--strip-prefix",), "remove P from every key in the source", parse_bytes, "P", variable=False),
 )
 """The options that say how a source is read."""

@@ -129,5 +129,63 @@ def test_nothing_is_pruned_until_all_writes_have_succeeded(cli, stored, monkeypa
 def test_too_large_an_atomic_import_is_refused(cli, blocking):
     Path("f.tsv").write_text("".join(f"{number}\tv\n" for number in range(10_001)))
     code, _, err = cli("import f.tsv --format tsv --atomic")
-    assert code == 1 and "without --atomic there is no such limit; nothing was stored" in err
+    assert code == 1 and "without --atomic, any number of keys can be written; nothing was stored" in err
     assert blocking.count() == 0
+
+
+@pytest.mark.parametrize("options", PRUNES)
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("same\t1\ndb/host\tol", "line 2: the file may be truncated"),
+        ("a=1,2\nb=3,4\n", "can be read as csv and as env"),
+        ("a: 1,2\nb: 3,4\n", "can be read as csv and as yaml"),
+        ("a: 1\n", "--format yaml can read this file"),
+        ("app/same\t1\n", "already begins with app/: add --strip-prefix app/"),
+    ],
+)
+def test_doubtful_source_prunes_nothing(cli, stored, options, text, cause):
+    Path("source").write_text(text)
+    code, _, err = cli(f"import source --prefix app/ {options}")
+    assert (code, stored()) == (2, BEFORE) and cause in err
+
+
+def test_remains_of_a_killed_export_prune_nothing(cli, stored):
+    Path("conf/.raftkv-export-x").mkdir()
+    code, _, err = cli("import conf --prefix app/ --prune --yes")
+    assert (code, stored()) == (2, BEFORE) and "export that didn't finish" in err
+
+
+def test_prefix_is_rolled_back_to_its_export_or_copied(cli, stored):
+    Path("saved").write_text(cli("export app/")[1])
+    assert cli("import conf --prefix app/ --prune --yes")[0] == 0
+    assert cli("import saved --strip-prefix app/ --prefix app/ --atomic --prune --yes")[0] == 0
+    code, _, err = cli("import saved --strip-prefix app/s --prefix x/ --atomic")
+    assert (code, stored()) == (2, BEFORE) and "line 1: the key app/db/host lacks the --strip-prefix" in err
+    assert cli("import saved --strip-prefix app/ --prefix copy/")[0] == cli("diff app/ copy/")[0] == 0
+    assert cli("import saved --strip-prefix '' --prefix app/ --prune --yes")[0] == 0
+    assert stored()["app/app/same"] == "1"
+
+
+@pytest.mark.long
+def test_advice_for_a_huge_collection_works(cli, blocking):
+    element = "x" * 1_000_000
+    records = [{"key": "l", "type": "list", "length": 9, "offset": at, "elements": [element]} for at in range(9)]
+    Path("f.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in records))
+    for options in PRUNES:
+        code, _, err = cli(f"import f.jsonl --prefix h/ {options}")
+        assert code == 1 and "first import it without --atomic and --prune" in err
+    assert cli("import f.jsonl --prefix h/")[0] == cli(f"import f.jsonl --prefix h/ {PRUNES[0]}")[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("line", "key", "needed"),
+    [("cp ab a", "ab", "read"), ("cp ab a", "a", "write"), ("cp -r a/ b/", "a/", "read"),
+     ("cp -r a/ b/", "b/1", "write"), ("mv a b", "a", "write")],
+)  # fmt: skip
+def test_denied_copy_names_the_permission_that_it_needs(cli, blocking, monkeypatch, line, key, needed):
+    async def deny(*_):
+        raise Denied(f"user 'u' has no read permission on '{key}'")
+
+    monkeypatch.setattr(Transaction, "read_ahead", deny)
+    assert f"no {needed} permission on '{key}'" in cli(line + "\n")[2]

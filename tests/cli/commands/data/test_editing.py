@@ -58,7 +58,7 @@ def test_editor_gets_ctrl_c_and_ctrl_z(variables: dict[str, str]) -> None:
         (f"{KV} edit typed\r", "editing"),
         ("\x03", "caught"),
         ("\x1a", "Stopped"),
-        ("fg; echo code $?\rnew\r", "code 0"),
+        ("fg; echo code $?\nnew\n", "code 0"),
         (f"{KV} get nope; echo code $?\r", "code 4"),
     ]:
         screen.child.send(keys)
@@ -78,3 +78,23 @@ def test_ctrl_c_that_ends_the_editor_stores_nothing(variables: dict[str, str], t
     assert [each.read_text() for each in tmp_path.glob("raftkv-*")] == ["x\n"]
     missing = kv(variables, "get", "ended")
     assert (missing.returncode, missing.stdout, missing.stderr) == (4, "", "")
+
+
+@pytest.mark.parametrize(("value", "added"), [("a\\r\\nb", "\\r\\n"), ("a\\nb", "\\n"), ("a\\r\\nb\\r", "\\n")])
+def test_newline_that_the_editor_adds_is_no_change(variables: dict[str, str], value: str, added: str) -> None:
+    ran = kv(variables, script=f'put k "{value}"\nedit k\n', editor=f'printf "{added}" >> "$1"')
+    assert (ran.returncode, ran.stderr) == (0, "nothing was changed\n")
+
+
+def test_editor_that_saves_and_fails_loses_no_text(variables: dict[str, str], tmp_path: Path) -> None:
+    assert kv(variables, "edit", "failed", editor='echo x > "$1"; exit 3').returncode == 1
+    assert [each.read_text() for each in tmp_path.glob("raftkv-*")] == ["x\n"]
+
+
+def test_editor_with_arguments_may_survive_ctrl_c(variables: dict[str, str]) -> None:
+    editor = """sh -c 'trap "echo new > $0; exit 0" INT; echo editing; read -r _'"""
+    screen = Screen("raftkv-kv", "edit", "survived", VISUAL=editor, **variables)
+    screen.wait_for(lambda lines: "editing" in lines)
+    screen.child.send("\x03")
+    assert screen.wait_for_end() == 0
+    assert kv(variables, "get", "survived").stdout == "new\n"

@@ -74,7 +74,7 @@ def test_more_than_5000_keys_need_batches(cli, blocking):
     blocking.put_many({f"a/{number}": "" for number in range(5_001)})
     for options in ("", "--overwrite", "--dry-run"):
         code, _, err = cli(f"mv -r a/ b/ {options}")
-        assert code == 1 and "--batches has no such limit" in err
+        assert code == 1 and "--batches takes any number" in err
     blocking.delete("a/0")
     assert cli("mv -r a/ b/ -o json")[1] == '{"ok": true, "moved": 5000}\n'
 
@@ -179,7 +179,7 @@ def test_diff_reports_each_kind_of_difference(cli, stored, blocking):
     last = cli("diff prod/ staging/ -o json")[1].splitlines()[-1]
     assert json.loads(last) == {"key": "new", "change": "added", "old": None, "new": new}
     code, _, err = cli("diff prod/ staging/\nput never 1\n")
-    assert code == 9 and "line 1: Diff prod/: the two sides differ" in err and "never" not in stored()
+    assert code == 9 and "line 1: Diff prod/: the two sides differ" in err and blocking.get("never") is None
 
 
 def test_diff_compares_the_elements_of_collections(cli, other):
@@ -192,9 +192,12 @@ def test_diff_compares_the_elements_of_collections(cli, other):
     other.sadd("a/type", "m")
     other.rpush("b/type", "m")
     assert cli("diff a/ b/ --keys")[:2] == (9, "~ hash\n~ list\n~ type\n")
-    Path("a.jsonl").write_text(cli("export a/ --format jsonl")[1].replace('"a/', '"'))
-    assert cli("diff a/ --file a.jsonl")[:2] == (0, "")
-    assert cli("diff b/ --file a.jsonl --keys")[:2] == (9, "~ hash\n~ list\n~ type\n")
+    for key in ("a/set", "b/set"):
+        other.expireat(key, 4_000_000_000)
+    Path("a.jsonl").write_text(cli("export a/ --format jsonl")[1])
+    assert "add --strip-prefix a/" in cli("diff a/ --file a.jsonl")[2]
+    assert cli("diff a/ --file a.jsonl --strip-prefix a/")[:2] == (0, "")
+    assert cli("diff b/ --file a.jsonl --strip-prefix a/ --keys")[:2] == (9, "~ hash\n~ list\n~ type\n")
 
 
 def test_diff_sees_one_snapshot(cli, blocking, other, monkeypatch):
