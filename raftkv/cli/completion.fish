@@ -43,7 +43,7 @@ function __raftkv_files -a mark
     string match -qr -- "(?s)^$mark(?<folder>.*/|)(?<dot>\.?)" "$token"; or return
     for path in "$folder$dot"*
         test -d $path; and set path $path/
-        string match -qr -- '^[-@~]' $path; and set path ./$path
+        string match -qr -- '^[-@~]' $path; and set path $PWD/$path # fish hides what begins with a dot
         printf '%s\0' "$mark$path"
     end
 end

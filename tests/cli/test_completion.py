@@ -26,7 +26,8 @@ class Typing:
         arguments = {"bash": ("--norc", "--noprofile", "-i"), "zsh": ("-f", "-i"), "fish": ("--no-config", "-i")}[shell]
         program = shutil.which(shell)
         assert program is not None
-        self._screen = Screen(program, *arguments, columns=200, cwd=directory, PS1=f"{PROMPT} ", HOME=str(directory))
+        size = {"columns": 200, "lines": 100}
+        self._screen = Screen(program, *arguments, **size, cwd=directory, PS1=f"{PROMPT} ", HOME=str(directory))
         begin = {
             "bash": f"bind 'set bell-style none'; bind 'set enable-bracketed-paste off'; source {path}",
             "zsh": f"PS1='{PROMPT} '; unsetopt beep; autoload -U compinit; compinit -u -D; source {path}",
@@ -157,7 +158,8 @@ def test_any_file_name_is_completed(typing: Typing, tmp_path: Path, name: str, t
         typing._clear()
         typing._screen.child.send(f"{stub} {begin} {mark}{typed}\t\r")
         typing._screen.wait_for(lambda lines: "finished" in lines and lines[-1] == PROMPT)
-        assert os.fsdecode(out.read_bytes()) == mark + ("./" if name[0] in "-@" else "") + name
+        here = f"{directory}/" if typing.shell == "fish" else "./"
+        assert os.fsdecode(out.read_bytes()) == mark + (here if name[0] in "-@" else "") + name
     typing._screen.child.send("cd\r")
 
 
