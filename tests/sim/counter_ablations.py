@@ -73,9 +73,11 @@ def ttl_restarted(patch: pytest.MonkeyPatch) -> None:
     """Every INCR_EXPIRING sets its TTL, also on an existing key."""
     add = Writes._add
 
-    def add_and_expire(self: Writes, view: Any, shard: Any, key: bytes, by: int, new_ttl_ms: int) -> Result:
-        result = add(self, view, shard, key, by, new_ttl_ms)
-        if new_ttl_ms:
+    def add_and_expire(
+        self: Writes, view: Any, shard: Any, key: bytes, by: int, new_ttl_ms: int, ttl_ms_max: int = 0
+    ) -> Result:
+        result = add(self, view, shard, key, by, new_ttl_ms, ttl_ms_max)
+        if new_ttl_ms and not ttl_ms_max:
             self._keyspace.set_ttl(view, shard, key, self._keyspace.live(view, shard, key), new_ttl_ms)
         return result
 
