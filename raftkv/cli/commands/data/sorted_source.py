@@ -60,7 +60,7 @@ class SortedSource:
         self.prefix = prefix
         self.pairs = 0
         self._call = call
-        self._are_all_doubled = bool(prefix) and "strip_prefix" not in call.options
+        self._are_all_doubled = bool(prefix) and not call.options.get("strip_prefix")
         self._chunks: list[list[object]] = []
         self._database = sqlite3.connect("")
         self._database.executescript(
@@ -155,7 +155,7 @@ def _report_export(session: Session, call: Call, prefix: bytes) -> None:
     """Object to a source that looks like an export of the prefix itself, whose keys would get the prefix twice."""
     problem = (
         f"every key in the file already begins with {show_word(prefix)}: add --strip-prefix {show_word(prefix)}, "
-        "or --strip-prefix '' if the keys should have it twice"
+        "and repeat it in the prefix only if the keys should have it twice"
     )
     if call.options.get("prune"):
         raise Unreadable(problem)

@@ -187,6 +187,13 @@ FILE_OPTIONS = (
         "utf-8",
         variable=False,
     ),
-    Option(("--strip-prefix",), "remove P from every key in the source", parse_bytes, "P", variable=False),
+    Option(
+        ("--strip-prefix",),
+        "remove P from every key in the source",
+        parse_bytes,
+        "P",
+        variable=False,
+        if_empty="removes nothing from the keys",
+    ),
 )
 """The options that say how a source is read."""

@@ -163,7 +163,8 @@ def test_prefix_is_rolled_back_to_its_export_or_copied(cli, stored):
     code, _, err = cli("import saved --strip-prefix app/s --prefix x/ --atomic")
     assert (code, stored()) == (2, BEFORE) and "line 1: the key app/db/host lacks the --strip-prefix" in err
     assert cli("import saved --strip-prefix app/ --prefix copy/")[0] == cli("diff app/ copy/")[0] == 0
-    assert cli("import saved --strip-prefix '' --prefix app/ --prune --yes")[0] == 0
+    assert cli("import saved --strip-prefix '' --prefix app/ --prune --yes")[0] == 2 and stored()["app/same"] == "1"
+    assert cli("import saved --strip-prefix app/ --prefix app/app/ --prune --yes")[0] == 0
     assert stored()["app/app/same"] == "1"
 
 
