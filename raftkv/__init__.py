@@ -28,6 +28,9 @@ _NAMES = {
     "client.sync_watch": "SyncKeptKey SyncLock SyncWatch",
     "client.transactions": "Transaction TxnPhase",
     "client.txn_status": "TxnStatus",
+    "client.undo.changes": "PastChange",
+    "client.undo.prefixes": "Undone",
+    "client.undo.rules": "Retention",
     "client.users": "Grant UserChange UserInfo Users",
     "client.values": "Values",
     "client.watch.events": "Change Changes Event Progress Reset Synced",
@@ -41,7 +44,7 @@ _NAMES = {
         LockLost LockTimeout Malformed MigrationRefused NoAnswer NoSuchConfig NoSuchGroup NotAuthenticated NotHolder
         NotLeader OutcomeUnknown RaftKVError ReplicaMustBeReplaced ServerError ShuttingDown StatusWithheld Superseded
         Timeout TlsRefused TooLarge TooOld Unavailable Unconfirmed VersionMismatch WrongCluster WrongGroup WrongPeer
-        SnapshotLost TargetExists WrongType
+        NotRetained SnapshotLost TargetExists UndoConflict UndoRefused WrongType
     """,
     "protocol.member_messages": "MemberOp",
     "protocol.tls": "BadTls client_context",

@@ -19,6 +19,7 @@ Internal packages:
     rpc/               sends a request to the right leader, and retries it
     txn/               a transaction's locks and its commit
     ranges/            scans, counts and deletions of key ranges
+    undo/              retention rules, past changes, and undo
     admin/             inspects and changes a cluster
     blocking/          runs the asyncio client for the blocking API
 

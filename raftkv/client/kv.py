@@ -23,7 +23,7 @@ import copy
 import os
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 
@@ -53,8 +53,10 @@ from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import Append, AppendIf, Cas, Clear, Delete, KeyWrite, Overwrite, Put, PutExpiring
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.revisions import ABSENT_MARK
+from raftkv.machines.rows import prefix_end
 from raftkv.machines.slots import key_bytes, shard_of
 from raftkv.protocol.credentials import ClusterKey, credentials_of
+from raftkv.protocol.error_texts import CLEARS_RETAINED
 from raftkv.protocol.errors import BadRequest, VersionMismatch, WrongType
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.levels import INCR_LEVEL, TTL_CAP_LEVEL, TTL_WRITES_LEVEL
@@ -71,6 +73,9 @@ if TYPE_CHECKING:
     from raftkv.client.snapshots import Snapshot
     from raftkv.client.transactions import Transaction
     from raftkv.client.txn_status import TxnStatus
+    from raftkv.client.undo.changes import PastChange
+    from raftkv.client.undo.prefixes import Undone
+    from raftkv.client.undo.rules import Retention
     from raftkv.client.watch.stream import Watch
 
 T = TypeVar("T")
@@ -145,12 +150,19 @@ class RaftKV:
 
     # ---- one key
 
-    async def get(self, key: bytes | str) -> Value | None:
+    async def get(self, key: bytes | str, *, at_version: int | None = None) -> Value | None:
         """Return the key's value and version, or None if it doesn't exist. The read is atomic and linearizable.
 
         Raise WrongType if a Redis client has stored a collection under the key. So do `append`, `incr` and `cas`.
+
+        With `at_version`, return the value that the key had at that version, or raise NotRetained; see `retain`.
         """
         key = as_key(key)
+        if at_version is not None:
+            from raftkv.client.undo.changes import get_at_version
+
+            with self._cluster.span("get", key):
+                return await get_at_version(self, key, at_version)
         call = self._cluster.call("get", key)
         try:
             with self._cluster.span("get", key):
@@ -454,6 +466,101 @@ class RaftKV:
 
         return Snapshot(self)
 
+    # ---- old values, and undo
+
+    async def retain(self, prefix: bytes | str, keep_s: float | timedelta | None) -> bool:
+        """Record what each change of the keys with `prefix` replaces, and keep that for `keep_s`. This needs `admin`.
+
+        None deletes the rule and its records. Return whether the rule existed. Only changes after the call can be
+        undone. This is not atomic: after an error, repeat it. Requires cluster version (level) 5.
+        """
+        from raftkv.client.undo.rules import retain
+
+        prefix = as_key(prefix, "prefix")
+        with self._cluster.span("retain", prefix):
+            return await retain(self, prefix, keep_s)
+
+    async def retention(self, prefix: bytes | str = b"") -> list[Retention]:
+        """Return the retention rules that apply to some or all keys with `prefix`, in the order of their prefixes."""
+        from raftkv.client.undo.rules import retentions
+
+        prefix = as_key(prefix, "prefix")
+        with self._cluster.span("retention", prefix):
+            return await retentions(self, prefix)
+
+    async def changes(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        key: bytes | str | None = None,
+        since: datetime | timedelta | float | None = None,
+        limit: int | None = None,
+    ) -> AsyncGenerator[PastChange, None]:
+        """Yield up to `limit` retained changes of `key`, or of the keys with `prefix`, newest first.
+
+        An empty prefix stands for all retained prefixes. `since` is inclusive: a `datetime` with a time zone, a
+        `timedelta` that means so long ago, or Unix seconds. Raise NotRetained if no rule covers the keys that far back.
+        This is not atomic.
+        """
+        with self._cluster.scan_span("changes", as_key(prefix, "prefix")):
+            async with contextlib.aclosing(self._changes(prefix, key, since, limit)) as batches:
+                async for batch in batches:
+                    for change in batch:
+                        yield change
+
+    def _changes(
+        self,
+        prefix: bytes | str,
+        key: bytes | str | None,
+        since: datetime | timedelta | float | None,
+        limit: int | None,
+    ) -> AsyncGenerator[list[PastChange], None]:
+        from raftkv.client.undo.changes import changes
+
+        return changes(self, prefix, key, since, limit)
+
+    async def undo(self, key: bytes | str, *, to_version: int | None = None, with_ttl: bool = False) -> Value | None:
+        """Atomically undo the key's last change, or restore its value at `to_version`. Return the key's new value.
+
+        The undo is a new write, which can be undone too. Raise NotRetained if the old value isn't retained, and
+        UndoConflict if the key changes meanwhile. Raise UndoRefused for a collection, and, unless `with_ttl` is true,
+        if a key with a TTL would be recreated, deleted or shortened: it may be a lock. The original deadline applies.
+        """
+        from raftkv.client.undo.steps import plan_key, write_key
+
+        key = as_key(key)
+        with self._cluster.span("undo", key):
+            return await write_key(self, await plan_key(self, key, to_version, with_ttl))
+
+    async def undo_prefix(
+        self,
+        prefix: bytes | str,
+        *,
+        since: datetime | timedelta | float,
+        until: datetime | timedelta | float | None = None,
+        skip: bool = False,
+        with_ttl: bool = False,
+        dry_run: bool = False,
+        progress: Callable[[int], object] | None = None,
+    ) -> Undone:
+        """Undo the changes of the keys with `prefix` from `since` on, and up to `until`. No transaction is split.
+
+        The times are as in `changes`. Raise UndoRefused if one of the keys changed again after `until`, or can't be
+        undone as in `undo`. `skip` leaves such keys alone instead, which can split transactions. `dry_run` only counts.
+
+        This is atomic up to 10,000 keys and 8 MiB, and otherwise writes batches. To resume those, repeat the call with
+        the same absolute times: keys that already have their old values are left alone. `progress` is as in `count`.
+        """
+        from raftkv.client.undo.prefixes import plan_prefix
+
+        with self._cluster.span("undo_prefix", as_key(prefix, "prefix")):
+            async with plan_prefix(self, prefix, since, until, with_ttl) as plan:
+                if not skip:
+                    plan.refuse_obstacles()
+                if not dry_run:
+                    await plan.write(progress)
+                return plan.totals
+
     # ---- watches, locks and elections
 
     def watch(
@@ -536,14 +643,28 @@ class RaftKV:
     async def clear_shard(self, shard: int, prefix: bytes | str, *, spared: bytes | str = b"") -> None:
         """Delete all keys of a shard that begin with `prefix`, except those that begin with `spared`.
 
-        This is atomic for any number of keys, except that keys locked by transactions are deleted afterwards. Requires
-        cluster version (level) 1.
+        This is atomic for any number of keys, except that keys locked by transactions are deleted afterwards, and
+        that retained keys are deleted in batches. Requires cluster version (level) 1.
         """
         prefix, spared = key_bytes(prefix, "prefix"), key_bytes(spared, "spared")
         call = self._cluster.call("clear", prefix or None, is_write=True)
         with self._cluster.span("clear_shard", prefix):
-            held = await self._cluster.write(call, shard, Clear(*NO_SESSION, prefix, spared), list)
-            await gather_ordered((self.delete(key) for key in held), KEYS_AT_ONCE)
+            try:
+                held = await self._cluster.write(call, shard, Clear(*NO_SESSION, prefix, spared), list)
+            except BadRequest as refusal:
+                if refusal.args != (CLEARS_RETAINED,):
+                    raise
+                await self._clear_in_slices(shard, prefix, spared)
+            else:
+                await gather_ordered((self.delete(key) for key in held), KEYS_AT_ONCE)
+
+    async def _clear_in_slices(self, shard: int, prefix: bytes, spared: bytes) -> None:
+        ranges = [key_range(prefix, end=spared or None)]
+        if spared.rstrip(b"\xff"):
+            ranges.append(key_range(prefix, start=prefix_end(spared)))
+        for keys in ranges:
+            scanner = self._scanner(keys, keys_only=True)
+            await PrefixDeletion(self._cluster, scanner, self.transaction, self.delete, None).run(shard)
 
     async def scan_shard(
         self,

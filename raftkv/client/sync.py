@@ -12,7 +12,7 @@ import copy
 import os
 import random
 from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 from raftkv.client import writes
 from raftkv.client.batches import BulkWrite, ByKey, Pairs, chunks, items_of
 from raftkv.client.blocking.runner import Runner
-from raftkv.client.blocking.scans import blocking_ls, blocking_scan
+from raftkv.client.blocking.scans import blocking_items, blocking_scan
 from raftkv.client.blocking.shortcut import Shortcut, value_in
 from raftkv.client.controllers import Controllers, Status
 from raftkv.client.kv import RaftKV, Value
@@ -40,6 +40,9 @@ if TYPE_CHECKING:
     from raftkv.client.sync_transactions import SyncTransaction
     from raftkv.client.sync_watch import SyncKeptKey, SyncLock, SyncWatch
     from raftkv.client.txn_status import TxnStatus
+    from raftkv.client.undo.changes import PastChange
+    from raftkv.client.undo.prefixes import Undone
+    from raftkv.client.undo.rules import Retention
     from raftkv.client.users import UserChange, Users
     from raftkv.machines.shard_map import ShardMap
     from raftkv.protocol.credentials import ClusterKey
@@ -108,12 +111,16 @@ class SyncRaftKV:
         """
         return self._runner.run(self._kv.ping())
 
-    def get(self, key: bytes | str) -> Value | None:
+    def get(self, key: bytes | str, *, at_version: int | None = None) -> Value | None:
         """Return the key's value and version, or None if it doesn't exist. The read is atomic and linearizable.
 
         Raise WrongType if a Redis client has stored a collection under the key. So do `append`, `incr` and `cas`.
+
+        With `at_version`, return the value that the key had at that version, or raise NotRetained; see `retain`.
         """
         key = as_key(key)
+        if at_version is not None:
+            return self._runner.run(self._kv.get(key, at_version=at_version))
         if not is_tracing():  # cheaper than an empty span
             return self._shortcut.read(key, 0, value_in, self._kv.get)
         with self._kv._cluster.span("get", key):
@@ -264,7 +271,8 @@ class SyncRaftKV:
         delimiters unless `delimiter` is given. A name costs at most one seek in each shard, however many keys are
         below it. This is not atomic.
         """
-        yield from blocking_ls(self._runner, self._kv, prefix, delimiter)
+        for each in blocking_items(self._runner, self._kv, "ls", prefix, self._kv._names(prefix, delimiter)):
+            yield each.name
 
     def count(
         self,
@@ -346,6 +354,66 @@ class SyncRaftKV:
         from raftkv.client.sync_snapshots import SyncSnapshot
 
         return SyncSnapshot(self._kv.snapshot(), self._runner)
+
+    def retain(self, prefix: bytes | str, keep_s: float | timedelta | None) -> bool:
+        """Record what each change of the keys with `prefix` replaces, and keep that for `keep_s`. This needs `admin`.
+
+        None deletes the rule and its records. Return whether the rule existed. Only changes after the call can be
+        undone. This is not atomic: after an error, repeat it. Requires cluster version (level) 5.
+        """
+        return self._runner.run(self._kv.retain(prefix, keep_s))
+
+    def retention(self, prefix: bytes | str = b"") -> list[Retention]:
+        """Return the retention rules that apply to some or all keys with `prefix`, in the order of their prefixes."""
+        return self._runner.run(self._kv.retention(prefix))
+
+    def changes(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        key: bytes | str | None = None,
+        since: datetime | timedelta | float | None = None,
+        limit: int | None = None,
+    ) -> Generator[PastChange, None, None]:
+        """Yield up to `limit` retained changes of `key`, or of the keys with `prefix`, newest first.
+
+        An empty prefix stands for all retained prefixes. `since` is inclusive: a `datetime` with a time zone, a
+        `timedelta` that means so long ago, or Unix seconds. Raise NotRetained if no rule covers the keys that far back.
+        This is not atomic.
+        """
+        batches = self._kv._changes(prefix, key, since, limit)
+        yield from blocking_items(self._runner, self._kv, "changes", prefix, batches)
+
+    def undo(self, key: bytes | str, *, to_version: int | None = None, with_ttl: bool = False) -> Value | None:
+        """Atomically undo the key's last change, or restore its value at `to_version`. Return the key's new value.
+
+        The undo is a new write, which can be undone too. Raise NotRetained if the old value isn't retained, and
+        UndoConflict if the key changes meanwhile. Raise UndoRefused for a collection, and, unless `with_ttl` is true,
+        if a key with a TTL would be recreated, deleted or shortened: it may be a lock. The original deadline applies.
+        """
+        return self._runner.run(self._kv.undo(key, to_version=to_version, with_ttl=with_ttl))
+
+    def undo_prefix(
+        self,
+        prefix: bytes | str,
+        *,
+        since: datetime | timedelta | float,
+        until: datetime | timedelta | float | None = None,
+        skip: bool = False,
+        with_ttl: bool = False,
+        dry_run: bool = False,
+        progress: Callable[[int], object] | None = None,
+    ) -> Undone:
+        """Undo the changes of the keys with `prefix` from `since` on, and up to `until`. No transaction is split.
+
+        The times are as in `changes`. Raise UndoRefused if one of the keys changed again after `until`, or can't be
+        undone as in `undo`. `skip` leaves such keys alone instead, which can split transactions. `dry_run` only counts.
+
+        This is atomic up to 10,000 keys and 8 MiB, and otherwise writes batches. To resume those, repeat the call with
+        the same absolute times: keys that already have their old values are left alone. `progress` is as in `count`.
+        """
+        call = partial(self._kv.undo_prefix, prefix, since=since, until=until, skip=skip, with_ttl=with_ttl)
+        return self._runner.run(call(dry_run=dry_run, progress=self._runner.in_caller(progress)))
 
     def watch(
         self,

@@ -24,6 +24,8 @@ from raftkv.machines.commands.maintenance import (
     RestorePieces,
     ServeAgain,
     StopServing,
+    Trim,
+    WallTime,
 )
 from raftkv.machines.commands.migration import (
     ExportList,
@@ -124,6 +126,8 @@ class KvMachine(SessionedMachine):
                 on(UpdateUsers, self.users.update),
                 on(Purge, self.keyspace.purge),
                 on(Reap, self.collections.reap),
+                on(WallTime, shards.journals.set_time),
+                on(Trim, shards.journals.trim),
                 on(StopServing, self._stop_serving),
                 on(ServeAgain, self.last_leave.serve_again),
                 on(RestoreClose, self._close_for_restore),
@@ -232,6 +236,7 @@ class KvMachine(SessionedMachine):
         self._index = entry.index
         self.collections.entry_work_bytes = 0
         self.shards.history.begin_entry(entry.index)
+        self.shards.journals.begin_entry()
         if entry.stamp_ms > self.shards.time_ms:
             self.shards.time_ms = entry.stamp_ms
         if entry.kind == EntryKind.HALT:

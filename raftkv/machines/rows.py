@@ -14,6 +14,7 @@ migration copies all rows under the shard's prefix (`s`) except the change list 
                                                        session sweep, cluster time, cluster ID and number of shards,
                                                        minimum timestamp, last leave
     g e                                                group time, while the group has expiring keys
+    g w                                                Unix time and cluster time minus group time, for journals
     g l GID ROLE                                       a group's initial members and addresses, at the controllers
     g a                                                addresses of the controllers and other groups, at all others
     g x NUM | g y                                      loss record of configuration NUM; the coordinator groups that
@@ -37,6 +38,7 @@ migration copies all rows under the shard's prefix (`s`) except the change list 
         x OWNER NUMBER  page of a collection               y OWNER      how far its pages are reaped, and its key
         r CLIENT SEQ    large reply                        q ID KEY     element of a blocking pop
         t BUCKET        delete marks                       t            the version below which there are no marks
+        i            retention rules                       j DIGEST …   the journal of a retained prefix
 """
 
 from __future__ import annotations
@@ -63,6 +65,7 @@ SAFE_POINT_KEY: Final = b"gp"
 COORDINATORS_KEY: Final = b"gk"
 LAST_LEAVE_KEY: Final = b"gd"
 TIME_KEY: Final = b"ge"
+CLOCKS_KEY: Final = b"gw"
 LISTING_PREFIX: Final = b"gl"
 ADDRESSES_KEY: Final = b"ga"
 LOSS_PREFIX: Final = b"gx"
@@ -90,6 +93,8 @@ KIND_OWNER: Final = b"y"
 KIND_REPLY: Final = b"r"
 KIND_RECEIPT: Final = b"q"
 KIND_MARKS: Final = b"t"
+KIND_RULES: Final = b"i"
+KIND_JOURNAL: Final = b"j"
 NAMES_OF_KINDS: Final = {
     KIND_VALUE: "values",
     KIND_SESSION: "sessions",
@@ -104,6 +109,8 @@ NAMES_OF_KINDS: Final = {
     KIND_OWNER: "collections",
     KIND_RECEIPT: "receipts",
     KIND_MARKS: "delete marks",
+    KIND_RULES: "retention rules",
+    KIND_JOURNAL: "journals",
 }
 """What operators call the rows of each kind."""
 

@@ -22,6 +22,9 @@ REQUIRES_CLUSTER_VERSION: Final = "requires cluster version"
 RESERVED_FOR_DELETIONS: Final = "is reserved for deletions"
 """In the Busy of a group whose disks are nearly full. A coordinator then aborts, and gateways don't retry."""
 
+CLEARS_RETAINED: Final = "retained keys can't be deleted as a range; use a client of release 0.6.0 or later"
+"""The whole reason of a `BadRequest` for a `Clear`. The client then deletes the keys in slices."""
+
 
 def is_out_of_space(result: object) -> bool:
     """Whether `result` is the refusal of a nearly full disk, from a group or through a coordinator."""

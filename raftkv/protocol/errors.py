@@ -5,6 +5,7 @@
     ├── WrongGroup                 2   refresh    this group does not currently serve the shard
     ├── Locked                     3   same       a transaction has locked the key
     ├── Conflict                   4   never      final: another client changed or locked a key of the transaction
+    │   └── UndoConflict           –   never      client side: a key changed after an undo had planned its write
     ├── Aborted                    5   never      final: logged as the transaction's outcome
     │   └── TooOld                 –   never      client side: the transaction began too long ago; nothing was written
     ├── Busy                       6   same       a queue is full
@@ -38,6 +39,8 @@
     ├── BadCounter                32   never      final: the value is not an integer, or the sum would overflow
     ├── WrongType                 35   never      final: the key holds a collection, and the request needs a string
     ├── SnapshotLost              36   never      no replica has the snapshot any more
+    ├── NotRetained               37   never      no journal has these changes, or this old value
+    ├── UndoRefused                –   never      client side: some keys can't be undone safely; nothing was written
     ├── Denied                    34   never      the user lacks a permission
     ├── HandshakeRefused           –   never      the two sides are incompatible
     │   ├── WrongCluster          14
@@ -192,7 +195,7 @@ class Conflict(RaftKVError):
     Nothing was written.
     """
 
-    code: ClassVar[int] = 4
+    code: ClassVar[int | None] = 4
     final = True
     shape = ((list, tuple),)
 
@@ -205,6 +208,17 @@ class Conflict(RaftKVError):
         more = f" and {len(self.keys) - 3} more" if len(self.keys) > 3 else ""
         subject = f"keys {shown}{more} were" if len(self.keys) > 1 else f"key {shown} was" if shown else "a key was"
         return f"conflict: {subject} changed or locked by another client; nothing was written; retry the transaction"
+
+
+class UndoConflict(Conflict):
+    """A key changed between the planning of an undo and its write. `written` keys were undone by earlier batches."""
+
+    code = None
+    written = 0
+
+    def __str__(self) -> str:
+        written = f"{self.written:,} other keys were undone" if self.written else "nothing was written"
+        return f"conflict: key {show(self.keys[0])} changed after the undo was planned; {written}"
 
 
 class Aborted(RaftKVError):
@@ -582,6 +596,55 @@ class SnapshotLost(RaftKVError):
 
     def __str__(self) -> str:
         return f"the snapshot was lost: {self.reason}; take a new snapshot"
+
+
+class NotRetained(RaftKVError):
+    """No journal has the changes or the old value that a request needs. Nothing was written.
+
+    If the request reaches back too far, `floor_us` is the earliest Unix time, in microseconds, that it may name.
+    """
+
+    code: ClassVar[int] = 37
+    shape = (_STR, _INT)
+
+    def __init__(self, reason: str, floor_us: int = 0) -> None:
+        super().__init__(reason, floor_us)
+        self.reason = reason
+        self.floor_us = floor_us
+
+    def __str__(self) -> str:
+        if not self.floor_us:
+            return self.reason
+        from raftkv.protocol.timestamps import format_exact
+
+        return f"{self.reason}; the earliest possible time is {format_exact(self.floor_us + 999)}"
+
+
+Obstacle = Literal["changed", "collection", "not_kept", "ttl"]
+OBSTACLES: dict[Obstacle, str] = {
+    "changed": "changed again after the end of the period",
+    "collection": "is or was a collection, and only a backup can restore that",
+    "not_kept": "lacks its old value, because one log entry replaced too much data",
+    "ttl": "has or had a TTL, and may be a lock",
+}
+
+
+class UndoRefused(RaftKVError):
+    """`count` keys can't be undone safely, so nothing was written. `examples` has the first key of each obstacle."""
+
+    def __init__(self, count: int, examples: dict[Obstacle, bytes]) -> None:
+        super().__init__(count, examples)
+        self.count = count
+        self.examples = examples
+
+    @property
+    def problem(self) -> str:
+        reasons = "; ".join(f"key {show(key)} {OBSTACLES[obstacle]}" for obstacle, key in self.examples.items())
+        return reasons if self.count == 1 else f"{self.count:,} keys can't be undone: {reasons}"
+
+    def __str__(self) -> str:
+        advice = "; pass with_ttl=True to undo keys with a TTL" if "ttl" in self.examples else ""
+        return f"{self.problem}; nothing was written{advice}"
 
 
 class Denied(RaftKVError):

@@ -129,6 +129,9 @@ TTL_CAP_LEVEL: Final = 5
 LONG_PAUSES_LEVEL: Final = 5
 """From this cluster version on, a snapshot may pause writes and commits for more than a second."""
 
+JOURNALS_LEVEL: Final = 5
+"""From this cluster version on, shards keep journals of the prefixes that an admin has chosen to retain."""
+
 
 def too_old(who: str, release: str, needed: Level) -> str:
     """Return, in words, that the release of the daemon `who` is too old for the level `needed`.

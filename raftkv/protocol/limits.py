@@ -172,6 +172,13 @@ LONG_QUEUE_ELEMENTS = 100
 LONG_QUEUE_BYTES = 4 * 1024 * 1024
 """A group that is low on disk space first refuses larger writes of strings, and pushes onto such queues."""
 
+RETAINED_PREFIXES_MAX: Final = 8
+RETAINED_PREFIX_BYTES_MAX: Final = 1_024
+RETENTION_MS_MIN: Final = 1_000
+RETENTION_MS_MAX: Final = 3_650 * 86_400_000
+JOURNAL_ENTRY_BYTES_MAX: Final = 32 * 1024 * 1024
+"""One log entry keeps old values until they add up to this size. Its later changes are recorded without them."""
+
 PEER_UNACKED_TIMEOUT_MS = 3_000
 """A link between Raft peers, or a waiting handshake, is closed when the other host hasn't acknowledged data for so long
 (TCP_USER_TIMEOUT). Otherwise TCP may wait for minutes after a partition, before it tries again."""

@@ -41,6 +41,12 @@ class _Unclear(Exception):
     """The text says why a time is refused, and how to write it."""
 
 
+def format_exact(unix_us: int) -> str:
+    """Return a Unix time in microseconds as UTC, rounded down to milliseconds: 2027-01-31T09:30:00.250Z."""
+    moment = _EPOCH + timedelta(microseconds=unix_us)
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
 def parse_timestamp(text: str, now_s: float | None = None) -> int:
     """Convert a time to Unix milliseconds. `now_s` is the current Unix time. Raises ValueError.
 

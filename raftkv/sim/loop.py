@@ -33,6 +33,8 @@ CALLBACK_COST_S = 4e-6
 CLOCK_COST_S = 2e-7
 """CPU time of a look at the clock. Without it, code that works until a certain time would never end."""
 CLOCK_RESOLUTION_S = 1e-6
+UNIX_EPOCH_S = 1_800_000_000.0
+"""The true Unix time at which a run begins."""
 
 _set_running_loop = asyncio._set_running_loop
 _NEVER = float("inf")
@@ -74,10 +76,12 @@ class Clock:
     It outlives the machine's processes. Only a power loss starts it anew.
     """
 
-    __slots__ = ("_base_local", "_base_true", "rate")
+    __slots__ = ("_base_local", "_base_true", "rate", "wall_error_s")
 
     def __init__(self, offset_s: float) -> None:
         self.rate = 1.0
+        self.wall_error_s = 0.0
+        """How far the machine's wall clock is ahead. Unlike the monotonic clock, that may also be set back."""
         self._base_true = 0.0
         self._base_local = offset_s
 
@@ -266,6 +270,10 @@ class SimLoop(asyncio.AbstractEventLoop):
         if self.after_turn is not None:
             self.after_turn()
         self._schedule_next()
+
+    def unix_time(self) -> float:
+        """Replaces `time.time`; see `protocol/runtime/wall_clock.py`."""
+        return UNIX_EPOCH_S + self.scheduler.now + self.clock.wall_error_s
 
     # ---- what asyncio asks of a loop
 

@@ -324,6 +324,11 @@ class Overlay:
         below = self._engine.scan(start, end)
         return merged(below, changes_in(self.changes, start, end), tuple(self.range_deletes))
 
+    def scan_back(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Like `scan`, but descending."""
+        below = ((key, value) for key, value in self._engine.scan_back(start, end) if not self._is_deleted(key))
+        return merged_back(below, changes_in(self.changes, start, end))
+
     def _is_deleted(self, key: bytes) -> bool:
         return any(start <= key < end for start, end in self.range_deletes)
 

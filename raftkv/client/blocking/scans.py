@@ -7,7 +7,6 @@ from typing import Any, TypeVar
 
 from raftkv.client.blocking.runner import Runner
 from raftkv.client.kv import RaftKV
-from raftkv.client.ranges.names import Name
 from raftkv.client.ranges.scan import Pair, strings_in
 from raftkv.client.rpc.cluster import is_tracing
 from raftkv.client.values import as_key
@@ -37,16 +36,14 @@ def blocking_scan(
         yield from batch if keys_only else strings_in(batch, skipped)
 
 
-def blocking_ls(
-    runner: Runner, kv: RaftKV, prefix: bytes | str, delimiter: bytes | str | None
-) -> Generator[bytes, None, None]:
-    batches = kv._names(prefix, delimiter)
-
-    async def following() -> list[Name] | None:
+def blocking_items(
+    runner: Runner, kv: RaftKV, name: str, prefix: bytes | str, batches: AsyncIterator[list[T]]
+) -> Generator[T, None, None]:
+    async def following() -> list[T] | None:
         return await anext(batches, None)
 
-    for batch in _batches(runner, kv, "ls", as_key(prefix), following):
-        yield from (each.name for each in batch)
+    for batch in _batches(runner, kv, name, as_key(prefix, "prefix"), following):
+        yield from batch
 
 
 def _batches(

@@ -51,10 +51,12 @@ class PrefixDeletion:
         self._bulk = BulkWrite(self._call.name)
         self._tally = Tally(progress)
 
-    async def run(self) -> int:
+    async def run(self, only: int | None = None) -> int:
+        """Delete the keys in all shards, or in the shard `only`."""
         scanner = self._scanner
         with self._bulk, self._cluster.unsettled(self._call):
             groups = await scanner.by_group()
+            groups = groups if only is None else [[only]]
             if scanner.has_ranges:
                 await gather_ordered(map(self._delete_in_group, groups), REQUESTS_AT_ONCE)
             else:

@@ -1,6 +1,7 @@
 """Counts the keys and bytes of one shard in short steps, and finds its largest keys and hash tag, in bounded memory.
 
 No iterator outlives a step, so the result is not a snapshot: each key counts as it was when the scan passed it.
+The bytes include the shard's journals, because they migrate with it.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class Census:
         self._collection: _Collection | None = None
         self._budget_bytes = 0
         self._keys = 0
-        self._size_bytes = 0
+        self._size_bytes = sum(rule.size_bytes for rule in shard.rules)
         self._largest: list[tuple[int, bytes]] = []
         """A min-heap of (bytes, key)."""
         self._tags: dict[bytes, _Tag] = {}

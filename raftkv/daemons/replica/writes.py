@@ -90,6 +90,8 @@ class WriteQueue:
         """The commands that don't count as clients' requests."""
         self.screen: Callable[[Command, int], RaftKVError | None] | None = None
         """While this is set, it gets each command and its size, and returns a refusal if that must not be logged."""
+        self.preface: Callable[[], Command | None] | None = None
+        """While this is set, it may return a command that precedes all others in the next entry."""
         self._client_queued_ms = 0
         self._times: dict[int, Batch] = {}
         """The times of each entry in `_logged` that came through this queue."""
@@ -204,6 +206,9 @@ class WriteQueue:
                 self._client_queued_ms = 0
             elif client_queued_ms:  # the rest may include a client's command, whose time isn't known
                 self._client_queued_ms = now_ms if any(map(self._is_clients, self.commands)) else 0
+            first = None if self.preface is None else self.preface()
+            if first is not None:
+                body, count, commands = first.encode() + body, count + 1, [first, *commands]
             error: RaftKVError
             try:
                 entry = self._raft.propose(array_header(count) + body, now_ms, memo=commands)
@@ -299,6 +304,8 @@ class WriteQueue:
             self.delay.observe(self._now_ms(), times.began_ms, times.client_queued_ms)
         if term == entry.term:
             self._timeline.answering = times
+            if len(results) > len(waiters):
+                results = results[1:]  # nobody waits for the preface
             for (deliver, token), result in zip(waiters, results, strict=True):
                 deliver(token, result)
             self._timeline.answering = None

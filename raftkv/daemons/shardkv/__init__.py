@@ -23,6 +23,7 @@
     key_waits       wakes the gateways whose clients are blocked on a key
     reaper          frees the pages of deleted collections
     purges          removes expired keys on time
+    journals        logs the time for journals, and trims them
 
 The corresponding state machine logic is in `machines/`.
 """

@@ -15,6 +15,7 @@ from raftkv.machines.commands import keys
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.maintenance import RestoreFill, RestorePieces
 from raftkv.machines.commands.transactions import TxnCommit, WithParts
+from raftkv.machines.group.journals import is_retained
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.limits import LONG_QUEUE_BYTES, LONG_QUEUE_ELEMENTS, SMALL_WRITE_BYTES
@@ -42,13 +43,15 @@ EXEMPT_FLAGS: Final = ops.BY_CONSUMER | ops.QUIET
 
 @dataclass(slots=True)
 class Demand:
-    """What a command does. All fields are false for a deletion."""
+    """What a command does. All fields are false for a deletion that no journal records."""
 
     is_bulk: bool = False
     """It writes large strings, restores data, or is a producer's push onto a long queue."""
     pops: bool = False
     adds_strings: bool = False
     adds_elements: bool = False
+    deletes_retained: bool = False
+    """It frees no space, because a journal keeps the deleted values."""
 
 
 class _Edit(NamedTuple):
@@ -74,6 +77,7 @@ class Demands:
             isinstance(command, WithParts)
             and any(item is not None and not _encoded(item) for part in command.parts for _, item in part.writes)
         )
+        demand.deletes_retained = self._deletes_retained(command)
         for edit in _edits(command):
             size_bytes -= len(edit.encoded)
             operations = _decoded(edit.encoded)
@@ -90,11 +94,20 @@ class Demands:
     def is_repeated(self, engine: StorageEngine, command: Command) -> bool:
         """Whether a command is a retry whose result is recorded. Refusing it would lose the reply to a pop."""
         serving = self._machine.shards.serving
-        if isinstance(command, keys.KeyWrite) and command.shard in serving:
+        if isinstance(command, keys.ShardWrite) and command.shard in serving:
             return self._machine.has_reply(engine, serving[command.shard], command)
         if isinstance(command, TxnCommit) and (shard := serving.get(command.parts[0].shard)) is not None:
             return self._machine.participants.outcome(engine, shard, command.txid) is not None
         return False
+
+    def _deletes_retained(self, command: Command) -> bool:
+        serving = self._machine.shards.serving
+        if isinstance(command, keys.DeleteSlice):
+            return command.shard in serving and is_retained(serving[command.shard], command.prefix)
+        deleted = [(command.shard, command.key)] if isinstance(command, (keys.Delete, keys.DeleteIf)) else []
+        if isinstance(command, WithParts):
+            deleted = [(part.shard, key) for part in command.parts for key, item in part.writes if item is None]
+        return any(shard in serving and key.startswith(serving[shard].retained) for shard, key in deleted)
 
     def _note_popped(self, key: bytes) -> None:
         self._popped.pop(key, None)

@@ -73,6 +73,7 @@ _REFUSED: Final = {
     Stage.POPS: "pops",
     Stage.WRITES: "writes that add data",
 }
+_RETAINED: Final = "deleting retained keys frees no space before `raftkv-ctl retain PREFIX --off`"
 
 
 class Space(NamedTuple):
@@ -212,6 +213,8 @@ class DiskReserve:
         if (demand.adds_strings or demand.adds_elements) and self._stage >= Stage.WRITES:
             is_allowed = self._take_allowance(demand.adds_elements, size_bytes)
             return "" if is_allowed else self._fullest.refusal(Stage.WRITES)
+        if demand.deletes_retained and self._stage >= Stage.WRITES:
+            return f"{self._fullest.refusal(Stage.WRITES)}; {_RETAINED}"
         return ""
 
     def _take_allowance(self, adds_elements: bool, size_bytes: int) -> bool:

@@ -1,4 +1,4 @@
-"""Answers the READ requests that depend only on the applied state: scans, outcomes, versions and collections.
+"""Answers the READ requests that depend only on the applied state: scans, outcomes, collections and journals.
 
 The caller has passed the read barrier. A lookup returns the body of the reply, or raises a RaftKVError.
 """
@@ -12,6 +12,7 @@ from typing import Any
 import msgpack
 
 from raftkv.machines.collections.operations import decode_operations
+from raftkv.machines.group.journal_reads import read_journal, read_rules
 from raftkv.machines.group.keyspace import SKIPS_MAX, as_string
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
@@ -27,9 +28,11 @@ from raftkv.protocol.requests.reads import (
     Gets,
     Query,
     Range,
+    ReadJournal,
     ReadNodes,
     ReadOutcome,
     ReadRequest,
+    ReadRules,
     ReadShards,
     Scan,
     ScanShards,
@@ -123,6 +126,15 @@ def _shards(machine: KvMachine, engine: RowSource, request: ReadShards) -> Any:
     return [machine.config_num, machine.placement.held_shards()]
 
 
+def _rules(machine: KvMachine, engine: RowSource, request: ReadRules) -> Any:
+    machine.placement.served(request.shard)
+    return read_rules(machine.shards, request)
+
+
+def _journal(machine: KvMachine, engine: RowSource, request: ReadJournal) -> Any:
+    return read_journal(engine, machine.placement.served(request.shard), request, machine.shards.time_ms)
+
+
 LOOKUPS: dict[type, Callable[[KvMachine, RowSource, Any], Any]] = {
     Scan: _scan,
     ScanShards: _pages,
@@ -132,6 +144,8 @@ LOOKUPS: dict[type, Callable[[KvMachine, RowSource, Any], Any]] = {
     ReadShards: _shards,
     Query: _query,
     ReadNodes: _nodes,
+    ReadRules: _rules,
+    ReadJournal: _journal,
 }
 
 
@@ -152,7 +166,7 @@ def read_pinned(machine: KvMachine, rows: RowSource, request: ReadRequest) -> An
         return replies
     if type(request) is ReadShards:  # a renewal
         return []
-    if type(request) not in (Range, Query, ReadNodes):
+    if type(request) not in (Range, Query, ReadNodes, ReadRules, ReadJournal):
         raise BadRequest("a snapshot does not support this read")
     return LOOKUPS[type(request)](machine, rows, request)
 

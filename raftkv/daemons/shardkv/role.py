@@ -17,6 +17,7 @@ from raftkv.daemons.inspection.hot_keys import HotKeys
 from raftkv.daemons.inspection.sizes import Sizes
 from raftkv.daemons.shardkv.decisions import Decisions
 from raftkv.daemons.shardkv.disk_reserve import ReserveState
+from raftkv.daemons.shardkv.journals import EntryClock
 from raftkv.daemons.shardkv.lock_listing import LockListing
 from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.migration.exports import ExportRequests
@@ -31,7 +32,7 @@ from raftkv.daemons.shardkv.writes import WriteRequests
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import DeleteSlice
-from raftkv.machines.commands.maintenance import ApplyConfig, Purge, Reap, RestoreCommand, StopServing
+from raftkv.machines.commands.maintenance import ApplyConfig, Purge, Reap, RestoreCommand, StopServing, Trim
 from raftkv.machines.commands.migration import MigrationCommand
 from raftkv.machines.commands.replicated import AdvanceClusterTime, StoreAddresses
 from raftkv.machines.commands.transactions import TxnSweep
@@ -59,7 +60,8 @@ _BACKGROUND = frozenset(
     kind
     for kind in GROUP_COMMANDS.kinds.values()
     if issubclass(
-        kind, (MigrationCommand, ApplyConfig, DeleteSlice, AdvanceClusterTime, StoreAddresses, Purge, Reap, TxnSweep)
+        kind,
+        (MigrationCommand, ApplyConfig, DeleteSlice, AdvanceClusterTime, StoreAddresses, Purge, Reap, Trim, TxnSweep),
     )
 )
 """The frequent commands that are background or bulk work. Their latency is not that of clients."""
@@ -86,6 +88,8 @@ class ShardKvRole:
         self._serving = serving = Serving(replica, machine)
         self._reserve = ReserveState(options, machine)
         replica.writes.screen = self._reserve.screen
+        clock = EntryClock(replica, machine, view)
+        replica.writes.preface = clock.preface
 
         self._decisions = decisions = Decisions(machine, serving)
         self._waits = waits = LockWaits(machine, decisions.flush)
@@ -97,7 +101,7 @@ class ShardKvRole:
         self.commits = self._transactions.commits
         machine.shards.history.bytes_max = options.watch_history_bytes
         self.watches = Watches(machine, serving, waits, rng)
-        writes = WriteRequests(machine, store, serving, view, waits, self.watches.lock_queues, throttle)
+        writes = WriteRequests(machine, store, serving, view, waits, self.watches.lock_queues, throttle, clock)
         self.handlers: Handlers = {
             WriteRequest: writes.handle,
             TxnRequest: self._transactions.handle,
@@ -149,6 +153,7 @@ class ShardKvRole:
             ],
             "explicit_locks": machine.participants.explicit_locks,
             "waiting_for_locks": self.waiting_for_locks,
+            "retention": sorted(machine.shards.journals.checksums().items()),
         }
 
     @property

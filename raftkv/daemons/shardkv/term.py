@@ -10,6 +10,7 @@ from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.shardkv.disk_reserve import DiskReserve, ReserveState
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
+from raftkv.daemons.shardkv.journals import trim_journals
 from raftkv.daemons.shardkv.migration.moves import Moves
 from raftkv.daemons.shardkv.migration.outgoing_sizes import OutgoingSizes
 from raftkv.daemons.shardkv.migration.pacing import RateLimit
@@ -44,7 +45,8 @@ class LeaderTerm:
         self.moves = Moves(context, machine, totals.copies, totals.migration_durations_s)
         self.outgoing = OutgoingSizes(replica.name, replica.store, machine.shards, tasks)
         self._purges = Purges(replica, machine)
-        self._is_reaping = False
+        self._is_reaping = self._is_trimming = False
+        self._view = context.view
         self.applied()
 
     def applied(self) -> None:
@@ -54,6 +56,9 @@ class LeaderTerm:
         if self._machine.shards.paged and not self._is_reaping:
             self._is_reaping = True
             self._tasks.start(reap_orphans(self._machine, self._replica), "reaper")
+        if self._machine.shards.journals.retaining and not self._is_trimming:
+            self._is_trimming = True
+            self._tasks.start(trim_journals(self._machine, self._replica, self._view), "trimmer")
 
     def close(self) -> None:
         self._tasks.cancel()

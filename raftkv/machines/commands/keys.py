@@ -14,8 +14,15 @@ from msgspec import Meta
 from raftkv.machines.commands.base import Command, SessionCommand
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
 from raftkv.protocol.fields import Key, Need, Number, Positive, Value, size_limit
-from raftkv.protocol.limits import KEY_BYTES_MAX, SLICE_KEYS_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX
-from raftkv.protocol.users import USER, WRITE
+from raftkv.protocol.limits import (
+    KEY_BYTES_MAX,
+    RETAINED_PREFIX_BYTES_MAX,
+    RETENTION_MS_MAX,
+    SLICE_KEYS_MAX,
+    TXN_BYTES_MAX,
+    VALUE_BYTES_MAX,
+)
+from raftkv.protocol.users import ADMIN, USER, WRITE
 
 Prefix = Annotated[bytes, size_limit("the prefix", KEY_BYTES_MAX)]
 
@@ -186,3 +193,17 @@ class DeleteSlice(PrefixWrite, tag=13):
 
     def audit(self) -> dict[str, object]:
         return {**super().audit(), "from": self.low, "to": self.high}
+
+
+class Retain(PrefixWrite, tag=17):
+    """Keep a journal of the prefix for `keep_ms`, or delete it if that is 0. See `group/journals.py` for `confirms`."""
+
+    since = 5
+    permission = ADMIN
+
+    prefix: Annotated[bytes, size_limit("a retained prefix", RETAINED_PREFIX_BYTES_MAX)]
+    keep_ms: Annotated[int, Meta(ge=0, le=RETENTION_MS_MAX)]
+    confirms: bool
+
+    def audit(self) -> dict[str, object]:
+        return {**super().audit(), "keep_ms": self.keep_ms}

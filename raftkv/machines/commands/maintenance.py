@@ -1,4 +1,4 @@
-"""A shard group's other commands: configurations, garbage collection, the last leave, and restores."""
+"""A shard group's other commands: configurations, garbage collection, journals, the last leave, and restores."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from raftkv.machines.collections.operations import HASH, STREAM
 from raftkv.machines.commands.base import Command
 from raftkv.protocol.fields import Gid, Id, Key, Number, Positive, ShardNumber, Value
 from raftkv.protocol.limits import VALUE_BYTES_MAX
+from raftkv.protocol.replies.journals import UnixUs
 
 FLOOR_MS_MAX: Final = 1 << 48
 """The latest cluster time at which a restored cluster may open. Its versions stay below the bits that mark versions."""
@@ -54,6 +55,28 @@ class Reap(Command, tag=62):
 
     shard: Number
     owner: Id
+
+
+# ---- journals (`group/journals.py`)
+
+
+class WallTime(Command, tag=110):
+    """The leader's Unix time at this entry, and its estimate of cluster time, which is 0 if it has none."""
+
+    since = 5
+
+    unix_us: UnixUs
+    cluster_ms: Number
+
+
+class Trim(Command, tag=111):
+    """Delete some of a journal's oldest records: those whose retention time has ended at cluster time `cluster_ms`."""
+
+    since = 5
+
+    shard: Number
+    prefix: Key
+    cluster_ms: Number
 
 
 # ---- the last leave (`group/last_leave.py`)

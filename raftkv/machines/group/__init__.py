@@ -13,6 +13,7 @@ Keys:
     delete_marks   the versions of recently deleted keys, for Redis' WATCH
     key_samples    counts requests by key, while an operator samples them
     history        the recent changes, in memory; watch_reads answers watchers' polls from them
+    journals       records what the changes of retained prefixes replace, in `journal_rows`; journal_reads reads them
 
 Shards:
 

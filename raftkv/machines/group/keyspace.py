@@ -4,7 +4,8 @@ The exception is a whole shard, whose rows `imports.py` copies and `Shards.leave
 `tests/machines/group/test_keyspace.py` enforces this.
 
 There is one method for each kind of change, and each maintains the shard's revision, its delete traces, the expiry
-index and the history that watches read. Callers check that the shard is served and that no lock forbids the change.
+index, the history that watches read, and the journals. Callers check that the shard is served and that no lock forbids
+the change.
 
 A key's version is the revision of its last write. An absent key has the shard's last-delete revision. An expired key
 that isn't purged yet has its own version with a flag set, so a transaction that read the value detects the expiry.
@@ -52,6 +53,7 @@ from raftkv.machines.rows import (
 from raftkv.protocol import errors
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import NUMBER_MAX, SCAN_BYTES_MAX, SCAN_PAIRS_MAX
+from raftkv.protocol.replies.journals import NOT_KEPT, WAS_ABSENT, WAS_COLLECTION, WAS_EXPIRED, WAS_STRING
 from raftkv.protocol.replies.watches import COLLECTION, DELETE, EXPIRE, PUT, TTL
 from raftkv.protocol.runtime.long_work import note_work
 from raftkv.storage.deleted_rows import ROW_BYTES_MIN
@@ -82,6 +84,7 @@ class Keyspace:
     def __init__(self, shards: Shards) -> None:
         self._shards = shards
         self._history = shards.history
+        self._journals = shards.journals
         self._history.decode_row = unpack_value
         self.expiry = ExpiryIndex(shards)
         self.on_rows_due: Callable[[Overlay, Shard, list[bytes]], None] | None = None
@@ -319,6 +322,8 @@ class Keyspace:
         self, view: Overlay, shard: Shard, key: bytes, summary: bytes, value: bytes, ttl_ms: int, expires_ms: int
     ) -> None:
         """Store a collection at the shard's current revision. `summary` is its type, followed by its events."""
+        if shard.retained:
+            self._record(view, shard, COLLECTION, key)
         self._history.add(shard.number, shard.revision, COLLECTION, key, summary, ttl_ms)
         self._write_row(view, shard, key, summary[_SUMMARY_KIND], value, ttl_ms, expires_ms)
 
@@ -404,6 +409,7 @@ class Keyspace:
                 view.delete_range(start, end)
             self.next_revision(shard)
             _reset_traces(view, shard)
+            self._journals.restart(view, shard, prefix, spared)
             self._history.add(shard.number, shard.revision, CLEARED, prefix, spared, 0)
             return True
         if row_keys:
@@ -435,6 +441,8 @@ class Keyspace:
             key = row_key[key_offset:]  # `key_of`, inlined
             row_keys.append(row_key)
             keys.append(key)
+            if shard.retained and key.startswith(shard.retained):
+                self._record_row(view, shard, DELETE, key, row)
             view.delete(row_key)
             if versions[position] > floor:
                 self._trace_delete(view, shard, key, versions[position])
@@ -454,6 +462,8 @@ class Keyspace:
         self, view: Overlay, shard: Shard, kind: int, key: bytes, value: bytes, ttl_ms: int, expires_ms: int
     ) -> None:
         """Write a value row at the shard's current revision."""
+        if shard.retained:
+            self._record(view, shard, kind, key)
         if not ttl_ms and not expires_ms and kind == PUT and len(value) < LARGE_BYTES_MIN:
             row = _pack_header(0, shard.revision) + value  # `pack_value`, inlined
             view.put(shard.value_prefix + key, row)
@@ -482,9 +492,35 @@ class Keyspace:
         self, view: Overlay, shard: Shard, kind: int, key: bytes, row: bytes, summary: bytes | None = None
     ) -> None:
         """Delete a value row at the shard's current revision."""
+        if shard.retained:
+            self._record(view, shard, kind, key)
         self._history.add(shard.number, shard.revision, kind, key, summary, 0)
         view.delete(shard.value_prefix + key)
         self._trace_delete(view, shard, key, from_bytes(row[VALUE_VERSION_OFFSET:VALUE_HEADER_BYTES]))
+
+    def _record(self, view: Overlay, shard: Shard, kind: int, key: bytes) -> None:
+        """Record the row that a change is about to replace, if its key is retained."""
+        if key.startswith(shard.retained):
+            row_key, needs_value = shard.value_prefix + key, kind != EXPIRE and self._journals.keeps_values
+            self._record_row(view, shard, kind, key, view.get(row_key) if needs_value else view.head(row_key))
+
+    def _record_row(self, view: Overlay, shard: Shard, kind: int, key: bytes, row: bytes | None) -> None:
+        journals = self._journals
+        if row is None:
+            journals.record(view, shard, kind, key, WAS_ABSENT, 0, b"", 0)
+            return
+        was, value, ttl_ms = NOT_KEPT, b"", 0
+        if not self.is_live(shard, row):
+            was = WAS_EXPIRED
+        elif kind_of(row):
+            if kind == COLLECTION and not journals.is_in_transaction:  # only a transaction can be split by an undo
+                return
+            was = WAS_COLLECTION
+        elif journals.keeps_values:
+            was, expires_ms = WAS_STRING, expiry_of(row)
+            value, _ = unpack_value(row)
+            ttl_ms = expires_ms and expires_ms - self._shards.clock_ms(shard)
+        journals.record(view, shard, kind, key, was, _version_in(row), value, ttl_ms)
 
     def _trace_delete(self, view: Overlay, shard: Shard, key: bytes, version: int) -> None:
         if self._shards.level >= COLLECTIONS_LEVEL:
@@ -523,6 +559,8 @@ class Keyspace:
         """Continue above `version`, that of the restored keys. Absent keys get a version that no restored key has."""
         shard.revision = max(shard.revision, version) + 1
         _reset_traces(view, shard)
+        self._journals.load_shard(view, shard)
+        self._journals.restart(view, shard, b"", b"")
         self._history.add(shard.number, 0, RESTORED, b"", None, 0)
 
     def cancel_restore(self, view: Overlay, shard: Shard) -> None:

@@ -27,6 +27,7 @@ from raftkv.machines.commands.keys import (
     Overwrite,
     Put,
     PutExpiring,
+    Retain,
     Set,
     ShardWrite,
 )
@@ -81,6 +82,7 @@ class Writes:
                 _on(DeleteIf, self._delete_if),
                 _on(Clear, self._clear),
                 _on(DeleteSlice, self._delete_slice),
+                _on(Retain, self._retain),
                 _on(Operate, collections.operate),
             ]
         )
@@ -195,6 +197,11 @@ class Writes:
         plan = plan_slice(self._keyspace, view, shard, prefix, low, high, rows_max, self._shards.map_time_ms)
         self._keyspace.delete_rows(view, shard, plan.rows, plan.has_gaps)
         return [OK, [len(plan.rows), plan.locked, plan.resume], shard.revision]
+
+    def _retain(self, view: Overlay, shard: Shard, command: Retain) -> Result:
+        if not command.keep_ms:  # even without the rule, so that a migration's fate doesn't depend on journals
+            self._exports.range_deleted(view, shard)
+        return self._shards.journals.retain(view, shard, command)
 
     def _refuse_version(self, view: Overlay, shard: Shard, key: bytes, if_version: int | None) -> Result | None:
         """Return the refusal if the key isn't at a required version. Here an absent key counts as version 0."""

@@ -367,7 +367,7 @@ class Participants:
             return [CONFLICT, conflicts]
         revisions: list[list[int]] = []
         for part in parts:
-            revisions.append([part.shard, self._finish(view, shards[part.shard], txid, part.writes)])
+            revisions.append([part.shard, self._finish(view, shards[part.shard], txid, part.writes, len(parts))])
         return [OK, revisions]
 
     def _prepare(self, view: Overlay, request: TxnPrepare) -> Result:
@@ -498,7 +498,7 @@ class Participants:
         if not commit:
             return [number, VOTED, 0] if prepared and prepared.shards else self._abort_in(view, txid, number)
         if prepared is not None:
-            return [number, YES, self._finish(view, shard, txid, prepared.writes)]
+            return [number, YES, self._finish(view, shard, txid, prepared.writes, len(prepared.shards))]
         known = self.outcome(view, shard, txid)
         if known is None:  # it was committed so long ago that the outcome has been dropped
             return [number, YES, 0]
@@ -664,6 +664,8 @@ class Participants:
         else:
             view.insert(key, row)
             shard.locks.voted_ms[txid] = self._shards.time_ms
+            if shard.retained:
+                self._shards.journals.note_vote(view, shard, txid, prepared.writes)
         shard.locks.prepare(txid, prepared)
 
     def _seal(self, view: Overlay, shard: Shard, txid: bytes) -> None:
@@ -706,19 +708,27 @@ class Participants:
                         return [key]
         return []
 
-    def _finish(self, view: Overlay, shard: Shard, txid: bytes, writes: list[Write] | None) -> int:
+    def _finish(
+        self, view: Overlay, shard: Shard, txid: bytes, writes: list[Write] | None, shard_count: int = 0
+    ) -> int:
         """Commit `writes` in the shard, or abort the transaction there if `writes` is None.
 
         The transaction's locks in the shard are released, and its outcome is recorded. Return the revision of the
-        writes, 0 for an abort.
+        writes, 0 for an abort. `shard_count` is the number of the transaction's shards, if that is known.
         """
-        locks, revision = shard.locks, 0
+        locks, journals, revision = shard.locks, self._shards.journals, 0
         self._releases += 1
-        if writes is not None:
+        if writes is not None and shard.retained:
+            journals.begin_commit(view, shard, txid, writes, shard_count)
+            revision = self._collections.commit(view, shard, writes)
+            journals.end_commit(shard)
+        elif writes is not None:
             revision = self._collections.commit(view, shard, writes)
         prepared = locks.unprepare(txid)
         if prepared is not None:
             view.delete(prepared_key(shard, txid))
+            if shard.retained:
+                journals.forget_vote(view, shard, txid, prepared.writes)
         if txid in locks.held:
             for key in sorted(locks.held[txid]):
                 self._unlock(view, shard, key)

@@ -33,7 +33,7 @@ from raftkv.machines.commands.keys import (
     Set,
     ShardWrite,
 )
-from raftkv.machines.commands.maintenance import Purge, Reap
+from raftkv.machines.commands.maintenance import Purge, Reap, Trim
 from raftkv.machines.commands.replicated import AdvanceClusterTime
 from raftkv.machines.commands.transactions import TxnCommit, TxnLock, TxnPrepare, TxnSweep, TxnVote, WithParts
 from raftkv.machines.group.clearing import FEW_BYTES_MAX, FEW_KEYS_MAX
@@ -45,6 +45,8 @@ from raftkv.machines.group.collection_rows import (
     unreaped_pages,
 )
 from raftkv.machines.group.delete_marks import marks_key
+from raftkv.machines.group.journal_reads import EXAMINED_MAX, unread_rows
+from raftkv.machines.group.journals import TRIMMED_BYTES_MAX, TRIMMED_ROWS_MAX, rule_of
 from raftkv.machines.group.keyspace import Keyspace, locate, row_range
 from raftkv.machines.group.locks import outcome_key
 from raftkv.machines.group.participants import OUTCOME_LIFETIME_MS
@@ -77,6 +79,7 @@ from raftkv.protocol.requests.reads import (
     PageRead,
     Query,
     Range,
+    ReadJournal,
     ReadNodes,
     ReadOutcome,
     ReadRequest,
@@ -172,6 +175,8 @@ class ReadPlanner:
             ]
         elif type(request) is ReadOutcome:
             plan.rows.append(outcome_key(shard, request.txid))
+        elif type(request) is ReadJournal and (rule := rule_of(shard, request.rule)) is not None:
+            plan.scans.append(ScanHint([unread_rows(rule, request)], EXAMINED_MAX, request.max_bytes, True))
         return plan
 
     def for_listing(self, poll: PollQuery) -> ReadPlan:
@@ -229,15 +234,17 @@ class ReadPlanner:
         """Plan an entry with the timestamp `stamp_ms`."""
         plan, budget = ReadPlan(self.header_rows(commands)), Budget()
         for command in commands:
-            if isinstance(command, (ShardWrite, Set, Purge, Reap)):
+            if isinstance(command, (ShardWrite, Set, Purge, Reap, Trim)):
                 shard = self._serving.get(command.shard)
                 if shard is None:
                     continue
                 if isinstance(command, ShardWrite):
                     self._add_write(plan, shard, command, budget)
                 elif isinstance(command, Set):
-                    if command.ttl_ms or command.expires_ms:
+                    if not _add_retained(plan, shard, command.key) and (command.ttl_ms or command.expires_ms):
                         plan.rows.append(locate(shard, command.key))
+                elif isinstance(command, Trim):
+                    _add_trim(plan, shard, command.prefix)
                 elif isinstance(command, Purge):
                     self._add_purge(plan, shard, command.rows_max, stamp_ms)
                 else:
@@ -255,6 +262,8 @@ class ReadPlanner:
         session_key = shard.session_prefix + write.client_id
         if not self._sessions.is_cached(session_key):
             plan.rows.append(session_key)
+        if shard.retained and isinstance(write, KeyWrite):
+            _add_retained(plan, shard, write.key)
         if isinstance(write, (Delete, DeleteIf)):
             self._add_marks(plan, shard, write.key)
         elif isinstance(write, KeyWrite):
@@ -264,13 +273,13 @@ class ReadPlanner:
                 plan.need = VALUE
             elif isinstance(write, Operate):
                 plan.steps.append(partial(self._dry_run, plan, shard, write.key, write.operations, budget))
-        else:
+        elif isinstance(write, (DeleteSlice, Clear)):
             if isinstance(write, DeleteSlice):
                 scan = ScanHint(
                     [row_range(shard, write.prefix, write.low, write.high)], write.rows_max, SLICE_BYTES_MAX
                 )
             else:
-                scan = ScanHint([row_range(shard, cast(Clear, write).prefix, b"", None)], FEW_KEYS_MAX, FEW_BYTES_MAX)
+                scan = ScanHint([row_range(shard, write.prefix, b"", None)], FEW_KEYS_MAX, FEW_BYTES_MAX)
             marks = shard.prefix + KIND_MARKS
             plan.scans += [scan, ScanHint([(marks, prefix_end(marks))], MARKS_ROWS_MAX)]
 
@@ -280,6 +289,7 @@ class ReadPlanner:
             return
         plan.rows.append(outcome_key(shard, txid))
         for key, item in part.writes:
+            _add_retained(plan, shard, key)
             if item is None:
                 self._add_marks(plan, shard, key)
             elif isinstance(item, list) and has_operations(item):
@@ -338,6 +348,22 @@ class ReadPlanner:
         found = self._keyspace.unpurged(rows, shard, request.key)
         if found.value is not None and has_pages(found):
             plan.rows.extend([page_key(shard, request.key, found.value, number) for number in request.numbers])
+
+
+def _add_retained(plan: ReadPlan, shard: Shard, key: bytes) -> bool:
+    """Add the value that a journal will keep when the key is written. Return whether there is such a journal."""
+    is_retained = key.startswith(shard.retained)
+    if is_retained:
+        plan.rows.append(locate(shard, key))
+        plan.need = VALUE
+    return is_retained
+
+
+def _add_trim(plan: ReadPlan, shard: Shard, prefix: bytes) -> None:
+    rule = rule_of(shard, prefix)
+    if rule is not None:
+        plan.has_cursor = True
+        plan.scans.append(ScanHint([(rule.base + rule.cursor, rule.end)], TRIMMED_ROWS_MAX + 1, TRIMMED_BYTES_MAX))
 
 
 def _add_reap(plan: ReadPlan, shard: Shard, owner: bytes, rows: RowSource) -> None:

@@ -13,6 +13,8 @@ import msgpack
 from raftkv.machines.addresses import Addresses
 from raftkv.machines.commands.replicated import StoreAddresses
 from raftkv.machines.group.history import History
+from raftkv.machines.group.journal_rows import Rule
+from raftkv.machines.group.journals import Journals
 from raftkv.machines.group.key_samples import KeySamples
 from raftkv.machines.group.locks import ShardLocks
 from raftkv.machines.group.past_owners import PastOwners
@@ -69,6 +71,8 @@ class Shard:
     Only reads depend on it, so it isn't stored. None, as after a restart or a migration, means `last_delete_revision`
     for all buckets. `has_marks` says that the floor row of the delete marks is known to exist.
 
+    `rules` has the retention rules of a served shard, and `retained` their prefixes.
+
     `reads` counts the keys and ranges that this replica has read for clients, and `writes` the keys in the commands
     that it has applied. Both restart at 0 with the object. They differ between replicas, so no command may depend on
     them.
@@ -87,7 +91,9 @@ class Shard:
         "number",
         "prefix",
         "reads",
+        "retained",
         "revision",
+        "rules",
         "session_prefix",
         "state",
         "value_prefix",
@@ -112,6 +118,8 @@ class Shard:
         self.locks = ShardLocks(level)
         self.delete_traces: list[int] | None = None
         self.has_marks = False
+        self.rules: list[Rule] = []
+        self.retained: tuple[bytes, ...] = ()
         self.reads = self.writes = 0
 
     def meta_row(self) -> bytes:
@@ -138,6 +146,7 @@ class Shards:
     - `addresses` has the logged addresses of the controllers and other groups. `groups` has the latest known addresses
       of each group in the latest configuration.
     - `history` has the recent changes of keys, and markers for migrations. `samples` counts requests by key.
+    - `journals` records the changes of retained keys.
     - `floor_ms` is the cluster time at which all shards were last discarded. It is the minimum timestamp of every shard
       that is first assigned afterwards.
     - `time_ms` is group time: the timestamp of the last applied entry. Each shard has a *clock*, which migrates with
@@ -159,6 +168,7 @@ class Shards:
         self.addresses = Addresses()
         self.history = History()
         self.samples = KeySamples()
+        self.journals = Journals(self)
         self.changes = 0
         self.level = 0
         self.map_time_ms = 0
@@ -183,6 +193,7 @@ class Shards:
         self._dirty: dict[int, Shard] = {}
         self.addresses.load(engine)
         self.history.clear()
+        self.journals.load(engine)
         self.changes += 1
         row = None if engine is None else engine.get(CONFIG_NUM_KEY)
         if engine is None or row is None:
@@ -213,7 +224,8 @@ class Shards:
         self.config, self.owners, self.samples = live.config, live.owners, live.samples
         self.time_ms, self.absent_mark = live.time_ms, live.absent_mark
         for number, shard in live.serving.items():
-            self.here[number] = self.serving[number] = Shard(number, unpack_meta(shard.meta_row()), self.level)
+            copy = self.here[number] = self.serving[number] = Shard(number, unpack_meta(shard.meta_row()), self.level)
+            copy.rules = [rule.copy(shard.prefix) for rule in shard.rules]
 
     def set_level(self, level: int) -> None:
         self.level = level
@@ -349,6 +361,7 @@ class Shards:
     def change(self, view: Overlay, shard: Shard, event: ShardEvent) -> None:
         """Apply the state transition for `event` to a shard that stays here, and write its meta row."""
         self.serving.pop(shard.number, None)
+        self.journals.retaining.discard(shard.number)
         expires = self.due.pop(shard.number, None) is not None
         shard.state = next_state(shard.state, event)
         if event is ShardEvent.FROZEN:
@@ -364,6 +377,7 @@ class Shards:
         """Remove the shard, with its meta row and all rows under the prefix of its incarnation."""
         assert next_state(shard.state, event) is ShardState.ABSENT
         self.serving.pop(shard.number, None)
+        self.journals.retaining.discard(shard.number)
         self.due.pop(shard.number, None)
         view.delete(shard.meta_key)
         view.delete_range(shard.prefix, prefix_end(shard.prefix))
@@ -397,6 +411,7 @@ class Shards:
         self.here[shard.number] = shard
         if shard.state == ShardState.SERVING:
             self.serving[shard.number] = shard
+            self.journals.load_shard(view, shard)
             first = next(view.scan(shard.expiry_prefix, prefix_end(shard.expiry_prefix)), None)
             if first is not None:
                 index_key, _ = first

@@ -7,6 +7,7 @@ transactions  the replies to transaction requests
 in_doubt      the replies that resolve prepared transactions
 inspection    shard sizes, hot keys, slow requests and clients
 watches       the flags and reply codes of watches
+journals      retention rules, and the records of journals
 locks         the holder of a named lock
 nodes         nodes' reports and orders, and what operators see of them
 restores      the progress of a restore

@@ -131,6 +131,7 @@ class ShardKvStatus(RoleStatus, total=False):
     locks: list[LockStatus]
     explicit_locks: int
     waiting_for_locks: int
+    retention: list[tuple[int, int]]  # (checksum of retention rules, served shards with exactly these); since 0.6.0
 
 
 class TransactionStatus(TypedDict):

@@ -209,9 +209,49 @@ class CheckRange(RangeRead, tag=13):
     origin: Annotated[tuple[Number, ...], Meta(min_length=3, max_length=3)]
 
 
-def _cap_page(request: PageRead | Range) -> None:
+def _cap_page(request: PageRead | Range | ReadJournal) -> None:
     request.max_pairs = min(request.max_pairs, SCAN_PAIRS_MAX)
     request.max_bytes = min(request.max_bytes, SCAN_BYTES_MAX)
+
+
+# ---- journals, from cluster version 5
+
+
+class ReadRules(PrefixRead, tag=15):
+    """Reply: the `ShardRules` of those of `shards` that are served here, with the rules that overlap the prefix."""
+
+    label = "retain"
+
+    shards: ShardsOfGroup
+
+
+class ReadJournal(PrefixRead, tag=16):
+    """Reply: a `JournalPage` of the journal of `rule`, with the changes of the prefix, or of that key if `is_key`.
+
+    `below` is a position: a revision, and an ordinal within it. The other fields are 0 if they are unused:
+
+    - `since_us`: stop at the first record from before this time. The reply is NotRetained if that is below the floor.
+    - `txn_ms`: return only records of transactions with several shards, until no earlier one can be this recent.
+    - `version`: return only the value that had this version.
+    - `barrier_ms` is for the server: the request waits for the transactions that had voted before this group time.
+    """
+
+    label = "changes"
+
+    rule: Key
+    is_key: bool
+    below: tuple[Number, Annotated[int, Meta(ge=0, lt=1 << 32)]]
+    max_pairs: Positive
+    max_bytes: Positive
+    since_us: Number = 0
+    txn_ms: Number = 0
+    version: Number = 0
+    barrier_ms: Number = 0
+
+    def validate(self) -> None:
+        if not self.prefix.startswith(self.rule):
+            raise Malformed("the rule of a journal must cover the prefix")
+        _cap_page(self)
 
 
 # ---- transactions and shards

@@ -5,4 +5,5 @@ native_thread  the SDK's threads, which exit before the program may fork
 signal_errors  recognizes exceptions that signal handlers raise
 long_work      lets blocking work report progress, so that a replica can send heartbeats
 cpus           counts the CPUs that a process may use
+wall_clock     Unix time, which the simulator replaces
 """

@@ -1,0 +1,166 @@
+"""Sorts a prefix's changes into eras, before, during and after a period, without splitting a transaction.
+
+The shards' clocks differ, and a transaction takes effect in each at its own time. So a change belongs to the earliest
+era among:
+
+1. that of its time;
+2. those of the other changes of its transaction;
+3. those of the later changes of its key.
+
+The changes are kept in a temporary database, whose file has no name, so that nothing remains after a crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncGenerator, Iterable
+from typing import Any, NamedTuple
+
+from msgspec.msgpack import Decoder, Encoder
+
+from raftkv.client.undo.steps import Span
+from raftkv.machines.txids import txid_ms
+from raftkv.protocol.replies.journals import JournalRecord
+
+BEFORE, DURING, AFTER = 0, 1, 2
+ROWS_AT_ONCE = 1_000
+"""Other tasks run after so many rows."""
+
+_SCHEMA = """
+CREATE TABLE changes (shard, key, revision, era, txn, record, PRIMARY KEY (shard, key, revision)) WITHOUT ROWID;
+CREATE INDEX changes_of_txn ON changes (txn) WHERE txn IS NOT NULL;
+CREATE TABLE parts (txn, shard, era, applied_era, shards, PRIMARY KEY (txn, shard)) WITHOUT ROWID;
+CREATE TABLE lowered (txn, era);
+CREATE TABLE foreign_txns (txn PRIMARY KEY) WITHOUT ROWID;
+"""
+_encode = Encoder().encode
+_decode = Decoder(JournalRecord).decode
+
+
+class History(NamedTuple):
+    """A key's changes since the start of the period.
+
+    `is_late` says that some are after it, and `is_entangled` that a transaction then also wrote a key that the period
+    didn't change.
+    """
+
+    span: Span
+    is_late: bool
+    is_entangled: bool
+
+
+class Cut:
+    """The changes from Unix time `since_us` on. The period ends with `until_us`. Methods raise `sqlite3.Error`."""
+
+    def __init__(self, database: sqlite3.Connection, since_us: int, until_us: int) -> None:
+        self._database = database
+        self._since_us = since_us
+        self._until_us = until_us
+        self._has_late = False
+        self.latest_us = since_us
+        """The time of the latest change."""
+        database.executescript(_SCHEMA)
+
+    def _era(self, time_us: int) -> int:
+        return BEFORE if time_us < self._since_us else DURING if time_us <= self._until_us else AFTER
+
+    def add(self, shard: int, records: list[JournalRecord], era: int) -> int:
+        """Add a page of a shard's changes, newest first. `era` is that of the last page, and the next one is returned.
+
+        A change counts as no later than its successors in the shard, even if a clock was set back in between.
+        """
+        changes, parts = [], {}
+        for record in records:
+            if record.applied_us <= self._until_us:
+                era = DURING
+            self._has_late |= era == AFTER
+            self.latest_us = max(self.latest_us, record.applied_us)
+            changes.append((shard, record.key, record.revision, era, record.txn or None, _encode(record)))
+            if record.txn and record.txn not in parts:
+                parts[record.txn] = record.txn, shard, min(era, self._era(record.time_us)), era, record.shards
+        self._database.executemany("INSERT OR REPLACE INTO changes VALUES (?, ?, ?, ?, ?, ?)", changes)
+        self._add_parts(parts.values())
+        return era
+
+    def add_earlier(self, shard: int, records: list[JournalRecord]) -> None:
+        """Note the transactions of changes that precede the period in their shard."""
+        self._add_parts({(record.txn, shard, BEFORE, BEFORE, record.shards) for record in records})
+
+    def _add_parts(self, parts: Iterable[tuple[bytes, int, int, int, int]]) -> None:
+        self._database.executemany("INSERT OR IGNORE INTO parts VALUES (?, ?, ?, ?, ?)", parts)
+
+    async def oldest_incomplete_ms(self) -> int | None:
+        """Return the oldest txid timestamp of the transactions since the start that may have an unseen part."""
+        query = "SELECT txn, MIN(era) > 0 AND (COUNT(*) < MAX(shards) OR MAX(shards) = 0) FROM parts GROUP BY txn"
+        async for rows in self._pages(query + " ORDER BY txn"):
+            for txn, is_incomplete in rows:
+                if is_incomplete:
+                    return txid_ms(txn)
+        return None
+
+    async def close_over_transactions(self) -> None:
+        """Apply rules 2 and 3 until nothing changes."""
+        execute = self._database.execute
+        async for rows in self._pages("SELECT txn, MIN(era), MAX(applied_era) FROM parts GROUP BY txn"):
+            split = [(txn, era) for txn, era, latest in rows if era < latest]
+            self._database.executemany("INSERT INTO lowered VALUES (?, ?)", split)
+        done = 0
+        while row := execute("SELECT rowid, txn, era FROM lowered WHERE rowid > ? LIMIT 1", (done,)).fetchone():
+            done, txn, era = row
+            execute("UPDATE parts SET era = ? WHERE txn = ? AND era > ?", (era, txn, era))
+            later = execute("SELECT shard, key, revision FROM changes WHERE txn = ? AND era > ?", (txn, era))
+            for shard, key, revision in later.fetchall():
+                self._lower_key(shard, key, revision, txn, era)
+            await asyncio.sleep(0)
+
+    def _lower_key(self, shard: int, key: bytes, revision: int, txn: bytes, era: int) -> None:
+        earlier = "shard = ?1 AND key = ?2 AND revision <= ?3 AND era > ?4"
+        self._database.execute(
+            f"INSERT INTO lowered SELECT txn, ?4 FROM changes WHERE {earlier} AND txn != ?5",
+            (shard, key, revision, era, txn),
+        )
+        self._database.execute(f"UPDATE changes SET era = ?4 WHERE {earlier}", (shard, key, revision, era))
+
+    async def note_foreign_transactions(self, shards: Iterable[int]) -> None:
+        """Find the transactions after the period that wrote a key which the period didn't change."""
+        for shard in shards if self._has_late else ():
+            self._database.execute(
+                "INSERT OR IGNORE INTO foreign_txns SELECT txn FROM changes AS late "
+                "WHERE shard = ?1 AND era = 2 AND txn IS NOT NULL AND NOT EXISTS "
+                "(SELECT 1 FROM changes WHERE shard = ?1 AND key = late.key AND era = 1)",
+                (shard,),
+            )
+            await asyncio.sleep(0)
+
+    async def histories(self, shard: int, bytes_max: int) -> AsyncGenerator[list[History], None]:
+        """Yield the histories of the shard's keys that the period has changed, in batches of about `bytes_max`."""
+        rows = self._database.execute(
+            "SELECT key, era, era = 2 AND txn IN foreign_txns, record FROM changes WHERE shard = ? AND era > 0 "
+            "ORDER BY key, revision",
+            (shard,),
+        )
+        batch: list[History] = []
+        last_key, count, size_bytes = None, 0, 0
+        for key, era, is_entangled, encoded in rows:
+            count += 1
+            if key != last_key and (count >= ROWS_AT_ONCE or size_bytes >= bytes_max):
+                yield batch
+                batch, count, size_bytes = [], 0, 0
+            if count % ROWS_AT_ONCE == 0:
+                await asyncio.sleep(0)
+            if key != last_key and era == DURING:
+                last_key = key
+                batch.append(History(Span(_decode(encoded)), False, False))
+                size_bytes += len(encoded)
+            elif key == last_key:
+                history = batch[-1]
+                history.span.add(_decode(encoded))
+                batch[-1] = History(history.span, era == AFTER, history.is_entangled or bool(is_entangled))
+        yield batch
+
+    async def _pages(self, query: str) -> AsyncGenerator[list[Any], None]:
+        cursor = self._database.execute(query)
+        while rows := cursor.fetchmany(ROWS_AT_ONCE):
+            yield rows
+            await asyncio.sleep(0)

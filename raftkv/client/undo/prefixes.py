@@ -1,0 +1,275 @@
+"""The undo of a prefix: it is planned from a snapshot, and written by transactions that validate the plan's versions.
+
+A snapshot has no prepared transaction, so each one is in its journals completely or not at all, unless it was trimmed.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, closing
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftkv.client.batches import BATCH_BYTES, BulkWrite
+from raftkv.client.ranges.scan import Tally
+from raftkv.client.rpc.cluster import bad_reply
+from raftkv.client.tasks import gather_ordered
+from raftkv.client.undo.changes import Reader, Time, as_unix_us, check_floor, first_request, now_us, shards_of
+from raftkv.client.undo.cut import AFTER, Cut, History
+from raftkv.client.undo.rules import Journal, read_rules, require_journals, select
+from raftkv.client.undo.steps import REMOVALS, Step
+from raftkv.client.values import Value, as_key, decode_values, expiring
+from raftkv.machines.revisions import ABSENT_MARK
+from raftkv.protocol.errors import (
+    BadRequest,
+    NotRetained,
+    Obstacle,
+    RaftKVError,
+    UndoConflict,
+    UndoRefused,
+    VersionMismatch,
+    show,
+)
+from raftkv.protocol.limits import NUMBER_MAX, TXN_BYTES_MAX, TXN_KEYS_MAX
+from raftkv.protocol.requests.reads import TYPED, Gets
+
+if TYPE_CHECKING:
+    from raftkv.client.kv import RaftKV
+    from raftkv.client.transactions import Transaction
+
+SHARDS_AT_ONCE = 8
+BATCH_KEYS = 500
+CACHE_KIB = 32 * 1024
+_STEP = "key, version, value, deadline_us, target, target_deadline_us"
+_SCHEMA = f"""
+PRAGMA journal_mode = OFF; PRAGMA cache_size = -{CACHE_KIB};
+CREATE TABLE steps (shard, {_STEP}, PRIMARY KEY (shard, key)) WITHOUT ROWID;
+CREATE TABLE obstacles (key PRIMARY KEY, obstacle) WITHOUT ROWID;
+"""
+
+
+class Undone(NamedTuple):
+    """How many keys an undo has `restored` to an old value, `deleted` because they were new, and `skipped`."""
+
+    restored: int
+    deleted: int
+    skipped: int
+    is_atomic: bool
+
+
+class UndoPlan:
+    """The writes that undo the changes of `prefix` from `since_us` to `until_us`. Use `plan_prefix` to create it."""
+
+    def __init__(self, kv: RaftKV, database: sqlite3.Connection, prefix: bytes, since_us: int, until_us: int) -> None:
+        self.prefix = prefix
+        self.since_us = since_us
+        self.until_us = until_us
+        """Planning sets this to the time of the latest change, if the period has no end. Resume with that."""
+        self._kv = kv
+        self._database = database
+        self._shards: Sequence[int] = ()
+        self._restored = self._deleted = self._skipped = self._size_bytes = 0
+        self._bulk = BulkWrite("undo")
+        database.executescript(_SCHEMA)
+
+    @property
+    def totals(self) -> Undone:
+        is_atomic = self._restored + self._deleted <= TXN_KEYS_MAX and self._size_bytes <= TXN_BYTES_MAX
+        return Undone(self._restored, self._deleted, self._skipped, is_atomic)
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether a batch may have been written."""
+        return self._bulk.has_begun
+
+    def steps(self) -> Iterator[Step]:
+        """Return the writes, in key order."""
+        return map(Step._make, self._database.execute(f"SELECT {_STEP} FROM steps ORDER BY key"))
+
+    def obstacles(self) -> Iterator[tuple[bytes, Obstacle]]:
+        """Return the keys that the plan leaves out, in order, and why."""
+        return iter(self._database.execute("SELECT key, obstacle FROM obstacles ORDER BY key"))
+
+    def refuse_obstacles(self) -> None:
+        if self._skipped:
+            examples = self._database.execute("SELECT obstacle, MIN(key) FROM obstacles GROUP BY obstacle")
+            raise UndoRefused(self._skipped, dict(examples))
+
+    # ---- planning
+
+    async def make(self, pinned: RaftKV, with_ttl: bool) -> None:
+        read_us, prefix = now_us(), self.prefix
+        shards = await shards_of(pinned, prefix)
+        journal = select(await read_rules(pinned, prefix, shards), prefix, shards)
+        check_floor(journal, prefix, self.since_us)
+        self._shards = [shard for shard in shards if journal.states[shard].size_bytes]
+        cut = Cut(self._database, self.since_us, self.until_us)
+        await self._fill(cut, pinned, journal)
+        await cut.note_foreign_transactions(self._shards)
+        self.until_us = min(self.until_us, cut.latest_us)
+
+        async def plan(shard: int) -> None:
+            async for histories in cut.histories(shard, BATCH_BYTES):
+                present = [each for each in histories if each.span.last.event not in REMOVALS]
+                absent = [each for each in histories if each.span.last.event in REMOVALS]
+                self._add_steps(shard, absent, [None] * len(absent), read_us, with_ttl)
+                while present:  # a reply has a limited size
+                    request = Gets(TYPED, shard, [each.span.last.key for each in present])
+                    found = await pinned._read(pinned._cluster.call("undo"), request, _some_values)
+                    self._add_steps(shard, present[: len(found)], found, read_us, with_ttl)
+                    present = present[len(found) :]
+
+        await gather_ordered(map(plan, self._shards), SHARDS_AT_ONCE)
+
+    async def _fill(self, cut: Cut, pinned: RaftKV, journal: Journal) -> None:
+        """Read the period's changes, and all that their transactions changed earlier. Raise NotRetained if in doubt."""
+        requests = [first_request(shard, journal.prefix, self.prefix, self.since_us) for shard in self._shards]
+        readers = [Reader(pinned, request) for request in requests]
+
+        async def read(reader: Reader) -> None:
+            era = AFTER
+            while records := await reader.some():
+                era = cut.add(reader.request.shard, records, era)
+
+        async def look_back(reader: Reader, txn_ms: int) -> None:
+            reader.request.since_us, reader.request.txn_ms, reader.has_more = 0, max(1, txn_ms), True
+            while records := await reader.some():
+                cut.add_earlier(reader.request.shard, records)
+
+        await gather_ordered(map(read, readers), SHARDS_AT_ONCE)
+        if (oldest_ms := await cut.oldest_incomplete_ms()) is not None:
+            await gather_ordered((look_back(reader, oldest_ms) for reader in readers), SHARDS_AT_ONCE)
+        await cut.close_over_transactions()
+        oldest_ms = await cut.oldest_incomplete_ms()
+        if oldest_ms is not None and any(0 < state.trimmed_txn_ms >= oldest_ms for state in journal.states.values()):
+            raise NotRetained(
+                f"a transaction on {show(self.prefix)} began so long before the period that part of it may no longer "
+                "be retained, and undoing the rest could split it; choose a later start"
+            )
+
+    def _add_steps(
+        self, shard: int, histories: list[History], values: Sequence[Value | None], read_us: int, with_ttl: bool
+    ) -> None:
+        steps, obstacles = [], []
+        for (span, is_late, is_entangled), found in zip(histories, values, strict=True):
+            step = span.step(found, read_us, with_ttl)
+            if is_late and (is_entangled or isinstance(step, str) or step.is_needed):
+                step = "changed"
+            if isinstance(step, str):
+                obstacles.append((span.last.key, step))
+            elif step.is_needed:
+                steps.append((shard, *step))
+                self._deleted += step.target is None
+                self._restored += step.target is not None
+                self._size_bytes += _size_bytes(step)
+        self._skipped += len(obstacles)
+        self._database.executemany("INSERT INTO steps VALUES (?, ?, ?, ?, ?, ?, ?)", steps)
+        self._database.executemany("INSERT INTO obstacles VALUES (?, ?)", obstacles)
+
+    # ---- writing
+
+    async def write(self, progress: Callable[[int], object] | None = None) -> None:
+        """Apply the plan. Raise UndoConflict if a key isn't at its planned version."""
+        tally, cluster = Tally(progress), self._kv._cluster
+        call = cluster.call("undo", is_write=True)
+
+        async def write_shard(shard: int) -> None:
+            for batch in _batches(self._writes("WHERE shard = ?", shard)):
+                call.unknown = self._bulk.has_begun = True
+                try:
+                    await tally.add(await self._bulk.step(partial(self._commit, batch)))
+                except VersionMismatch as mismatch:  # the batches in flight must end, so that the count is exact
+                    mismatches.append(mismatch)
+                if mismatches:
+                    return
+
+        mismatches: list[VersionMismatch] = []
+        if self.totals.is_atomic:
+            try:
+                await tally.add(await self._commit(list(self._writes(""))))
+            except VersionMismatch as mismatch:
+                mismatches.append(mismatch)
+        else:
+            with self._bulk, cluster.unsettled(call):
+                await gather_ordered((write_shard(shard) for shard in self._shards if not mismatches), SHARDS_AT_ONCE)
+        if mismatches:
+            conflict = UndoConflict([mismatches[0].key or b""])
+            conflict.written = tally.total
+            raise conflict
+
+    def _writes(self, condition: str, *arguments: int) -> Iterator[Step]:
+        """Return steps without their current values, which only a diff needs."""
+        query = f"SELECT key, version, NULL, 0, target, target_deadline_us FROM steps {condition}"
+        return map(Step._make, self._database.execute(query, arguments))
+
+    async def _commit(self, steps: list[Step]) -> int:
+        is_first = True
+
+        async def body(txn: Transaction) -> None:
+            nonlocal is_first
+            if is_first:  # the commit validates these versions; a retry finds out which one is wrong, if any
+                is_first = False
+                for step in steps:
+                    await txn._note_version(step.key, step.version or ABSENT_MARK)
+            else:
+                await txn.read_ahead(step.key for step in steps)
+                for step in steps:
+                    found = await txn._get(step.key)
+                    if (version := 0 if found is None else found.version) != step.version:
+                        raise VersionMismatch(version, step.key)
+            txn._write_all(
+                {
+                    step.key: None if step.target is None else expiring(step.target, step.target_ttl_s, None)
+                    for step in steps
+                }
+            )
+
+        if steps:
+            await self._kv.run_transaction(body)
+        return len(steps)
+
+
+def _some_values(body: object) -> list[Value | None]:
+    values = [value for value, _ in decode_values(body)]
+    if not values:
+        raise bad_reply("a get")
+    return values
+
+
+def _size_bytes(step: Step) -> int:
+    """What a step counts towards a transaction's limit. Its key is both read and written."""
+    return 2 * len(step.key) + len(step.target or b"")
+
+
+def _batches(steps: Iterator[Step]) -> Iterator[list[Step]]:
+    batch: list[Step] = []
+    size_bytes = 0
+    for step in steps:
+        batch.append(step)
+        size_bytes += _size_bytes(step)
+        if len(batch) == BATCH_KEYS or size_bytes >= BATCH_BYTES:
+            yield batch
+            batch, size_bytes = [], 0
+    if batch:
+        yield batch
+
+
+@asynccontextmanager
+async def plan_prefix(
+    kv: RaftKV, prefix: bytes | str, since: Time, until: Time | None, with_ttl: bool
+) -> AsyncIterator[UndoPlan]:
+    """Plan an undo, which can be inspected and written inside the block. Raise NotRetained."""
+    prefix, since_us = as_key(prefix, "prefix"), as_unix_us(since, "since")
+    until_us = NUMBER_MAX if until is None else as_unix_us(until, "until")
+    if until_us < since_us:
+        raise BadRequest("the end of the period is before its start")
+    await require_journals(kv)
+    try:
+        with closing(sqlite3.connect("", check_same_thread=False)) as database:  # the blocking client changes threads
+            plan = UndoPlan(kv, database, prefix, since_us, until_us)
+            async with kv.snapshot() as snapshot:
+                await plan.make(snapshot._view, with_ttl)
+            yield plan
+    except sqlite3.Error as error:
+        raise RaftKVError(f"can't keep the plan of the undo in a temporary file: {error}; set TMPDIR") from None
