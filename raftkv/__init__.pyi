@@ -25,6 +25,9 @@ from raftkv.client.sync_watch import SyncWatch as SyncWatch
 from raftkv.client.transactions import Transaction as Transaction
 from raftkv.client.transactions import TxnPhase as TxnPhase
 from raftkv.client.txn_status import TxnStatus as TxnStatus
+from raftkv.client.undo.changes import PastChange as PastChange
+from raftkv.client.undo.prefixes import Undone as Undone
+from raftkv.client.undo.rules import Retention as Retention
 from raftkv.client.users import Grant as Grant
 from raftkv.client.users import UserChange as UserChange
 from raftkv.client.users import UserInfo as UserInfo
@@ -70,6 +73,7 @@ from raftkv.protocol.errors import NoSuchGroup as NoSuchGroup
 from raftkv.protocol.errors import NotAuthenticated as NotAuthenticated
 from raftkv.protocol.errors import NotHolder as NotHolder
 from raftkv.protocol.errors import NotLeader as NotLeader
+from raftkv.protocol.errors import NotRetained as NotRetained
 from raftkv.protocol.errors import OutcomeUnknown as OutcomeUnknown
 from raftkv.protocol.errors import RaftKVError as RaftKVError
 from raftkv.protocol.errors import ReplicaMustBeReplaced as ReplicaMustBeReplaced
@@ -85,6 +89,8 @@ from raftkv.protocol.errors import TooLarge as TooLarge
 from raftkv.protocol.errors import TooOld as TooOld
 from raftkv.protocol.errors import Unavailable as Unavailable
 from raftkv.protocol.errors import Unconfirmed as Unconfirmed
+from raftkv.protocol.errors import UndoConflict as UndoConflict
+from raftkv.protocol.errors import UndoRefused as UndoRefused
 from raftkv.protocol.errors import VersionMismatch as VersionMismatch
 from raftkv.protocol.errors import WrongCluster as WrongCluster
 from raftkv.protocol.errors import WrongGroup as WrongGroup

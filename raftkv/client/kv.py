@@ -481,7 +481,7 @@ class RaftKV:
             return await retain(self, prefix, keep_s)
 
     async def retention(self, prefix: bytes | str = b"") -> list[Retention]:
-        """Return the retention rules that apply to some or all keys with `prefix`, in the order of their prefixes."""
+        """Return the retention rules that apply to some or all keys with `prefix`, in order. This is not atomic."""
         from raftkv.client.undo.rules import retentions
 
         prefix = as_key(prefix, "prefix")

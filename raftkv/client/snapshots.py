@@ -54,9 +54,9 @@ class Snapshot:
             raise BadRequest("the snapshot has not been taken; use it in a `with` statement")
         return self._pinned
 
-    async def get(self, key: bytes | str) -> Value | None:
+    async def get(self, key: bytes | str, *, at_version: int | None = None) -> Value | None:
         """Like the client's `get`. A remaining time to live counts from when the snapshot was taken."""
-        return await self._view.get(key)
+        return await self._view.get(key, at_version=at_version)
 
     async def get_many(self, keys: Iterable[bytes | str]) -> Values:
         """Like the client's `get_many`, but atomic."""

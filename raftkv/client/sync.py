@@ -364,7 +364,7 @@ class SyncRaftKV:
         return self._runner.run(self._kv.retain(prefix, keep_s))
 
     def retention(self, prefix: bytes | str = b"") -> list[Retention]:
-        """Return the retention rules that apply to some or all keys with `prefix`, in the order of their prefixes."""
+        """Return the retention rules that apply to some or all keys with `prefix`, in order. This is not atomic."""
         return self._runner.run(self._kv.retention(prefix))
 
     def changes(

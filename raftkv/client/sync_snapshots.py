@@ -19,9 +19,9 @@ class SyncSnapshot:
         self._snapshot = snapshot
         self._runner = runner
 
-    def get(self, key: bytes | str) -> Value | None:
+    def get(self, key: bytes | str, *, at_version: int | None = None) -> Value | None:
         """Like the client's `get`. A remaining time to live counts from when the snapshot was taken."""
-        return self._runner.run(self._snapshot.get(key))
+        return self._runner.run(self._snapshot.get(key, at_version=at_version))
 
     def get_many(self, keys: Iterable[bytes | str]) -> Values:
         """Like the client's `get_many`, but atomic."""

@@ -66,7 +66,7 @@ class Cluster:
             raise self._failure()
 
     def reset(self) -> bool:
-        """Delete all keys and Redis state for the next test. Return False if that test needs a new cluster instead.
+        """Delete all keys, retention rules and Redis state. Return False if the next test needs a new cluster instead.
 
         That is the case after a backup, or a change of the shard map, members, users or authentication mode; while a
         client is blocked, subscribed, waits for a lock or has a transaction with locks; and with more than a few

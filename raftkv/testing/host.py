@@ -156,13 +156,14 @@ class Host:
         return [status.get(field) for status in map(Daemon.status, self._daemons) for field in LASTING_FIELDS]
 
     async def _reset(self, kv: RaftKV) -> bool:
-        """Reset the gateways, and delete all keys. Return False if clients, too many keys or an error prevent that."""
+        """Reset the gateways, and delete keys and rules. Return False if clients, many keys or errors prevent it."""
         with suppress(TimeoutError, RaftKVError):
             async with asyncio.timeout(LOCKS_WAIT_S):
                 await _until(lambda: not any(map(_is_in_use, self._daemons)))
             for daemon in self._daemons:
                 if daemon.gateway is not None:
                     daemon.gateway.reset()
+            await asyncio.gather(*(kv.retain(rule.prefix, None) for rule in await kv.retention()))
             keys = [key async for key, _ in kv.scan(limit=RESET_KEYS_MAX + 1, keys_only=True)]
             if len(keys) <= RESET_KEYS_MAX:
                 await asyncio.gather(*map(kv.delete, keys))

@@ -14,6 +14,7 @@ from raftkv import BadRequest, Changes, Denied, Forecast, LockLost, MemberOp, No
 from raftkv.client import attempts
 from raftkv.client.blocking.shortcut import Shortcut
 from raftkv.client.watch.sharing import BUSY_REPLIES_MIN
+from raftkv.machines.group.journal_reads import EXAMINED_MAX
 from tests.virtual import NEVER_S
 from tests.waiting import HANG_S, wait_until
 
@@ -33,6 +34,8 @@ class World:
         key = {"cluster_key": self.cluster.cluster_key, "timeout_s": HANG_S}
         self.kv = stack.enter_context(raftkv.connect(self.controllers, **key))
         self.admin = stack.enter_context(raftkv.SyncControllers(self.controllers, **key))
+        self.kv.retain("", 3_600)
+        assert self.kv.put(KEY, "first") == 1
         self.logins = {
             None: {"timeout_s": HANG_S},
             "": self.user(("write", "{b}")),
@@ -76,6 +79,8 @@ def row(permission, *arguments, fails=(), **keywords):
 
 ADDRESS = object()
 """Stands for the controller's address."""
+SINCE = object()
+"""Stands for the time just before the last write of KEY."""
 ROWS = {
     "RaftKV": {
         **dict.fromkeys(("get", "trace"), row("read", KEY)),
@@ -91,6 +96,11 @@ ROWS = {
         "commit_if": row("write", {}, {KEY: "1"}),
         "delete_prefix": row("write", "{a}"),
         **dict.fromkeys(("copy", "move"), row("write", KEY, "{a}target", overwrite=True)),
+        "retain": row("admin", "{a}other", None),
+        "retention": row("read", "{a}"),
+        "changes": row("read", "{a}", limit=1),
+        "undo": row("write", KEY, to_version=1),
+        "undo_prefix": row("write", "{a}", since=SINCE),
         "clear_shard": row("write", SHARD, b"{a}"),
         "run_transaction": row("write", lambda txn: txn.incr(KEY)),
         "watch": row("read", "{a}"),
@@ -162,6 +172,32 @@ def test_reads_of_a_snapshot_need_their_permission(world):
                 read()
 
 
+def test_a_journal_reveals_nothing_outside_the_grant(world, monkeypatch):
+    """The rule covers all keys, and the secret ones share the shard and a transaction with the user's."""
+    secret, replies, read = "secret{a}", [], raftkv.RaftKV._read
+    world.kv.retain(secret, 3_600)
+    world.kv.put(KEY, "before")
+    for number in range(3):
+        with world.kv.transaction() as txn:
+            for key in (KEY, *(f"{secret}{each}" for each in range(EXAMINED_MAX * (number == 2)))):
+                txn.put(key, f"secret{number}" if key != KEY else "own")
+    world.kv.delete_prefix(secret)
+
+    def spy(self, call, request, decode):
+        return read(self, call, request, lambda body: replies.append(body) or decode(body))
+
+    monkeypatch.setattr(raftkv.RaftKV, "_read", spy)
+    with raftkv.connect(world.controllers, **world.logins["read"]) as kv:
+        assert [each.old_value for each in kv.changes("{a}", limit=3)] == [b"own", b"own", b"before"]
+        assert [each.prefix for each in kv.retention("{a}")] == [b""]
+        for forbidden in (kv.retention, lambda: list(kv.changes()), lambda: kv.get(f"{secret}1", at_version=1)):
+            with pytest.raises(Denied):
+                forbidden()
+    assert "secret" not in repr(replies) and repr(txn.txid)[2:-1] not in repr(replies)
+    monkeypatch.undo()
+    world.kv.retain(secret, None)
+
+
 def start_and_stop(result, name):
     """Use a context manager, or the first item of `observe`. Return an awaitable if that needs the event loop."""
 
@@ -182,6 +218,7 @@ def call(world, kind, name, login):
     case = ROWS[kind.removeprefix("Sync")][name]
     address = world.admin.query().groups[1] if name == "held_shards" else world.controllers[0]
     arguments = [address if argument is ADDRESS else argument for argument in case.arguments]
+    keywords = {name: world.since if value is SINCE else value for name, value in case.keywords.items()}
     with asyncio.Runner() as runner:
 
         def finish(result):
@@ -201,7 +238,7 @@ def call(world, kind, name, login):
                 target = client.transaction()
                 if name != "begin":
                     finish(target.begin())
-            result = getattr(target, name)(*arguments, **case.keywords)
+            result = getattr(target, name)(*arguments, **keywords)
             result = finish(result if name == "begin" else start_and_stop(result, name))
             if target is not client:
                 finish(target.commit())
@@ -214,7 +251,9 @@ def call(world, kind, name, login):
 @pytest.mark.parametrize(("kind", "name"), CASES)
 def test_a_method_needs_its_permission(world, kind, name):
     case = ROWS[kind.removeprefix("Sync")][name]
+    world.kv.put(KEY, "earlier")
     world.kv.put(KEY, VALUE)
+    world.since = next(world.kv.changes(key=KEY)).time
     if "other" in case.arguments:
         world.admin.new_secret("other")
     before = world.state()

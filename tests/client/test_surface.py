@@ -76,10 +76,24 @@ def test_clients_are_made_with_the_same_arguments():
     assert signature(raftkv.connect) == signature(raftkv.connect_async)
 
 
+NOT_ATOMIC = {
+    "changes",
+    "count",
+    "delete_prefix",
+    "existing",
+    "get_many",
+    "ls",
+    "put_many",
+    "retain",
+    "retention",
+    "scan",
+}
+
+
 @pytest.mark.parametrize("name", DATA_CALLS)
 def test_data_call_says_whether_it_is_atomic(name):
     text = " ".join(getattr(raftkv.SyncRaftKV, name).__doc__.lower().split())
-    is_atomic = name not in ("count", "delete_prefix", "existing", "get_many", "ls", "put_many", "scan")
+    is_atomic = name not in NOT_ATOMIC
     assert "atomic" in text
     assert ("not atomic" not in text) is is_atomic
 

@@ -42,12 +42,15 @@ from tests.wire import (
     PUT,
     PUT_EXPIRING,
     REGISTER,
+    RETAIN,
+    TRIM,
     TXN_BEAT,
     TXN_COMMIT,
     TXN_DECIDE,
     TXN_LOCK,
     TXN_PREPARE,
     TXN_RESOLVE,
+    WALL_TIME,
 )
 
 KINDS = [EntryKind.COMMANDS, EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.TICK]
@@ -256,6 +259,15 @@ def coordinator_entries(seed: int, entries: int) -> Iterator[Entry]:
         yield Entry.make(1, index, kind, now_ms, msgpack.packb(commands))
 
 
+def journal_commands(rng: random.Random, senders: list[Sender], now_ms: int) -> list[Any]:
+    shard, prefix, commands = rng.randrange(SHARDS), rng.choice([b"", b"", b"k", b"list"]), []
+    for confirms in rng.choice([[], [], [False], [False, True]]):
+        commands.append(rng.choice(senders).next(RETAIN, shard, now_ms, prefix, rng.choice([0, *[900] * 9]), confirms))
+    if rng.random() < 0.5:
+        commands.append([WALL_TIME, 10**15 + 1000 * now_ms + rng.randrange(10**6), rng.choice([0, now_ms])])
+    return [*commands, *[[TRIM, rng.randrange(SHARDS), prefix, now_ms]] * (rng.random() < 0.5)]
+
+
 def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
     """Yield a stream for the `KvMachine` of group 1, with sessions of LIFETIME_MS. It gets more shards on the way.
 
@@ -331,6 +343,10 @@ def kv_entries(seed: int, entries: int, level: int = 0) -> Iterator[Entry]:
                 key, times_ms = rng.choice(keys), (rng.choice([0, 1, 900]), rng.choice([1, 500]))
                 write = rng.choice(active).next(INCR_CAPPED, shard_of(key, SHARDS), now_ms, key, 1, *times_ms)
                 commands.append(spoil(rng, write) if rng.random() < 0.1 else write)
+            if level >= 5:
+                commands += [
+                    spoil(rng, each) if rng.random() < 0.1 else each for each in journal_commands(rng, active, now_ms)
+                ]
             kind = EntryKind.HALT if rng.random() < 0.02 else kind
             now_ms += 3_600_000 * (index == entries * 4 // 5)
         data = msgpack.packb(commands) if kind == EntryKind.COMMANDS else b""

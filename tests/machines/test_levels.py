@@ -45,6 +45,9 @@ COMMANDS = """\
 4 GROUP 14 INCR_EXPIRING … key by ttl_ms
 4 GROUP 15 OVERWRITE … key value if_version expected
 5 GROUP 16 INCR_CAPPED … key by ttl_ms ttl_ms_max
+5 GROUP 17 RETAIN … prefix keep_ms confirms
+5 GROUP 110 WALL_TIME unix_us cluster_ms
+5 GROUP 111 TRIM shard prefix cluster_ms
 2 GROUP 62 REAP shard owner
 0 GROUP 32 CONFIG encoded_map
 0 GROUP 33 MAP_TIME map_time_ms
@@ -124,7 +127,7 @@ STATES = {
     2: "12bd65f112198ead279c755ae7d42cf383cfbf6c61d7be5d0dcc74f5e56ac873",
     3: "d79d3b87ea7fa072b52843f54c319f47d9e887e738fe4be9f2f664d0fc058c6b",
     4: "a6a41c712322808493699b9010487b908b6202f324516eb37d7a1521e164e4ce",
-    5: "f742333f35e6197d973fac9db22672a95a897246bcff10ddd0a92b07f04e3831",
+    5: "46049d3c9736948fbc55e6d22abbe4e49768a3eca0b8e1ad741f83a36e1ebaad",
 }
 """What a stream of commands of all kinds leaves in the engine, by level."""
 STREAM = 4
@@ -218,7 +221,7 @@ def test_no_limit_is_without_a_level() -> None:
 
 
 def formats_in_use() -> Iterator[str]:
-    for name in ("rows", "sessions", "group.locks", "coordinator"):
+    for name in ("rows", "sessions", "group.locks", "group.journal_rows", "coordinator"):
         module = importlib.import_module(f"raftkv.machines.{name}")
         for constant, value in vars(module).items():
             is_format = constant.endswith(("_KEY", "_PREFIX", "_FORMAT")) or constant.startswith(

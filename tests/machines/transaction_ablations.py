@@ -35,8 +35,10 @@ def reads_not_rechecked(patch: pytest.MonkeyPatch) -> None:
 def no_tombstone(patch: pytest.MonkeyPatch) -> None:
     end = Participants._finish
 
-    def forget_aborts(self: Participants, view: Overlay, shard: Shard, txid: bytes, writes: Any) -> int:
-        revision = end(self, view, shard, txid, writes)
+    def forget_aborts(
+        self: Participants, view: Overlay, shard: Shard, txid: bytes, writes: Any, shards: int = 0
+    ) -> int:
+        revision = end(self, view, shard, txid, writes, shards)
         if writes is None:
             view.delete(outcome_key(shard, txid))
         return revision

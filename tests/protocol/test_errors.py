@@ -54,6 +54,7 @@ EXAMPLES: list[tuple[int, RaftKVError]] = [
     (31, errors.TlsRefused("speaks TLS")),
     (35, errors.WrongType("hash")),
     (36, errors.SnapshotLost("group 1 no longer has it")),
+    (37, errors.NotRetained("changes of 'a' are not retained that far back", 1_800_000_000_000_000)),
     (32, errors.BadCounter(b"x" * 65, False)),
     (32, errors.BadCounter(b"9223372036854775807", True)),
     (33, errors.NotAuthenticated("wrong user name or secret")),
@@ -62,7 +63,7 @@ EXAMPLES: list[tuple[int, RaftKVError]] = [
 
 
 def test_every_class_with_a_code_has_an_example() -> None:
-    assert {code for code, _ in EXAMPLES} == set(BY_CODE) == set(range(1, 37)) - {21}
+    assert {code for code, _ in EXAMPLES} == set(BY_CODE) == set(range(1, 38)) - {21}
 
 
 @pytest.mark.parametrize(("code", "error"), EXAMPLES, ids=[type(e).__name__ for _, e in EXAMPLES])
@@ -110,6 +111,7 @@ def test_only_logged_refusals_are_final_and_only_unknown_fates_indefinite() -> N
         errors.BadCounter,
         errors.WrongType,
         errors.Conflict,
+        errors.UndoConflict,
         errors.Aborted,
         errors.TooOld,
     }

@@ -1,10 +1,12 @@
 """The replay of transactions with ranges over an engine with holes."""
 
+import asyncio
+
 import pytest
 
 from raftkv.machines.codec import GROUP_COMMANDS
 from raftkv.machines.commands.base import SessionCommand
-from raftkv.machines.commands.keys import Clear, DeleteSlice, KeyWrite
+from raftkv.machines.commands.keys import Clear, DeleteSlice, KeyWrite, Retain
 from raftkv.machines.group.keyspace import locate
 from raftkv.machines.group.locks import prepared_key
 from raftkv.machines.rows import TIME_KEY
@@ -13,17 +15,18 @@ from raftkv.salvage.uncertainty import UncertainMachine
 from tests import wire as op
 from tests.machines.group.move_rig import SHARD
 from tests.machines.group.range_rig import KEYS, NEW, OTHER, OUTSIDE, Scanning
+from tests.machines.support import Client
 
 INSIDE = KEYS[4]
 
 
-def damage(group, row_key):
+def damage(group, row_key, level=3):
     """Lose a row, and continue with the machine that a salvage uses. Return a test for keys that are reported lost."""
     holes, shard = Holes(), group.machine.shards.serving[SHARD]
     holes.add(*only(row_key(shard)))
     group.engine.write({row_key(shard): None})
     group.machine = UncertainMachine(1, group.engine, holes, False)
-    group.machine.set_level(3)
+    group.machine.set_level(level)
     return lambda key: locate(shard, key) in holes
 
 
@@ -66,4 +69,17 @@ def test_uncertain_slice_neither_keeps_nor_silently_deletes_a_key(lost, rows_max
 
 def test_the_replay_knows_the_keys_of_every_session_command():
     for kind in GROUP_COMMANDS.kinds.values():
-        assert not issubclass(kind, SessionCommand) or issubclass(kind, KeyWrite | Clear | DeleteSlice), kind
+        assert not issubclass(kind, SessionCommand) or issubclass(kind, KeyWrite | Clear | DeleteSlice | Retain), kind
+
+
+@pytest.mark.parametrize("is_rule_applied", [False, True])
+def test_blind_write_of_a_retained_key_is_salvaged(is_rule_applied):
+    group = Scanning()
+    group.machine.set_level(5)
+    retain = Client(7).command(op.RETAIN, b"", 1_000, False, shard=SHARD)
+    group.run(*[retain] * is_rule_applied)
+    damage(group, lambda shard: locate(shard, INSIDE), level=5)
+    group.run(retain, [op.TRIM, SHARD, b"", 10**9])
+    group.put(INSIDE)
+    group.engine.write(asyncio.run(group.machine.settle()).changes)
+    assert group.machine.reads.get(group.engine, SHARD, INSIDE).value is not None

@@ -63,7 +63,13 @@ def test_only_a_shards_data_is_deleted_by_range() -> None:
         for path in (SOURCE / folder).rglob("*.py")
         for _ in range(path.read_text().count(".delete_range("))
     ]
-    assert sorted(callers) == ["collection_rows.py", "exports.py", "keyspace.py", "keyspace.py", "shards.py"]
+    assert sorted(callers) == [
+        "collection_rows.py",
+        "exports.py",
+        *["journals.py"] * 2,
+        *["keyspace.py"] * 2,
+        "shards.py",
+    ]
 
 
 def test_salvage_reaches_every_row() -> None:

@@ -26,8 +26,9 @@ TABLE = """
 WRITE      | user               | 1=put 2=append 3=delete 4=cas 5=put_expiring 6=append_if 7=expire_if 9=delete_if
 WRITE      | user               | 11=incr 12=operate 14=incr_expiring 15=overwrite 16=incr_capped
 WRITE      | user audited       | 10=clear 13=delete_slice
+WRITE      | admin audited      | 17=retain
 READ       | user               | 1=get 2=scan 3=txn_status 4=check 5=scan 6=get 7=shards 8=exists 9=queue 10=read
-READ       | user               | 11=read 12=scan 13=check 14=check
+READ       | user               | 11=read 12=scan 13=check 14=check 15=retain 16=changes
 CONFIG     | user               | query
 STATUS     | monitor filtered   | status
 CONTROL    | admin audited      | 65=join 66=leave 67=move 68=give_up 69=drain 70=lift 71=leave_drained 75=lose
@@ -122,6 +123,9 @@ def samples(rig: Any) -> dict[tuple[int, int], Sample]:
         (WRITERS, write(op.DELETE_IF, K, 1)),
         (WRITERS, write(op.CLEAR, b"k/", b"")),
         (WRITERS, write(op.DELETE_SLICE, b"k/", b"", None, 9)),
+        (ADMINS, write(op.RETAIN, b"k/", 0, False)),
+        (READERS, read(ReadOp.RULES, b"k/", [0])),
+        (READERS, read(ReadOp.JOURNAL, b"k/", b"", False, [9, 0], 9, 99)),
         (WRITERS, write(op.INCR, K, 1)),
         (WRITERS, write(op.INCR_EXPIRING, K, 1, 10**9)),
         (WRITERS, write(op.INCR_CAPPED, K, 1, 0, 10**9)),

@@ -16,7 +16,7 @@ from raftkv.daemons.shardkv.disk_reserve import GRACE_S, PAUSE_S, Space, Stage, 
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections import operations as op
-from raftkv.machines.commands.keys import Delete, Operate, Put
+from raftkv.machines.commands.keys import Delete, DeleteSlice, Operate, Put, Retain
 from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import Unavailable
@@ -120,6 +120,23 @@ def test_each_kind_of_command_has_its_threshold(make, refused_below_mib, monkeyp
             await leader.leave_free(free_mib, GRACE_S + 1)
             refused += [free_mib] * await leader.refuses(make())
         assert refused == [free_mib for free_mib in levels if free_mib < refused_below_mib]
+
+    run_virtual(scenario())
+
+
+def test_deleting_retained_keys_is_refused_until_the_rule_is_removed():
+    def deletions():
+        return [write(Delete, b"r/1"), commit(None, key=b"r/1"), write(DeleteSlice, b"", b"r", None, 9)]
+
+    async def scenario():
+        leader = await Leader().start(100)
+        await leader.run(write(Retain, b"r/", 60_000, False))
+        for deletion in deletions():
+            refusal = await leader.run(deletion)
+            assert is_out_of_space(refusal) and "retain PREFIX --off" in str(refusal)
+        assert not await leader.refuses(write(Delete, b"other"))
+        assert await leader.run(write(Retain, b"r/", 0, False)) == [0, True]
+        assert not any([await leader.refuses(each) for each in deletions()])
 
     run_virtual(scenario())
 

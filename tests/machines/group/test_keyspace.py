@@ -112,6 +112,7 @@ def value_row_writers(patch: pytest.MonkeyPatch) -> set[str]:
         run([op.RESTORE_CLOSE, restore, 1, 5], [op.RESTORE_FILL, restore, [[b"r", b"v", 0], [b"s", b"v", 50]]])
         run([op.RESTORE_OPEN, restore, is_complete])
     run(
+        client.command(op.RETAIN, b"a", 1_000, False),
         client.command(op.PUT, b"a", b"1", None),
         client.command(op.APPEND, b"a", b"2"),
         client.command(op.APPEND_IF, b"a", b"3", None),

@@ -1,0 +1,317 @@
+"""Retention, old values and undo in both clients, on a real cluster with two groups."""
+
+import pickle
+import sqlite3
+import time
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+import raftkv
+from raftkv import NotRetained, UndoConflict, Undone, UndoRefused
+from raftkv.client.rpc.cluster import Cluster
+from raftkv.client.undo import prefixes, steps
+from raftkv.machines.group.clearing import FEW_KEYS_MAX
+from tests.client.clients import blocking, kv, other  # noqa: F401
+from tests.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("raftkv_cluster")]
+# ruff: noqa: F811
+
+HOUR_S = 3_600
+TREE = {f"a/{number:02}": str(number + 1) for number in range(40)}
+
+
+def stored(client, prefix=""):
+    return {key.decode(): found.text for key, found in client.scan(prefix)}
+
+
+def planted(client, prefix="a/"):
+    """Store TREE under a rule, and return a time after that."""
+    client.retain(prefix, HOUR_S)
+    client.commit_if({}, TREE)
+    return time.time()
+
+
+@pytest.fixture
+def batched(monkeypatch):
+    monkeypatch.setattr(prefixes, "TXN_KEYS_MAX", 5)
+    monkeypatch.setattr(prefixes, "BATCH_KEYS", 2)
+
+
+@contextmanager
+def before_commit(monkeypatch, number, action):
+    """Await `action(client, batch)` before the undo's commit with this number."""
+    commit, calls = prefixes.UndoPlan._commit, []
+
+    async def interposed(self, batch):
+        calls.append(batch)
+        if len(calls) == number:
+            await action(self._kv, batch)
+        return await commit(self, batch)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(prefixes.UndoPlan, "_commit", interposed)
+        yield
+
+
+def test_a_keys_old_values_are_listed_read_and_restored(kv):
+    assert (kv.retain("a/", timedelta(hours=1)), kv.retain("a/", HOUR_S)) == (False, True)
+    began = time.time()
+    first, second = kv.put("a/k", "1"), kv.put("a/k", "")
+    kv.put("a/kk", "another key")
+    kv.delete("a/k")
+    changes = list(kv.changes(key="a/k"))
+    assert [(each.kind, each.replaced, each.old_version, each.old_value) for each in changes] == [
+        ("delete", "string", second, b""),
+        ("put", "string", first, b"1"),
+        ("put", "absent", 0, None),
+    ]
+    assert began <= changes[2].time <= changes[0].time <= time.time()
+    assert [each.key for each in kv.changes(limit=2)] == [b"a/k", b"a/kk"]
+    assert len(list(kv.changes("a/", since=datetime.fromtimestamp(changes[1].time, UTC)))) == 3
+    assert kv.get("a/k", at_version=first) == (b"1", first)
+    assert kv.undo("a/k") == kv.get("a/k") and kv.get("a/k").value == b""
+    assert kv.undo("a/k") is None is kv.get("a/k")
+    restored = kv.undo("a/k", to_version=first)
+    assert restored.value == b"1" and restored.version > second
+    assert kv.undo("a/k", to_version=restored.version) == restored == kv.get("a/k", at_version=restored.version)
+    with pytest.raises(NotRetained, match="there is no version"):
+        kv.get("a/k", at_version=restored.version + 1)
+
+
+def test_requests_without_a_rule_or_below_the_floor_write_nothing(blocking):
+    old = blocking.put("a/k", "before the rule")
+    blocking.put("a/k", "too")
+    calls = (
+        lambda: blocking.undo("a/k"),
+        lambda: blocking.get("a/k", at_version=old),
+        lambda: list(blocking.changes("a/", since=timedelta(hours=1))),
+        lambda: blocking.undo_prefix("a/", since=timedelta(hours=1)),
+    )
+    for call in calls:
+        with pytest.raises(NotRetained, match="raftkv-ctl retain"):
+            call()
+    blocking.retain("a/", HOUR_S)
+    for call in calls:
+        with pytest.raises(NotRetained) as raised:
+            call()
+    (rule,) = blocking.retention()
+    assert rule.floor - 0.001 <= pickle.loads(pickle.dumps(raised.value)).floor_us / 1e6 <= rule.floor
+    assert blocking.undo_prefix("a/", since=rule.floor) == Undone(0, 0, 0, True)
+    with pytest.raises(NotRetained, match="only those of 'a/'"):
+        blocking.undo_prefix("", since=rule.floor)
+    assert stored(blocking) == {"a/k": "too"}
+
+
+@pytest.mark.parametrize("since", [600, datetime(2027, 1, 1), timedelta(-1), float("nan"), 1.8e12, "10m", None])
+def test_doubtful_times_are_refused(since):
+    with raftkv.SyncRaftKV(["127.0.0.1:1"]) as client, pytest.raises((raftkv.BadRequest, TypeError), match="since"):
+        client.undo_prefix("a/", since=since)
+
+
+def test_a_prefix_is_undone_and_the_undo_is_undone(kv):
+    since = planted(kv)
+    kv.delete_prefix("a/1")
+    kv.commit_if({}, {"a/20": "changed", "a/new": "1", "a/21": "22", "outside": "stays"})
+    damaged, damaged_at = stored(kv), time.time()
+    assert kv.undo_prefix("a/", since=since, dry_run=True) == Undone(11, 1, 0, True)
+    assert stored(kv) == damaged
+    assert kv.undo_prefix("a/", since=since) == Undone(11, 1, 0, True)
+    assert stored(kv) == TREE | {"outside": "stays"}
+    assert kv.undo_prefix("a/", since=since) == Undone(0, 0, 0, True)
+    kv.undo_prefix("a/", since=damaged_at)
+    assert stored(kv) == damaged
+
+
+def script(redis):
+    redis.eval("redis.call('set', KEYS[1], 'x'); redis.call('del', KEYS[2])", 2, "a/01", "a/02")
+
+
+def multi(redis):
+    redis.pipeline().incr("a/01").rename("a/02", "a/03").execute()
+
+
+WRITES = {
+    "transaction": lambda kv, redis: kv.commit_if({}, dict.fromkeys(TREE, "x")),
+    "put_many": lambda kv, redis: kv.put_many({f"a/{number}": "x" for number in range(99)}),
+    "move": lambda kv, redis: kv.move("a/0", "a/moved", recursive=True),
+    "SET": lambda kv, redis: redis.set("a/01", "x"),
+    "MSET": lambda kv, redis: redis.mset(dict.fromkeys(TREE, "x")),
+    "APPEND": lambda kv, redis: redis.append("a/01", "x"),
+    "SETRANGE": lambda kv, redis: redis.setrange("a/01", 3, "x"),
+    "SETBIT": lambda kv, redis: redis.setbit("a/01", 0, 0) or redis.setbit("a/01", 7, 1),
+    "INCRBYFLOAT": lambda kv, redis: redis.incrbyfloat("a/01", 0.5),
+    "GETDEL": lambda kv, redis: redis.getdel("a/01"),
+    "UNLINK": lambda kv, redis: redis.unlink(*TREE),
+    "MOVE": lambda kv, redis: redis.move("a/01", 1),
+    "RESTORE": lambda kv, redis: redis.restore("a/01", 0, redis.dump("a/02"), replace=True),
+    "EXPIRE now": lambda kv, redis: redis.expire("a/01", 0),
+    "MULTI": lambda kv, redis: multi(redis),
+    "EVAL": lambda kv, redis: script(redis),
+    "FLUSHDB": lambda kv, redis: redis.flushdb(),
+    "FLUSHALL": lambda kv, redis: redis.flushall(),
+}
+
+
+def test_every_way_to_write_is_undone(blocking, other):
+    planted(blocking)
+    for name, write in WRITES.items():
+        since = time.time()
+        write(blocking, other)
+        assert stored(blocking, "a/") != TREE, name
+        blocking.undo_prefix("a/", since=since)
+        assert stored(blocking, "a/") == TREE, name
+
+
+def test_flush_of_many_keys_is_recorded_and_spares_other_databases(blocking, other):
+    keys = {f"{{a}}{number}": "v" for number in range(FEW_KEYS_MAX + 1)}
+    blocking.retain("", HOUR_S)
+    blocking.put_many(keys)
+    other.set("{a}elsewhere", "stays")
+    other.move("{a}elsewhere", 1)
+    before, since = dict(blocking.scan()), time.time()
+    other.flushdb()
+    assert [found.text for _, found in blocking.scan()] == ["stays"]
+    assert blocking.undo_prefix("", since=since).restored == len(keys)
+    assert dict(blocking.scan()).keys() == before.keys()
+
+
+def test_collections_are_refused_or_skipped(blocking, other):
+    planted(blocking)
+    other.sadd("a/old set", "m")
+    since = time.time()
+    other.sadd("a/old set", "not recorded")
+    other.delete("a/01")
+    assert blocking.undo_prefix("a/", since=since, dry_run=True) == Undone(1, 0, 0, True)
+    other.pipeline().sadd("a/old set", "with a string").set("a/02", "x").execute()
+    other.rpush("a/list", "x")
+    other.delete("a/list")
+    with pytest.raises(UndoRefused, match="2 keys can't be undone: key 'a/list' is or was a collection") as raised:
+        blocking.undo_prefix("a/", since=since)
+    assert pickle.loads(pickle.dumps(raised.value)).examples == {"collection": b"a/list"}
+    for key in ("a/list", "a/old set"):
+        with pytest.raises(UndoRefused):
+            blocking.undo(key)
+    assert blocking.get("a/01") is None
+    assert blocking.undo_prefix("a/", since=since, skip=True) == Undone(2, 0, 2, True)
+    assert stored(blocking) == TREE and other.scard("a/old set") == 3
+
+
+def test_locks_are_not_recreated_deleted_handed_back_or_shortened(blocking):
+    blocking.retain("a/", HOUR_S)
+    for key in ("a/released", "a/handed over", "a/renewed", "a/overwritten"):
+        blocking.put(key, "first", ttl_s=1_000)
+    since = time.time()
+    for key in ("a/released", "a/handed over"):
+        blocking.delete(key)
+    for key in ("a/acquired", "a/handed over", "a/overwritten"):
+        blocking.put(key, "second", ttl_s=2_000)
+    blocking.expire("a/renewed", 2_000)
+    for key in ("a/released", "a/acquired", "a/renewed"):
+        with pytest.raises(UndoRefused, match="may be a lock"):
+            blocking.undo(key)
+    assert blocking.undo_prefix("a/", since=since, skip=True) == Undone(1, 0, 4, True)
+    assert blocking.undo_prefix("a/", since=since, with_ttl=True) == Undone(3, 1, 0, True)
+    assert {(found.text, 500 < found.ttl_s <= 1_000) for _, found in blocking.scan()} == {("first", True)}
+    assert blocking.undo_prefix("a/", since=since) == Undone(0, 0, 0, True)
+
+
+def test_an_expired_value_stays_gone_but_a_mistaken_ttl_is_undone(blocking, monkeypatch):
+    blocking.retain("a/", HOUR_S)
+    blocking.put("a/late", "v", ttl_s=1_000)
+    since = planted(blocking)
+    version = blocking.expire("a/01", 0.001)
+    blocking.delete("a/late")
+    wait_until(lambda: next(blocking.changes(key="a/01")).kind == "expire")
+    for call in (lambda: blocking.undo("a/01"), lambda: blocking.get("a/01", at_version=version)):
+        with pytest.raises(NotRetained, match="an expiry keeps no value"):
+            call()
+    monkeypatch.setattr(prefixes, "now_us", lambda: steps.now_us() + 2_000 * 10**6)
+    assert blocking.undo_prefix("a/", since=since, with_ttl=True) == Undone(1, 0, 0, True)
+    assert stored(blocking) == TREE and blocking.get("a/01").ttl_s is None
+
+
+def test_keys_that_changed_after_the_period_are_refused_or_skipped(blocking):
+    since = planted(blocking)
+    blocking.commit_if({}, dict.fromkeys(["a/01", "a/02", "a/03", "a/04"], "wrong"))
+    until = time.time()
+    blocking.put("a/01", "corrected")
+    blocking.put("a/02", TREE["a/02"])
+    blocking.commit_if({}, {"a/03": TREE["a/03"], "a/10": "tied to that"})
+    with pytest.raises(UndoRefused, match="2 keys can't be undone: key 'a/01' changed again"):
+        blocking.undo_prefix("a/", since=since, until=until)
+    assert blocking.undo_prefix("a/", since=since, until=until, skip=True) == Undone(1, 0, 2, True)
+    assert stored(blocking) == TREE | {"a/01": "corrected", "a/10": "tied to that"}
+
+
+@pytest.mark.parametrize("key", ["a/01", "a/02"])
+def test_a_write_between_plan_and_commit_is_a_conflict(blocking, monkeypatch, key):
+    since = planted(blocking)
+    blocking.commit_if({}, {"a/01": None, "a/02": "wrong", "a/03": None})
+    with before_commit(monkeypatch, 1, lambda kv, batch: kv.put(key, "theirs")), pytest.raises(UndoConflict) as raised:
+        blocking.undo_prefix("a/", since=since)
+    assert (raised.value.keys, raised.value.written) == ([key.encode()], 0)
+    assert blocking.get(key).text == "theirs" and blocking.get("a/03") is None
+
+
+def test_batches_stop_at_a_conflict_and_resume(blocking, monkeypatch, batched):
+    since, counts = planted(blocking), []
+    blocking.delete_prefix("a/")
+    until = time.time()
+    conflicting = before_commit(monkeypatch, 4, lambda kv, batch: kv.put(batch[0].key, "theirs"))
+    with conflicting, pytest.raises(UndoConflict) as raised:
+        blocking.undo_prefix("a/", since=since, until=until, progress=counts.append)
+    assert 0 < raised.value.written == counts[-1] == blocking.count("a/") - 1
+    undone = blocking.undo_prefix("a/", since=since, until=until, skip=True)
+    assert (undone.restored, undone.skipped) == (len(TREE) - 1 - counts[-1], 1)
+    assert stored(blocking) == TREE | {raised.value.keys[0].decode(): "theirs"}
+
+
+@pytest.mark.parametrize("writes", [1, 12, 17])
+def test_an_interrupted_retain_is_reported_until_it_is_repeated(blocking, monkeypatch, writes):
+    write, left = Cluster.write, iter(range(writes))
+
+    async def failing(self, *arguments):
+        if next(left, None) is None:
+            raise raftkv.Timeout("a group is down")
+        return await write(self, *arguments)
+
+    with monkeypatch.context() as patch, pytest.raises(raftkv.Timeout):
+        patch.setattr(Cluster, "write", failing)
+        patch.setattr("raftkv.client.undo.rules.REQUESTS_AT_ONCE", 1)
+        blocking.retain("a/", HOUR_S)
+    (rule,) = blocking.retention()
+    assert rule.missing and rule.floor is None
+    with pytest.raises(NotRetained, match="lacks the retention rule for 'a/'"):
+        blocking.undo_prefix("a/", since=time.time())
+    blocking.retain("a/", HOUR_S)
+    assert blocking.retention()[0].missing == ()
+
+
+def test_a_journal_is_trimmed_after_its_retention_time(blocking):
+    planted(blocking)
+    assert len(list(blocking.changes())) == len(TREE)
+    assert blocking.retention()[0].size_bytes > 50 * len(TREE)
+    blocking.retain("a/", 1)
+    wait_until(lambda: blocking.retention()[0].size_bytes == 0)
+    assert list(blocking.changes()) == []
+
+
+def test_a_failed_spool_names_the_cause(blocking, monkeypatch):
+    since, connect = planted(blocking), sqlite3.connect
+
+    def small(*arguments, **keywords):
+        database = connect(*arguments, **keywords)
+        database.execute("PRAGMA max_page_count = 2")
+        return database
+
+    monkeypatch.setattr(sqlite3, "connect", small)
+    with pytest.raises(raftkv.RaftKVError, match="disk is full; set TMPDIR"):
+        blocking.undo_prefix("a/", since=since)
+
+
+def test_the_next_test_starts_without_rules(blocking, raftkv_cluster):
+    planted(blocking)
+    assert raftkv_cluster.reset() and blocking.retention() == []
