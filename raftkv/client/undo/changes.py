@@ -143,8 +143,9 @@ async def changes(
         reader.request.max_bytes = min(SCAN_BYTES_MAX, MERGED_BYTES // len(readers) + 1)
     async with aclosing(_newest_first(readers)) as batches:
         while left and (batch := await anext(batches, None)) is not None:
-            yield [_past_change(record) for record in batch[:left]]
-            left -= min(left, len(batch))
+            batch = [record for record in batch if _time_us(record) >= since_us][:left]  # a vote may be earlier
+            yield [_past_change(record) for record in batch]
+            left -= len(batch)
 
 
 async def _first_requests(kv: RaftKV, prefix: bytes, since_us: int) -> list[ReadJournal]:
