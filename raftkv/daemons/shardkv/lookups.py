@@ -37,6 +37,7 @@ from raftkv.protocol.requests.reads import (
     Scan,
     ScanShards,
 )
+from raftkv.protocol.runtime.wall_clock import wall_clock
 from raftkv.storage.engine import RowSource
 
 
@@ -128,7 +129,7 @@ def _shards(machine: KvMachine, engine: RowSource, request: ReadShards) -> Any:
 
 def _rules(machine: KvMachine, engine: RowSource, request: ReadRules) -> Any:
     machine.placement.served(request.shard)
-    return read_rules(machine.shards, request)
+    return read_rules(machine.shards, request, max(0, int(wall_clock()() * 1e6)))
 
 
 def _journal(machine: KvMachine, engine: RowSource, request: ReadJournal) -> Any:

@@ -23,16 +23,16 @@ SCANNED_REVISIONS_MAX: Final = 64
 """If a key's previous change is further back, the page ends, and the next one begins there."""
 
 
-def read_rules(shards: Shards, request: ReadRules) -> list[ShardRules]:
+def read_rules(shards: Shards, request: ReadRules, now_us: int = 0) -> list[ShardRules]:
     served = [shards.serving[number] for number in request.shards if number in shards.serving]
     return [
-        ShardRules(shard.number, [_state(rule) for rule in shard.rules if rule.overlaps(request.prefix)])
+        ShardRules(shard.number, [_state(rule, now_us) for rule in shard.rules if rule.overlaps(request.prefix)])
         for shard in served
     ]
 
 
-def _state(rule: Rule) -> RuleState:
-    return RuleState(rule.prefix, rule.keep_ms, rule.floor_us, rule.size_bytes, rule.trimmed_txn_ms)
+def _state(rule: Rule, now_us: int) -> RuleState:
+    return RuleState(rule.prefix, rule.keep_ms, rule.floor_us, rule.size_bytes, rule.trimmed_txn_ms, now_us)
 
 
 def unread_rows(rule: Rule, request: ReadJournal) -> Range:

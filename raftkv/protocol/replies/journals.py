@@ -20,13 +20,17 @@ UnixUs = Annotated[int, Meta(ge=0, lt=1 << 57)]
 
 
 class RuleState(Struct, array_like=True, gc=False):
-    """A retention rule in one shard. `machines/group/journals.py` describes the fields."""
+    """A retention rule in one shard. `machines/group/journals.py` describes the fields.
+
+    `now_us` is the time of the read, by the clock that will stamp the shard's next records.
+    """
 
     prefix: bytes
     keep_ms: Number
     floor_us: UnixUs
     size_bytes: Number
     trimmed_txn_ms: Number
+    now_us: UnixUs = 0
 
 
 class ShardRules(Struct, array_like=True, gc=False):
