@@ -1,6 +1,6 @@
 # Targets for development and CI. The only prerequisite is Python 3.11 to 3.14.
 #
-#   make demo       watch a disposable cluster survive three failures
+#   make demo       watch a disposable cluster survive three failures and a mistake
 #   make run        start a local cluster and open the raftkv-kv shell (or run the commands on stdin)
 #   make stop       stop that cluster and keep its data
 #   make test       run the quick tests, ≤ 2 minutes on two cores

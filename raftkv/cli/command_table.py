@@ -68,9 +68,11 @@ class Option:
     variable: bool = True  # an environment variable can set it; False where it only makes sense for one command
     choices: tuple[str, ...] = ()  # the only texts that it takes; empty if it takes others, too
     danger: str = ""  # what data is lost, for the question to the user; empty if none is
+    needs_yes: bool = True  # despite its `danger`, a script can use it without --yes if this is False
     preview: Handler | None = None  # says what exactly is lost, before the question; returns Done if nothing is
     forms: Forms | None = None  # how the result looks with this option; None: as without it
     if_empty: str = ""  # what an empty value does, for a warning if the command writes
+    completes: str = ""  # "keys" if the shell offers keys for its value
     many: bool = False  # it may be given several times, and its value is a tuple; no variable can set it
 
     @property
@@ -147,6 +149,9 @@ _ELSEWHERE = {
     "mget": "Get KEY KEY",
     **dict.fromkeys(("type", "hgetall", "lrange", "smembers", "zrange", "xrange"), "Show KEY"),
     "dbsize": "Count",
+    **dict.fromkeys(("history", "versions"), "Changes --key KEY"),
+    **dict.fromkeys(("revert", "undelete"), "Undo KEY"),
+    **dict.fromkeys(("retention", "compact", "compaction"), "Retain"),
     **dict.fromkeys(("health", "info", "stats", "member", "members", "endpoint", "cluster"), "Status"),
     "snapshot": "Backup",
     "decr": "Incr KEY -1",
@@ -179,7 +184,9 @@ _OPTIONS_ELSEWHERE = {
     "Put": {"--version": "Put KEY VALUE --if-version N"},
     "Delete": {**dict.fromkeys(_PREFIX_OPTIONS, "Delete --prefix PREFIX"), "--version": "Delete KEY --if-version N"},
     "Exists": dict.fromkeys(_PREFIX_OPTIONS, "Count PREFIX"),
-    **{name: dict.fromkeys(_PREFIX_OPTIONS, f"{name} PREFIX") for name in ("Count", "Watch", "Export", "Ls")},
+    **{
+        name: dict.fromkeys(_PREFIX_OPTIONS, f"{name} PREFIX") for name in ("Count", "Watch", "Export", "Ls", "Changes")
+    },
 }
 """What to type for the options of etcdctl, consul and redis-cli, by command."""
 _ETCDCTL_OPTIONS = {
@@ -188,8 +195,8 @@ _ETCDCTL_OPTIONS = {
     **dict.fromkeys(("--command-timeout", "--dial-timeout"), "use `--timeout SECONDS`"),
     "--cacert": "use `--tls-ca FILE`",
     "--cert": "use `--tls-cert FILE --tls-key FILE`",
-    "--rev": "old revisions can't be read; `Get KEY -o json` shows the current version, `Watch --after TOKEN` resumes "
-    "a watch, and `raftkv-ctl Restore BACKUP --key KEY --into NEW` recovers an old value",
+    "--rev": "each key has its own versions: `Get KEY --at-version N` reads an old value of a retained prefix, "
+    "`Changes --key KEY` lists them, and `Watch --after TOKEN` resumes a watch",
 }
 """Advice on the options that etcdctl takes with any command, or with several."""
 

@@ -18,10 +18,12 @@ if TYPE_CHECKING:
     from raftkv.cli.session import Session
 
 
-def _danger_of(call: Call, cluster: str) -> str | None:
-    for option in call.command.options:
-        if option.danger and _is_given(call, option) and not _needs_no_question(call):
-            return f"{call} {option.names[-1]}{cluster and f' on cluster {cluster}'}: {option.danger}"
+def _danger_of(call: Call, cluster: str, *, may_ask: bool = True) -> str | None:
+    """A preview may have replaced the option's `danger` with a more exact one."""
+    for option in call.command.options if not _needs_no_question(call) else ():
+        if option.danger and _is_given(call, option) and (may_ask or option.needs_yes):
+            danger = call.options.get("danger", option.danger)
+            return f"{call} {option.names[-1]}{cluster and f' on cluster {cluster}'}: {danger}"
     return None
 
 
@@ -89,7 +91,7 @@ def is_yes(answer: str) -> bool:
 
 def require_yes(call: Call, cluster: str) -> None:
     """Raise UsageError if a call loses data and has no --yes. This is for callers that can't ask the user."""
-    if danger := _danger_of(call, cluster):
+    if danger := _danger_of(call, cluster, may_ask=False):
         raise UsageError(f"{danger}; pass --yes to confirm")
 
 
@@ -103,6 +105,7 @@ def ask_once(call: Call, cluster: str) -> bool:
         return True
     if not can_ask():
         require_yes(call, cluster)
+        return True
     return ask(question)
 
 

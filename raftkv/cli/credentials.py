@@ -115,6 +115,7 @@ def context_session(session: Session, name: str) -> Session:
         tls_cert=access.tls[0],
         tls_ca=access.tls[2],
         context=name,
+        selection=("--context", name),
         is_protected=table.get("protected", False),
     )
     other = Session(settings, SdkConnector(**arguments), config)

@@ -384,9 +384,24 @@ _FILES = (
         "links to directories lead to more than",
     ),
 )
+_RETENTION = (
+    Limit("protocol.limits.RETAINED_PREFIXES_MAX", "retention rules", "the number of retained prefixes is larger than"),
+    Limit("protocol.limits.RETAINED_PREFIX_BYTES_MAX", "size of a retained prefix", "a retained prefix is larger than"),
+    Limit(
+        "protocol.limits.RETENTION_MS_MAX",
+        "milliseconds of retention (3,650 days)",
+        "the retention time must be between",
+    ),
+    Limit(
+        "protocol.limits.JOURNAL_ENTRY_BYTES_MAX",
+        "old values that one log entry, such as a transaction, keeps in a group",
+        f"{NO_ERROR}its further changes are recorded without their old values, and can't be undone",
+    ),
+)
 SECTIONS = {
     "Data": _DATA,
     "Transactions": _TRANSACTIONS,
+    "Undo": _RETENTION,
     "Import": _FILES,
     "Users": _USERS,
     "Nodes": _NODES,

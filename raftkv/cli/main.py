@@ -88,7 +88,7 @@ _COMMANDS = {  # name: module, its click command, summary; without a module, `ra
     "coordinator": ("raftkv.cli.daemons", "coordinator", "Run one transaction coordinator replica."),
     "health": ("raftkv.cli.daemon_health", "health", "Check the health of one daemon."),
     "local": ("raftkv.cli.local.command", "local", "Start, stop and inspect a cluster on this machine."),
-    "demo": ("raftkv.cli.demo.command", "demo", "Watch a disposable cluster survive three failures."),
+    "demo": ("raftkv.cli.demo.command", "demo", "Watch a disposable cluster survive three failures and a mistake."),
     "secure": ("raftkv.cli.secure.command", "secure", "Create certificates, the cluster key and settings for hosts."),
     "salvage": ("raftkv.cli.salvage.command", "salvage", "Make a backup from data directories, without a quorum."),
     "bench": ("raftkv.cli.bench", "bench", "Benchmark a running cluster; report throughput and latency."),

@@ -234,10 +234,21 @@ def main(program: str, arguments: Sequence[str], sent_with: Mapping[str, Any] | 
 def _resume(program: str, arguments: Sequence[str], sent_with: Mapping[str, Any]) -> int:
     """Finish a command whose first attempt was sent. Read no file again: an error there would hide the outcome."""
     call = parse(command_table(program), [Word(os.fsencode(each)) for each in arguments], environment={}).call()
-    settings = Settings(program, sent_with["controllers"], sent_with["timeout"], sent_with["output"])
+    settings = Settings(
+        program, sent_with["controllers"], sent_with["timeout"], sent_with["output"], selection=_selection(call.options)
+    )
     user, secret = sent_with["login"] or (None, b"")
     session = Session(settings, SdkConnector(sent_with["ssl"], user=user, password=secret.decode() or None))
     return interrupts.run(run_one(session, Printer(settings.output, sys.stdout.buffer), call), session.interrupt)
+
+
+def _selection(given: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the options on the command line that select the cluster and the user. None of them is a secret."""
+    words: list[str] = []
+    for name in ("--controllers", "--context", *TLS_OPTIONS, *CREDENTIAL_OPTIONS):
+        if (value := given.get(name[2:].replace("-", "_"))) is not None:
+            words += [name, value if isinstance(value, str) else ",".join(value)]
+    return tuple(words)
 
 
 def _check_help(command: Command, arguments: Sequence[str]) -> None:
@@ -306,6 +317,7 @@ def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str])
         "" if "controllers" in given else context,
         is_protected,
         explicit_timeout_s,
+        _selection(given),
     )
     session = Session(settings, connector, config)
     out = sys.stdout.buffer

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from typing import Any
 
-    from raftkv.client.direct import FirstAttempt
+    from raftkv.client.direct import FirstAttempt, Link
 
 COMMANDS: dict[str, tuple[int, int, type, str]] = {
     "get": (0, 1, bytes, ""),
@@ -41,13 +41,15 @@ OPTIONS = {
 }
 OTHER_VARIABLES = ("RAFTKV_KEEP_GOING", "RAFTKV_PIPELINE")
 """They don't affect a one-shot command, but a bad value is an error."""
-INCR_LEVEL = 2
+INCR_LEVEL, JOURNALS_LEVEL = 2, 5
+READ_RULES = 15
 CONFIG_MAP, CONFIG_TIME, CONFIG_LEVEL = 0, 1, 4
 VALUE, VERSION = 0, 1
 RETURNED = 1
 """Field positions in the replies to a CONFIG, a get and a write (`protocol/messages.py`)."""
 TIMEOUT_S_MIN = 1.0
 """With a shorter timeout, a failed first attempt would leave too little of it."""
+RULES_TIMEOUT_S = 1.0
 REFUSED, NOT_FOUND, OUTCOME_UNKNOWN = 1, 4, 6
 
 
@@ -218,7 +220,23 @@ def _attempt(
         leader = direct.leader_in(first.reply or b"")
         if leader and (link := replicas.link_to(leader)):
             first.send(link, config_num, timeout_s)
-    return first.success()
+    body = first.success()
+    if link and body and first.name == "delete" and body[RETURNED] and sys.stdout.isatty() and os.isatty(2):
+        level, *_ = config[CONFIG_LEVEL]
+        if level >= JOURNALS_LEVEL and _is_retained(link, first, config_num):
+            return None  # the general path shows how to undo the deletion
+    return body
+
+
+def _is_retained(link: Link, first: FirstAttempt, config_num: int) -> bool:
+    from raftkv.client import direct
+
+    request = direct.KIND_REQUEST, 0, direct.READ, config_num, 0, READ_RULES, first.shard, first.key, [first.shard]
+    try:
+        code, shards = direct.answer_in(link.exchange(direct.pack(request), RULES_TIMEOUT_S))
+    except OSError:
+        return False
+    return code == 0 and any(first.key.startswith(prefix) for _, rules in shards for prefix, *_ in rules)
 
 
 def _result_in(name: str, body: list[Any]) -> Any:

@@ -104,6 +104,8 @@ class Settings:
     is_protected: bool = False
     explicit_timeout_s: float | None = None
     """The timeout on the command line or in the environment, which overrides that of any context."""
+    selection: tuple[str, ...] = ()
+    """The options that a suggested command needs to reach the same cluster as the same user."""
 
     @property
     def cluster(self) -> str:
@@ -142,6 +144,8 @@ class Session:
         self._controllers: dict[float, Controllers] = {}
         self.one_shot = False
         """Whether the program runs only one command, so that no transaction can be begun."""
+        self.is_interactive = False
+        """Whether the commands are typed into the shell."""
         self.check_cluster: Callable[[Sequence[str]], None] | None = None
         """Called once with the controllers when a client is next needed. It may raise LocalFailure."""
         self.transaction: Transaction | None = None

@@ -59,6 +59,8 @@ def _in_call(call: Call, on_a_line: bool) -> Iterator[Slip]:
             yield Slip(f"{effect}; quote it if it is a key, or write one command per line", True)
     if command.is_destructive and options.get("prefix") == b"" and not options.get("from") and "to" not in options:
         yield Slip("an empty --prefix deletes all keys; the explicit form is `Delete --all`", True)
+    if command.name == "Undo" and options.get("prefix") == b"" and not options.get("dry_run"):
+        yield Slip("an empty --prefix undoes the changes of all keys; the explicit form is `Undo --all`", True)
     if command.writes and not options.get("dry_run") and not options.get("check"):
         for option in command.options:
             if option.if_empty and options.get(option.key) == b"":

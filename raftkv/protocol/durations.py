@@ -46,6 +46,14 @@ def parse_duration(
     return seconds
 
 
+def format_duration(seconds: float) -> str:
+    """Return a duration in the largest unit that divides it, such as `7d` or `90m`."""
+    for unit in "dhm":
+        if seconds % _UNITS_S[unit] == 0:
+            return f"{seconds / _UNITS_S[unit]:.0f}{unit}"
+    return f"{seconds:.12g}s"
+
+
 def _seconds(text: str, bare_s: float) -> float:
     for suffix, unit_s in (("ms", 0.001), ("s", 1), ("", bare_s)):
         if text.endswith(suffix):

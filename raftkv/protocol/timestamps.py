@@ -41,16 +41,35 @@ class _Unclear(Exception):
     """The text says why a time is refused, and how to write it."""
 
 
+def from_unix_us(unix_us: int) -> datetime:
+    return _EPOCH + timedelta(microseconds=unix_us)
+
+
 def format_exact(unix_us: int) -> str:
     """Return a Unix time in microseconds as UTC, rounded down to milliseconds: 2027-01-31T09:30:00.250Z."""
-    moment = _EPOCH + timedelta(microseconds=unix_us)
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return from_unix_us(unix_us).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def parse_timestamp(text: str, now_s: float | None = None) -> int:
+def parse_bound(text: str, now_s: float | None = None, *, is_end: bool = False) -> datetime:
+    """Convert the inclusive start or end of a period: a timestamp, or a duration that means so long ago.
+
+    The period includes the whole second or millisecond that a timestamp names. `10:30:00` is a time of day, and a
+    number without a unit is refused. Raises ValueError.
+    """
+    if ":" not in text and re.search(r"[^\W\d_]", text) and not re.fullmatch(r"[\d.]+[eE]\W?\d+", text.strip()):
+        with suppress(ValueError):
+            text = f"{parse_duration(text, _AGO_S_MAX, may_be_zero=True):f}s ago"
+    unix_ms = parse_timestamp(text, now_s, default_fraction="999" if is_end else "0")
+    try:
+        return from_unix_us(1000 * unix_ms + 999 * is_end)
+    except OverflowError:
+        raise ValueError(f"{text!r} is out of range") from None
+
+
+def parse_timestamp(text: str, now_s: float | None = None, *, default_fraction: str = "999") -> int:
     """Convert a time to Unix milliseconds. `now_s` is the current Unix time. Raises ValueError.
 
-    A time without a fraction includes its whole second, because that is how the times of backups are printed.
+    By default a time without a fraction includes its whole second, because the times of backups are printed so.
     """
     now = datetime.fromtimestamp(time.time() if now_s is None else now_s, UTC)
     words = " ".join(text.split()) if len(text) <= _CHARS_MAX else ""
@@ -62,7 +81,7 @@ def parse_timestamp(text: str, now_s: float | None = None) -> int:
     except (_Unclear, ValueError, OverflowError, OSError) as error:
         shown = text if len(text) <= _CHARS_MAX else f"{text[:40]}…"
         raise ValueError(f"{shown!r} is not a time; {error if isinstance(error, _Unclear) else _EXAMPLE}") from None
-    return (moment - _EPOCH) // timedelta(milliseconds=1) + int((fraction or "999").ljust(3, "0")[:3])
+    return (moment - _EPOCH) // timedelta(milliseconds=1) + int((fraction or default_fraction).ljust(3, "0")[:3])
 
 
 def _moment(text: str, now: datetime) -> tuple[datetime, str | None]:

@@ -2,6 +2,7 @@
 
     data/     the commands of `raftkv-kv`
     admin/    the commands of `raftkv-ctl`
+    pasting   the commands that messages suggest
     progress  progress bars
 
 Every run loads its program's whole command table. Commands with slow imports therefore keep their entries in a module

@@ -21,15 +21,15 @@ SIGNAL_STATUS = 128
 
 @click.command()
 def demo() -> int:
-    """Watch a disposable cluster survive three failures.
+    """Watch a disposable cluster survive three failures and a mistake.
 
     \b
       raftkv demo
       raftkv demo | cat                       without a terminal: no pauses and no live view
 
-    A leader dies under writes, a group joins and shards move, and a coordinator dies in the middle of a commit. The
-    processes and failures are real, and each step shows its command. Exits with 0 only if every check passes. The
-    cluster is removed afterwards, also after Ctrl-C; no other cluster is touched.
+    A leader dies under writes, a group joins and shards move, and a coordinator dies in the middle of a commit. Then
+    a wrong deletion is undone. The processes and failures are real, and each step shows its command. Exits with 0 only
+    if every check passes. The cluster is removed afterwards, also after Ctrl-C; no other cluster is touched.
     """
     with interrupts.Held():
         sandbox = Sandbox()

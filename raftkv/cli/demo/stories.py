@@ -1,4 +1,4 @@
-"""The demo's three stories. Each step runs the command that it shows, and each claim is checked against the cluster.
+"""The demo's four stories. Each step runs the command that it shows, and each claim is checked against the cluster.
 
 A claim must not depend on timing: a slow machine may have more elections, and either outcome of the transaction.
 """
@@ -48,10 +48,10 @@ async def tell(sandbox: Sandbox, stage: Stage) -> None:
         stage.show_cluster(Watch(controllers, addresses, TIMEOUT_S, has_events=True))
         stories = Stories(steps, stage, kv, controllers)
         for number, (title, story) in enumerate(stories.titled(), 1):
-            await stage.wait_for_key(f"for story {number} of 3")
+            await stage.wait_for_key(f"for story {number} of {len(stories.titled())}")
             stage.say("title", f"{number}. {title}")
             await story()
-        stage.say("title", "All three stories ended as told. docs/tutorial.md has them to type.")
+        stage.say("title", "All four stories ended as told. docs/tutorial.md has them to type.")
         await stage.wait_for_key("to remove the cluster")
 
 
@@ -143,6 +143,7 @@ class Stories:
             ("A leader dies under writes", self._leader_dies),
             ("A group joins, and shards move", self._group_joins),
             ("A coordinator dies in the middle of a commit", self._coordinator_dies),
+            ("A wrong deletion, and its undo", self._deletion_is_undone),
         ]
 
     async def _leader_dies(self) -> None:
@@ -156,8 +157,8 @@ class Stories:
             await run(f"raftkv local start {dead}")
 
     async def _group_joins(self) -> None:
-        run, users = self._steps.run, {f"user:{number}": str(number) for number in range(1, USERS + 1)}
-        script = "".join(f"put {key} {value}\n" for key, value in users.items())
+        run = self._steps.run
+        script = "".join(f"put {key} {value}\n" for key, value in _users().items())
         shown = f"seq {USERS} | sed 's/.*/put user:& &/' | {{}} > /dev/null"
         await run("raftkv-kv --pipeline 64", shown, script, is_quiet=True)
         before = await self._owner("counter")
@@ -168,8 +169,7 @@ class Stories:
             await _until(lambda: self._serving(3, shards), "group 3 to serve its shards")
             has_moved = await self._owner("counter") == 3
             self._check(has_moved, f"group 3 serves {shards_text(shards)}, and took the counter from group {before}")
-        found = {key.decode(): value.text async for key, value in self._kv.scan("user:")}
-        self._check(found == users, f"all {USERS:,} users still have their values")
+        await self._check_users("still have their values")
 
     async def _coordinator_dies(self) -> None:
         run, say = self._steps.run, self._stage.say
@@ -230,7 +230,23 @@ class Stories:
             await self._kv.commit_if({}, {"alice": "100", "bob": "100"})
         raise LocalFailure("demo: the coordinator always aborted the transfer before it could be killed")
 
+    async def _deletion_is_undone(self) -> None:
+        run = self._steps.run
+        await run("raftkv-ctl retain user: 1h")
+        self._stage.say("text", "Only the key user:1 should be deleted, but --prefix matches many more.")
+        await run("raftkv-kv delete --prefix user:1 --yes", is_quiet=True)
+        left = int(await run("raftkv-kv count user:"))
+        self._check(left < USERS - 1, f"{USERS - left:,} users are gone")
+        await run("raftkv-kv changes user: --limit 3")
+        rules = await run("raftkv-ctl retain")
+        await run(f"raftkv-kv undo --prefix user: --since {rules.split()[-1]} --yes")
+        await self._check_users("have their values again")
+
     # ---- checks
+
+    async def _check_users(self, claim: str) -> None:
+        found = {key.decode(): value.text async for key, value in self._kv.scan("user:")}
+        self._check(found == _users(), f"all {USERS:,} users {claim}")
 
     @asynccontextmanager
     async def _counting(self) -> AsyncIterator[Counter]:
@@ -276,6 +292,10 @@ class Stories:
         groups = await self._controllers.coordinators() if gid is None else (await self._controllers.query()).groups
         addresses = groups[gid or min(groups)]
         return leader_of(await poll_status(self._controllers, addresses, STATUS_TIMEOUT_S))
+
+
+def _users() -> dict[str, str]:
+    return {f"user:{number}": str(number) for number in range(1, USERS + 1)}
 
 
 def _txid_in(output: bytes) -> bytes:

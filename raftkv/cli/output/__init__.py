@@ -4,6 +4,7 @@ results             the result types of commands
 forms               formats a result as plain text, JSON or a table
 health_forms        the same for Status and Upgrade --dry-run
 differences         the same for Diff
+past_changes        the same for Changes
 json_values         indents and colours JSON values
 reports             tables that fit a window, with sentences below them
 migration_progress  the bytes, rate and time left of migrations

@@ -23,7 +23,7 @@ from raftkv.cli.help import help_text, overview
 from raftkv.cli.local.stopped import refuse_if_stopped
 from raftkv.cli.oneshot import error_message
 from raftkv.cli.output.folding import folded
-from raftkv.cli.output.forms import TEXT, width_of
+from raftkv.cli.output.forms import TEXT, as_typed, width_of
 from raftkv.cli.output.printers import note, without_secrets
 from raftkv.cli.output.results import Nothing, Result, Text
 from raftkv.cli.shell.state import ShellState
@@ -233,7 +233,9 @@ async def history(interpreter: Interpreter, session: Session, call: Call) -> Res
     try:
         wanted = parse_count(call.words[0].decode("utf-8", "replace")) if call.words else HISTORY_LINES_DEFAULT
     except ValueError as error:
-        raise UsageError(f"History: {error}") from None
+        changes = f"{'changes' if session.settings.program == 'raftkv-kv' else 'raftkv-kv changes'} --key"
+        advice = f"for the old values of a key, use `{changes} {as_typed(call.words[0])}`"
+        raise UsageError(f"History: {error}; {advice}") from None
     lines = [f"{number:>5}  {one_line(line)}" for number, line in enumerate(interpreter.history(), 1)][-wanted:]
     return Text(without_secrets("\n".join(lines))) if lines else Nothing()
 

@@ -84,8 +84,9 @@ def key_prefix(table: CommandTable, text: str) -> bytes | None:
     if command.comment is not None or command.pipe is not None:
         return None
     word = begin_word(table, command, len(text))
-    argument = command.roles[-1].argument
-    return word.data if word.wrong is None and argument is not None and argument.completes == "keys" else None
+    role = command.roles[-1]
+    taker = role.option if role.kind == "value" else role.argument
+    return word.data if word.wrong is None and taker is not None and taker.completes == "keys" else None
 
 
 def _key_word(key: bytes) -> str:
@@ -138,6 +139,13 @@ def _value(known: Known, option: Option, word: TypedWord) -> Iterator[Candidate]
         yield from _files(word)
     elif option.metavar == "CONTEXT":
         yield from _contexts(known, word)
+    elif option.completes == "keys":
+        yield from _keys(known, word)
+
+
+def _keys(known: Known, word: TypedWord) -> Iterator[Candidate]:
+    for key in known.keys(word.data):
+        yield Candidate(word.start, _key_word(key), "keys" if key.endswith(DELIMITERS) else "key")
 
 
 def _contexts(known: Known, word: TypedWord) -> Iterator[Candidate]:
@@ -167,8 +175,7 @@ def _argument(table: CommandTable, known: Known, argument: Argument, word: Typed
     yield from _choices(argument.choices, word)
     typed = word.data
     if argument.completes == "keys":
-        for key in known.keys(typed):
-            yield Candidate(word.start, _key_word(key), "keys" if key.endswith(DELIMITERS) else "key")
+        yield from _keys(known, word)
     elif argument.completes == "contexts":
         yield from _contexts(known, word)
     elif argument.completes == "txids":

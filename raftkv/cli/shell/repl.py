@@ -34,6 +34,7 @@ from prompt_toolkit.utils import is_dumb_terminal
 from raftkv.cli.calls import run_call, with_values
 from raftkv.cli.command_table import Call, CommandTable, InTransaction, parse
 from raftkv.cli.commands.admin.nodes.report import NodeReport
+from raftkv.cli.commands.admin.retain import RETAIN_HINT
 from raftkv.cli.commands.data.transaction import may_begin
 from raftkv.cli.confirmation import after_preview, is_yes, preview_of, question_about, require_yes
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
@@ -127,6 +128,7 @@ class Shell:
     def _attach(self, session: Session) -> None:
         """Set everything that belongs to one cluster."""
         self.session = session
+        session.is_interactive = True
         self.state.last_line = ""  # \watch must not repeat it on another cluster
         self._cluster = session.settings.cluster
         self._known = Known()
@@ -156,6 +158,8 @@ class Shell:
         controllers = ", ".join(self.session.settings.controllers) or "no controllers"
         note(f"{self.table.program}: {controllers}")
         note("`help` lists the commands, Ctrl-D exits")
+        if self._cluster == "local":
+            note(RETAIN_HINT)
         if is_stopped(self.session.settings.controllers):
             note(STOPPED)
         _ignore_interrupts()
@@ -425,7 +429,11 @@ class Shell:
         """Run a file's commands as a script would, and return its exit code."""
         printer = self._printer.onto(self._printer.stream, self.session.settings.output)
         script = Script(self.session, printer, self._script_table, environment=self.state.environment)
-        return await script.run_in_session(descriptor)
+        self.session.is_interactive = False
+        try:
+            return await script.run_in_session(descriptor)
+        finally:
+            self.session.is_interactive = True
 
     def clear_screen(self) -> None:
         self._prompt.app.renderer.clear()

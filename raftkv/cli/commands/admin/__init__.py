@@ -13,6 +13,7 @@ events             Events
 members            Replace, Add, Remove and Lead
 nodes/             Init, Nodes, Scale, Drain, Decommission and Repair
 upgrade            Upgrade
+retain             Retain, and other commands' notices about retention rules
 verify             Verify
 backups/           Backup, Backups and Restore
 users              Users, Secret, Allow, Deny and Auth; users_table has their entries

@@ -14,6 +14,7 @@ from raftkv.cli.commands.admin.clients import CLIENTS
 from raftkv.cli.commands.admin.events import EVENTS
 from raftkv.cli.commands.admin.hot import HOT
 from raftkv.cli.commands.admin.nodes.table import NODE_COMMANDS
+from raftkv.cli.commands.admin.retain import RETAIN, known_rules, note_lost_rules
 from raftkv.cli.commands.admin.shards.table import BALANCE, BY, DURATION, SHARDS
 from raftkv.cli.commands.admin.slow import SLOW
 from raftkv.cli.commands.admin.users_table import USER_COMMANDS
@@ -95,12 +96,20 @@ async def leave(session: Session, call: Call) -> Result:
         policy = await policy_of(session, call.options)
         config, shards = await declare_lost(session, call)
         await note_scale(session, call.options, policy, config)
-        return Done({"config": config}) if shards is None else await _finish(session, call, config, also=shards)
+        if shards is None:
+            return Done({"config": config})
+        result = await _finish(session, call, config, also=shards)
+        rules = await known_rules(session, call) if shards else []
+        if rules is None:
+            note(f"{session.settings.program}: recreated shards have no retention rules; check with Retain")
+        note_lost_rules(session, [rule for rule in rules or () if rule.missing])
+        return result
     gids, force = parse_gids(call.words), bool(call.options.get("force"))
     from raftkv.protocol.errors import NoSuchGroup
 
     client = session.controllers(call.options)
-    before, policy = await client.query() if force else None, await policy_of(session, call.options)
+    rules = None if force else await known_rules(session, call)
+    before, policy = await client.query() if force or rules else None, await policy_of(session, call.options)
     try:
         config = await client.leave(gids, force=force)
     except NoSuchGroup as error:
@@ -110,8 +119,10 @@ async def leave(session: Session, call: Call) -> Result:
             f"Leave: {error}; if the group has already left, `Wait` waits for its shards to finish migrating"
         ) from None
     if before is not None and not before.groups.keys() - set(gids):
-        lost = ranges([shard for shard, gid in enumerate(before.owners) if gid])
-        note(f"{session.settings.program}: shards {lost} were declared lost, with all their data")
+        note_lost_rules(session, rules)
+        if force:
+            lost = f"shards {ranges([shard for shard, gid in enumerate(before.owners) if gid])} were declared lost"
+            note(f"{session.settings.program}: {lost}, with all their data and any retention rules")
     await note_scale(session, call.options, policy, config)
     return await _finish(session, call, config)
 
@@ -532,6 +543,7 @@ COMMANDS = (
         topic="Maintenance",
     ),
     VERIFY,
+    RETAIN,
     BACKUP,
     BACKUPS,
     RESTORE,

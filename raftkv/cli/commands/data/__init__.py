@@ -9,6 +9,7 @@ tree         Tree
 copying      Cp, Mv
 comparing    Diff; sorted_source has a file's pairs in key order
 deploying    Import --atomic and --prune
+undo/        Changes, Undo and Get --at-version; the notices about undoing a deletion
 key_hints    hints for an absent key that looks escaped or like a glob pattern
 expiry       Ttl, Expire, Persist
 transaction  Begin, Commit, Abort, Txn

@@ -16,6 +16,7 @@ import msgpack
 from raftkv.cli.command_table import Call
 from raftkv.cli.commands.data.ranges import partial_failure
 from raftkv.cli.commands.data.sorted_source import SortedSource
+from raftkv.cli.commands.data.undo.deletions import preview_undo, with_undo_hint
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.differences import ADDED, CHANGED, REMOVED, Difference, summary_of
@@ -46,6 +47,12 @@ async def deploy(session: Session, call: Call) -> Result:
     """Make the stored keys equal to the source's."""
     if call.options.get("dry_run"):
         return Lines(_planned(session, call))
+    if _prunes(call) and (prefix := call.options.get("prefix")):
+        return await with_undo_hint(session, call, prefix, lambda: _deploy(session, call))
+    return await _deploy(session, call)
+
+
+async def _deploy(session: Session, call: Call) -> Done:
     with closing(call.options.get("source") or await _load(session, call)) as source:
         if call.options.get("atomic"):
             counts = Counter(each.change for each in await _atomic(session, call, source))
@@ -71,7 +78,7 @@ async def preview_pruning(session: Session, call: Call) -> Result:
         return Previewed({"source": source, "yes": True, "spares_all": True})
     lacks = f"the source lacks {count(number, 'key')} with the prefix {show_word(source.prefix)}"
     note(f"{session.settings.program}: {lacks}: {show_words(sample)}")
-    return Previewed({"source": source})
+    return Previewed({"source": source, **await preview_undo(session, call, source.prefix)})
 
 
 async def _load(session: Session, call: Call) -> SortedSource:

@@ -20,6 +20,8 @@ from raftkv.cli.commands.data.ranges import PREFIX_OPTIONS, RANGE_COMMANDS, dele
 from raftkv.cli.commands.data.show import SHOW
 from raftkv.cli.commands.data.transaction import TRANSACTION_COMMANDS
 from raftkv.cli.commands.data.tree import TREE
+from raftkv.cli.commands.data.undo.deletions import with_undo_hint_for_keys
+from raftkv.cli.commands.data.undo.table import UNDO_COMMANDS
 from raftkv.cli.commands.data.watch_table import WATCH
 from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.output.forms import DELETION, EXISTENCE, VALUE, VALUES, one_line_of
@@ -85,6 +87,10 @@ def _hint_if_absent(session: Session, key: bytes, existed: bool) -> bool:
 
 async def get(session: Session, call: Call) -> Result:
     """Read a value, or several."""
+    if "at_version" in call.options:
+        from raftkv.cli.commands.data.undo.reading import get_at_version
+
+        return await get_at_version(session, call)
     txn, for_update = session.open_transaction(call.options), bool(call.options.get("for_update"))
     if txn is None and for_update:
         raise UsageError("Get --for-update is only allowed between Begin and Commit")
@@ -156,17 +162,21 @@ async def delete(session: Session, call: Call) -> Result:
             await txn.delete(key)
         return Done()
     client = session.kv(call.options)
+    deleted: list[bytes] = []
 
-    async def delete_one(key: bytes) -> bool:
-        return _hint_if_absent(session, key, await client.delete(key, if_version=if_version))
+    async def delete_one(key: bytes) -> None:
+        if _hint_if_absent(session, key, await client.delete(key, if_version=if_version)):
+            deleted.append(key)
 
     if len(call.words) == 1:
-        return Done({"existed": await delete_one(call.words[0])})
+        await delete_one(call.words[0])
+        return with_undo_hint_for_keys(session, call, Done({"existed": bool(deleted)}), deleted)
     from raftkv.client.tasks import gather_ordered
     from raftkv.client.values import as_keys
 
     keys = as_keys(call.words)  # a key that is too large must be refused before any other is deleted
-    return Done({"deleted": sum(await gather_ordered((delete_one(key) for key in keys), KEYS_IN_FLIGHT))})
+    await gather_ordered((delete_one(key) for key in keys), KEYS_IN_FLIGHT)
+    return with_undo_hint_for_keys(session, call, Done({"deleted": len(deleted)}), sorted(deleted))
 
 
 async def cas(session: Session, call: Call) -> Result:
@@ -255,7 +265,17 @@ COMMANDS = (
         "print the value of KEY",
         get,
         (_KEYS,),
-        (Option(("--for-update",), "in a transaction: lock the key first, as Lock does", variable=False), SNAPSHOT),
+        (
+            Option(("--for-update",), "in a transaction: lock the key first, as Lock does", variable=False),
+            SNAPSHOT,
+            Option(
+                ("--at-version",),
+                "print the value that KEY had at version N; see Changes",
+                parse_count,
+                "N",
+                variable=False,
+            ),
+        ),
         "For a missing key, prints nothing and exits with code 4. `-o json` also shows the version (0 if the open\n"
         "transaction wrote the value). With several keys, prints one KEY<TAB>VALUE line per existing key, as Scan\n"
         "does. That is atomic only with --snapshot, or in a transaction. For a collection, use Show.",
@@ -356,6 +376,7 @@ COMMANDS = (
     TREE,
     *COPY_COMMANDS,
     DIFF,
+    *UNDO_COMMANDS,
     *EXPIRY_COMMANDS,
     IMPORT,
     EXPORT,

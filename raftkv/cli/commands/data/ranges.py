@@ -20,13 +20,14 @@ from raftkv.cli.command_table import (
 )
 from raftkv.cli.commands.data.exporting import SNAPSHOT, expiry_in_files
 from raftkv.cli.commands.data.key_hints import hint_at_escapes, unescape_plain
+from raftkv.cli.commands.data.undo.deletions import preview_undo, with_undo_hint
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.denials import for_command
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, readable
 from raftkv.cli.output.forms import KEYS, LINES, NUL_TERMINATED_KEYS, PAIRS, one_line_of
 from raftkv.cli.output.printers import note
-from raftkv.cli.output.results import Done, Lines, Nothing, Pairs, Result, count
+from raftkv.cli.output.results import Done, Lines, Pairs, Previewed, Result, count
 from raftkv.cli.words import WORDS_SHOWN, WordError, show_word, show_words, unescape
 
 if TYPE_CHECKING:
@@ -176,17 +177,21 @@ async def preview_prefix_deletion(session: Session, call: Call) -> Result:
     if number == 0:
         hint_at_glob(session, prefix, suggest=False)
         return Done({"deleted": 0})
-    return Nothing()
+    return Previewed(await preview_undo(session, call, prefix))
 
 
 async def delete_prefix(session: Session, call: Call) -> Result:
     """Delete all keys that begin with --prefix, in batches. Return how many there were."""
-    from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
-
     prefix = _prefix_to_delete(call)
     txn = session.open_transaction(call.options)
     if txn is not None:
         return Done({"deleted": await txn.delete_prefix(prefix, **_bounds(call))})
+    return await with_undo_hint(session, call, prefix, partial(_delete_in_batches, session, call, prefix))
+
+
+async def _delete_in_batches(session: Session, call: Call, prefix: bytes) -> Done:
+    from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
+
     client, deleted = session.kv(call.options), 0
 
     def resume_advice() -> str:
@@ -262,6 +267,7 @@ PREFIX_OPTIONS = (
         parse_bytes,
         "P",
         variable=False,
+        completes="keys",
         danger="these keys will be permanently deleted",
         preview=preview_prefix_deletion,
     ),

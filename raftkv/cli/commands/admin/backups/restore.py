@@ -45,6 +45,8 @@ from raftkv.cli.commands.admin.backups.files import (
     path_argument,
     stream_descriptor,
 )
+from raftkv.cli.commands.admin.retain import known_rules, retain_command
+from raftkv.cli.commands.pasting import suggest
 from raftkv.cli.commands.progress import byte_progress, progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import ranges, shards_text
@@ -306,9 +308,20 @@ async def _restore_all(session: Session, call: Call, source: _Source, advise: Ad
             raise
         advise(OPENING)
         await wait_until_open(client)
+    await _note_retention(session, call, contents)
     keys = restoring.mark.pairs
     summary = f"{count(keys, 'key')}{added and f' and {added}'} as of {manifest.made}"
     return Done({"summary": summary, "made": manifest.made, "keys": keys, **users})
+
+
+async def _note_retention(session: Session, call: Call, contents: Contents) -> None:
+    """Say what a full restore has done to retention, if the cluster or the backup has rules."""
+    own = {rule.prefix for rule in await known_rules(session, call) or ()}
+    if own:
+        note(f"{session.settings.program}: {call}: the journals were emptied, so only later changes can be undone")
+    saved = {rule.prefix: rule.keep_ms for shard, _ in contents.shards.values() for rule in shard.rules}
+    if commands := [retain_command(session, prefix, saved[prefix] / 1000) for prefix in sorted(saved.keys() - own)]:
+        suggest(session, f"{call}: retention rules and old values are not restored; to set the rules, run:", *commands)
 
 
 def _note_requeued(session: Session, call: Call, contents: Contents) -> None:

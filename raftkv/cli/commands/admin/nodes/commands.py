@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.arguments import parse_number
 from raftkv.cli.commands.admin.nodes.report import NodeReport
+from raftkv.cli.commands.admin.retain import RETAIN_HINT
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, one_line
 from raftkv.cli.output.printers import note
@@ -60,6 +61,7 @@ async def init(session: Session, call: Call) -> Result:
             note(f"{session.settings.program}: {error}{instead}; nothing was changed")
             return Done()
     overview = await _wait(session, call, lambda overview: overview.is_scaled and _all_joined(overview))
+    note(f"{session.settings.program}: {RETAIN_HINT}")
     return Done({"nodes": len(overview.nodes), "groups": overview.policy.groups})
 
 

@@ -18,6 +18,7 @@ from raftkv.cli.commands.admin.status.notices import (
     disks_of,
     levels_of,
     note_backups,
+    retention_of,
 )
 from raftkv.cli.commands.admin.status.past_owners import States, holder_of, states_of, waiting_moves
 from raftkv.cli.commands.admin.status.redundancy import NO_GROUP_JOINED, NO_GROUP_YET, redundancy_warnings, voters_of
@@ -65,6 +66,7 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
     bypassed = {gid: (at, own) for each in responding(answers).values() for gid, at, own in each.get("bypassed", ())}
     shards: list[ShardHealth] = []
     moves: list[MoveHealth] = []
+    leaders: dict[int, StatusReply] = {}
     if shard_map is not None:
         group_answers = await poll(_addresses_of(shard_map.groups))
         groups = {gid: all_members(addresses, group_answers, gid) for gid, addresses in shard_map.groups.items()}
@@ -100,7 +102,7 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         views[group] = view_of(None, group.addresses, coordinator_answers)
     expiring = certificates_of(answers)
     placement = {each: voters_of(each, view) for each, view in views.items()}
-    warnings = expiring + redundancy_warnings(placement, shard_map)
+    warnings = expiring + redundancy_warnings(placement, shard_map) + retention_of(leaders.values())
     warnings += [
         f"group {gid} joined with {', '.join(joined)}, but responds only at its own addresses; unless those it joined "
         f"with are for other clients, correct them with `raftkv-ctl Join {gid}:{','.join(own)}`"

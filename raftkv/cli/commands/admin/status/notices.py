@@ -1,8 +1,9 @@
-"""The cluster-wide findings of `Status`: authentication, backups, disks, TLS certificates and the cluster version."""
+"""The cluster-wide findings of `Status`: authentication, backups, retention, disks, certificates, cluster version."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.status.shard_health import RESTORING
@@ -12,7 +13,7 @@ from raftkv.machines.placement import host_of
 from raftkv.protocol.security.certificates import Expiry, expiry_of
 
 if TYPE_CHECKING:
-    from raftkv.protocol.replies.status import AuthStatus
+    from raftkv.protocol.replies.status import AuthStatus, StatusReply
     from raftkv.protocol.security.pem_files import PemSource
 
 _NO_AUTH: AuthStatus = {"mode": "off", "table": 0, "ready": False, "keys": []}
@@ -65,6 +66,13 @@ def certificates_of(answers: Answers) -> list[str]:
         for expiry, addresses in sorted(users.items())
         if (warning := expiry.warning(time.time()))
     ]
+
+
+def retention_of(leaders: Iterable[StatusReply]) -> list[str]:
+    """Return a warning if the shards that these leaders serve differ in their retention rules."""
+    if len({checksum for leader in leaders for checksum, _ in leader.get("retention", ())}) < 2:
+        return []
+    return ["the shards differ in their retention rules, so Undo may fail; `raftkv-ctl Retain` shows how to fix that"]
 
 
 def disks_of(answers: Answers) -> list[str]:

@@ -1,0 +1,171 @@
+"""`raftkv-ctl Retain`, and what other commands say about retention rules."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raftkv.cli.command_table import Argument, Call, Command, Option
+from raftkv.cli.commands.pasting import command_line, suggest
+from raftkv.cli.confirmation import can_ask
+from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.output.forms import OK, Forms, Paragraph, as_typed, json_bytes, shards_text, table
+from raftkv.cli.output.printers import note
+from raftkv.cli.output.results import Done, Nothing, Result, Survey, size_text
+from raftkv.cli.words import show_word
+from raftkv.protocol.durations import format_duration, parse_duration
+from raftkv.protocol.limits import RETENTION_MS_MAX, RETENTION_MS_MIN
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
+    from raftkv.client.undo.rules import Retention
+
+T = TypeVar("T")
+
+EXAMPLE_TIME = "7d"
+RETAIN_HINT = f"`raftkv-ctl retain PREFIX {EXAMPLE_TIME}` keeps old values, so that `undo` can revert mistakes"
+TIMEOUT_SHARE = 0.1
+"""The share of a command's timeout that a read for a mere notice may take."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rules(Survey):
+    """What Retain alone returns. `fixes` has the command for each rule about which the shards differ."""
+
+    rules: Sequence[Retention]
+    fixes: Mapping[bytes, str]
+
+
+def retain_command(session: Session, prefix: bytes | str, keep_s: float | None = None) -> str:
+    time = EXAMPLE_TIME if keep_s is None else format_duration(keep_s)
+    return command_line(session, "raftkv-ctl", "retain", [prefix, time])
+
+
+async def briefly(session: Session, call: Call, read: Awaitable[T]) -> T | None:
+    """Return the result of a read that a command can do without, or None if it fails or is slow."""
+    from raftkv.protocol.errors import RaftKVError
+
+    try:
+        async with asyncio.timeout(session.timeout_s(call.options) * TIMEOUT_SHARE):
+            return await read
+    except (RaftKVError, TimeoutError):
+        return None
+
+
+async def known_rules(session: Session, call: Call, prefix: bytes = b"") -> list[Retention] | None:
+    return await briefly(session, call, session.kv(call.options).retention(prefix))
+
+
+def note_lost_rules(session: Session, rules: Sequence[Retention] | None) -> None:
+    """Tell the operator that recreated shards lack these rules, if there are any."""
+    if rules:
+        commands = (retain_command(session, rule.prefix, rule.keep_s) for rule in rules)
+        suggest(session, "recreated shards lack the retention rules; once they are served, run:", *commands)
+
+
+async def _own_rule(session: Session, call: Call) -> Retention | None:
+    rules = await known_rules(session, call, call.words[0])
+    return next((rule for rule in rules or () if rule.prefix == call.words[0]), None)
+
+
+def _keep_s(call: Call) -> float | None:
+    """Return the time of a call that changes a rule; None for --off."""
+    if len(call.words) != (1 if call.options.get("off") else 2):
+        raise UsageError("Retain takes PREFIX TIME, or PREFIX --off; alone, it lists the rules")
+    if call.options.get("off"):
+        return None
+    try:
+        keep_s = parse_duration(call.words[1].decode("utf-8", "replace"), RETENTION_MS_MAX / 1000)
+    except ValueError as error:
+        raise UsageError(f"Retain: {error}") from None
+    if keep_s * 1000 < RETENTION_MS_MIN:
+        raise UsageError("Retain: TIME must be at least 1s; --off removes a rule")
+    return keep_s
+
+
+async def _retain(session: Session, call: Call) -> Result:
+    if not call.words and not call.options.get("off"):
+        rules = await session.kv(call.options).retention()
+        broken = [rule for rule in rules if rule.missing or not rule.is_uniform]
+        return Rules(rules, {rule.prefix: retain_command(session, rule.prefix, rule.keep_s) for rule in broken})
+    keep_s, prefix, where = _keep_s(call), call.words[0], f"{session.settings.program}: {call}"
+    before = None if keep_s is None else await _own_rule(session, call)
+    existed = await session.kv(call.options).retain(prefix, keep_s)
+    if keep_s is None:
+        if not existed:
+            note(f"{where}: there was no rule for exactly this prefix; Retain alone lists the rules")
+    elif before is not None and keep_s < before.keep_s:
+        times = f"{format_duration(before.keep_s)} to {format_duration(keep_s)}"
+        note(f"{where}: warning: shortened from {times}, so older changes are permanently deleted")
+    elif not existed and not prefix:
+        note(f"{where}: warning: an empty PREFIX retains the changes of all keys")
+    elif prefix.endswith(b"*"):
+        note(f"{where}: warning: PREFIX is literal, not a glob pattern, so this retains only keys with the *")
+    return Done({"prefix": json_bytes(prefix), "keep_s": keep_s, "existed": existed})
+
+
+async def _preview_removal(session: Session, call: Call) -> Result:
+    _keep_s(call)
+    if (session.is_interactive or can_ask()) and (rule := await _own_rule(session, call)):
+        size = f"{size_text(rule.size_bytes)} of changes{f' since {_floor(rule)}' if rule.floor else ''}"
+        note(f"{session.settings.program}: the rule for {show_word(rule.prefix)} has {size}")
+    return Nothing()
+
+
+def _floor(rule: Retention) -> str | None:
+    from raftkv.protocol.timestamps import format_exact
+
+    return None if rule.floor is None else format_exact(round(rule.floor * 1e6))
+
+
+def _lines(result: Rules) -> list[str]:
+    rows, problems = [], []
+    for rule in result.rules:
+        name = as_typed(rule.prefix)
+        rows.append([name, format_duration(rule.keep_s), size_text(rule.size_bytes), _floor(rule) or "-"])
+        if fix := result.fixes.get(rule.prefix):
+            problem = f"is missing in {shards_text(rule.missing)}" if rule.missing else "has different times in shards"
+            problems += [f"INCOMPLETE: the rule for {name} {problem}; to fix it, run:", f"  {fix}"]
+    if not rows:
+        return [Paragraph(f"nothing is retained; {RETAIN_HINT}")]
+    return [*table(["PREFIX", "TIME", "SIZE", "FLOOR"], rows), *([""] if problems else []), *problems]
+
+
+def _object(result: Rules) -> Mapping[str, Any]:
+    def members(rule: Retention) -> Mapping[str, Any]:
+        numbers = {"keep_s": rule.keep_s, "bytes": rule.size_bytes, "floor": _floor(rule)}
+        return {"prefix": json_bytes(rule.prefix), **numbers, "missing": rule.missing, "uniform": rule.is_uniform}
+
+    return {"rules": [members(rule) for rule in result.rules]}
+
+
+RETAIN = Command(
+    "Retain",
+    "keep old values for Undo, or list the rules",
+    _retain,
+    (Argument("PREFIX", required=False, completes="keys"), Argument("TIME", required=False)),
+    (
+        Option(
+            ("--off",),
+            "delete the rule for PREFIX, and its old values; prompts only on a terminal",
+            variable=False,
+            danger="its old values will be permanently deleted",
+            needs_yes=False,
+            preview=_preview_removal,
+            forms=OK,
+        ),
+        Option(("--yes",), "skip the confirmation prompt of --off", variable=False),
+    ),
+    "From now on, each change of a key with the PREFIX records what it replaced, for TIME. `raftkv-kv Changes`\n"
+    "lists these records, and `raftkv-kv Undo` reverts them. A shorter TIME deletes the older ones. After an error,\n"
+    "run the command again. Requires cluster version 5.\n"
+    "Alone, lists each rule with its size before replication, and its floor: the earliest time that Undo accepts.",
+    ("Retain app/ 7d", "Retain", "Retain app/ --off"),
+    danger="users who may read a key can also read its old values, such as replaced secrets",
+    writes=True,
+    forms=Forms(plain=_lines, json=_object),
+    forms_of_many=OK,
+    topic="Maintenance",
+)
