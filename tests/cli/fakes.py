@@ -154,6 +154,9 @@ class FakeKv:
     async def existing(self, keys: Iterable[bytes]) -> set[bytes]:
         return set(keys) & self.data.keys()
 
+    async def retention(self, prefix: bytes = b"") -> list[Any]:
+        return []
+
     async def shard_count(self) -> int:
         return 4
 

@@ -200,7 +200,7 @@ def test_a_list_with_spaces_gets_a_hint(line: str) -> None:
     [
         (("--endpoints h:1", "--endpoints=http://user:secret@h:1"), "use `--controllers HOST:PORT,…`"),
         (("-w json", "-w=json", "-wjson", "--write-out json", "--write-out=table"), "use `-o json`"),
-        (("--rev 5", "--rev=5"), "old revisions can't be read; `Get KEY -o json` shows the current version"),
+        (("--rev 5", "--rev=5"), "each key has its own versions: `Get KEY --at-version N` reads an old value"),
     ],
 )
 def test_options_of_etcdctl_get_a_hint(program: str, command: str, options: tuple[str, ...], hint: str) -> None:

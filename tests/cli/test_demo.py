@@ -88,7 +88,8 @@ def test_without_a_terminal_it_tells_all_stories_and_ignores_the_users_cluster(t
     ran = run("raftkv", "demo", timeout_s=DEMO_S, TMPDIR=str(temporary), **foreign, **in_coordinators(tmp_path))
     assert (ran.code, ran.err) == (0, ""), ran.out.decode()
     text = ran.out.decode()
-    assert re.findall(r"^== (\d)", text, re.MULTILINE) == ["1", "2", "3"] and "\x1b" not in text
+    assert re.findall(r"^== (\d)", text, re.MULTILINE) == ["1", "2", "3", "4"] and "\x1b" not in text
+    assert "checked: 1,111 users are gone" in text and "checked: all 3,000 users have their values again" in text
     assert text.count("applied exactly once") == 2 and "checked: the money adds up: 70 + 130 = 200" in text
 
 
@@ -131,6 +132,7 @@ def test_on_a_terminal_the_stories_are_a_keypress_apart(temporary, tmp_path, col
     press_at("for story 2")
     if rows == 24:
         press_at("for story 3")
+        press_at("for story 4")
         press_at("to remove the cluster")
     else:
         demo.wait_for(lambda lines: "$ raftkv local up --groups 3" in lines, DEMO_S)

@@ -84,6 +84,7 @@ def home(tmp_path: Path) -> Iterator[Home]:
         "scripts",
         "import",
         "locks",
+        "undo",
         "redis",
         "operations groups",
     ],

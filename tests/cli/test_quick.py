@@ -145,7 +145,7 @@ def test_get_and_put_import_nothing_heavy(served: Served, source: str, tmp_path:
 
 
 def test_the_constants_equal_their_originals() -> None:
-    assert quick.INCR_LEVEL == levels.INCR_LEVEL
+    assert (quick.INCR_LEVEL, quick.JOURNALS_LEVEL) == (levels.INCR_LEVEL, levels.JOURNALS_LEVEL)
     for name in ("REFUSED", "NOT_FOUND", "OUTCOME_UNKNOWN"):
         assert getattr(quick, name) == ExitCode[name]
     originals = (

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 from collections.abc import Callable, Iterator
+from datetime import datetime
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -38,7 +39,7 @@ class Setting(NamedTuple):
             return error
 
     def takes(self, text: str) -> bool:
-        return isinstance(self.outcome(text), int | float)
+        return isinstance(self.outcome(text), int | float | datetime)
 
 
 def click_settings(command: click.Command) -> Iterator[Setting]:

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.client.settings import age_text
-from raftkv.protocol.durations import parse_duration
+from raftkv.protocol.durations import format_duration, parse_duration
 
 SPELLINGS = {
     5_400: "5400|5400s|5.4e3|5_400|+5400| 5400 |5400 s|5400000ms|5.4e6ms|90m|1.5h|1h30m0s|1h 30min|1 h 30 min|1H30m|"
@@ -65,3 +65,8 @@ def test_any_text_gets_a_number_or_advice(text: str) -> None:
         return
     with pytest.raises(ValueError, match=r"is not a duration; .*use "):
         parse_duration(text)
+
+
+@pytest.mark.parametrize("text", ["3650d", "36h", "90m", "61s", "1.001s", "315359999.999s"])
+def test_a_formatted_duration_is_exact(text: str) -> None:
+    assert format_duration(parse_duration(text)) == text

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.protocol.timestamps import parse_timestamp
+from raftkv.protocol.timestamps import parse_bound, parse_timestamp
 
 UNIX_S = 1_801_387_800  # 2027-01-31T09:30:00Z
 NOW_S = UNIX_S + 7_200
@@ -95,3 +95,24 @@ def test_the_local_abbreviation_resolves_a_repeated_hour() -> None:
 def test_refusal_names_the_fix(text: str, fix: str) -> None:
     with pytest.raises(ValueError, match=re.escape(fix)):
         parse_timestamp(text, NOW_S)
+
+
+@pytest.mark.parametrize(
+    ("text", "start", "end"),
+    [
+        ("2027-01-31T09:30:00Z", "09:30:00", "09:30:00.999999"),
+        ("2027-01-31T09:30:00.250Z", "09:30:00.250000", "09:30:00.250999"),
+        ("03:30:00", "09:30:00", "09:30:00.999999"),
+        ("2h", "09:30:00", "09:30:00.000999"),
+        ("1h 30min ago", "10:00:00", "10:00:00.000999"),
+    ],
+)
+def test_a_period_includes_both_of_its_bounds(text: str, start: str, end: str) -> None:
+    found = [parse_bound(text, NOW_S, is_end=is_end).isoformat() for is_end in (False, True)]
+    assert found == [f"2027-01-31T{each}+00:00" for each in (start, end)]
+
+
+@pytest.mark.parametrize("text", ["10", "0.5", "1e3", "1801387800", "1801387800000", "-5m", "inf", "1M", "", "2:00:00"])
+def test_an_ambiguous_bound_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="is not a time"):
+        parse_bound(text, NOW_S)

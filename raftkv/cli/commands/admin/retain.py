@@ -11,7 +11,7 @@ from raftkv.cli.command_table import Argument, Call, Command, Option
 from raftkv.cli.commands.pasting import command_line, suggest
 from raftkv.cli.confirmation import can_ask
 from raftkv.cli.exit_codes import UsageError
-from raftkv.cli.output.forms import OK, Forms, Paragraph, as_typed, json_bytes, shards_text, table
+from raftkv.cli.output.forms import OK, Forms, as_typed, json_bytes, shards_text, table
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Nothing, Result, Survey, size_text
 from raftkv.cli.words import show_word
@@ -38,7 +38,7 @@ class Rules(Survey):
     fixes: Mapping[bytes, str]
 
 
-def retain_command(session: Session, prefix: bytes | str, keep_s: float | None = None) -> str:
+def retain_command(session: Session, prefix: bytes, keep_s: float | None = None) -> str:
     time = EXAMPLE_TIME if keep_s is None else format_duration(keep_s)
     return command_line(session, "raftkv-ctl", "retain", [prefix, time])
 
@@ -88,6 +88,8 @@ def _keep_s(call: Call) -> float | None:
 async def _retain(session: Session, call: Call) -> Result:
     if not call.words and not call.options.get("off"):
         rules = await session.kv(call.options).retention()
+        if not rules:
+            note(f"{session.settings.program}: nothing is retained; {RETAIN_HINT}")
         broken = [rule for rule in rules if rule.missing or not rule.is_uniform]
         return Rules(rules, {rule.prefix: retain_command(session, rule.prefix, rule.keep_s) for rule in broken})
     keep_s, prefix, where = _keep_s(call), call.words[0], f"{session.settings.program}: {call}"
@@ -129,7 +131,7 @@ def _lines(result: Rules) -> list[str]:
             problem = f"is missing in {shards_text(rule.missing)}" if rule.missing else "has different times in shards"
             problems += [f"INCOMPLETE: the rule for {name} {problem}; to fix it, run:", f"  {fix}"]
     if not rows:
-        return [Paragraph(f"nothing is retained; {RETAIN_HINT}")]
+        return []
     return [*table(["PREFIX", "TIME", "SIZE", "FLOOR"], rows), *([""] if problems else []), *problems]
 
 

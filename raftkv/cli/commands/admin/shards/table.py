@@ -52,8 +52,8 @@ SHARDS = Command(
         Option(DURATION.names, DURATION.help, parse_seconds, "SECONDS", "1", variable=False),
     ),
     "Rates count the keys that are read and written. --sizes reads all data once, throttled, on a follower of each\n"
-    "group. Sizes are uncompressed keys and values. Keys and hash tags that you may not read are shown as (hidden).\n"
-    "Exit code 5 if the result is partial.",
+    "group. Sizes are uncompressed keys and values, and the old values that Retain keeps.\n"
+    "Keys and hash tags that you may not read are shown as (hidden). Exit code 5 if the result is partial.",
     ("Shards", "Shards --sizes", "Shards --duration 10 -o json"),
     forms=_FORMS,
     topic="Monitoring",

@@ -70,7 +70,7 @@ async def preview_undo(session: Session, call: Call, prefix: bytes) -> dict[str,
     """Say whether a deletion under the prefix can be undone. Return options that adapt its confirmation."""
     if not _is_attended(session, call) or (journals := await _journals(session, call, prefix)) is None:
         return {}
-    program, retain = session.settings.program, retain_command(session, prefix or "PREFIX")
+    program = session.settings.program
     exceptions = "except for collections; keys with a TTL need --with-ttl"
     if prefix in journals:
         keep_s = min(state.keep_ms for state in journals[prefix].states.values()) / 1000
@@ -79,7 +79,7 @@ async def preview_undo(session: Session, call: Call, prefix: bytes) -> dict[str,
     if journals:
         note(f"{program}: this can be undone only for the prefixes {show_words([*journals])}, {exceptions}")
         return {"danger": "these keys will be deleted, permanently if they are not retained"}
-    note(f"{program}: this can't be undone; to keep old values, first run `{retain}`")
+    suggest(session, "this can't be undone; to keep old values, first run:", retain_command(session, prefix))
     return {}
 
 

@@ -63,8 +63,8 @@ UNDO_COMMANDS = (
             _SINCE,
             _option(("--limit",), "at most N changes", parse_count, "N"),
         ),
-        "Streams the changes of PREFIX, or of all retained prefixes, newest first. In a pipe, prints\n"
-        "TIME<TAB>EVENT<TAB>KEY<TAB>VERSION<TAB>VALUE with the replaced version and value, escaped as by\n"
+        "Streams the changes of PREFIX, or of all retained prefixes, newest first. In a pipe, prints the time,\n"
+        "event, key, and the replaced version and value, separated by tabs and escaped as by\n"
         "`Scan --format text`. An absent key has version 0. A sixth field notes a TTL, or why there is no value.\n"
         + _TIMES,
         ("Changes app/ --since 10m", "Changes --key app/url", "Changes --limit 20 -o json"),

@@ -140,8 +140,8 @@ async def _digest(plan: UndoPlan) -> bytes:
 def _result(session: Session, call: Call, plan: UndoPlan) -> Done:
     restored, deleted, skipped, is_atomic = plan.totals
     if not restored + deleted + skipped:
-        advice = "a transaction counts from the earliest of its times in Changes"
-        note(f"{session.settings.program}: nothing to undo since {format_exact(plan.since_us)}; {advice}")
+        state = f"the keys are as they were before {format_exact(plan.since_us)}"
+        note(f"{session.settings.program}: nothing to undo: {state}, apart from transactions that began earlier")
         hint_at_glob(session, plan.prefix, suggest=False)
     return Done({"restored": restored, "deleted": deleted, "skipped": skipped, "atomic": is_atomic})
 

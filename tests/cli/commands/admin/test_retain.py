@@ -1,0 +1,97 @@
+"""Retain, and the notices of other commands about retention rules, on a simulated cluster."""
+
+import asyncio
+import json
+import re
+from contextlib import closing
+
+import pytest
+
+from raftkv.cli.commands.data.undo import deletions
+from raftkv.protocol.errors import Unavailable
+from raftkv.protocol.levels import JOURNALS_LEVEL
+from tests.cli.commands.secured import Simulated
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def cluster():
+    with closing(Simulated()) as simulated:
+        yield simulated
+
+
+def test_a_rule_is_set_listed_shortened_and_removed(cluster):
+    ran = cluster.ctl("retain")
+    assert ran.out == "" and "nothing is retained" in ran.err
+    assert cluster.ok('retain "a b" 36h') == "OK\n"
+    assert re.fullmatch(r'PREFIX +TIME +SIZE +FLOOR\n"a b" +36h +0.0 kB +\S+\.\d{3}Z\n', cluster.ok("retain"))
+    assert "shortened from 36h to 1m" in cluster.ctl('retain "a b" 60').err
+    (rule,) = json.loads(cluster.ok("retain -o json"))["rules"]
+    assert (rule["prefix"], rule["keep_s"], rule["missing"], rule["uniform"]) == ("a b", 60, [], True)
+    assert "no rule for exactly this prefix" in cluster.ctl("retain a --off").err
+    assert json.loads(cluster.ok('retain "a b" --off -o json'))["existed"] and cluster.ok("retain") == ""
+    for line in ("retain a", "retain --off", "retain a 1h --off", "retain a 0", "retain a 1ms", "retain a 1M"):
+        assert cluster.ctl(line).code == 2, line
+
+
+def test_old_cluster_versions_need_an_upgrade(monkeypatch):
+    monkeypatch.setattr(deletions, "_is_attended", lambda *_: True)
+    with closing(Simulated(JOURNALS_LEVEL - 1)) as cluster:
+        for ran in (cluster.ctl("retain"), cluster.ctl("retain a 1h"), cluster.kv("changes"), cluster.kv("undo a")):
+            assert ran.code == 1 and "run `raftkv-ctl upgrade`" in ran.err
+        for line in ("put a 1", "delete a", "put a 1", "delete --prefix a --yes"):
+            assert vars(cluster.kv(line)) == {"code": 0, "out": "OK\n", "err": ""}
+
+
+def test_denials_name_the_permission_of_the_whole_command(cluster):
+    cluster.ok("retain app/ 1h")
+    reader = cluster.user("reader", "read app/")
+    cluster.ok("auth on")
+    cluster.kv("put app/a 1")
+    assert "\tput\tapp/a\t" in cluster.kv("changes app/", reader).out
+    for line in ("undo app/a", "undo other"):
+        assert "no write permission" in cluster.kv(line, reader).err
+    assert "no admin permission" in cluster.ctl("retain app/ --off", reader).err
+    assert "no read permission" in cluster.ctl("retain", reader).err
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_deletion_does_not_depend_on_its_hint(cluster, monkeypatch, hangs):
+    async def fail(*_):
+        await asyncio.sleep(3600 * hangs)
+        raise Unavailable("no leader")
+
+    cluster.ok("retain a 1h")
+    monkeypatch.setattr(deletions, "_is_attended", lambda *_: True)
+    monkeypatch.setattr("raftkv.client.undo.rules.require_journals", fail)
+    for line in ("put a 1", "delete a", "put a 1", "delete --prefix a --yes"):
+        assert vars(cluster.ctl(line, program="kv", ctrl_c_s=3)) == {"code": 0, "out": "OK\n", "err": ""}
+
+
+def test_the_hint_uses_the_clocks_of_the_leaders(cluster, monkeypatch):
+    """The simulated clocks are far from this process's."""
+    cluster.ok("retain a 1h")
+    cluster.kv("put a 1")
+    monkeypatch.setattr(deletions, "_is_attended", lambda *_: True)
+    command = cluster.kv("delete --prefix a --yes").err.splitlines()[-1].removeprefix("  raftkv-kv ")
+    assert cluster.kv(f"{command} --yes").code == 0 and cluster.kv("get a").out == "1\n"
+
+
+def test_recreated_shards_are_reported_until_the_rule_is_set_again(cluster):
+    cluster.ok("retain app/ 1h")
+    assert "retention" not in cluster.ctl("status").out
+    cluster.daemons["g2r0"].kill()
+    ran = cluster.ctl("leave 2 --lost --yes --timeout 60")
+    assert ran.code == 0 and "recreated shards lack the retention rules" in ran.err
+    fix = "\n  raftkv-ctl retain app/ 1h\n"
+    assert fix in ran.err and "the shards differ in their retention rules" in cluster.ctl("status").out
+    assert cluster.ok("retain").endswith(f"the rule for app/ is missing in shards 2-3; to fix it, run:{fix}")
+    cluster.ok("retain app/ 1h")
+    assert "retention" not in cluster.ctl("status").out and "INCOMPLETE" not in cluster.ok("retain")
+
+
+def test_only_the_last_group_takes_the_rules_with_it(cluster):
+    cluster.ok("retain app/ 1h")
+    assert "retention" not in cluster.ctl("leave 2").err
+    assert cluster.ctl("leave 1").err.endswith("run:\n  raftkv-ctl retain app/ 1h\n")
