@@ -41,7 +41,7 @@ import os, pathlib
 from raftkv.daemons.coordinator import broadcasts, voting
 from raftkv.protocol.errors import Unavailable
 
-def ask(self, _, ask=voting.Ballot.ask_for_votes, marker=pathlib.Path(os.environ["PYTHONPATH"], "asked")):
+def ask(self, _, ask=voting.Ballot.ask_for_votes, marker=pathlib.Path(os.environ["PYTHONPATH"].split(":")[0], "asked")):
     timeout_s = 3600 if marker.exists() else 0.001
     marker.touch()
     ask(self, timeout_s)
@@ -61,7 +61,7 @@ def in_coordinators(folder, code=""):
     (folder / "patch").mkdir()
     text = f"import sys\nif 'coordinator' in sys.orig_argv:\n    exec({PATIENT_COORDINATORS + code!r})\n"
     (folder / "patch" / "sitecustomize.py").write_text(text)
-    return {"PYTHONPATH": str(folder / "patch")}
+    return {"PYTHONPATH": os.pathsep.join(filter(None, (str(folder / "patch"), os.environ.get("PYTHONPATH"))))}
 
 
 @pytest.fixture

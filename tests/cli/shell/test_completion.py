@@ -43,7 +43,7 @@ def texts(line: str, program: str = "kv", *, asked: bool = True) -> list[str]:
         ("GE", ["Get"]),
         ("Ge", ["Get"]),
         ("undo --prefix gree", ["greeting"]),
-        ("changes --key=gree", ["--key=greeting"]),
+        ("changes --key=gree", ["greeting"]),
         ("undo k --to", ["--to-version"]),
         ("c", ["cas", "changes", "commit", "count", "cp"]),
         ("nothing", []),

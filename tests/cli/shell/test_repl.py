@@ -52,7 +52,9 @@ def test_commands_and_their_errors(tmp_path: Path) -> None:
         assert await rig.ask("") == []
         assert await rig.ask("frob") == ["unknown command frob; `help` lists the commands"]
         assert await rig.ask("timing") == ["unknown command timing; did you mean \\timing?"]
-        assert await rig.ask("get") == ["Get needs more arguments: usage: Get KEY … [--for-update] [--snapshot]"]
+        assert await rig.ask("get") == [
+            "Get needs more arguments: usage: Get KEY … [--for-update] [--snapshot] [--at-version N]"
+        ]
         assert (await rig.ask('put k "\\q"'))[0].startswith("column 8: unknown escape \\q")
         assert await rig.ask("get k --pipeline 3") == [
             "--pipeline is allowed only on the command line of raftkv-kv, not in a script or shell"
@@ -226,7 +228,7 @@ def test_the_prompt_counts_what_is_in_a_transaction_and_leaving_asks(tmp_path: P
         assert (await rig.ask("begin", txn.format(0)))[0].startswith("OK 0")
         assert await rig.ask("put a 1", txn.format(1)) == ["OK"]
         assert await rig.ask("get a", txn.format(2)) == ["1"]
-        await rig.ask("help get", txn.format(2))
+        await rig.ask("help ttl", txn.format(2))
         await rig.ask("lock a b", txn.format(3))
         assert await rig.ask("commit", PROMPT) == ["OK"]
         await rig.ask("begin", txn.format(0))

@@ -39,7 +39,10 @@ def test_forced_leave_of_the_last_group_reports_the_lost_shards(capsys: pytest.C
     assert run(shell, "leave 1 --force --no-wait") == (ExitCode.DONE, "OK\n")
     assert capsys.readouterr().err == ""
     assert run(shell, "leave 1,2 --force --no-wait")[0] is ExitCode.DONE
-    assert capsys.readouterr().err == "raftkv-ctl: shards 0-3 were declared lost, with all their data and any retention rules\n"
+    assert (
+        capsys.readouterr().err
+        == "raftkv-ctl: shards 0-3 were declared lost, with all their data and any retention rules\n"
+    )
     assert [call for call in client.calls if call[0] != "query"] == [
         ("leave by force", [1]),
         ("leave by force", [1, 2]),

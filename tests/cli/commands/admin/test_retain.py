@@ -47,6 +47,7 @@ def test_old_cluster_versions_need_an_upgrade(monkeypatch):
 def test_denials_name_the_permission_of_the_whole_command(cluster):
     cluster.ok("retain app/ 1h")
     reader = cluster.user("reader", "read app/")
+    cluster.user("root", "admin")
     cluster.ok("auth on")
     cluster.kv("put app/a 1")
     assert "\tput\tapp/a\t" in cluster.kv("changes app/", reader).out

@@ -146,7 +146,10 @@ def test_advice_on_the_floor_works(cli, stored, since):
         ("undo --prefix a --since 1m --until 2m", 2, "--until is before --since"),
         ("undo --prefix a --since 1m\n", 2, "pass --yes"),
         ("changes --since 10\n", 2, "'10s ago'"),
-        *((f"begin\n{line}\ncommit", 2, "inside a transaction") for line in ("changes", "undo a", "get a --at-version 1")),
+        *(
+            (f"begin\n{line}\ncommit", 2, "inside a transaction")
+            for line in ("changes", "undo a", "get a --at-version 1")
+        ),
     ],
 )
 def test_mistakes_get_advice(cli, line, code, text):
@@ -167,7 +170,9 @@ def test_a_protected_cluster_refuses_an_empty_prefix(blocking, tmp_path):
 
 
 @pytest.mark.parametrize(("changed", "option", "code"), [("app/a", [], 7), ("app/a", ["--skip"], 7), ("app/c", [], 0)])
-def test_only_the_previewed_plan_is_written(in_process, stored, since, blocking, monkeypatch, capsys, changed, option, code):
+def test_only_the_previewed_plan_is_written(
+    in_process, stored, since, blocking, monkeypatch, capsys, changed, option, code
+):
     def ask(question):
         assert "restores 2 keys and deletes 1: [app/a app/b app/new]" in capsys.readouterr().err
         return blocking.put(changed, "later")
