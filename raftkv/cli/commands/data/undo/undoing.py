@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -47,7 +47,9 @@ async def undo(session: Session, call: Call, is_preview: bool) -> Result:
     try:
         if call.words:
             return await _undo_key(session, call)
-        async with _plan(session, call) as plan:
+        async with AsyncExitStack() as stack:
+            with progress("Planning", None, counted=False):
+                plan = await stack.enter_async_context(_plan(session, call))
             return await (_preview if is_preview else _undo_prefix)(session, call, plan)
     except (NotRetained, UndoRefused) as error:
         raise await _failure(session, call, error) from None
