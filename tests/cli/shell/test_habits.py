@@ -179,3 +179,14 @@ def test_a_file_that_can_not_be_run_is_one_line(tmp_path, monkeypatch):
         assert await rig.ask("\\i fifo") == ["\\i fifo: not a regular file"]
 
     in_shell(tmp_path, dialogue)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cluster", ["local", "prod"])
+def test_the_greeting_names_retain_on_a_local_cluster(tmp_path, cluster):
+    async def main():
+        async with at_the_prompt(tmp_path, prepare=lambda rig: setattr(rig.shell, "_cluster", cluster)) as rig:
+            await rig.until(lambda: rig.screen.lines()[-1].endswith(">"))
+            assert any("`raftkv-ctl retain " in line for line in rig.screen.lines()) == (cluster == "local")
+
+    asyncio.run(main())

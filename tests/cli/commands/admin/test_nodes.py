@@ -242,7 +242,7 @@ def test_interrupt_never_claims_that_nothing_was_changed(
 
 
 def test_second_init_is_refused_unless_the_first_was_interrupted(
-    fake: NodeCluster, monkeypatch: pytest.MonkeyPatch
+    fake: NodeCluster, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def initialize(*_: Any, **options: int) -> None:
         raise sdk.AlreadyInitialized("a:7000 already belongs to a cluster")
@@ -252,6 +252,7 @@ def test_second_init_is_refused_unless_the_first_was_interrupted(
         run(shell_on(fake), "init")
     fake.shard_map = fake.shard_map.initial(10)
     assert run(shell_on(fake), "init --shards 10") == (ExitCode.DONE, "OK\n")
+    assert "`raftkv-ctl retain " in capsys.readouterr().err
     with pytest.raises(LocalFailure, match="nothing was changed"):
         run(shell_on(fake), "init --shards 64")
 
