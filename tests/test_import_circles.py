@@ -15,10 +15,13 @@ KNOW_EACH_OTHER = {
         "raft.catch_up", "raft.changes", "raft.election", "raft.following", "raft.plans", "raft.reads",
         "raft.replication", "raft.snapshots", "raft.state", "raft.transfer",
     ),
-    "a shard has its locks, and they are loaded from its rows": ("machines.group.locks", "machines.group.shards"),
-    "a client makes snapshots, which run its reads against a pinned state, and copies, which use its transactions": (
+    "a shard has its locks and journals, and they are loaded from its rows": (
+        "machines.group.journals", "machines.group.locks", "machines.group.shards",
+    ),
+    "a client makes snapshots, which run its reads against a pinned state, and copies and undos, which use both": (
         "client.attempts", "client.collections", "client.kv", "client.ranges.comparing", "client.ranges.copying",
         "client.ranges.deleting", "client.snapshots", "client.transactions", "client.txn.replacing",
+        "client.undo.changes", "client.undo.prefixes", "client.undo.rules", "client.undo.steps", "client.undo.cut",
     ),
     "a simulated loop has its network's sockets, and they call back on the loop": ("sim.loop", "sim.network"),
     "a simulated cluster has its authentication, integrity, queue and watch workloads, which inspect its daemons": (
