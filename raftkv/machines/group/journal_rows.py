@@ -33,7 +33,8 @@ _pack_header: Final = _HEADER.pack
 class Header(NamedTuple):
     """The start of a record. `replies.journals.JournalRecord` describes the fields that clients see.
 
-    The record ages from cluster time `cluster_ms`. `txn_ms` and `total_bytes` are those of its rule, after this record.
+    The record ages from cluster time `cluster_ms`, which is 0 if the leader didn't know it. `txn_ms` and `total_bytes`
+    are those of its rule, after this record.
     """
 
     format: int
@@ -69,6 +70,7 @@ class Rule:
     - `total_bytes` is the size of all records that it has ever had.
     - `trimmed_txn_ms` and `trimmed_bytes` are these two numbers for the records that have been deleted.
     - No `Trim` is due before the retention time has passed since cluster time `oldest_ms`.
+    - Records without a cluster time age from `dated_ms`, up to `dated_revision`. A `Trim` dates the later ones.
 
     The last record stores `txn_ms` and `total_bytes`, so that a change writes no other row.
     """
@@ -82,6 +84,7 @@ class Rule:
         self.floor_us = 0
         self.floor_revision = 0
         self.oldest_ms = 0
+        self.dated_revision = self.dated_ms = 0
         self.txn_ms = self.trimmed_txn_ms = 0
         self.total_bytes = self.trimmed_bytes = 0
         self.txn = b""
@@ -98,7 +101,7 @@ class Rule:
 
     def stored(self) -> list[bytes | int]:
         floor: list[bytes | int] = [self.floor_us, self.floor_revision, self.trimmed_txn_ms, self.trimmed_bytes]
-        return [self.prefix, self.keep_ms, self.cursor, self.oldest_ms, *floor]
+        return [self.prefix, self.keep_ms, self.cursor, self.oldest_ms, self.dated_revision, self.dated_ms, *floor]
 
     def copy(self, shard_prefix: bytes) -> Rule:
         rule = _restored(shard_prefix, self.stored())
@@ -109,7 +112,7 @@ class Rule:
 def _restored(shard_prefix: bytes, fields: list[Any]) -> Rule:
     prefix, *rest = fields
     rule = Rule(shard_prefix, prefix)
-    rule.keep_ms, rule.cursor, rule.oldest_ms, *floor = rest
+    rule.keep_ms, rule.cursor, rule.oldest_ms, rule.dated_revision, rule.dated_ms, *floor = rest
     rule.floor_us, rule.floor_revision, rule.trimmed_txn_ms, rule.trimmed_bytes = floor
     rule.txn_ms, rule.total_bytes = rule.trimmed_txn_ms, rule.trimmed_bytes
     return rule

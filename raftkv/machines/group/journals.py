@@ -99,8 +99,7 @@ class Journals:
     def set_time(self, view: Overlay, command: WallTime) -> Result:
         """The offsets serve the rare entries that a leader proposes before it knows of a rule."""
         self._unix_offset_us = command.unix_us - 1000 * self._shards.time_ms
-        if command.cluster_ms:
-            self._cluster_offset_ms = command.cluster_ms - self._shards.time_ms
+        self._cluster_offset_ms = command.cluster_ms - self._shards.time_ms if command.cluster_ms else None
         view.put(CLOCKS_KEY, msgpack.packb([self._unix_offset_us, self._cluster_offset_ms]))
         return [OK]
 
@@ -108,9 +107,12 @@ class Journals:
         return max(1, 1000 * self._shards.time_ms + self._unix_offset_us)
 
     def _cluster_ms(self) -> int:
-        """Estimate cluster time. The logged one stops without the controllers, so records would age early."""
+        """Estimate cluster time. The logged one stops without the controllers, so records would age early.
+
+        Return 0 until a new leader has heard from them: group time doesn't show how long the group was down.
+        """
         shards, offset_ms = self._shards, self._cluster_offset_ms
-        return shards.map_time_ms if offset_ms is None else max(shards.map_time_ms, shards.time_ms + offset_ms)
+        return 0 if offset_ms is None else max(shards.map_time_ms, shards.time_ms + offset_ms)
 
     # ---- recording
 
@@ -200,17 +202,21 @@ class Journals:
         size_bytes, rule.oldest_ms = 0, command.cluster_ms
         for row_key, row in view.scan(rule.base + rule.cursor, rule.end):
             header = header_of(row)
+            position = row_key[len(rule.base) :]
+            revision, _ = POSITION.unpack(position)
+            if not header.cluster_ms and revision > rule.dated_revision:
+                now_ms = max(self._cluster_ms(), command.cluster_ms)
+                rule.dated_revision, rule.dated_ms = _next_date(view, rule, row_key) or (shard.revision, now_ms)
+            cluster_ms = header.cluster_ms or rule.dated_ms
             is_full = len(row_keys) == TRIMMED_ROWS_MAX or size_bytes >= TRIMMED_BYTES_MAX
-            if is_full or header.cluster_ms + rule.keep_ms >= command.cluster_ms:
-                rule.oldest_ms = header.cluster_ms
+            if is_full or cluster_ms + rule.keep_ms >= command.cluster_ms:
+                rule.oldest_ms = cluster_ms
                 break
             if len(row) >= ROW_BYTES_MIN:
                 view.get(row_key)  # the engine reclaims a large row's space promptly only if it has seen its size
             view.delete(row_key)
             row_keys.append(row_key)
             size_bytes += len(row_key) + len(row)
-            position = row_key[len(rule.base) :]
-            revision, _ = POSITION.unpack(position)
             rule.cursor, rule.trimmed_txn_ms, rule.trimmed_bytes = position + b"\0", header.txn_ms, header.total_bytes
             if rule.floor_us and revision > rule.floor_revision:
                 rule.floor_us, rule.floor_revision = header.applied_us + 1, revision
@@ -238,6 +244,19 @@ def rule_of(shard: Shard, prefix: bytes) -> Rule | None:
 def is_retained(shard: Shard, prefix: bytes, spared: bytes = b"") -> bool:
     """Whether the shard may retain a key that begins with `prefix`; see `Rule.overlaps`."""
     return any(rule.overlaps(prefix, spared) for rule in shard.rules)
+
+
+def _next_date(view: Overlay, rule: Rule, start: bytes) -> tuple[int, int] | None:
+    """Return the revision and cluster time of the next record that has one; None if a `Trim` wouldn't reach that."""
+    count = size_bytes = 0
+    for row_key, row in view.scan(start, rule.end):
+        if cluster_ms := header_of(row).cluster_ms:
+            revision, _ = POSITION.unpack_from(row_key, len(rule.base))
+            return revision, cluster_ms
+        count, size_bytes = count + 1, size_bytes + len(row)
+        if count == TRIMMED_ROWS_MAX or size_bytes >= TRIMMED_BYTES_MAX:
+            break
+    return None
 
 
 def _written_rules(shard: Shard, writes: list[Write]) -> list[Rule]:

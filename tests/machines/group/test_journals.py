@@ -231,8 +231,23 @@ def test_records_age_from_their_own_time_while_cluster_time_is_not_logged():
     assert len(group.records()) == 1
 
 
+@pytest.mark.parametrize(("has_successor", "dated_ms"), [(True, 60_000), (False, 70_000)])
+def test_record_without_cluster_time_ages_from_its_successor_or_from_the_first_trim(has_successor, dated_ms):
+    group = Retaining()
+    group.at(10)
+    group.run([op.WALL_TIME, UNIX_US, 0], put(b"a"))  # after an outage, during which group time stood still
+    group.run([op.WALL_TIME, UNIX_US, 60_000], put(b"a" if has_successor else b"b"))
+    group.run([op.WALL_TIME, UNIX_US, 70_000], [op.TRIM, 0, b"a", 60_000])
+    group.restart()
+    group.run([op.WALL_TIME, UNIX_US, 80_000], [op.TRIM, 0, b"a", dated_ms + KEEP_MS])
+    assert len(group.records()) == 1 + has_successor
+    group.run([op.TRIM, 0, b"a", dated_ms + KEEP_MS + 1])
+    assert not group.records()
+
+
 def test_look_back_ends_where_no_transaction_can_be_recent_enough():
     group = Retaining()
+    group.at(1)
     for number, txid_ms in enumerate([20, 30, 10, 40]):
         txid = make_txid(txid_ms, b"prepared")
         group.run([op.TXN_PREPARE, txid, 7, 1, [[0, [], [[b"a%d" % number, b"v"]]]]], [op.TXN_DECIDE, txid, True, [0]])
