@@ -12,6 +12,7 @@
     salvage/    salvage from power-failure images of the disks, checked against a plain replay and the history
     auth/       an admin who grants and revokes, and clients that try what they must not be allowed
     watch/      watchers, writers and lock holders, checked against the committed changes
+    undo/       retention rules and undos, checked against the committed changes
     queues/     Redis clients that use collections as job queues, and the check that conserves their elements
     nodes/      a cluster of nodes on machines that fail as a whole, its operator, and the invariants of placement
     recorder    records the history of client operations

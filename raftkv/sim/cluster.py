@@ -38,6 +38,7 @@ from raftkv.sim.recorder import Recorder
 from raftkv.sim.scenario import Scenario, draw
 from raftkv.sim.scheduler import Scheduler
 from raftkv.sim.txn_invariants import Coordinator, CutInvariant, EndInvariant, decisions_differ, locks_left
+from raftkv.sim.undo.workload import UndoWorkload
 from raftkv.sim.watch.workload import WatchWorkload
 from raftkv.sim.workloads.backup_workload import BackupUser
 from raftkv.sim.workloads.counter_workload import CounterRecorder
@@ -215,6 +216,7 @@ class Cluster:
         self.auth = None if self.key is None else AuthWorkload(self)
         self.watch = WatchWorkload(self) if scenario.watch.watchers else None
         self.queues = QueueWorkload(self) if scenario.queues.users else None
+        self.undo = UndoWorkload(self) if scenario.undo.users else None
         self.integrity = IntegrityChecker(self)
 
     def _create_daemons(self, rng: random.Random) -> None:
@@ -475,6 +477,8 @@ class Cluster:
             self.auth.tables.check(process)
         if self.watch is not None and group.gid:
             self.watch.probe(process)
+        if self.undo is not None:
+            self.undo.oracle.after_turn(process)
         if not group.formed:
             group.formed = len(group.replicas) == len(group.processes)
 

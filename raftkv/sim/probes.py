@@ -196,7 +196,29 @@ OF_NODES = (
     *DECISIONS.values(),
 )
 
-KNOWN = tuple(dict.fromkeys((*LOGGED.values(), *NAMED, *OF_NODES, *(f"client got {name}" for name in ERRORS))))
+OF_UNDO = (
+    "journal records compared",
+    "journal trimmed",
+    "journal migrated",
+    "vote before a rule's confirmation",
+    "retained keys cleared in slices",
+    "past changes listed",
+    "old version read",
+    "undo planned",
+    "undo written",
+    "undo of a key written",
+    "undo: look-back found a part",
+    "undo: change kept for a later one",
+    "undo: late transaction entangled",
+    "undo refused: below the floor",
+    "undo refused: trimmed part",
+    "undo refused: changed again",
+    "undo refused: conflict",
+)
+
+KNOWN = tuple(
+    dict.fromkeys((*LOGGED.values(), *NAMED, *OF_NODES, *OF_UNDO, *(f"client got {name}" for name in ERRORS)))
+)
 
 
 class Probes:

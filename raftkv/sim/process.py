@@ -60,6 +60,8 @@ class World:
     probes_lag: bool = False
     read_s: float = 0.0
     """How long an engine takes for a read that misses its cache; 0 if all rows are cached."""
+    has_wall_skew: bool = False
+    """Whether wall clocks may be wrong in this run."""
     cpu_clock: Callable[[], float] | None = None
     """Gives each daemon a core of its own, on which it takes real CPU time. See `SimLoop.cpu_clock`."""
     after_command: list[Observer] = field(default_factory=list)

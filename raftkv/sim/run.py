@@ -196,8 +196,9 @@ class _Run:
             cluster.violate(f"NothingLeftBehind: {left}")
         if cluster.auth is not None:
             cluster.auth.revocations.check_final_data()
-        if cluster.watch is not None:
-            cluster.watch.check_final_data()
+        for workload in (cluster.watch, cluster.undo):
+            if workload is not None:
+                workload.check_final_data()
 
     def _endure(self, outage: Outage) -> None:
         self.nemesis.heal()

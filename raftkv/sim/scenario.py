@@ -244,6 +244,28 @@ class QueuePlan:
 
 
 @dataclass(frozen=True)
+class RetentionPlan:
+    """Journals and undo, which `users` of each client process use. Each rule draws its own `keep_s`.
+
+    `mix` has the weight of each action, by the name of its method in `undo/`. The action "plans" checks so many `plans`
+    from one snapshot. Wall clocks are wrong in the share `skewed` of the seeds; the others also check exactness.
+    """
+
+    users: int = 0
+    accounts: int = 10
+    plans: int = 8
+    skewed: float = 0.6
+    keep_s: Range = (1.0, 4.0)
+    think_s: Range = (0.05, 0.2)
+    mix: dict[str, float] = field(
+        default_factory=lambda: {
+            "transfer": 45, "slow_transfer": 2, "write": 20, "delete_many": 3, "retain": 2, "remove_rule": 0.7,
+            "plans": 6, "undo": 5, "undo_key": 2, "changes": 3, "old_version": 4,
+        }
+    )  # fmt: skip
+
+
+@dataclass(frozen=True)
 class NodesPlan:
     """With `machines`, each runs a node, and the controllers place the daemons (`nodes/`). The faults are those of
     `nodes/faults.py`, and `cluster.groups` is the initial scale.
@@ -325,6 +347,7 @@ class Scenario:
     auth: AuthPlan = field(default_factory=AuthPlan)
     watch: WatchPlan = field(default_factory=WatchPlan)
     queues: QueuePlan = field(default_factory=QueuePlan)
+    undo: RetentionPlan = field(default_factory=RetentionPlan)
     nodes: NodesPlan = field(default_factory=NodesPlan)
     network: NetworkPlan = field(default_factory=NetworkPlan)
     disk: DiskPlan = field(default_factory=DiskPlan)
@@ -373,12 +396,12 @@ def parse(document: dict[str, Any], name: str) -> Scenario:
     cluster = scenario.cluster
     if min(cluster.controllers, cluster.replicas, cluster.shards) < 1 or min(cluster.groups, cluster.coordinators) < 0:
         raise ScenarioError(f"{name}: a cluster needs at least one controller, replica and shard")
-    if min(scenario.nemesis.faults.values(), default=0.0) < 0 or any(
-        min(plan.mix.values()) < 0 for plan in (scenario.workload, scenario.transactions, scenario.queues)
-    ):
+    plans = (scenario.workload, scenario.transactions, scenario.queues, scenario.undo)
+    if min(scenario.nemesis.faults.values(), default=0.0) < 0 or any(min(plan.mix.values()) < 0 for plan in plans):
         raise ScenarioError(f"{name}: weights must not be negative")
-    if unknown := sorted(scenario.queues.mix.keys() - QueuePlan().mix.keys()):
-        raise ScenarioError(f"{name}: unknown action {unknown[0]!r}; valid actions: {', '.join(QueuePlan().mix)}")
+    for mix, valid in ((scenario.queues.mix, QueuePlan().mix), (scenario.undo.mix, RetentionPlan().mix)):
+        if unknown := sorted(mix.keys() - valid.keys()):
+            raise ScenarioError(f"{name}: unknown action {unknown[0]!r}; valid actions: {', '.join(valid)}")
     return scenario
 
 

@@ -7,7 +7,7 @@
     permanent damage  garbled acknowledged writes and votes, with lagging and absent replicas; a lost end of the log;
                       power failures that leave garbage; bad blocks in tables and in arriving snapshots
     network           full, one-way and partial partitions; loss, delay, resets, lost replies, malformed bytes
-    clocks            drift, jumps, strobing
+    clocks            drift, jumps, strobing; in the scenario `undo`, wall clocks that differ and step both ways
     clients           crashes, pauses, partitions, invalid shard maps
     migrations        leader crashes at shard installation, late release requests; mistyped and corrected Joins
     transactions      a crash or pause at each step in `daemons/failpoints.py`; coordinator groups that start late, and

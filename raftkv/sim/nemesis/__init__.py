@@ -16,7 +16,7 @@ functions that inject faults are grouped by kind:
     halts        crashes and stalls during a backup's write barrier
     releases     rolling upgrades and rollbacks
     revocations  partitions and crashes that keep a revocation from replicas
-    clocks       clock drift and jumps
+    clocks       clock drift and jumps; wrong wall clocks
 
 `table.py` registers all faults by name, and `nemesis.py` has the class that chooses, injects and heals them. The
 nemesis has its own random generator. The store's behaviour therefore affects a seed's faults only where a fault

@@ -1,4 +1,4 @@
-"""Clock faults: a clock drifts or jumps forward."""
+"""Clock faults: a monotonic clock drifts or jumps forward, or a wall clock is set wrong."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from functools import partial
 
 from raftkv.sim.nemesis.nemesis import Nemesis
 from raftkv.sim.nemesis.table import Undo, fault, nothing
+
+WALL_ERRORS_S = (0.02, 0.2, 1.0, 5.0, 3600.0)
 
 
 @fault
@@ -40,3 +42,21 @@ def clock_strobe(nemesis: Nemesis) -> Undo | None:
     for number in range(nemesis.rng.randint(5, 30)):
         nemesis.later(number * 0.1, partial(process.jump_clock, nemesis.rng.random() * 0.5))
     return nothing
+
+
+@fault
+def wall_clock_step(nemesis: Nemesis) -> Undo | None:
+    """The wall clock of a daemon or a client is set forward or back, and later corrected."""
+    rng, cluster = nemesis.rng, nemesis.cluster
+    if not cluster.world.has_wall_skew:
+        return None
+    leaders = [leader for group in cluster.serving_groups if (leader := group.leader()) is not None]
+    process = rng.choice([*leaders, *leaders, rng.choice(cluster.daemons), rng.choice(cluster.workload.processes)])
+    step_s = rng.choice((-1, 1)) * rng.choice(WALL_ERRORS_S)
+    nemesis.say(f"the wall clock of {process.host} steps by {step_s:+g} s")
+
+    def step(by_s: float) -> None:
+        process.clock.wall_error_s += by_s
+
+    step(step_s)
+    return partial(step, -step_s)

@@ -9,7 +9,6 @@ import asyncio
 import math
 import random
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -20,31 +19,17 @@ from raftkv.client.kv import RaftKV
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.machines.records import Pair
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.error_texts import REQUIRES_CLUSTER_VERSION
-from raftkv.protocol.errors import (
-    Aborted,
-    BadRequest,
-    Busy,
-    Conflict,
-    Locked,
-    OutcomeUnknown,
-    RaftKVError,
-    Unavailable,
-    WrongPeer,
-)
-from raftkv.protocol.levels import PRESENT
 from raftkv.sim.process import DaemonProcess
-from raftkv.sim.scenario import draw
 from raftkv.sim.watch.contenders import Contenders
 from raftkv.sim.watch.oracle import Oracle
 from raftkv.sim.watch.watchers import SELECTIONS, Watcher
 from raftkv.sim.watch.writers import KEYS, Writer
+from raftkv.sim.workloads.actions import OPERATOR_TIMEOUT_S, repeat, upgrade
 
 if TYPE_CHECKING:
     from raftkv.sim.cluster import Cluster
 
 BLOCKED: Final = "progress blocked by a prepared transaction"
-OPERATOR_TIMEOUT_S: Final = 20.0
 MAP_SETTLED_S: Final = 5.0
 """After this time, no change of the shard map by the nemesis is in flight."""
 STEP_S: Final = 1.0
@@ -83,25 +68,8 @@ class WatchWorkload:
         await asyncio.gather(*users)
 
     async def _repeat(self, number: int, act: Callable[[], Awaitable[None]], rng: random.Random) -> None:
-        think_s = draw(rng, self._plan.think_s)
-        while not self._cluster.workload.stopping:
-            try:
-                await act()
-                self._cluster.recorder.completed += 1
-            except (Unavailable, OutcomeUnknown, Busy, Locked, Conflict, Aborted, WrongPeer):
-                pass
-            except BadRequest as error:
-                if REQUIRES_CLUSTER_VERSION not in str(error):
-                    raise
-                await self._upgrade(rng)
-            await asyncio.sleep(rng.expovariate(1 / think_s))
+        await repeat(self._cluster, act, rng, self._plan.think_s)
         self._writing[number] -= 1
-
-    async def _upgrade(self, rng: random.Random) -> None:
-        """Raise the cluster version, which starts at 0 if a controller was late for the bootstrap."""
-        with suppress(RaftKVError):
-            async with self._cluster.operator(OPERATOR_TIMEOUT_S, rng) as controllers:
-                await controllers.raise_level(PRESENT.highest)
 
     def flushes(self, key: bytes) -> int:
         """Return how many large flushes the key's shard has had."""
@@ -137,7 +105,7 @@ class WatchWorkload:
             BackupClient(cluster.present_controllers(), rng=rng) as backups,
             RaftKV(cluster.present_controllers(), timeout_s=OPERATOR_TIMEOUT_S, rng=rng) as kv,
         ):
-            await self._upgrade(rng)
+            await upgrade(cluster, rng)
             await asyncio.sleep(MAP_SETTLED_S)
             for shard in range(self._oracle.shards):
                 await kv.clear_shard(shard, b"")

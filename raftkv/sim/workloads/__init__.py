@@ -1,6 +1,7 @@
-"""The simulated clients. Workloads with their own checkers are in `sim/auth/`, `queues/`, `salvage/` and `watch/`.
+"""The simulated clients. Those in `sim/auth/`, `queues/`, `salvage/`, `undo/` and `watch/` have their own checkers.
 
 workload          the client processes of a run
+actions           the loop of a user whose actions may fail
 users             clients that read and write single keys through the SDK
 redis_user        a client that does so through the Redis gateway
 script_user       a Redis client that runs scripts

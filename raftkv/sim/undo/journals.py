@@ -1,0 +1,206 @@
+"""The applied changes, as the watch oracle derives them from value rows, and the invariants of journals.
+
+JournalsAreComplete   Every record on every replica describes an applied change, and every change above a rule's floor
+                      has exactly one record. Only `Retain` removes a rule.
+RetentionIsHonoured   Trimming moves the floor past a change only after its retention time, by the controllers' time.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftkv.client.undo.changes import KINDS, REPLACED
+from raftkv.machines.commands.base import Command
+from raftkv.machines.commands.keys import Clear, Retain, ShardWrite
+from raftkv.machines.commands.maintenance import Trim
+from raftkv.machines.commands.transactions import TxnStep
+from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.group.journal_rows import POSITION, header_of, pair_of, txn_of
+from raftkv.machines.group.shards import Shard
+from raftkv.machines.rows import KIND_JOURNAL
+from raftkv.sim.loop import UNIX_EPOCH_S
+from raftkv.sim.process import DaemonProcess, ObservedKvMachine, rows_under
+from raftkv.sim.watch.oracle import Oracle, Row, Selection
+from raftkv.storage.engine import Overlay
+
+if TYPE_CHECKING:
+    from raftkv.sim.cluster import Cluster
+
+EVERYTHING = Selection(b"")
+
+
+class Record(NamedTuple):
+    """What a journal must say about a change. The fields are those of `PastChange`."""
+
+    kind: str
+    key: bytes
+    revision: int
+    replaced: str
+    old_version: int
+    old_value: bytes | None
+
+
+@dataclass
+class Write:
+    """A transaction, or a command outside one. It took effect between two true Unix times.
+
+    `began_s` is when its first vote was logged, and `ended_s` when its last vote was applied. So a client sends it
+    before this interval, and gets its acknowledgement afterwards.
+    """
+
+    began_s: float
+    ended_s: float = 0.0
+    txid: bytes = b""
+    voters: set[int] = field(default_factory=set)
+    changes: list[Applied] = field(default_factory=list)
+
+    def precedes(self, time_s: float) -> None:
+        """A blind write can replace one that began after it. An undo that keeps the first has to keep both."""
+        if time_s < self.began_s:
+            self.began_s = time_s
+            for change in self.changes:
+                if change.previous is not None:
+                    change.previous.write.precedes(time_s)
+
+
+class Applied(NamedTuple):
+    """A change that resulted in `row`. It was logged at cluster time `logged_ms` or later."""
+
+    record: Record
+    row: Row | None
+    previous: Applied | None
+    write: Write
+    logged_ms: int
+
+    @property
+    def value(self) -> bytes | None:
+        return None if self.row is None else self.row.value
+
+
+class JournalOracle:
+    """`of_key` has each key's changes, and `floors` the floor revision of each shard's rules; None if unconfirmed."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.of_key: dict[bytes, list[Applied]] = defaultdict(list)
+        self.transactions: dict[bytes, Write] = {}
+        self.floors: dict[int, dict[bytes, int | None]] = defaultdict(dict)
+        self.retains = 0
+        """How many `Retain` commands have been applied."""
+        self._cluster = cluster
+        self._rows = Oracle(cluster, [EVERYTHING])
+        self._of_shard: dict[int, list[Applied]] = defaultdict(list)
+        self._cluster_ms = 0
+        self._logged: dict[int, dict[int, tuple[float, int]]] = defaultdict(dict)
+        """By group and index: the true Unix time and the cluster time at which a log first had such an entry."""
+        self._compared: dict[tuple[ObservedKvMachine, int], tuple[Shard, int]] = {}
+
+    @property
+    def now_s(self) -> float:
+        return UNIX_EPOCH_S + self._cluster.world.scheduler.now
+
+    def after_turn(self, process: DaemonProcess) -> None:
+        assert process.daemon is not None and process.daemon.replica is not None
+        if isinstance(machine := process.daemon.machine, ShardMapMachine):
+            self._cluster_ms = max(self._cluster_ms, machine.map_time_ms)
+        elif isinstance(machine, ObservedKvMachine):
+            logged = self._logged[machine.gid]
+            while len(logged) <= process.daemon.replica.raft.last_index:
+                logged[len(logged)] = self.now_s, self._cluster_ms
+
+    def after_command(self, machine: ObservedKvMachine, view: Overlay, command: Command) -> None:
+        if (machine.index, machine.steps) > self._rows.groups[machine.gid].applied:
+            self._follow(machine, view, command)
+        named = command.shard if isinstance(command, (ShardWrite, Trim)) else None
+        for number, shard in machine.shards.serving.items():
+            if number == named or self._compared.get((machine, number)) != (shard, shard.revision):
+                self._compared[machine, number] = shard, shard.revision
+                self._compare(view, shard)
+
+    # ---- the first replica that applies a command
+
+    def _follow(self, machine: ObservedKvMachine, view: Overlay, command: Command) -> None:
+        commits, had = self._rows.commits[EVERYTHING], set(self._rows.groups[machine.gid].serving)
+        counts = [len(each) for each in commits]
+        self._rows.after_command(machine, view, command)
+        logged_s, logged_ms = self._logged[machine.gid].get(machine.index, (self.now_s, self._cluster_ms))
+        write = Write(logged_s)
+        if isinstance(command, TxnStep):
+            write = self.transactions.setdefault(command.txid, Write(logged_s, txid=command.txid))
+        self.retains += isinstance(command, Retain)
+        for number, shard in machine.shards.serving.items():
+            has_changed = len(commits[number]) > counts[number]
+            if (has_changed or write.txid in shard.locks.prepared) and number not in write.voters:
+                write.voters.add(number)
+                write.began_s, write.ended_s = min(write.began_s, logged_s), self.now_s
+            for key, change in commits[number][-1].changes.items() if has_changed else ():
+                previous = next(reversed(self.of_key[key]), None)
+                record = _record(change.kind, key, shard.revision, previous, machine.shards.clock_ms(shard))
+                applied = Applied(record, commits[number][-1].pairs.get(key), previous, write, logged_ms)
+                for changes in (self.of_key[key], self._of_shard[number], write.changes):
+                    changes.append(applied)
+                if previous is not None:
+                    previous.write.precedes(write.began_s)
+            if number not in had and any(rule.size_bytes for rule in shard.rules):
+                self._cluster.probes.hit("journal migrated")
+            self._follow_floors(shard, command)
+
+    def _follow_floors(self, shard: Shard, command: Command) -> None:
+        before = self.floors[shard.number]
+        self.floors[shard.number] = {r.prefix: r.floor_revision if r.floor_us else None for r in shard.rules}
+        for prefix in sorted(before.keys() - self.floors[shard.number].keys()):
+            if not (isinstance(command, Retain) and (command.prefix, command.keep_ms) == (prefix, 0)):
+                self._cluster.violate(f"JournalsAreComplete: shard {shard.number} lost its rule for {prefix!r}")
+        for rule in shard.rules:
+            floor = before.get(rule.prefix)
+            if floor is None or floor == rule.floor_revision or isinstance(command, (Retain, Clear)):
+                continue
+            self._cluster.probes.hit("journal trimmed")
+            for change in self._between(shard, rule.prefix, floor, rule.floor_revision):
+                if (age_ms := self._cluster_ms - change.logged_ms) < rule.keep_ms:
+                    problem = f"{change.record} was trimmed after {age_ms} of {rule.keep_ms} ms"
+                    self._cluster.violate(f"RetentionIsHonoured: {problem}")
+
+    def _between(self, shard: Shard, prefix: bytes, above: int, up_to: int) -> list[Applied]:
+        changes = self._of_shard[shard.number]
+        return [
+            each for each in changes if above < each.record.revision <= up_to and each.record.key.startswith(prefix)
+        ]
+
+    # ---- every replica
+
+    def _compare(self, view: Overlay, shard: Shard) -> None:
+        base = shard.prefix + KIND_JOURNAL
+        rows = {base + key: row for key, row in rows_under(view, base).items()}
+        for rule in shard.rules:
+            found = []
+            for row_key in [row_key for row_key in rows if rule.base + rule.cursor <= row_key < rule.end]:
+                header = header_of(row := rows.pop(row_key))
+                (revision, _), (key, value) = POSITION.unpack_from(row_key, len(rule.base)), pair_of(row, header)
+                found.append(
+                    Record(KINDS[header.event], key, revision, REPLACED[header.was], header.version, value or None)
+                )
+                if revision == shard.revision and not txn_of(row, header).voted_us:
+                    self._cluster.probes.hit("vote before a rule's confirmation")
+            for txid in shard.locks.prepared:
+                rows.pop(rule.end + txid, None)
+            applied = {each.record for each in self._between(shard, rule.prefix, 0, shard.revision)}
+            missing = {each for each in applied if rule.floor_us and each.revision > rule.floor_revision} - set(found)
+            if missing or len(applied.intersection(found)) < len(found):
+                self._cluster.violate(
+                    f"JournalsAreComplete: the journal of {rule.prefix!r} in shard {shard.number} lacks "
+                    f"{sorted(missing)}, and wrongly has {[e for e in found if e not in applied or found.count(e) > 1]}"
+                )
+            self._cluster.probes.hit("journal records compared", len(found))
+        if rows:
+            self._cluster.violate(f"JournalsAreComplete: row {min(rows)!r} belongs to no journal and no vote")
+
+
+def _record(kind: str, key: bytes, revision: int, previous: Applied | None, clock_ms: int) -> Record:
+    old = None if previous is None else previous.row
+    if old is None:
+        return Record(kind, key, revision, "absent", 0, None)
+    if 0 < old.expires_ms <= clock_ms:
+        return Record(kind, key, revision, "expired", old.version, None)
+    return Record(kind, key, revision, "string", old.version, old.value)
