@@ -38,6 +38,7 @@ from tests.sim.redis_ablations import REDIS_ABLATIONS
 from tests.sim.salvage_ablations import SALVAGE_ABLATIONS
 from tests.sim.serving_ablations import SERVING_ABLATIONS
 from tests.sim.txn_ablations import TXN_ABLATIONS
+from tests.sim.undo_ablations import UNDO_ABLATIONS
 from tests.sim.watch_ablations import WATCH_ABLATIONS
 
 ABLATIONS = (
@@ -61,6 +62,7 @@ ABLATIONS = (
     | COLD_ABLATIONS
     | COORDINATOR_ABLATIONS
     | SERVING_ABLATIONS
+    | UNDO_ABLATIONS
 )
 
 QUICK = ("vote not persisted", "leader counts itself before its fsync", "older-term entry committed by count")
