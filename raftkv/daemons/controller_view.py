@@ -19,6 +19,8 @@ class TermView:
         """The latest cluster time; 0 before the first reply."""
         self.heard_s = 0.0
         """When `map_time_ms` was last raised, in loop time."""
+        self.asked_s = 0.0
+        """When the request for that reply was sent."""
         self.is_cut_off = False
         """Whether no controller has answered for a long time."""
         self.next_level = 0
@@ -51,6 +53,11 @@ class ControllerView:
         """Estimate the present cluster time, even while no controller answers. Safety must not depend on it."""
         term = self.term
         return term.map_time_ms and term.map_time_ms + int((self._loop.time() - term.heard_s) * 1000)
+
+    def time_now_ms_max(self) -> int:
+        """Like `time_now_ms`, but a delayed reply makes this estimate too high instead of too low."""
+        term = self.term
+        return term.map_time_ms and term.map_time_ms + int((self._loop.time() - term.asked_s) * 1000)
 
     def check_timestamp(self, timestamp_ms: int, logged_ms: int) -> None:
         """Raise Unavailable if a client's timestamp is so far ahead that its session or outcome would never be swept.

@@ -154,6 +154,7 @@ class ControllerPolls(ABC):
         timeout_s = wait_ms / 1000 + ANSWER_TIMEOUT_S
         base = self._base if num == -1 else None
         request = GetConfig(num, wait_after, wait_ms, b"" if base is None else base.digest)
+        asked_s = self._loop.time()
         reply = decode_config_reply(await channel.request(*encode(request), timeout_s=timeout_s))
         try:
             received = decode_map(reply.encoded_map, base)
@@ -163,7 +164,7 @@ class ControllerPolls(ABC):
             self._base = received
         if reply.map_time_ms > self._term.map_time_ms:
             self._term.map_time_ms = reply.map_time_ms
-            self._term.heard_s = self._loop.time()
+            self._term.asked_s, self._term.heard_s = asked_s, self._loop.time()
         self._view.coordinators = dict(reply.coordinators)
         self._view.losses = reply.losses
         return received.shard_map, reply

@@ -56,7 +56,7 @@ class EntryClock:
         )
         if not may_be_needed or WallTime in self._machine.above:
             return None
-        return WallTime(max(0, int(self._unix_time() * 1e6)), self._view.time_now_ms())
+        return WallTime(max(0, int(self._unix_time() * 1e6)), self._view.time_now_ms_max())
 
 
 async def trim_journals(machine: KvMachine, replica: Replica, view: ControllerView) -> None:
