@@ -78,6 +78,7 @@ class Auditor:
         has_old_transaction = any(
             txid_ms(txid) <= trimmed_ms and len(write.voters) > 1 and since_us / 1e6 <= write.ended_s + ROUNDING_S
             for txid, write in self._oracle.transactions.items()
+            if write.changes
         )
         if self._is_exact and since_us >= journal.floor_us and (refusal.floor_us or not has_old_transaction):
             self._cluster.violate(f"UndoIsExact: an undo since {since_us} was refused without a cause: {refusal}")

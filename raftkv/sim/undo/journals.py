@@ -15,7 +15,7 @@ from raftkv.client.undo.changes import KINDS, REPLACED
 from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.keys import Clear, Retain, ShardWrite
 from raftkv.machines.commands.maintenance import Trim
-from raftkv.machines.commands.transactions import TxnStep
+from raftkv.machines.commands.transactions import TxnCommit, TxnStep
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.group.journal_rows import POSITION, header_of, pair_of, txn_of
 from raftkv.machines.group.shards import Shard
@@ -131,7 +131,8 @@ class JournalOracle:
         self.retains += isinstance(command, Retain)
         for number, shard in machine.shards.serving.items():
             has_changed = len(commits[number]) > counts[number]
-            if (has_changed or write.txid in shard.locks.prepared) and number not in write.voters:
+            is_part = isinstance(command, TxnCommit) and any(part.shard == number for part in command.parts)
+            if (has_changed or is_part or write.txid in shard.locks.prepared) and number not in write.voters:
                 write.voters.add(number)
                 write.began_s, write.ended_s = min(write.began_s, logged_s), self.now_s
             for key, change in commits[number][-1].changes.items() if has_changed else ():
