@@ -36,9 +36,9 @@ def no_tombstone(patch: pytest.MonkeyPatch) -> None:
     end = Participants._finish
 
     def forget_aborts(
-        self: Participants, view: Overlay, shard: Shard, txid: bytes, writes: Any, shards: int = 0
+        self: Participants, view: Overlay, shard: Shard, txid: bytes, writes: Any, shard_count: int = 0
     ) -> int:
-        revision = end(self, view, shard, txid, writes, shards)
+        revision = end(self, view, shard, txid, writes, shard_count)
         if writes is None:
             view.delete(outcome_key(shard, txid))
         return revision
