@@ -137,6 +137,12 @@ LIKELY_SEEDS = {
     "a retried slice applies again": 2,
     "backup checkpoint taken after the write barrier": 2,
     "leader doesn't report its last index": 11,
+    "undo ignores trimmed parts": 9,
+    "undo accepts entangled transactions": 3,
+    "undo reads live journals": 3,
+    "retention rule isn't confirmed": 12,
+    "votes before the floor count as later": 2,
+    "journal records age during an outage": 12,
 }
 """Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""
 
