@@ -133,7 +133,7 @@ async def changes(
     if key is not None and prefix:
         raise BadRequest("specify either a prefix or a key")
     if key is not None:
-        _, reader = await key_reader(kv, as_key(key), since_us=since_us)
+        *_, reader = await key_reader(kv, as_key(key), since_us=since_us)
         readers = [reader]
     else:
         readers = [Reader(kv, request) for request in await _first_requests(kv, prefix, since_us)]
@@ -205,13 +205,16 @@ async def _current(kv: RaftKV, key: bytes) -> tuple[int, Value | None]:
     return shard, found
 
 
-async def key_reader(kv: RaftKV, key: bytes, *, since_us: int = 0, version: int = 0) -> tuple[Value | None, Reader]:
-    """Return the key's current value, and a reader of the changes that led to it. Raise NotRetained."""
+async def key_reader(
+    kv: RaftKV, key: bytes, *, since_us: int = 0, version: int = 0
+) -> tuple[Value | None, int, Reader]:
+    """Return the key's value, its leader's Unix time, and a reader of the changes so far. Raise NotRetained."""
     shard, found = await _current(kv, key)
     rules = {rule: states for rule, states in (await read_rules(kv, key, [shard])).items() if key.startswith(rule)}
-    request = first_request(shard, select(rules, key, [shard]).prefix, key, since_us)
+    journal = select(rules, key, [shard])
+    request = first_request(shard, journal.prefix, key, since_us)
     below = NEWEST if found is None else (found.version + 1, 0)
-    return found, Reader(kv, replace(request, is_key=True, below=below, version=version))
+    return found, journal.states[shard].now_us, Reader(kv, replace(request, is_key=True, below=below, version=version))
 
 
 async def changes_back_to(reader: Reader, version: int) -> AsyncGenerator[JournalRecord, None]:
@@ -233,7 +236,7 @@ async def get_at_version(kv: RaftKV, key: bytes, version: int) -> Value:
     check_old_version(version, "at_version")
     _, found = await _current(kv, key)
     if found is None or found.version != version:
-        _, reader = await key_reader(kv, key, version=version)
+        *_, reader = await key_reader(kv, key, version=version)
         async for record in changes_back_to(reader, version):
             found = Value(record.value, version)
     if type(found) is Collection:

@@ -3,9 +3,10 @@
 The shards' clocks differ, and a transaction takes effect in each at its own time. So a change belongs to the earliest
 era among:
 
-1. that of its time;
+1. that of the time at which it was applied;
 2. those of the other changes of its transaction;
-3. those of the later changes of its key.
+3. those of the later changes of its key;
+4. that of its transaction's votes, which is the period if they overlap it. Each vote's time thus selects the whole.
 
 The changes are kept in a temporary database, whose file has no name, so that nothing remains after a crash.
 """
@@ -29,11 +30,14 @@ ROWS_AT_ONCE = 1_000
 
 _SCHEMA = """
 CREATE TABLE changes (shard, key, revision, era, txn, record, PRIMARY KEY (shard, key, revision)) WITHOUT ROWID;
-CREATE INDEX changes_of_txn ON changes (txn) WHERE txn IS NOT NULL;
-CREATE TABLE parts (txn, shard, era, applied_era, shards, PRIMARY KEY (txn, shard)) WITHOUT ROWID;
+CREATE INDEX changes_of_txn ON changes (txn) WHERE txn != x'';
+CREATE TABLE parts (txn, shard, era, applied_era, is_early, shards, PRIMARY KEY (txn, shard)) WITHOUT ROWID;
 CREATE TABLE lowered (txn, era);
 CREATE TABLE foreign_txns (txn PRIMARY KEY) WITHOUT ROWID;
 """
+_TXN_ERA = "MIN(era) * (1 - MIN(is_early))"
+blob = bytearray
+"""sqlite3 binds this several times faster than bytes or None, for which it looks for an adapter."""
 _encode = Encoder().encode
 _decode = Decoder(JournalRecord).decode
 
@@ -50,6 +54,17 @@ class History(NamedTuple):
     is_entangled: bool
 
 
+class _Part(NamedTuple):
+    """A transaction in one shard. `is_early` says that its vote there was before the period."""
+
+    txn: bytes
+    shard: int
+    era: int
+    applied_era: int
+    is_early: bool
+    shards: int
+
+
 class Cut:
     """The changes from Unix time `since_us` on. The period ends with `until_us`. Methods raise `sqlite3.Error`."""
 
@@ -62,9 +77,6 @@ class Cut:
         """The time of the latest change."""
         database.executescript(_SCHEMA)
 
-    def _era(self, time_us: int) -> int:
-        return BEFORE if time_us < self._since_us else DURING if time_us <= self._until_us else AFTER
-
     def add(self, shard: int, records: list[JournalRecord], era: int) -> int:
         """Add a page of a shard's changes, newest first. `era` is that of the last page, and the next one is returned.
 
@@ -76,40 +88,47 @@ class Cut:
                 era = DURING
             self._has_late |= era == AFTER
             self.latest_us = max(self.latest_us, record.applied_us)
-            changes.append((shard, record.key, record.revision, era, record.txn or None, _encode(record)))
+            changes.append((shard, blob(record.key), record.revision, era, blob(record.txn), blob(_encode(record))))
             if record.txn and record.txn not in parts:
-                parts[record.txn] = record.txn, shard, min(era, self._era(record.time_us)), era, record.shards
+                parts[record.txn] = self._part(shard, record, era)
         self._database.executemany("INSERT OR REPLACE INTO changes VALUES (?, ?, ?, ?, ?, ?)", changes)
         self._add_parts(parts.values())
         return era
 
+    def _part(self, shard: int, record: JournalRecord, applied_era: int) -> _Part:
+        voted_us = record.time_us
+        era = BEFORE if not voted_us else DURING if voted_us <= self._until_us else applied_era
+        return _Part(record.txn, shard, era, applied_era, voted_us < self._since_us, record.shards)
+
     def add_earlier(self, shard: int, records: list[JournalRecord]) -> None:
         """Note the transactions of changes that precede the period in their shard."""
-        self._add_parts({(record.txn, shard, BEFORE, BEFORE, record.shards) for record in records})
+        self._add_parts({_Part(record.txn, shard, BEFORE, BEFORE, True, record.shards) for record in records})
 
-    def _add_parts(self, parts: Iterable[tuple[bytes, int, int, int, int]]) -> None:
-        self._database.executemany("INSERT OR IGNORE INTO parts VALUES (?, ?, ?, ?, ?)", parts)
+    def _add_parts(self, parts: Iterable[_Part]) -> None:
+        self._database.executemany("INSERT OR IGNORE INTO parts VALUES (?, ?, ?, ?, ?, ?)", parts)
 
     async def oldest_incomplete_ms(self) -> int | None:
         """Return the oldest txid timestamp of the transactions since the start that may have an unseen part."""
-        query = "SELECT txn, MIN(era) > 0 AND (COUNT(*) < MAX(shards) OR MAX(shards) = 0) FROM parts GROUP BY txn"
-        async for rows in self._pages(query + " ORDER BY txn"):
+        query = f"SELECT txn, {_TXN_ERA} > 0 AND (COUNT(*) < MAX(shards) OR MAX(shards) = 0) FROM parts"
+        async for rows in self._pages(f"{query} GROUP BY txn ORDER BY txn"):
             for txn, is_incomplete in rows:
                 if is_incomplete:
                     return txid_ms(txn)
         return None
 
     async def close_over_transactions(self) -> None:
-        """Apply rules 2 and 3 until nothing changes."""
+        """Apply rules 2 to 4 until nothing changes."""
         execute = self._database.execute
-        async for rows in self._pages("SELECT txn, MIN(era), MAX(applied_era) FROM parts GROUP BY txn"):
+        async for rows in self._pages(f"SELECT txn, {_TXN_ERA}, MAX(applied_era) FROM parts GROUP BY txn"):
             split = [(txn, era) for txn, era, latest in rows if era < latest]
             self._database.executemany("INSERT INTO lowered VALUES (?, ?)", split)
         done = 0
         while row := execute("SELECT rowid, txn, era FROM lowered WHERE rowid > ? LIMIT 1", (done,)).fetchone():
             done, txn, era = row
             execute("UPDATE parts SET era = ? WHERE txn = ? AND era > ?", (era, txn, era))
-            later = execute("SELECT shard, key, revision FROM changes WHERE txn = ? AND era > ?", (txn, era))
+            later = execute(
+                "SELECT shard, key, revision FROM changes WHERE txn = ? AND txn != x'' AND era > ?", (txn, era)
+            )
             for shard, key, revision in later.fetchall():
                 self._lower_key(shard, key, revision, txn, era)
             await asyncio.sleep(0)
@@ -117,7 +136,7 @@ class Cut:
     def _lower_key(self, shard: int, key: bytes, revision: int, txn: bytes, era: int) -> None:
         earlier = "shard = ?1 AND key = ?2 AND revision <= ?3 AND era > ?4"
         self._database.execute(
-            f"INSERT INTO lowered SELECT txn, ?4 FROM changes WHERE {earlier} AND txn != ?5",
+            f"INSERT INTO lowered SELECT txn, ?4 FROM changes WHERE {earlier} AND txn NOT IN (?5, x'')",
             (shard, key, revision, era, txn),
         )
         self._database.execute(f"UPDATE changes SET era = ?4 WHERE {earlier}", (shard, key, revision, era))
@@ -127,7 +146,7 @@ class Cut:
         for shard in shards if self._has_late else ():
             self._database.execute(
                 "INSERT OR IGNORE INTO foreign_txns SELECT txn FROM changes AS late "
-                "WHERE shard = ?1 AND era = 2 AND txn IS NOT NULL AND NOT EXISTS "
+                "WHERE shard = ?1 AND era = 2 AND txn != x'' AND NOT EXISTS "
                 "(SELECT 1 FROM changes WHERE shard = ?1 AND key = late.key AND era = 1)",
                 (shard,),
             )

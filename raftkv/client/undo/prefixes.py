@@ -11,14 +11,16 @@ from contextlib import asynccontextmanager, closing
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from msgspec.msgpack import Decoder, Encoder
+
 from raftkv.client.batches import BATCH_BYTES, BulkWrite
 from raftkv.client.ranges.scan import Tally
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.undo.changes import Reader, Time, as_unix_us, check_floor, first_request, now_us, shards_of
-from raftkv.client.undo.cut import AFTER, Cut, History
+from raftkv.client.undo.cut import AFTER, Cut, History, blob
 from raftkv.client.undo.rules import Journal, read_rules, require_journals, select
-from raftkv.client.undo.steps import REMOVALS, Step
+from raftkv.client.undo.steps import REMOVALS, ReadTime, Step
 from raftkv.client.values import Value, as_key, decode_values, expiring
 from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.protocol.errors import (
@@ -41,12 +43,13 @@ if TYPE_CHECKING:
 SHARDS_AT_ONCE = 8
 BATCH_KEYS = 500
 CACHE_KIB = 32 * 1024
-_STEP = "key, version, value, deadline_us, target, target_deadline_us"
 _SCHEMA = f"""
 PRAGMA journal_mode = OFF; PRAGMA cache_size = -{CACHE_KIB};
-CREATE TABLE steps (shard, {_STEP}, PRIMARY KEY (shard, key)) WITHOUT ROWID;
+CREATE TABLE steps (shard, key, step, value, PRIMARY KEY (shard, key)) WITHOUT ROWID;
 CREATE TABLE obstacles (key PRIMARY KEY, obstacle) WITHOUT ROWID;
 """
+_encode = Encoder().encode
+_decode = Decoder(Step).decode
 
 
 class Undone(NamedTuple):
@@ -84,8 +87,10 @@ class UndoPlan:
         return self._bulk.has_begun
 
     def steps(self) -> Iterator[Step]:
-        """Return the writes, in key order."""
-        return map(Step._make, self._database.execute(f"SELECT {_STEP} FROM steps ORDER BY key"))
+        """Yield the writes, in key order."""
+        for encoded, value in self._database.execute("SELECT step, value FROM steps ORDER BY key"):
+            step = _decode(encoded)
+            yield step._replace(value=value) if step.version else step
 
     def obstacles(self) -> Iterator[tuple[bytes, Obstacle]]:
         """Return the keys that the plan leaves out, in order, and why."""
@@ -99,9 +104,10 @@ class UndoPlan:
     # ---- planning
 
     async def make(self, pinned: RaftKV, with_ttl: bool) -> None:
-        read_us, prefix = now_us(), self.prefix
+        prefix = self.prefix
         shards = await shards_of(pinned, prefix)
         journal = select(await read_rules(pinned, prefix, shards), prefix, shards)
+        read_us = now_us()
         check_floor(journal, prefix, self.since_us)
         self._shards = [shard for shard in shards if journal.states[shard].size_bytes]
         cut = Cut(self._database, self.since_us, self.until_us)
@@ -110,14 +116,15 @@ class UndoPlan:
         self.until_us = min(self.until_us, cut.latest_us)
 
         async def plan(shard: int) -> None:
+            read = ReadTime(read_us, journal.states[shard].now_us)
             async for histories in cut.histories(shard, BATCH_BYTES):
                 present = [each for each in histories if each.span.last.event not in REMOVALS]
                 absent = [each for each in histories if each.span.last.event in REMOVALS]
-                self._add_steps(shard, absent, [None] * len(absent), read_us, with_ttl)
+                self._add_steps(shard, absent, [None] * len(absent), read, with_ttl)
                 while present:  # a reply has a limited size
                     request = Gets(TYPED, shard, [each.span.last.key for each in present])
                     found = await pinned._read(pinned._cluster.call("undo"), request, _some_values)
-                    self._add_steps(shard, present[: len(found)], found, read_us, with_ttl)
+                    self._add_steps(shard, present[: len(found)], found, read, with_ttl)
                     present = present[len(found) :]
 
         await gather_ordered(map(plan, self._shards), SHARDS_AT_ONCE)
@@ -149,22 +156,23 @@ class UndoPlan:
             )
 
     def _add_steps(
-        self, shard: int, histories: list[History], values: Sequence[Value | None], read_us: int, with_ttl: bool
+        self, shard: int, histories: list[History], values: Sequence[Value | None], read: ReadTime, with_ttl: bool
     ) -> None:
         steps, obstacles = [], []
         for (span, is_late, is_entangled), found in zip(histories, values, strict=True):
-            step = span.step(found, read_us, with_ttl)
+            step = span.step(found, read, with_ttl)
             if is_late and (is_entangled or isinstance(step, str) or step.is_needed):
                 step = "changed"
             if isinstance(step, str):
                 obstacles.append((span.last.key, step))
             elif step.is_needed:
-                steps.append((shard, *step))
+                encoded = _encode(step._replace(value=None) if step.version else step)
+                steps.append((shard, blob(step.key), blob(encoded), blob(step.value or b"")))
                 self._deleted += step.target is None
                 self._restored += step.target is not None
                 self._size_bytes += _size_bytes(step)
         self._skipped += len(obstacles)
-        self._database.executemany("INSERT INTO steps VALUES (?, ?, ?, ?, ?, ?, ?)", steps)
+        self._database.executemany("INSERT INTO steps VALUES (?, ?, ?, ?)", steps)
         self._database.executemany("INSERT INTO obstacles VALUES (?, ?)", obstacles)
 
     # ---- writing
@@ -198,10 +206,9 @@ class UndoPlan:
             conflict.written = tally.total
             raise conflict
 
-    def _writes(self, condition: str, *arguments: int) -> Iterator[Step]:
+    def _writes(self, where: str, *arguments: int) -> Iterator[Step]:
         """Return steps without their current values, which only a diff needs."""
-        query = f"SELECT key, version, NULL, 0, target, target_deadline_us FROM steps {condition}"
-        return map(Step._make, self._database.execute(query, arguments))
+        return (_decode(encoded) for (encoded,) in self._database.execute(f"SELECT step FROM steps {where}", arguments))
 
     async def _commit(self, steps: list[Step]) -> int:
         is_first = True

@@ -28,10 +28,17 @@ SAME_DEADLINE_US = 5_000_000
 """Deadlines this close count as equal. A restored one is never exact, and a repeated undo must recognize it."""
 
 
+class ReadTime(NamedTuple):
+    """One moment by this machine's clock and by that of a shard's leader, so that deadlines ignore their difference."""
+
+    local_us: int
+    leader_us: int
+
+
 class Step(NamedTuple):
     """The write that undoes a key: from `value` at `version`, which is 0 if the key is absent, to `target`.
 
-    None stands for an absent key. The deadlines are Unix times, or 0 for a value that doesn't expire.
+    None stands for an absent key. The deadlines are Unix times by this machine's clock, or 0 if there is no TTL.
     """
 
     key: bytes
@@ -79,14 +86,14 @@ class Span:
         self.has_collection |= record.event == COLLECTION or record.was == WAS_COLLECTION
         self.was_absent |= record.event in REMOVALS or record.was in (WAS_ABSENT, WAS_EXPIRED)
 
-    def step(self, found: Value | None, read_us: int, with_ttl: bool) -> Step | Obstacle:
-        """Return the step from `found`, the key's value at Unix time `read_us`, or why there is no safe one."""
-        first = self.first
+    def step(self, found: Value | None, read: ReadTime, with_ttl: bool) -> Step | Obstacle:
+        """Return the step from `found`, the key's value at the time `read`, or why there is no safe one."""
+        first, read_us = self.first, read.local_us
         if self.has_collection or type(found) is Collection:
             return "collection"
         if first.was == NOT_KEPT:
             return "not_kept"
-        target_us = first.ttl_ms and first.applied_us + 1000 * first.ttl_ms
+        target_us = first.ttl_ms and max(1, read_us + first.applied_us - read.leader_us + 1000 * first.ttl_ms)
         has_expired = first.was == WAS_EXPIRED or 0 < target_us <= read_us
         target = first.value if first.was == WAS_STRING and not has_expired else None
         value, version = found or (None, 0)
@@ -102,7 +109,7 @@ async def plan_key(kv: RaftKV, key: bytes, to_version: int | None, with_ttl: boo
     """Plan `RaftKV.undo`. Raise NotRetained, UndoRefused or UndoConflict."""
     if to_version is not None:
         check_old_version(to_version, "to_version")
-    found, reader = await key_reader(kv, key, version=to_version or 0)
+    found, leader_us, reader = await key_reader(kv, key, version=to_version or 0)
     read_us = now_us()
     if type(found) is Collection:
         raise UndoRefused(1, {"collection": key})
@@ -124,7 +131,7 @@ async def plan_key(kv: RaftKV, key: bytes, to_version: int | None, with_ttl: boo
         raise NotRetained(f"key {show(key)} has expired, and an expiry keeps no value")
     if found is None and span.last.event not in REMOVALS and span.last.event != COLLECTION:
         raise UndoConflict([key])  # it was just created, or its expiry is about to be recorded
-    step = span.step(found, read_us, with_ttl)
+    step = span.step(found, ReadTime(read_us, leader_us), with_ttl)
     if isinstance(step, str):
         raise UndoRefused(1, {step: key})
     return step

@@ -23,7 +23,7 @@ SCANNED_REVISIONS_MAX: Final = 64
 """If a key's previous change is further back, the page ends, and the next one begins there."""
 
 
-def read_rules(shards: Shards, request: ReadRules, now_us: int = 0) -> list[ShardRules]:
+def read_rules(shards: Shards, request: ReadRules, now_us: int) -> list[ShardRules]:
     served = [shards.serving[number] for number in request.shards if number in shards.serving]
     return [
         ShardRules(shard.number, [_state(rule, now_us) for rule in shard.rules if rule.overlaps(request.prefix)])

@@ -30,7 +30,7 @@ class RuleState(Struct, array_like=True, gc=False):
     floor_us: UnixUs
     size_bytes: Number
     trimmed_txn_ms: Number
-    now_us: UnixUs = 0
+    now_us: UnixUs
 
 
 class ShardRules(Struct, array_like=True, gc=False):

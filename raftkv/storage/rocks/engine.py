@@ -139,6 +139,8 @@ READ_ROW_BYTES_MAX: Final = 4096
 """Longer rows aren't kept: what is saved is the call of RocksDB, which costs about as much for every row."""
 ROW_OVERHEAD_BYTES: Final = 200
 """What Python takes for a row that is kept, beside its bytes."""
+ABSENT_KEYS_MAX: Final = 16_384
+ABSENT_KEY_BYTES_MAX: Final = 256
 SEEK_WORK_BYTES: Final = 64 << 10
 """A seek may read a block of every table."""
 _PLAIN_INDEXES: Final = {"block_based_table_factory": "{enable_index_compression=false}"}
@@ -187,6 +189,8 @@ class RocksEngine:
         self._read: dict[bytes, bytes] = {}
         """Rows that were read, as RocksDB has them now."""
         self._read_bytes = 0
+        self._absent: set[bytes] = set()
+        """Keys that had no row, since the last write to RocksDB. Creating a key may read it three times."""
         self._large: dict[bytes, _LargeRow] = {}
         """Like `_read`, for the rows that are too large for it. State machines read a pair before they delete it."""
         self._fetches = Fetches()
@@ -244,7 +248,7 @@ class RocksEngine:
         if key in recent:
             return recent[key]
         known = self._read.get(key)
-        if known is not None:
+        if known is not None or key in self._absent:
             return known
         began_s = self.waits.begin()
         try:
@@ -255,6 +259,8 @@ class RocksEngine:
         note_work(0 if value is None else len(value))
         if value is not None:
             self._remember(key, value)
+        elif len(self._absent) < ABSENT_KEYS_MAX and len(key) <= ABSENT_KEY_BYTES_MAX:
+            self._absent.add(key)
         return value
 
     def _remember(self, key: bytes, value: bytes) -> None:
@@ -544,6 +550,7 @@ class RocksEngine:
         self, changes: Mapping[bytes, bytes | None], range_deletes: Sequence[Range], runs: Sequence[Run] = ()
     ) -> None:
         batch = WriteBatch(raw_mode=True)
+        self._absent.clear()
         if range_deletes:
             self._fetches.note_write((), range_deletes)
             self._forget_reads()

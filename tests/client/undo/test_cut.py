@@ -1,4 +1,4 @@
-"""The database's eras equal those of the three rules, applied naively to random journals."""
+"""The database's eras equal those of the four rules, applied naively to random journals."""
 
 import asyncio
 import random
@@ -35,10 +35,12 @@ def naive_histories(records):
     def name(each):
         return each.key, each.revision
 
-    eras = {
-        name(each): BEFORE if each.time_us < SINCE_US else DURING if each.time_us <= UNTIL_US else AFTER
-        for each in records
-    }
+    def era_of(record):
+        votes_us = [each.time_us for each in records if each.txn == record.txn] if record.txn else [record.time_us]
+        is_before = record.applied_us < SINCE_US or max(votes_us) < SINCE_US
+        return BEFORE if is_before else DURING if min(votes_us) <= UNTIL_US else AFTER
+
+    eras = {name(each): era_of(each) for each in records}
     pairs = [
         (name(one), name(other))
         for one in records

@@ -125,6 +125,15 @@ def test_a_prefix_is_undone_and_the_undo_is_undone(kv):
     assert stored(kv) == damaged
 
 
+def test_the_time_of_any_of_its_changes_selects_a_whole_transaction(blocking):
+    planted(blocking)
+    blocking.commit_if({}, dict.fromkeys(TREE, "wrong"))
+    times = {each.time for each in blocking.changes(limit=len(TREE))}
+    assert len(times) > 1
+    for moment in times:
+        assert blocking.undo_prefix("a/", since=moment, until=moment, dry_run=True).restored == len(TREE)
+
+
 def script(redis):
     redis.eval("redis.call('set', KEYS[1], 'x'); redis.call('del', KEYS[2])", 2, "a/01", "a/02")
 
@@ -214,8 +223,20 @@ def test_locks_are_not_recreated_deleted_handed_back_or_shortened(blocking):
             blocking.undo(key)
     assert blocking.undo_prefix("a/", since=since, skip=True) == Undone(1, 0, 4, True)
     assert blocking.undo_prefix("a/", since=since, with_ttl=True) == Undone(3, 1, 0, True)
-    assert {(found.text, 500 < found.ttl_s <= 1_000) for _, found in blocking.scan()} == {("first", True)}
+    assert {(found.text, 500 < found.ttl_s < 1_500) for _, found in blocking.scan()} == {("first", True)}
     assert blocking.undo_prefix("a/", since=since) == Undone(0, 0, 0, True)
+
+
+@pytest.mark.parametrize("error_s", [-5_000, 5_000])
+def test_a_deadline_does_not_depend_on_the_clients_clock(blocking, monkeypatch, error_s):
+    blocking.retain("a/", HOUR_S)
+    blocking.put_many({"a/1": "v", "a/2": "v"}, ttl_s=1_000)
+    since = time.time()
+    blocking.delete_prefix("a/")
+    monkeypatch.setattr("raftkv.client.undo.changes.wall_clock", lambda: lambda: time.time() + error_s)
+    blocking.undo("a/1", with_ttl=True)
+    blocking.undo_prefix("a/", since=since, with_ttl=True)
+    assert [500 < found.ttl_s < 1_500 for _, found in blocking.scan()] == [True, True]
 
 
 def test_an_expired_value_stays_gone_but_a_mistaken_ttl_is_undone(blocking, monkeypatch):
@@ -228,7 +249,7 @@ def test_an_expired_value_stays_gone_but_a_mistaken_ttl_is_undone(blocking, monk
     for call in (lambda: blocking.undo("a/01"), lambda: blocking.get("a/01", at_version=version)):
         with pytest.raises(NotRetained, match="an expiry keeps no value"):
             call()
-    monkeypatch.setattr(prefixes, "now_us", lambda: steps.now_us() + 2_000 * 10**6)
+    monkeypatch.setattr(prefixes, "ReadTime", lambda local, leader: steps.ReadTime(local, leader + 2_000 * 10**6))
     assert blocking.undo_prefix("a/", since=since, with_ttl=True) == Undone(1, 0, 0, True)
     assert stored(blocking) == TREE and blocking.get("a/01").ttl_s is None
 

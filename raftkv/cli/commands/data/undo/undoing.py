@@ -143,7 +143,7 @@ def _result(session: Session, call: Call, plan: UndoPlan) -> Done:
     restored, deleted, skipped, is_atomic = plan.totals
     if not restored + deleted + skipped:
         state = f"the keys are as they were before {format_exact(plan.since_us)}"
-        note(f"{session.settings.program}: nothing to undo: {state}, apart from transactions that began earlier")
+        note(f"{session.settings.program}: nothing to undo: {state}")
         hint_at_glob(session, plan.prefix, suggest=False)
     return Done({"restored": restored, "deleted": deleted, "skipped": skipped, "atomic": is_atomic})
 
