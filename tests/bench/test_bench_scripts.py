@@ -65,6 +65,11 @@ SCRIPTS = {
         2,
     ),
     "scale": (["--keys", "2000"], r"^\w+ +[\d.]+ s +([\d.]+) s/GB", 7),
+    "undo": (
+        ["--seconds", "0.2", "--keys", "30000", "--only", "rates,undo"],
+        r"^(?:put: (\d+)/s|SET: (\d+)/s|undo: ([\d.]+) s|resumed: (\d+))",
+        4,
+    ),
     "stall": (["2"], r"^ +(2) MB: moved in .* longest gap between writes +(\d+) ms", 1),
 }
 """Options, what a line must look like, and how many of them there must be."""
