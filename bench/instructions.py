@@ -44,6 +44,8 @@ async def client(port: int) -> None:
     async with Controllers(controllers, timeout_s=60) as admin, raftkv.RaftKV(controllers, timeout_s=60) as kv:
         await admin.join({1: [f"127.0.0.1:{port + n}" for n in (1, 2, 3)], 2: [f"127.0.0.1:{port + 4}"]})
         owners = (await admin.query()).owners
+        while not await admin.coordinators():  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
 
         def keys_of(gid: int) -> list[bytes]:
             keys = (b"key%d" % n for n in count())

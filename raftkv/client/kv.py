@@ -524,7 +524,8 @@ class RaftKV:
 
         The undo is a new write, which can be undone too. Raise NotRetained if the old value isn't retained, and
         UndoConflict if the key changes meanwhile. Raise UndoRefused for a collection, and, unless `with_ttl` is true,
-        if a key with a TTL would be recreated, deleted or shortened: it may be a lock. The original deadline applies.
+        if a key with a TTL would be recreated or deleted, or lose a renewal: it may be a lock. The original deadline
+        applies.
         """
         from raftkv.client.undo.steps import plan_key, write_key
 
@@ -551,10 +552,10 @@ class RaftKV:
         This is atomic up to 10,000 keys and 8 MiB, and otherwise writes batches. To resume those, repeat the call with
         the same absolute times: keys that already have their old values are left alone. `progress` is as in `count`.
         """
-        from raftkv.client.undo.prefixes import plan_prefix
+        from raftkv.client.undo.prefixes import Planning
 
         with self._cluster.span("undo_prefix", as_key(prefix, "prefix")):
-            async with plan_prefix(self, prefix, since, until, with_ttl) as plan:
+            async with Planning(self, prefix, since, until, with_ttl) as plan:
                 if not skip:
                     plan.refuse_obstacles()
                 if not dry_run:

@@ -389,7 +389,8 @@ class SyncRaftKV:
 
         The undo is a new write, which can be undone too. Raise NotRetained if the old value isn't retained, and
         UndoConflict if the key changes meanwhile. Raise UndoRefused for a collection, and, unless `with_ttl` is true,
-        if a key with a TTL would be recreated, deleted or shortened: it may be a lock. The original deadline applies.
+        if a key with a TTL would be recreated or deleted, or lose a renewal: it may be a lock. The original deadline
+        applies.
         """
         return self._runner.run(self._kv.undo(key, to_version=to_version, with_ttl=with_ttl))
 

@@ -127,7 +127,7 @@ STATES = {
     2: "12bd65f112198ead279c755ae7d42cf383cfbf6c61d7be5d0dcc74f5e56ac873",
     3: "d79d3b87ea7fa072b52843f54c319f47d9e887e738fe4be9f2f664d0fc058c6b",
     4: "a6a41c712322808493699b9010487b908b6202f324516eb37d7a1521e164e4ce",
-    5: "46049d3c9736948fbc55e6d22abbe4e49768a3eca0b8e1ad741f83a36e1ebaad",
+    5: "d4226adb3782094e63d7d4b5b650c9638d959934cc57ecc43fceb28b3f4ddccc",
 }
 """What a stream of commands of all kinds leaves in the engine, by level."""
 STREAM = 4

@@ -6,8 +6,7 @@ A snapshot has no prepared transaction, so each one is in its journals completel
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, closing
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -62,7 +61,7 @@ class Undone(NamedTuple):
 
 
 class UndoPlan:
-    """The writes that undo the changes of `prefix` from `since_us` to `until_us`. Use `plan_prefix` to create it."""
+    """The writes that undo the changes of `prefix` from `since_us` to `until_us`. Use `Planning` to create it."""
 
     def __init__(self, kv: RaftKV, database: sqlite3.Connection, prefix: bytes, since_us: int, until_us: int) -> None:
         self.prefix = prefix
@@ -183,7 +182,7 @@ class UndoPlan:
         call = cluster.call("undo", is_write=True)
 
         async def write_shard(shard: int) -> None:
-            for batch in _batches(self._writes("WHERE shard = ?", shard)):
+            for batch in self._batches(shard):
                 call.unknown = self._bulk.has_begun = True
                 try:
                     await tally.add(await self._bulk.step(partial(self._commit, batch)))
@@ -195,7 +194,11 @@ class UndoPlan:
         mismatches: list[VersionMismatch] = []
         if self.totals.is_atomic:
             try:
-                await tally.add(await self._commit(list(self._writes(""))))
+                await tally.add(
+                    await self._commit(
+                        [step for shard in self._shards for batch in self._batches(shard) for step in batch]
+                    )
+                )
             except VersionMismatch as mismatch:
                 mismatches.append(mismatch)
         else:
@@ -206,9 +209,20 @@ class UndoPlan:
             conflict.written = tally.total
             raise conflict
 
-    def _writes(self, where: str, *arguments: int) -> Iterator[Step]:
-        """Return steps without their current values, which only a diff needs."""
-        return (_decode(encoded) for (encoded,) in self._database.execute(f"SELECT step FROM steps {where}", arguments))
+    def _batches(self, shard: int) -> Iterator[list[Step]]:
+        """Yield steps without their current values. Those count towards the size, so that the journal keeps them."""
+        batch: list[Step] = []
+        size_bytes = 0
+        for encoded, replaced_bytes in self._database.execute(
+            "SELECT step, LENGTH(value) FROM steps WHERE shard = ?", (shard,)
+        ):
+            batch.append(_decode(encoded))
+            size_bytes += len(encoded) + replaced_bytes
+            if len(batch) == BATCH_KEYS or size_bytes >= BATCH_BYTES:
+                yield batch
+                batch, size_bytes = [], 0
+        if batch:
+            yield batch
 
     async def _commit(self, steps: list[Step]) -> int:
         is_first = True
@@ -249,34 +263,34 @@ def _size_bytes(step: Step) -> int:
     return 2 * len(step.key) + len(step.target or b"")
 
 
-def _batches(steps: Iterator[Step]) -> Iterator[list[Step]]:
-    batch: list[Step] = []
-    size_bytes = 0
-    for step in steps:
-        batch.append(step)
-        size_bytes += _size_bytes(step)
-        if len(batch) == BATCH_KEYS or size_bytes >= BATCH_BYTES:
-            yield batch
-            batch, size_bytes = [], 0
-    if batch:
-        yield batch
+class Planning:
+    """Plans an undo, which can be inspected and written inside the `async with` block. Entering raises NotRetained.
 
+    This is no generator, because a loop's shutdown would finalize it before a generator that yields inside its block.
+    """
 
-@asynccontextmanager
-async def plan_prefix(
-    kv: RaftKV, prefix: bytes | str, since: Time, until: Time | None, with_ttl: bool
-) -> AsyncIterator[UndoPlan]:
-    """Plan an undo, which can be inspected and written inside the block. Raise NotRetained."""
-    prefix, since_us = as_key(prefix, "prefix"), as_unix_us(since, "since")
-    until_us = NUMBER_MAX if until is None else as_unix_us(until, "until")
-    if until_us < since_us:
-        raise BadRequest("the end of the period is before its start")
-    await require_journals(kv)
-    try:
-        with closing(sqlite3.connect("", check_same_thread=False)) as database:  # the blocking client changes threads
-            plan = UndoPlan(kv, database, prefix, since_us, until_us)
-            async with kv.snapshot() as snapshot:
-                await plan.make(snapshot._view, with_ttl)
-            yield plan
-    except sqlite3.Error as error:
-        raise RaftKVError(f"can't keep the plan of the undo in a temporary file: {error}; set TMPDIR") from None
+    def __init__(self, kv: RaftKV, prefix: bytes | str, since: Time, until: Time | None, with_ttl: bool) -> None:
+        self._kv = kv
+        self._prefix = as_key(prefix, "prefix")
+        self._since_us = as_unix_us(since, "since")
+        self._until_us = NUMBER_MAX if until is None else as_unix_us(until, "until")
+        self._with_ttl = with_ttl
+        if self._until_us < self._since_us:
+            raise BadRequest("the end of the period is before its start")
+
+    async def __aenter__(self) -> UndoPlan:
+        await require_journals(self._kv)
+        self._database = sqlite3.connect("", check_same_thread=False)  # the blocking client changes threads
+        try:
+            plan = UndoPlan(self._kv, self._database, self._prefix, self._since_us, self._until_us)
+            async with self._kv.snapshot() as snapshot:
+                await plan.make(snapshot._view, self._with_ttl)
+        except BaseException as error:
+            await self.__aexit__(type(error), error, None)
+            raise
+        return plan
+
+    async def __aexit__(self, kind: object, error: BaseException | None, where: object) -> None:
+        self._database.close()
+        if isinstance(error, sqlite3.Error):
+            raise RaftKVError(f"can't keep the plan of the undo in a temporary file: {error}; set TMPDIR") from None

@@ -1,6 +1,7 @@
 """What an undo does to one key, and the undo of a single key.
 
-A lock is a key with a TTL. Recreating, deleting or shortening one would break mutual exclusion, so that needs consent.
+A lock is a key with a TTL. Recreating or deleting one, or taking back its renewal, breaks mutual exclusion, so that
+needs consent.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftkv.client.undo.changes import changes_back_to, check_old_version, key_reader, now_us
 from raftkv.client.values import Collection, ExpiringValue, Value
 from raftkv.protocol.errors import NotRetained, Obstacle, UndoConflict, UndoRefused, VersionMismatch, show
+from raftkv.protocol.limits import NUMBER_MAX
 from raftkv.protocol.replies.journals import (
     NOT_KEPT,
     WAS_ABSENT,
@@ -62,6 +64,10 @@ class Step(NamedTuple):
         return _value(self.value, self.version, self.deadline_us), _value(self.target, 0, self.target_deadline_us)
 
 
+def _deadline_us(start_us: int, ttl_s: float | None) -> int:
+    return min(max(1, start_us + round(ttl_s * 1e6)), NUMBER_MAX) if ttl_s else 0
+
+
 def _value(value: bytes | None, version: int, deadline_us: int) -> Value | None:
     if value is not None and deadline_us:
         return ExpiringValue(value, version, max(0.001, (deadline_us - now_us()) / 1e6))
@@ -93,15 +99,15 @@ class Span:
             return "collection"
         if first.was == NOT_KEPT:
             return "not_kept"
-        target_us = first.ttl_ms and max(1, read_us + first.applied_us - read.leader_us + 1000 * first.ttl_ms)
+        target_us = _deadline_us(read_us + first.applied_us - read.leader_us, first.ttl_ms / 1000)
         has_expired = first.was == WAS_EXPIRED or 0 < target_us <= read_us
         target = first.value if first.was == WAS_STRING and not has_expired else None
         value, version = found or (None, 0)
-        deadline_us = read_us + round(found.ttl_s * 1e6) if found is not None and found.ttl_s else 0
+        deadline_us = _deadline_us(read_us, None if found is None else found.ttl_s)
         step = Step(first.key, version, value, deadline_us, target, 0 if has_expired else target_us)
         if with_ttl or not (deadline_us or target_us or has_expired) or not step.is_needed:
             return step
-        is_shortened = value == target and 0 < target_us < deadline_us
+        is_shortened = value == target and 0 < target_us < (deadline_us or NUMBER_MAX)
         return "ttl" if self.was_absent or is_shortened or value is None or target is None else step
 
 
@@ -114,7 +120,7 @@ async def plan_key(kv: RaftKV, key: bytes, to_version: int | None, with_ttl: boo
     if type(found) is Collection:
         raise UndoRefused(1, {"collection": key})
     if found is not None and found.version == to_version:
-        deadline_us = read_us + round(found.ttl_s * 1e6) if found.ttl_s else 0
+        deadline_us = _deadline_us(read_us, found.ttl_s)
         return Step(key, found.version, found.value, deadline_us, found.value, deadline_us)
     span: Span | None = None
     if to_version is None:

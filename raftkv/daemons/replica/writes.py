@@ -90,6 +90,8 @@ class WriteQueue:
         """The commands that don't count as clients' requests."""
         self.screen: Callable[[Command, int], RaftKVError | None] | None = None
         """While this is set, it gets each command and its size, and returns a refusal if that must not be logged."""
+        self.commands_max = BATCH_COMMANDS_MAX
+        """A role may lower this, if its commands can be expensive to apply."""
         self.preface: Callable[[], Command | None] | None = None
         """While this is set, it may return a command that precedes all others in the next entry."""
         self._client_queued_ms = 0
@@ -161,7 +163,7 @@ class WriteQueue:
         uncommitted = self._uncommitted()
         return len(in_flight) < ENTRIES_IN_FLIGHT_MAX and (
             uncommitted == 0
-            or len(self._encoded) >= BATCH_COMMANDS_MAX
+            or len(self._encoded) >= self.commands_max
             or self._pending_bytes >= BATCH_BYTES_MAX
             or self._now_ms() - self._proposed_ms >= self._share_ms(uncommitted)
         )
@@ -193,7 +195,7 @@ class WriteQueue:
         """Propose the queued commands, in as many entries as they need and `may_propose` allows."""
         while self._encoded and self.may_propose():
             count = len(self._encoded)
-            if count > BATCH_COMMANDS_MAX or self._pending_bytes > BATCH_BYTES_MAX:
+            if count > self.commands_max or self._pending_bytes > BATCH_BYTES_MAX:
                 count = self._fitting()
             self._last_count, self._seen = count, 0
             encoded, self._encoded = self._encoded[:count], self._encoded[count:]
@@ -226,11 +228,11 @@ class WriteQueue:
     def _fitting(self) -> int:
         """How many of the pending commands fit into one entry; at least one."""
         total_bytes = 0
-        for count, encoded in enumerate(self._encoded[:BATCH_COMMANDS_MAX]):
+        for count, encoded in enumerate(self._encoded[: self.commands_max]):
             total_bytes += len(encoded)
             if total_bytes > BATCH_BYTES_MAX and count:
                 return count
-        return min(len(self._encoded), BATCH_COMMANDS_MAX)
+        return min(len(self._encoded), self.commands_max)
 
     def deadline_ms(self, latest_ms: int) -> int:
         """When to call `propose` again: at `latest_ms`, or earlier if queued commands may then go to the log."""

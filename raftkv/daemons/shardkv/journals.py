@@ -1,4 +1,4 @@
-"""The leader's part in journals: it logs the time for their records, and trims them.
+"""The leader's part in journals: it logs the time for their records, limits its entries, and trims them.
 
 The replicated clocks can't tell users when a change happened, because they stop during outages. Trimming uses only
 cluster time, so that a wrong wall clock erases nothing.
@@ -12,9 +12,11 @@ from typing import Final
 from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.replica.proposals import submit
 from raftkv.daemons.replica.replica import Replica
+from raftkv.daemons.replica.writes import BATCH_COMMANDS_MAX
 from raftkv.machines.commands.maintenance import Trim, WallTime
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import OK
+from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX
 from raftkv.protocol.runtime.wall_clock import wall_clock
 
 ROUND_GAP_S: Final = 1.0
@@ -57,6 +59,14 @@ class EntryClock:
         if not may_be_needed or WallTime in self._machine.above:
             return None
         return WallTime(max(0, int(self._unix_time() * 1e6)), self._view.time_now_ms_max())
+
+
+def commands_max(machine: KvMachine) -> int:
+    """Return how many commands may share an entry, so that single writes never exceed its limit on old values."""
+    journals = machine.shards.journals
+    if not journals.retaining:
+        return BATCH_COMMANDS_MAX
+    return min(BATCH_COMMANDS_MAX, JOURNAL_ENTRY_BYTES_MAX // (journals.largest_bytes or 1))
 
 
 async def trim_journals(machine: KvMachine, replica: Replica, view: ControllerView) -> None:

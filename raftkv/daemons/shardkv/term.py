@@ -10,7 +10,7 @@ from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.shardkv.disk_reserve import DiskReserve, ReserveState
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
-from raftkv.daemons.shardkv.journals import trim_journals
+from raftkv.daemons.shardkv.journals import commands_max, trim_journals
 from raftkv.daemons.shardkv.migration.moves import Moves
 from raftkv.daemons.shardkv.migration.outgoing_sizes import OutgoingSizes
 from raftkv.daemons.shardkv.migration.pacing import RateLimit
@@ -56,6 +56,7 @@ class LeaderTerm:
         if self._machine.shards.paged and not self._is_reaping:
             self._is_reaping = True
             self._tasks.start(reap_orphans(self._machine, self._replica), "reaper")
+        self._replica.writes.commands_max = commands_max(self._machine)
         if self._machine.shards.journals.retaining and not self._is_trimming:
             self._is_trimming = True
             self._tasks.start(trim_journals(self._machine, self._replica, self._view), "trimmer")

@@ -61,7 +61,10 @@ class Journals:
         self.is_enabled = True
         """Salvage turns this off before it loads the machine: reading old values would make blind writes uncertain."""
         self.retaining: set[int] = set()
+        self.largest_bytes = 0
+        """The largest retained value that this process has written or replaced. It is a hint for the leader."""
         self.is_in_transaction = False
+        self._txn_ms = 0
         self._ordinal = 0
         self._kept_bytes = 0
         self.load(None)
@@ -123,6 +126,10 @@ class Journals:
     def keeps_values(self) -> bool:
         return self._kept_bytes < JOURNAL_ENTRY_BYTES_MAX
 
+    def note_value(self, value: bytes) -> None:
+        if len(value) > self.largest_bytes:
+            self.largest_bytes = len(value)
+
     def record(
         self, view: Overlay, shard: Shard, event: int, key: bytes, was: int, version: int, value: bytes, ttl_ms: int
     ) -> None:
@@ -130,9 +137,12 @@ class Journals:
         position: bytes = _pack_position(shard.revision, self._ordinal)
         now_us, cluster_ms = self._now_us(), self._cluster_ms()
         self._ordinal += 1
+        self._kept_bytes += len(value)
+        self.note_value(value)
         for rule in shard.rules:
             if key.startswith(rule.prefix):
-                self._kept_bytes += len(value)
+                if self._txn_ms > rule.txn_ms:  # only here, because a restart loads it from the last record
+                    rule.txn_ms = self._txn_ms
                 row = next_record(rule, event, key, now_us, cluster_ms, was, version, value, ttl_ms)
                 view.put(rule.base + position, row)
 
@@ -147,17 +157,15 @@ class Journals:
 
     def begin_commit(self, view: Overlay, shard: Shard, txid: bytes, writes: list[Write], shard_count: int) -> None:
         """Attribute the changes until `end_commit` to a transaction. Its `shard_count` is 0 if that is unknown."""
-        self.is_in_transaction = True
+        self.is_in_transaction, self._txn_ms = True, 0 if shard_count == 1 else txid_ms(txid)
         for rule in _written_rules(shard, writes):
             voted_us = self._now_us()
             if txid in shard.locks.prepared:
                 voted_us = unpack_u64(view.get(rule.end + txid) or pack_u64(0))
             rule.txn = Txn(name_of(txid), shard_count, voted_us).encode()
-            if shard_count != 1:
-                rule.txn_ms = max(rule.txn_ms, txid_ms(txid))
 
     def end_commit(self, shard: Shard) -> None:
-        self.is_in_transaction = False
+        self.is_in_transaction, self._txn_ms = False, 0
         for rule in shard.rules:
             rule.txn = b""
 

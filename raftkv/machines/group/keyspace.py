@@ -462,8 +462,9 @@ class Keyspace:
         self, view: Overlay, shard: Shard, kind: int, key: bytes, value: bytes, ttl_ms: int, expires_ms: int
     ) -> None:
         """Write a value row at the shard's current revision."""
-        if shard.retained:
+        if shard.retained and key.startswith(shard.retained):
             self._record(view, shard, kind, key)
+            self._journals.note_value(value)
         if not ttl_ms and not expires_ms and kind == PUT and len(value) < LARGE_BYTES_MIN:
             row = _pack_header(0, shard.revision) + value  # `pack_value`, inlined
             view.put(shard.value_prefix + key, row)

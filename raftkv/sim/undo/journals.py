@@ -56,14 +56,6 @@ class Write:
     voters: set[int] = field(default_factory=set)
     changes: list[Applied] = field(default_factory=list)
 
-    def precedes(self, time_s: float) -> None:
-        """A blind write can replace one that began after it. An undo that keeps the first has to keep both."""
-        if time_s < self.began_s:
-            self.began_s = time_s
-            for change in self.changes:
-                if change.previous is not None:
-                    change.previous.write.precedes(time_s)
-
 
 class Applied(NamedTuple):
     """A change that resulted in `row`. It was logged at cluster time `logged_ms` or later."""
@@ -141,8 +133,6 @@ class JournalOracle:
                 applied = Applied(record, commits[number][-1].pairs.get(key), previous, write, logged_ms)
                 for changes in (self.of_key[key], self._of_shard[number], write.changes):
                     changes.append(applied)
-                if previous is not None:
-                    previous.write.precedes(write.began_s)
             if number not in had and any(rule.size_bytes for rule in shard.rules):
                 self._cluster.probes.hit("journal migrated")
             self._follow_floors(shard, command)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.client.kv import RaftKV
 from raftkv.client.transactions import Transaction
-from raftkv.client.undo.prefixes import plan_prefix
+from raftkv.client.undo.prefixes import Planning
 from raftkv.client.undo.steps import Step
 from raftkv.machines.commands.base import NO_SESSION, Command
 from raftkv.machines.commands.keys import DeleteSlice, Retain
@@ -164,7 +164,7 @@ class _User(Auditor):
         rng, probes = self._rng, self._cluster.probes
         since_s = self._oracle.now_s - rng.choice((0.3, 1.0, 3.0)) * rng.random()
         until_s = since_s + rng.random() if rng.random() < 0.3 else None
-        async with plan_prefix(self._kv, rng.choice((BANK, BANK, BANK, ROOT)), since_s, until_s, True) as plan:
+        async with Planning(self._kv, rng.choice((BANK, BANK, BANK, ROOT)), since_s, until_s, True) as plan:
             plan.refuse_obstacles()
             try:
                 await plan.write()

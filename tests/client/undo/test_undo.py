@@ -1,5 +1,6 @@
 """Retention, old values and undo in both clients, on a real cluster with two groups."""
 
+import asyncio
 import pickle
 import sqlite3
 import time
@@ -14,7 +15,7 @@ from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.undo import prefixes, steps
 from raftkv.machines.group.clearing import FEW_KEYS_MAX
 from tests.client.clients import blocking, kv, other  # noqa: F401
-from tests.waiting import wait_until
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.xdist_group("raftkv_cluster")]
 # ruff: noqa: F811
@@ -187,6 +188,21 @@ def test_flush_of_many_keys_is_recorded_and_spares_other_databases(blocking, oth
     assert dict(blocking.scan()).keys() == before.keys()
 
 
+@pytest.mark.long
+def test_concurrent_writes_keep_large_old_values(blocking):
+    keys = [f"{{a}}{number}" for number in range(40)]
+    blocking.retain("{a}", HOUR_S)
+    blocking.put_many((key, bytes(1 << 20)) for key in keys)
+
+    async def overwrite():
+        async with raftkv.connect_async(timeout_s=HANG_S) as kv:
+            await kv.get(keys[0])
+            await asyncio.gather(*(kv.put(key, "oops") for key in keys))
+
+    asyncio.run(overwrite())
+    assert {each.replaced for each in blocking.changes(limit=len(keys))} == {"string"}
+
+
 def test_collections_are_refused_or_skipped(blocking, other):
     planted(blocking)
     other.sadd("a/old set", "m")
@@ -210,7 +226,7 @@ def test_collections_are_refused_or_skipped(blocking, other):
 
 def test_locks_are_not_recreated_deleted_handed_back_or_shortened(blocking):
     blocking.retain("a/", HOUR_S)
-    for key in ("a/released", "a/handed over", "a/renewed", "a/overwritten"):
+    for key in ("a/released", "a/handed over", "a/renewed", "a/persisted", "a/overwritten"):
         blocking.put(key, "first", ttl_s=1_000)
     since = time.time()
     for key in ("a/released", "a/handed over"):
@@ -218,11 +234,12 @@ def test_locks_are_not_recreated_deleted_handed_back_or_shortened(blocking):
     for key in ("a/acquired", "a/handed over", "a/overwritten"):
         blocking.put(key, "second", ttl_s=2_000)
     blocking.expire("a/renewed", 2_000)
-    for key in ("a/released", "a/acquired", "a/renewed"):
+    blocking.expire("a/persisted", None)
+    for key in ("a/released", "a/acquired", "a/renewed", "a/persisted"):
         with pytest.raises(UndoRefused, match="may be a lock"):
             blocking.undo(key)
-    assert blocking.undo_prefix("a/", since=since, skip=True) == Undone(1, 0, 4, True)
-    assert blocking.undo_prefix("a/", since=since, with_ttl=True) == Undone(3, 1, 0, True)
+    assert blocking.undo_prefix("a/", since=since, skip=True) == Undone(1, 0, 5, True)
+    assert blocking.undo_prefix("a/", since=since, with_ttl=True) == Undone(4, 1, 0, True)
     assert {(found.text, 500 < found.ttl_s < 1_500) for _, found in blocking.scan()} == {("first", True)}
     assert blocking.undo_prefix("a/", since=since) == Undone(0, 0, 0, True)
 
@@ -237,6 +254,14 @@ def test_a_deadline_does_not_depend_on_the_clients_clock(blocking, monkeypatch, 
     blocking.undo("a/1", with_ttl=True)
     blocking.undo_prefix("a/", since=since, with_ttl=True)
     assert [500 < found.ttl_s < 1_500 for _, found in blocking.scan()] == [True, True]
+
+
+def test_the_longest_ttl_is_restored(blocking):
+    blocking.retain("a/", HOUR_S)
+    blocking.put("a/k", "old", ttl_s=2**61 / 1000)
+    since = time.time()
+    blocking.put("a/k", "new")
+    assert blocking.undo_prefix("a/", since=since).restored == 1 and blocking.get("a/k").ttl_s > 10**12
 
 
 def test_an_expired_value_stays_gone_but_a_mistaken_ttl_is_undone(blocking, monkeypatch):

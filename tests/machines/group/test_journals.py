@@ -259,6 +259,16 @@ def test_look_back_ends_where_no_transaction_can_be_recent_enough():
     assert group.shard.rules[0].trimmed_txn_ms == 40
 
 
+def test_commit_without_a_record_leaves_nothing_that_a_restart_would_forget():
+    running, restarted, txid = Retaining(), Retaining(), make_txid(20, bytes(8))
+    for group in (running, restarted):
+        group.run([op.TXN_PREPARE, txid, 7, 1, [[0, [], [[b"absent", None]]]]], [op.TXN_DECIDE, txid, True, [0]])
+    restarted.restart()
+    for group in (running, restarted):
+        group.run(put(b"a"))
+    assert running.engine.rows == restarted.engine.rows
+
+
 def test_history_of_a_key_skips_the_changes_of_others():
     group = Retaining()
     for value in (b"1", b"2", b"3"):

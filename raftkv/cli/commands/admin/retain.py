@@ -94,13 +94,18 @@ async def _retain(session: Session, call: Call) -> Result:
         return Rules(rules, {rule.prefix: retain_command(session, rule.prefix, rule.keep_s) for rule in broken})
     keep_s, prefix, where = _keep_s(call), call.words[0], f"{session.settings.program}: {call}"
     before = None if keep_s is None else await _own_rule(session, call)
+    change = ""
+    if before is not None and keep_s is not None and keep_s < before.keep_s:
+        times = f"{format_duration(before.keep_s)} to {format_duration(keep_s)}"
+        change = f"shortened from {times}, so older changes are permanently deleted"
+        if (session.is_interactive or can_ask()) and not call.options.get("yes"):
+            raise UsageError(f"{call}: the rule would be {change}; pass --yes to confirm")
     existed = await session.kv(call.options).retain(prefix, keep_s)
     if keep_s is None:
         if not existed:
             note(f"{where}: there was no rule for exactly this prefix; Retain alone lists the rules")
-    elif before is not None and keep_s < before.keep_s:
-        times = f"{format_duration(before.keep_s)} to {format_duration(keep_s)}"
-        note(f"{where}: warning: shortened from {times}, so older changes are permanently deleted")
+    elif change:
+        note(f"{where}: warning: {change}")
     elif not existed and not prefix:
         note(f"{where}: warning: an empty PREFIX retains the changes of all keys")
     elif prefix.endswith(b"*"):
@@ -158,7 +163,7 @@ RETAIN = Command(
             preview=_preview_removal,
             forms=OK,
         ),
-        Option(("--yes",), "skip the confirmation prompt of --off", variable=False),
+        Option(("--yes",), "on a terminal, confirm --off or a shorter TIME", variable=False),
     ),
     "From now on, each change of a key with the PREFIX records what it replaced, for TIME. `raftkv-kv Changes`\n"
     "lists these records, and `raftkv-kv Undo` reverts them. A shorter TIME deletes the older ones. After an error,\n"

@@ -31,7 +31,7 @@ from raftkv.client.txn.replacing import BY_EXPORT, collections_of, replace
 from raftkv.client.txn.scanned import ScanOptions
 from raftkv.client.values import Collection
 from raftkv.protocol.errors import RaftKVError, TooLarge
-from raftkv.protocol.limits import TXN_KEYS_MAX
+from raftkv.protocol.limits import JOURNAL_ENTRY_BYTES_MAX, TXN_KEYS_MAX
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -67,10 +67,11 @@ async def _deploy(session: Session, call: Call) -> Done:
 
 async def preview_pruning(session: Session, call: Call) -> Result:
     """Tell the user which keys --prune would delete. The confirmed call gets the source as it was read here."""
-    source, number = await _load(session, call), 0
+    source, number, replaced_bytes = await _load(session, call), 0, 0
     sample: list[bytes] = []
     async with aclosing(_differences(session, call, source)) as differences:
-        async for name, _, new in differences:
+        async for name, old, new in differences:
+            replaced_bytes += 0 if old is None else len(old.value)
             number += new is None
             if new is None and len(sample) <= WORDS_SHOWN:
                 sample.append(source.prefix + name)
@@ -78,6 +79,10 @@ async def preview_pruning(session: Session, call: Call) -> Result:
         return Previewed({"source": source, "yes": True, "spares_all": True})
     lacks = f"the source lacks {count(number, 'key')} with the prefix {show_word(source.prefix)}"
     note(f"{session.settings.program}: {lacks}: {show_words(sample)}")
+    if call.options.get("atomic") and replaced_bytes > JOURNAL_ENTRY_BYTES_MAX:
+        limit = f"one transaction keeps only {JOURNAL_ENTRY_BYTES_MAX >> 20} MiB of old values"
+        note(f"{session.settings.program}: with --atomic, this can't be undone: {limit}")
+        return Previewed({"source": source})
     return Previewed({"source": source, **await preview_undo(session, call, source.prefix)})
 
 
@@ -201,7 +206,7 @@ async def _in_batches(session: Session, call: Call, source: SortedSource) -> Cou
 
 
 def _size_bytes(difference: Difference) -> int:
-    name, new = difference.name, difference.new
+    name, old, new = difference
     if type(new) is Collection:
         return len(name) + sum(len(msgpack.packb(chunk)) + ELEMENT_BYTES * len(chunk) for chunk in new.chunks or ())
-    return len(name) + (0 if new is None else len(new.value))
+    return len(name) + max(len(each.value) for each in (old, new) if each is not None)  # a journal may keep `old`

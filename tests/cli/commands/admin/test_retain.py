@@ -96,3 +96,11 @@ def test_only_the_last_group_takes_the_rules_with_it(cluster):
     cluster.ok("retain app/ 1h")
     assert "retention" not in cluster.ctl("leave 2").err
     assert cluster.ctl("leave 1").err.endswith("run:\n  raftkv-ctl retain app/ 1h\n")
+
+
+def test_shortening_a_rule_on_a_terminal_needs_yes(cluster, monkeypatch):
+    cluster.ok("retain a 7d")
+    monkeypatch.setattr("raftkv.cli.commands.admin.retain.can_ask", lambda: True)
+    ran = cluster.ctl("retain a 7m")
+    assert ran.code == 2 and "pass --yes" in ran.err and " 7d " in cluster.ok("retain")
+    assert cluster.ctl("retain a 7m --yes").code == 0 and " 7m " in cluster.ok("retain")

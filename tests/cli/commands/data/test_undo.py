@@ -9,6 +9,7 @@ import time
 
 import pytest
 
+import raftkv
 from raftkv.cli import confirmation, interrupts, programs
 from raftkv.cli.commands.data.undo import undoing
 from raftkv.client.undo import prefixes
@@ -107,6 +108,20 @@ def test_a_dry_run_prints_what_diff_prints(cli, stored, since, blocking, output)
     code, out, err = cli(f"undo --prefix app/ --since {since} --dry-run -o {output}")
     assert (code, out) == (0, cli(f"diff app/ old/ -o {output}")[1]) and stored() == before
     assert "1 added, 1 removed, 1 changed; nothing was written" in err
+
+
+def test_a_dry_run_that_is_not_read_to_its_end_is_finalized_quietly(cli, since, blocking, caplog):
+    async def abandon():
+        async def steps():
+            async with prefixes.Planning(kv, "app/", float(since[1:]), None, False) as plan:
+                for step in plan.steps():
+                    yield step
+
+        async with raftkv.connect_async() as kv:
+            await anext(stream := steps())
+        return stream
+
+    assert asyncio.run(abandon()) and "closing of asynchronous generator" not in caplog.text
 
 
 def test_refused_keys_are_skipped_by_name(cli, stored, since, blocking, other):

@@ -94,7 +94,9 @@ UNDO_COMMANDS = (
             _option(("--dry-run",), "print the differences, as Diff does; write nothing", forms=DIFFERENCES),
             _option(("--yes",), "skip the confirmation prompt of --prefix and --all"),
             _option(("--skip",), "leave the keys that can't be undone as they are; this can split transactions"),
-            _option(("--with-ttl",), "also recreate, delete or shorten keys with a TTL, although they may be locks"),
+            _option(
+                ("--with-ttl",), "also recreate or delete keys with a TTL, and take back renewals; they may be locks"
+            ),
         ),
         "An undo is a new write, and can be undone too. With --prefix it needs --since, and reverts each transaction\n"
         "completely or not at all. It is atomic up to 10,000 keys and 8 MiB. Beyond that it writes batches, and first\n"

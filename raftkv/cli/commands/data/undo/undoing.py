@@ -24,7 +24,7 @@ from raftkv.cli.output.differences import Difference, summary_of
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Lines, Previewed, Result, count
 from raftkv.cli.words import WORDS_SHOWN, show_word, show_words
-from raftkv.client.undo.prefixes import UndoPlan, plan_prefix
+from raftkv.client.undo.prefixes import Planning, UndoPlan
 from raftkv.client.undo.steps import Step, plan_key, write_key
 from raftkv.protocol.errors import OBSTACLES, NotRetained, RaftKVError, UndoConflict, UndoRefused
 from raftkv.protocol.timestamps import format_exact, from_unix_us
@@ -90,7 +90,7 @@ async def _undo_key(session: Session, call: Call) -> Result:
 
 def _plan(session: Session, call: Call) -> AbstractAsyncContextManager[UndoPlan]:
     kv, option = session.kv(call.options), call.options.get
-    return plan_prefix(kv, option("prefix", b""), call.options["since"], option("until"), bool(option("with_ttl")))
+    return Planning(kv, option("prefix", b""), call.options["since"], option("until"), bool(option("with_ttl")))
 
 
 async def _paced(steps: Iterable[Step]) -> AsyncIterator[Step]:
@@ -142,7 +142,7 @@ async def _digest(plan: UndoPlan) -> bytes:
 def _result(session: Session, call: Call, plan: UndoPlan) -> Done:
     restored, deleted, skipped, is_atomic = plan.totals
     if not restored + deleted + skipped:
-        state = f"the keys are as they were before {format_exact(plan.since_us)}"
+        state = f"all strings are as they were before {format_exact(plan.since_us)}; collections are not compared"
         note(f"{session.settings.program}: nothing to undo: {state}")
         hint_at_glob(session, plan.prefix, suggest=False)
     return Done({"restored": restored, "deleted": deleted, "skipped": skipped, "atomic": is_atomic})
