@@ -18,18 +18,10 @@ def for_command(call: Call, error: BaseException) -> BaseException:
     """Return the error to report for `call`."""
     match = _WEAKER.fullmatch(error.reason) if isinstance(error, Denied) else None
     name = call.command.name
-    writes = call.command.writes or name in (
-        "Backup",
-        "Verify",
-        "Delete",
-        "Import",
-        "Keep",
-        "Undo",
-    )  # a preview only reads
-    if match is None or not writes or name == "Commit" or call.options.get("dry_run"):
+    # A preview only reads.
+    writes = call.command.writes or name in ("Backup", "Verify", "Delete", "Import", "Keep", "Undo")
+    if match is None or not writes or name in ("Commit", "Retain") or call.options.get("dry_run"):
         return error
-    if name == "Retain":
-        return error  # only its listing reads
     user, weaker, where = match.groups()
     if name == "Cp" and not where.startswith(
         f" on {show(call.words[1])}"[: -1 if call.options.get("recursive") else None]

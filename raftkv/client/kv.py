@@ -472,7 +472,7 @@ class RaftKV:
         """Record what each change of the keys with `prefix` replaces, and keep that for `keep_s`. This needs `admin`.
 
         None deletes the rule and its records. Return whether the rule existed. Only changes after the call can be
-        undone. This is not atomic: after an error, repeat it. Requires cluster version (level) 5.
+        undone. This is not atomic: after OutcomeUnknown, repeat it. Requires cluster version (level) 5.
         """
         from raftkv.client.undo.rules import retain
 

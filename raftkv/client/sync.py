@@ -359,7 +359,7 @@ class SyncRaftKV:
         """Record what each change of the keys with `prefix` replaces, and keep that for `keep_s`. This needs `admin`.
 
         None deletes the rule and its records. Return whether the rule existed. Only changes after the call can be
-        undone. This is not atomic: after an error, repeat it. Requires cluster version (level) 5.
+        undone. This is not atomic: after OutcomeUnknown, repeat it. Requires cluster version (level) 5.
         """
         return self._runner.run(self._kv.retain(prefix, keep_s))
 

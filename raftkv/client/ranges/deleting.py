@@ -55,9 +55,10 @@ class PrefixDeletion:
         """Delete the keys in all shards, or in the shard `only`."""
         scanner = self._scanner
         with self._bulk, self._cluster.unsettled(self._call):
-            groups = await scanner.by_group()
-            groups = groups if only is None else [[only]]
-            if scanner.has_ranges:
+            groups = await scanner.by_group()  # this also fetches the cluster version
+            if only is not None:
+                await self._delete_in_group([only])
+            elif scanner.has_ranges:
                 await gather_ordered(map(self._delete_in_group, groups), REQUESTS_AT_ONCE)
             else:
                 await scanner.visit(await scanner.shards(), self._delete_page)

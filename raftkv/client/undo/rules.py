@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgspec
 
+from raftkv.client.batches import BulkWrite
 from raftkv.client.ranges.groups import REQUESTS_AT_ONCE
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.rpc.deadlines import as_seconds
@@ -16,7 +17,7 @@ from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import Retain
-from raftkv.protocol.errors import BadRequest, Busy, NotRetained, RaftKVError, TooLarge, show
+from raftkv.protocol.errors import BadRequest, Busy, NotRetained, TooLarge, show
 from raftkv.protocol.levels import JOURNALS_LEVEL
 from raftkv.protocol.limits import PAGES_SHARDS_MAX, RETAINED_PREFIX_BYTES_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN
 from raftkv.protocol.replies.journals import RuleState, ShardRules
@@ -80,7 +81,6 @@ async def retain(kv: RaftKV, prefix: bytes, keep_s: float | timedelta | None) ->
     async def write(confirms: bool, shard: int) -> bool:
         call = cluster.call(whole.name, prefix or None, is_write=True)
         had_rule = await cluster.write(call, shard, Retain(*NO_SESSION, prefix, keep_ms, confirms), bool)
-        whole.unknown = True
         if confirms and not had_rule:
             raise Busy(f"another client has removed the rule for {show(prefix)} meanwhile")
         return had_rule
@@ -88,16 +88,12 @@ async def retain(kv: RaftKV, prefix: bytes, keep_s: float | timedelta | None) ->
     async def write_all(confirms: bool, some: Iterable[int]) -> list[bool]:
         return await gather_ordered((write(confirms, shard) for shard in some), REQUESTS_AT_ONCE)
 
-    with cluster.unsettled(whole):
-        try:
-            had_rule = await write_all(False, shards)
-            if keep_ms and not all(had_rule):  # the rule must not look complete before the old floors are raised
-                await write_all(True, (shard for shard in shards if had_rule[shard]))
-                await write_all(True, (shard for shard in shards if not had_rule[shard]))
-        except RaftKVError as error:
-            if whole.unknown:
-                error.add_note("only some shards may have the change; repeat the call")
-            raise
+    with BulkWrite(whole.name) as bulk, cluster.unsettled(whole):
+        whole.unknown = bulk.has_begun = True
+        had_rule = await write_all(False, shards)
+        if keep_ms and not all(had_rule):  # the rule must not look complete before the old floors are raised
+            await write_all(True, (shard for shard in shards if had_rule[shard]))
+            await write_all(True, (shard for shard in shards if not had_rule[shard]))
     return any(had_rule)
 
 
@@ -112,13 +108,13 @@ def _as_keep_ms(keep_s: float | timedelta) -> int:
 async def read_rules(kv: RaftKV, prefix: bytes, shards: Sequence[int]) -> dict[bytes, States]:
     """Return the rules that overlap the prefix in any of these shards, by their prefixes."""
     await require_journals(kv)
-    owners = (await kv._cluster.router.shard_map(kv._cluster.call("retain"))).owners
+    owners = (await kv._cluster.router.shard_map(kv._cluster.call("retention rules"))).owners
     found: dict[bytes, States] = {}
 
     async def ask(some: list[int]) -> None:
         while some:  # a group leaves out the shards that have migrated
             request = ReadRules(NO_FLAGS, some[0], prefix, some)
-            replies = await kv._read(kv._cluster.call("retain"), request, partial(decoded, list[ShardRules]))
+            replies = await kv._read(kv._cluster.call("retention rules"), request, partial(decoded, list[ShardRules]))
             answered = {reply.shard for reply in replies}
             if some[0] not in answered or not answered <= set(some):
                 raise bad_reply("a read of retention rules")

@@ -206,4 +206,4 @@ class Retain(PrefixWrite, tag=17):
     confirms: bool
 
     def audit(self) -> dict[str, object]:
-        return {**super().audit(), "keep_ms": self.keep_ms}
+        return {**super().audit(), "keep_ms": self.keep_ms, "confirms": self.confirms}

@@ -324,7 +324,7 @@ def test_an_interrupted_retain_is_reported_until_it_is_repeated(blocking, monkey
             raise raftkv.Timeout("a group is down")
         return await write(self, *arguments)
 
-    with monkeypatch.context() as patch, pytest.raises(raftkv.Timeout):
+    with monkeypatch.context() as patch, pytest.raises(raftkv.OutcomeUnknown):
         patch.setattr(Cluster, "write", failing)
         patch.setattr("raftkv.client.undo.rules.REQUESTS_AT_ONCE", 1)
         blocking.retain("a/", HOUR_S)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from raftkv.cli.command_table import Argument, Call, Command, Option
 from raftkv.cli.commands.pasting import command_line, suggest
 from raftkv.cli.confirmation import can_ask
-from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.exit_codes import ExitCode, UsageError
 from raftkv.cli.output.forms import OK, Forms, as_typed, json_bytes, shards_text, table
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Nothing, Result, Survey, size_text
@@ -100,7 +100,7 @@ async def _retain(session: Session, call: Call) -> Result:
         change = f"shortened from {times}, so older changes are permanently deleted"
         if (session.is_interactive or can_ask()) and not call.options.get("yes"):
             raise UsageError(f"{call}: the rule would be {change}; pass --yes to confirm")
-    existed = await session.kv(call.options).retain(prefix, keep_s)
+    existed = await _change_rule(session, call, keep_s)
     if keep_s is None:
         if not existed:
             note(f"{where}: there was no rule for exactly this prefix; Retain alone lists the rules")
@@ -111,6 +111,21 @@ async def _retain(session: Session, call: Call) -> Result:
     elif prefix.endswith(b"*"):
         note(f"{where}: warning: PREFIX is literal, not a glob pattern, so this retains only keys with the *")
     return Done({"prefix": json_bytes(prefix), "keep_s": keep_s, "existed": existed})
+
+
+async def _change_rule(session: Session, call: Call, keep_s: float | None) -> bool:
+    from raftkv.cli.commands.data.ranges import partial_failure
+    from raftkv.protocol.errors import OutcomeUnknown, TooLarge
+
+    try:
+        return await session.kv(call.options).retain(call.words[0], keep_s)
+    except OutcomeUnknown as error:
+        failure = partial_failure(session, call, error, "only some shards may have the change; run it again")
+        failure.exit_code = ExitCode.OUTCOME_UNKNOWN
+        raise failure from None
+    except TooLarge as error:
+        error.advice = "remove a rule with --off, or retain a shorter prefix that covers several"
+        raise
 
 
 async def _preview_removal(session: Session, call: Call) -> Result:
@@ -134,7 +149,7 @@ def _lines(result: Rules) -> list[str]:
         rows.append([name, format_duration(rule.keep_s), size_text(rule.size_bytes), _floor(rule) or "-"])
         if fix := result.fixes.get(rule.prefix):
             problem = f"is missing in {shards_text(rule.missing)}" if rule.missing else "has different times in shards"
-            problems += [f"INCOMPLETE: the rule for {name} {problem}; to fix it, run:", f"  {fix}"]
+            problems += [f"INCOMPLETE: the rule for {name} {problem}; repeat an --off, or else run:", f"  {fix}"]
     if not rows:
         return []
     return [*table(["PREFIX", "TIME", "SIZE", "FLOOR"], rows), *([""] if problems else []), *problems]

@@ -87,7 +87,9 @@ def test_recreated_shards_are_reported_until_the_rule_is_set_again(cluster):
     assert ran.code == 0 and "recreated shards lack the retention rules" in ran.err
     fix = "\n  raftkv-ctl retain app/ 1h\n"
     assert fix in ran.err and "the shards differ in their retention rules" in cluster.ctl("status").out
-    assert cluster.ok("retain").endswith(f"the rule for app/ is missing in shards 2-3; to fix it, run:{fix}")
+    assert cluster.ok("retain").endswith(
+        f"the rule for app/ is missing in shards 2-3; repeat an --off, or else run:{fix}"
+    )
     cluster.ok("retain app/ 1h")
     assert "retention" not in cluster.ctl("status").out and "INCOMPLETE" not in cluster.ok("retain")
 
@@ -104,3 +106,10 @@ def test_shortening_a_rule_on_a_terminal_needs_yes(cluster, monkeypatch):
     ran = cluster.ctl("retain a 7m")
     assert ran.code == 2 and "pass --yes" in ran.err and " 7d " in cluster.ok("retain")
     assert cluster.ctl("retain a 7m --yes").code == 0 and " 7m " in cluster.ok("retain")
+
+
+def test_a_removal_that_reaches_only_some_groups_has_an_unknown_outcome(cluster):
+    cluster.ok("retain a 7d")
+    cluster.daemons["g2r0"].kill()
+    ran = cluster.ctl("retain a --off")
+    assert ran.code == 6 and "only some shards may have the change; run it again" in ran.err

@@ -24,6 +24,7 @@ from raftkv.cli.output.differences import Difference, summary_of
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Lines, Previewed, Result, count
 from raftkv.cli.words import WORDS_SHOWN, show_word, show_words
+from raftkv.client.undo.changes import now_us
 from raftkv.client.undo.prefixes import Planning, UndoPlan
 from raftkv.client.undo.steps import Step, plan_key, write_key
 from raftkv.protocol.errors import OBSTACLES, NotRetained, RaftKVError, UndoConflict, UndoRefused
@@ -143,6 +144,7 @@ def _result(session: Session, call: Call, plan: UndoPlan) -> Done:
     restored, deleted, skipped, is_atomic = plan.totals
     if not restored + deleted + skipped:
         state = f"all strings are as they were before {format_exact(plan.since_us)}; collections are not compared"
+        state = "--since is in the future; check its time zone" if plan.since_us > now_us() else state
         note(f"{session.settings.program}: nothing to undo: {state}")
         hint_at_glob(session, plan.prefix, suggest=False)
     return Done({"restored": restored, "deleted": deleted, "skipped": skipped, "atomic": is_atomic})
@@ -164,11 +166,9 @@ async def _preview(session: Session, call: Call, plan: UndoPlan) -> Result:
 async def _undo_prefix(session: Session, call: Call, plan: UndoPlan) -> Result:
     if "previewed" not in call.options:
         _check_obstacles(session, call, plan)
-    elif await _digest(plan) != call.options["previewed"]:
+    elif await _digest(plan) != call.options["previewed"] or (plan.totals.skipped and not call.options.get("skip")):
         conflict = "conflict: a key changed after the preview; nothing was written; run the command again"
         raise LocalFailure(f"{call}: {conflict}", ExitCode.CONFLICT)
-    elif not call.options.get("skip"):
-        plan.refuse_obstacles()
     if plan.totals.is_atomic:
         await plan.write()
     else:
