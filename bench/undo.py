@@ -5,7 +5,7 @@
 rates  the rate of 100-byte overwrites with and without a rule, in alternating windows: from the SDK, and as pipelined
        Redis SETs, where the clients take little of the CPU
 undo   loads keys without a rule, deletes them with one, and times `raftkv-kv undo`; then deletes them again, kills the
-       undo halfway, and runs the command that it has printed
+       undo halfway, and runs the command that it has printed; finally loads as many keys with a rule
 disk   the size of the journal and of a replica's directory under steady overwrites, for 15 times the retention time
 """
 
@@ -129,6 +129,11 @@ def undo(cluster: Cluster, options: argparse.Namespace) -> None:
         subprocess.run([*program, *arguments], stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL, check=True)
         check()
         print(f"resumed: {left} keys were left after the kill")
+        kv.retain("other", DAY_S)
+        wait_idle(cluster.processes)
+        began_s = time.monotonic()
+        kv.put_many((b"other" + key, value) for key, value in pairs())
+        print(f"with a rule: the undo took {took_s / (time.monotonic() - began_s):.2f} × the loading")
 
 
 def disk(cluster: Cluster, options: argparse.Namespace) -> None:

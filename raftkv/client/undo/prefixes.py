@@ -8,6 +8,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.msgpack import Decoder, Encoder
@@ -40,15 +41,18 @@ if TYPE_CHECKING:
     from raftkv.client.transactions import Transaction
 
 SHARDS_AT_ONCE = 8
-BATCH_KEYS = 500
+BATCH_KEYS = 1_000
+BATCHES_AT_ONCE = 4
+"""A batch replaces the values of one reply, so these stay within what a log entry keeps of old values."""
 CACHE_KIB = 32 * 1024
 _SCHEMA = f"""
 PRAGMA journal_mode = OFF; PRAGMA cache_size = -{CACHE_KIB};
-CREATE TABLE steps (shard, key, step, value, PRIMARY KEY (shard, key)) WITHOUT ROWID;
+CREATE TABLE batches (steps);
+CREATE TABLE sorted_steps (key PRIMARY KEY, step) WITHOUT ROWID;
 CREATE TABLE obstacles (key PRIMARY KEY, obstacle) WITHOUT ROWID;
 """
 _encode = Encoder().encode
-_decode = Decoder(Step).decode
+_decode = Decoder(list[Step]).decode
 
 
 class Undone(NamedTuple):
@@ -72,6 +76,7 @@ class UndoPlan:
         self._database = database
         self._shards: Sequence[int] = ()
         self._restored = self._deleted = self._skipped = self._size_bytes = 0
+        self._is_sorted = False
         self._bulk = BulkWrite("undo")
         database.executescript(_SCHEMA)
 
@@ -87,9 +92,15 @@ class UndoPlan:
 
     def steps(self) -> Iterator[Step]:
         """Yield the writes, in key order."""
-        for encoded, value in self._database.execute("SELECT step, value FROM steps ORDER BY key"):
-            step = _decode(encoded)
-            yield step._replace(value=value) if step.version else step
+        if not self._is_sorted:  # only on demand, because a row for each key slows the planning by a third
+            self._is_sorted = True
+            rows = ((blob(step.key), blob(_encode([step]))) for batch in self._batches() for step in batch)
+            self._database.executemany("INSERT INTO sorted_steps VALUES (?, ?)", rows)
+        for (encoded,) in self._database.execute("SELECT step FROM sorted_steps ORDER BY key"):
+            yield from _decode(encoded)
+
+    def _batches(self) -> Iterator[list[Step]]:
+        return (_decode(encoded) for (encoded,) in self._database.execute("SELECT steps FROM batches"))
 
     def obstacles(self) -> Iterator[tuple[bytes, Obstacle]]:
         """Return the keys that the plan leaves out, in order, and why."""
@@ -119,11 +130,11 @@ class UndoPlan:
             async for histories in cut.histories(shard, BATCH_BYTES):
                 present = [each for each in histories if each.span.last.event not in REMOVALS]
                 absent = [each for each in histories if each.span.last.event in REMOVALS]
-                self._add_steps(shard, absent, [None] * len(absent), read, with_ttl)
+                self._add_steps(absent, [None] * len(absent), read, with_ttl)
                 while present:  # a reply has a limited size
                     request = Gets(TYPED, shard, [each.span.last.key for each in present])
                     found = await pinned._read(pinned._cluster.call("undo"), request, _some_values)
-                    self._add_steps(shard, present[: len(found)], found, read, with_ttl)
+                    self._add_steps(present[: len(found)], found, read, with_ttl)
                     present = present[len(found) :]
 
         await gather_ordered(map(plan, self._shards), SHARDS_AT_ONCE)
@@ -155,7 +166,7 @@ class UndoPlan:
             )
 
     def _add_steps(
-        self, shard: int, histories: list[History], values: Sequence[Value | None], read: ReadTime, with_ttl: bool
+        self, histories: list[History], values: Sequence[Value | None], read: ReadTime, with_ttl: bool
     ) -> None:
         steps, obstacles = [], []
         for (span, is_late, is_entangled), found in zip(histories, values, strict=True):
@@ -165,13 +176,14 @@ class UndoPlan:
             if isinstance(step, str):
                 obstacles.append((span.last.key, step))
             elif step.is_needed:
-                encoded = _encode(step._replace(value=None) if step.version else step)
-                steps.append((shard, blob(step.key), blob(encoded), blob(step.value or b"")))
-                self._deleted += step.target is None
-                self._restored += step.target is not None
-                self._size_bytes += _size_bytes(step)
+                steps.append(step)
+        deleted = sum([step.target is None for step in steps])
+        self._deleted += deleted
+        self._restored += len(steps) - deleted
         self._skipped += len(obstacles)
-        self._database.executemany("INSERT INTO steps VALUES (?, ?, ?, ?)", steps)
+        self._size_bytes += sum([2 * len(step.key) + len(step.target or b"") for step in steps])  # read, and written
+        for at in range(0, len(steps), BATCH_KEYS):
+            self._database.execute("INSERT INTO batches VALUES (?)", (_encode(steps[at : at + BATCH_KEYS]),))
         self._database.executemany("INSERT INTO obstacles VALUES (?, ?)", obstacles)
 
     # ---- writing
@@ -180,49 +192,25 @@ class UndoPlan:
         """Apply the plan. Raise UndoConflict if a key isn't at its planned version."""
         tally, cluster = Tally(progress), self._kv._cluster
         call = cluster.call("undo", is_write=True)
-
-        async def write_shard(shard: int) -> None:
-            for batch in self._batches(shard):
-                call.unknown = self._bulk.has_begun = True
-                try:
-                    await tally.add(await self._bulk.step(partial(self._commit, batch)))
-                except VersionMismatch as mismatch:  # the batches in flight must end, so that the count is exact
-                    mismatches.append(mismatch)
-                if mismatches:
-                    return
-
         mismatches: list[VersionMismatch] = []
-        if self.totals.is_atomic:
+
+        async def commit(batch: list[Step]) -> None:
             try:
-                await tally.add(
-                    await self._commit(
-                        [step for shard in self._shards for batch in self._batches(shard) for step in batch]
-                    )
-                )
-            except VersionMismatch as mismatch:
+                await tally.add(await self._bulk.step(partial(self._commit, batch)))
+            except VersionMismatch as mismatch:  # the batches in flight must end, so that the count is exact
                 mismatches.append(mismatch)
+
+        if self.totals.is_atomic:
+            await commit([step._replace(value=None) for batch in self._batches() for step in batch])
         else:
             with self._bulk, cluster.unsettled(call):
-                await gather_ordered((write_shard(shard) for shard in self._shards if not mismatches), SHARDS_AT_ONCE)
+                call.unknown = self._bulk.has_begun = True
+                batches = takewhile(lambda _: not mismatches, self._batches())
+                await gather_ordered((commit(batch) for batch in batches), BATCHES_AT_ONCE)
         if mismatches:
             conflict = UndoConflict([mismatches[0].key or b""])
             conflict.written = tally.total
             raise conflict
-
-    def _batches(self, shard: int) -> Iterator[list[Step]]:
-        """Yield steps without their current values. Those count towards the size, so that the journal keeps them."""
-        batch: list[Step] = []
-        size_bytes = 0
-        for encoded, replaced_bytes in self._database.execute(
-            "SELECT step, LENGTH(value) FROM steps WHERE shard = ?", (shard,)
-        ):
-            batch.append(_decode(encoded))
-            size_bytes += len(encoded) + replaced_bytes
-            if len(batch) == BATCH_KEYS or size_bytes >= BATCH_BYTES:
-                yield batch
-                batch, size_bytes = [], 0
-        if batch:
-            yield batch
 
     async def _commit(self, steps: list[Step]) -> int:
         is_first = True
@@ -256,11 +244,6 @@ def _some_values(body: object) -> list[Value | None]:
     if not values:
         raise bad_reply("a get")
     return values
-
-
-def _size_bytes(step: Step) -> int:
-    """What a step counts towards a transaction's limit. Its key is both read and written."""
-    return 2 * len(step.key) + len(step.target or b"")
 
 
 class Planning:

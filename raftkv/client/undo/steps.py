@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from raftkv.client.kv import RaftKV
 
 REMOVALS = (DELETE, EXPIRE)
+_ABSENCES = (WAS_ABSENT, WAS_EXPIRED)
 SAME_DEADLINE_US = 5_000_000
 """Deadlines this close count as equal. A restored one is never exact, and a repeated undo must recognize it."""
 
@@ -81,22 +82,25 @@ class Span:
 
     def __init__(self, record: JournalRecord) -> None:
         self.first = self.last = record
-        self.has_collection = self.was_absent = False
-        self.add(record)
+        self.has_collection = record.event == COLLECTION or record.was == WAS_COLLECTION
+        self.was_absent = record.event in REMOVALS or record.was in _ABSENCES
 
     def add(self, record: JournalRecord) -> None:
         if record.revision < self.first.revision:
             self.first = record
         elif record.revision > self.last.revision:
             self.last = record
-        self.has_collection |= record.event == COLLECTION or record.was == WAS_COLLECTION
-        self.was_absent |= record.event in REMOVALS or record.was in (WAS_ABSENT, WAS_EXPIRED)
+        other = Span(record)
+        self.has_collection |= other.has_collection
+        self.was_absent |= other.was_absent
 
     def step(self, found: Value | None, read: ReadTime, with_ttl: bool) -> Step | Obstacle:
         """Return the step from `found`, the key's value at the time `read`, or why there is no safe one."""
         first, read_us = self.first, read.local_us
         if self.has_collection or type(found) is Collection:
             return "collection"
+        if found is None and first.was == WAS_STRING and not first.ttl_ms:  # a shortcut for large deletions
+            return Step(first.key, 0, None, 0, first.value, 0)
         if first.was == NOT_KEPT:
             return "not_kept"
         target_us = _deadline_us(read_us + first.applied_us - read.leader_us, first.ttl_ms / 1000)

@@ -8,6 +8,7 @@ from raftkv.daemons.context import Context
 from raftkv.daemons.histogram import LONG_BOUNDS_S, Histogram
 from raftkv.daemons.map_follower import MapFollower
 from raftkv.daemons.options import DaemonOptions
+from raftkv.daemons.replica.writes import BATCH_COMMANDS_MAX
 from raftkv.daemons.shardkv.disk_reserve import DiskReserve, ReserveState
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.daemons.shardkv.journals import commands_max, trim_journals
@@ -56,13 +57,15 @@ class LeaderTerm:
         if self._machine.shards.paged and not self._is_reaping:
             self._is_reaping = True
             self._tasks.start(reap_orphans(self._machine, self._replica), "reaper")
-        self._replica.writes.commands_max = commands_max(self._machine)
         if self._machine.shards.journals.retaining and not self._is_trimming:
             self._is_trimming = True
             self._tasks.start(trim_journals(self._machine, self._replica, self._view), "trimmer")
+        if self._is_trimming:
+            self._replica.writes.commands_max = commands_max(self._machine)
 
     def close(self) -> None:
         self._tasks.cancel()
+        self._replica.writes.commands_max = BATCH_COMMANDS_MAX
         self.reserve.close()
         self._follower.close()
         self.moves.close()

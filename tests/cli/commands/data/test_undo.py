@@ -228,7 +228,7 @@ def test_batches_print_their_resuming_command_first(in_process, blocking, monkey
         return await commit(plan, steps)
 
     monkeypatch.setattr(prefixes, "TXN_KEYS_MAX", 5)
-    monkeypatch.setattr(prefixes, "SHARDS_AT_ONCE", 1)
+    monkeypatch.setattr(prefixes, "BATCHES_AT_ONCE", 1)
     monkeypatch.setattr(prefixes.UndoPlan, "_commit", commit_once)
     programs.main("raftkv-kv", ["undo", f"--prefix={os.fsdecode(prefix)}", "--since", since, *FLAGS.split()])
     assert re.search(r"at least \d+ keys? undone; run the command above", capsys.readouterr().err)
