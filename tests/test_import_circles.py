@@ -24,11 +24,12 @@ KNOW_EACH_OTHER = {
         "client.undo.changes", "client.undo.prefixes", "client.undo.rules", "client.undo.steps", "client.undo.cut",
     ),
     "a simulated loop has its network's sockets, and they call back on the loop": ("sim.loop", "sim.network"),
-    "a simulated cluster has its authentication, integrity, queue and watch workloads, which inspect its daemons": (
+    "a simulated cluster has its authentication, integrity, queue, undo and watch workloads, which inspect it": (
         "sim.auth.admin", "sim.auth.impostor", "sim.auth.probers", "sim.auth.revocations", "sim.auth.workload",
         "sim.cluster", "sim.watch.contenders", "sim.watch.oracle", "sim.watch.resets", "sim.watch.sequences",
         "sim.watch.watchers", "sim.watch.workload", "sim.watch.writers",
         "sim.auth.lock_holders", "sim.integrity", "sim.queues.storage", "sim.queues.users", "sim.queues.workload",
+        "sim.undo.audits", "sim.undo.journals", "sim.undo.workload",
     ),
     "a simulated cluster of nodes has its machines, operator and checkers, which inspect it": (
         "sim.nodes.census", "sim.nodes.cluster", "sim.nodes.convergence", "sim.nodes.invariants", "sim.nodes.machine",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 
 from raftkv.daemons.context import Context
 from raftkv.daemons.histogram import LONG_BOUNDS_S, Histogram
@@ -47,7 +48,7 @@ class LeaderTerm:
         self.outgoing = OutgoingSizes(replica.name, replica.store, machine.shards, tasks)
         self._purges = Purges(replica, machine)
         self._is_reaping = self._is_trimming = False
-        self._view = context.view
+        self._trim = partial(trim_journals, machine, replica, context.view)
         self.applied()
 
     def applied(self) -> None:
@@ -59,7 +60,7 @@ class LeaderTerm:
             self._tasks.start(reap_orphans(self._machine, self._replica), "reaper")
         if self._machine.shards.journals.retaining and not self._is_trimming:
             self._is_trimming = True
-            self._tasks.start(trim_journals(self._machine, self._replica, self._view), "trimmer")
+            self._tasks.start(self._trim(), "trimmer")
         if self._is_trimming:
             self._replica.writes.commands_max = commands_max(self._machine)
 
