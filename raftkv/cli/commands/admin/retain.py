@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from raftkv.cli.command_table import Argument, Call, Command, Option
 from raftkv.cli.commands.pasting import command_line, suggest
 from raftkv.cli.confirmation import can_ask
-from raftkv.cli.exit_codes import ExitCode, UsageError
+from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import OK, Forms, as_typed, json_bytes, shards_text, table
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Nothing, Result, Survey, size_text
@@ -114,15 +114,13 @@ async def _retain(session: Session, call: Call) -> Result:
 
 
 async def _change_rule(session: Session, call: Call, keep_s: float | None) -> bool:
-    from raftkv.cli.commands.data.ranges import partial_failure
     from raftkv.protocol.errors import OutcomeUnknown, TooLarge
 
     try:
         return await session.kv(call.options).retain(call.words[0], keep_s)
     except OutcomeUnknown as error:
-        failure = partial_failure(session, call, error, "only some shards may have the change; run it again")
-        failure.exit_code = ExitCode.OUTCOME_UNKNOWN
-        raise failure from None
+        text = f"{call}: {error.details.problem or error}; only some shards may have the change; run it again"
+        raise LocalFailure(text, ExitCode.OUTCOME_UNKNOWN) from None
     except TooLarge as error:
         error.advice = "remove a rule with --off, or retain a shorter prefix that covers several"
         raise
