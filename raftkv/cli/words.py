@@ -41,6 +41,9 @@ class Word(NamedTuple):
     quoted: bool = False
 
 
+_URL_PASSWORD = rb"(?is)(?<=://).*(?=@)|(?<=password=).*"
+"""Extends to the last `@`, because users forget to percent-encode their passwords."""
+
 _SPACE = re.compile(rb"[ \t\r\n\v\f]*")
 _BARE = re.compile(rb"[^ \t\r\n\v\f]+")
 _IN_DOUBLE_QUOTES = re.compile(rb'(?:[^"\\]+|\\(?:[\\"nrt0]|x[0-9A-Fa-f]{2})){,1000}')
@@ -188,7 +191,12 @@ def show_words(words: Sequence[bytes]) -> str:
 
 
 def show_word(data: bytes, longest: int = 60) -> str:
-    """Return `data` as text for a message, quoted where needed, and cut after `longest` bytes."""
+    """Return `data` as text for a message, quoted where needed, and cut after `longest` bytes.
+
+    The password in the URL of a Redis or Valkey server is masked.
+    """
+    if b"://" in data[:20] and data[:3].lower() in (b"red", b"val"):  # also with a typo in the scheme
+        data = re.sub(_URL_PASSWORD, b"***", data)
     if len(data) > longest:
         return quote_word(data[:longest]).decode("ascii") + f"… ({len(data)} bytes)"
     return quote_word(data).decode("ascii")

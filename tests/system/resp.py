@@ -92,11 +92,13 @@ def packed(*words: bytes | str | int) -> bytes:
 
 
 @contextmanager
-def redis_server(folder: Path) -> Iterator[int]:
+def redis_server(folder: Path, *options: object) -> Iterator[int]:
     """A real Redis, without files; its port."""
     port = free_port()
     server = subprocess.Popen(
-        ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(folder)],
+        list(
+            map(str, ["redis-server", "--port", port, "--bind", "127.0.0.1", "--save", "", "--dir", folder, *options])
+        ),
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )

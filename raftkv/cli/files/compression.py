@@ -22,6 +22,23 @@ _OTHERS = {
     b"\xfd7zXZ": "the file is compressed with xz: xzcat FILE | raftkv-kv import -",
     b"SQLite format 3\0": "the file is an SQLite database: export its table as CSV",
 }
+_STORES = {
+    rb"(?:REDIS\d{4}|VALKEY\d{3})[\xf4-\xff]": (
+        "a Redis dump: serve it with `redis-server --port 6380 --dir DIR --dbfilename FILE`, and run "
+        "`raftkv-kv import redis://localhost:6380`"
+    ),
+    rb"(?:#TS:\d+\r\n)?\*2\r\n\$6\r\nSELECT\r\n|file \S+ seq \d+ type [bi]\s": (
+        "part of a Redis append-only log: start a Redis server on it, and run `raftkv-kv import redis://HOST:PORT`"
+    ),
+    rb"\0{8}.{8}\xed\xda\x0c\xed": (
+        "an etcd snapshot, or another bbolt database: run `etcdutl snapshot restore`, start etcd on the result, and "
+        'import the output of `etcdctl get "" --prefix -w json`'
+    ),
+    rb"meta\.json\0.{247}ustar.{250}\{\"Version\":": (
+        "a Consul snapshot: restore it into a Consul server, and import the output of `consul kv export`"
+    ),
+}
+"""The beginnings of other stores' own files."""
 
 
 class Decompressor(Protocol):
@@ -40,6 +57,9 @@ def decompressor_of(start: bytes) -> Decompressor | None:
 
 def check_is_text(start: bytes) -> None:
     """Raise Unreadable if the decompressed content that begins with `start` is a known binary format."""
+    for pattern, problem in _STORES.items():
+        if re.match(pattern, start, re.DOTALL):
+            raise Unreadable(f"the file is {problem}; see `raftkv manual moving-in`")
     if _TAR.match(start):
         raise Unreadable("the file is a tar archive: extract it, as in tar -xOf FILE | raftkv-kv import -")
     if start.startswith(_GZIP) or _ZSTD.match(start):

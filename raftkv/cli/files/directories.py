@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftkv.cli.files.nested import NESTING_MAX
-from raftkv.cli.files.records import Record, Unreadable, Unwritable
+from raftkv.cli.files.records import Record, Unreadable, Unwritable, too_large
 from raftkv.cli.lines import CHUNK_BYTES
 from raftkv.cli.output.forms import printable
 from raftkv.cli.output.results import count
@@ -42,13 +42,16 @@ class _File(NamedTuple):
     path: bytes
     inode: int
 
-    def read(self) -> bytes:
+    def read(self, end: int) -> Record:
         with _naming(self.key), open(_open(self.path), "rb") as file:
             status = os.fstat(file.fileno())
             if status.st_ino != self.inode:  # a new link may lead elsewhere
                 raise Unreadable("the file was replaced after the directory was listed")
             _check_file(status)
-            return file.read()
+            if status.st_size > VALUE_BYTES_MAX:
+                return Record(self.key, None, 0, 0, 0, end, refusal=too_large("the file", status.st_size))
+            value = file.read()
+            return Record(self.key, value, 0, 0, len(self.key) + len(value), end + len(value))
 
 
 class Directory:
@@ -60,6 +63,7 @@ class Directory:
     def __init__(self, path: bytes) -> None:
         self.how = ""
         self.size_bytes = 0
+        self.known: list[Record] = []
         self._root = os.path.realpath(path)
         self._files: deque[_File] = deque()
         self._read_bytes = 0
@@ -69,7 +73,7 @@ class Directory:
         return record.end
 
     async def open(self) -> None:
-        """List the files, and check that each can be read and stored. Raises Unreadable."""
+        """List the files, and check that each can be read. Raises Unreadable."""
         files: list[_File] = []
         pending = [_Entry(b"", self._root)]
         visited = linked = 0
@@ -91,7 +95,10 @@ class Directory:
                     continue
                 _check_file(status)
                 os.close(_open(entry.path))
-                files.append(_File(entry.key, entry.path, status.st_ino))
+            files.append(_File(entry.key, entry.path, status.st_ino))
+            if status.st_size > VALUE_BYTES_MAX:
+                self.known.append(files[-1].read(0))
+            else:
                 self.size_bytes += status.st_size
         self._files.extend(sorted(files))
         skipped = f"; skipped {' and '.join(sorted(self._skipped))}" if self._skipped else ""
@@ -106,10 +113,8 @@ class Directory:
         records: list[Record] = []
         end = self._read_bytes + CHUNK_BYTES
         while self._files and len(records) < FILES_PER_STEP and self._read_bytes < end:
-            file = self._files.popleft()
-            key, value = file.key, file.read()
-            self._read_bytes += len(value)
-            records.append(Record(key, value, 0, 0, len(key) + len(value), self._read_bytes))
+            records.append(self._files.popleft().read(self._read_bytes))
+            self._read_bytes = records[-1].end
         return iter(records) if records else None
 
     def _target(self, link: _Entry) -> bytes:
@@ -153,8 +158,6 @@ def _open(path: bytes) -> int:
 def _check_file(status: os.stat_result) -> None:
     if not stat.S_ISREG(status.st_mode):
         raise Unreadable("a named pipe, socket or device can't be imported: move it out of the directory")
-    if status.st_size > VALUE_BYTES_MAX:
-        raise Unreadable(f"the file has {status.st_size:,} bytes, but a value is limited to {VALUE_BYTES_MAX:,}")
 
 
 @contextmanager

@@ -22,7 +22,6 @@ from raftkv.cli.output.forms import json_bytes, json_score
 from raftkv.cli.output.results import count
 from raftkv.cli.words import show_word
 from raftkv.machines.collections.operations import HASH, LIST, SET, SORTED_SET, STREAM, TYPE_NAMES
-from raftkv.protocol.limits import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from raftkv.client.collections import Contents
@@ -122,7 +121,7 @@ def part_in(found: dict[str, Any]) -> Part:
     last_id = None
     if kind == STREAM and ("last_id" in found or not items):
         try:
-            last_id = _id_of(found.get("last_id", "0-0"))
+            last_id = id_of(found.get("last_id", "0-0"))
         except (TypeError, ValueError, OverflowError):
             raise Unreadable(f'"last_id" is not an ID such as "1700000000000-0": {_shown(found["last_id"])}') from None
     return Part(kind, length, offset, [_element_of(kind, item) for item in items], last_id)
@@ -145,7 +144,7 @@ def _element_of(kind: int, item: Any) -> list[Any]:
         if kind == SORTED_SET and (type(second) is float or second in ("inf", "+inf", "-inf")):
             return [_bytes_of(first), float(second)]
         if kind == STREAM and type(second) is list and second and len(second) % 2 == 0:
-            return [_id_of(first), [_bytes_of(each) for each in second]]
+            return [id_of(first), [_bytes_of(each) for each in second]]
     raise Unreadable(
         f"an element of a {TYPE_NAMES[kind]} is not {_SHAPES[kind]}: {_shown(item)}; "
         'write text and numbers in quotes, and binary data as {"b64": "…"}'
@@ -154,13 +153,10 @@ def _element_of(kind: int, item: Any) -> list[Any]:
 
 def _bytes_of(item: Any) -> bytes:
     is_binary = type(item) is dict and list(item) == ["b64"]
-    data = base64.b64decode(item["b64"], validate=True) if is_binary else str.encode(item)
-    if len(data) > VALUE_BYTES_MAX:
-        raise Unreadable(f"an element is longer than {VALUE_BYTES_MAX} bytes")
-    return data
+    return base64.b64decode(item["b64"], validate=True) if is_binary else str.encode(item)
 
 
-def _id_of(text: Any) -> bytes:
+def id_of(text: Any) -> bytes:
     match = _ID.fullmatch(text)
     if match is None:
         raise ValueError(text)

@@ -25,6 +25,7 @@ from raftkv.cli.files.stores import STORES
 from raftkv.cli.lines import LINE_BYTES_MAX
 from raftkv.cli.output.forms import json_bytes
 from raftkv.cli.words import show_word
+from raftkv.protocol.limits import VALUE_BYTES_MAX
 
 
 class Shape(Enum):
@@ -58,6 +59,9 @@ _LONGEST_TOKEN = 16
 """An error so near to the end of the text may be a token of which a part has arrived, such as `fal` or `\\u00`."""
 _LONG_CHARS = 1 << 20
 """A value of which more has arrived is parsed again only when it is twice as long."""
+_OVERSIZED_CHARS = 7 * VALUE_BYTES_MAX
+"""A longer string exceeds a value's limit, even if each byte is an escape of six characters."""
+_IN_STRING = re.compile(r'(?:[^"\\\n]++|\\.)*+', re.DOTALL)
 
 Steps = Generator[None, None, Any]
 """A part of the parser. It yields when more text has to arrive, and returns what it has read."""
@@ -249,6 +253,9 @@ class JsonRecords:
                     self.line += self._text.count("\n", self._at, position)
                     self._at = position
                     raise self._error(error.msg) from None
+                if error.msg.startswith("Unterminated") and len(self._text) - error.pos > _OVERSIZED_CHARS:
+                    yield from self._shorten_string(error.pos + 1)
+                    continue
             except (ValueError, RecursionError) as error:
                 raise self._error(str(error)) from None
             else:
@@ -263,6 +270,19 @@ class JsonRecords:
             yield
             while arrived > _LONG_CHARS and len(self._text) < 2 * arrived and not self._is_last:
                 yield
+
+    def _shorten_string(self, start: int) -> Steps:
+        """Replace an oversized string, which begins at `start`, by one that is still refused, but fits in memory."""
+        head, self._at = self._text[self._at : start] + "A" * (2 * VALUE_BYTES_MAX), start
+        while True:
+            match = _IN_STRING.match(self._text, self._at)
+            assert match is not None
+            self._at = match.end()
+            if self._is_last or self._text.startswith(('"', "\n"), self._at):
+                break
+            yield
+        self._passed += self._at - len(head)
+        self._text, self._at = head + self._text[self._at :], 0
 
     # ---- from values to pairs
 

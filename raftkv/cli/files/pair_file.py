@@ -32,7 +32,8 @@ SPOOLED_BYTES_MAX = 16 << 20
 class PairFile:
     """Reads the pairs of one file, from `from_line` on. Call `open` first, and `close` in any case.
 
-    After `open`, `how` tells the user how the file is read. `size_bytes` is None for a pipe.
+    After `open`, `how` tells the user how the file is read. `size_bytes` is None for a pipe. `known` has the
+    records whose sizes must be checked before anything is stored.
 
     `named` is the format that the file's name suggests. It applies only if detection refuses the file, because scripts
     rely on what detection reads. With `is_strict`, a file that the two read differently is refused.
@@ -46,6 +47,7 @@ class PairFile:
     ) -> None:
         self.how = ""
         self.is_resumable = True
+        self.known: list[Record] = []
         self._named = None if stated.form or stated.is_table else named
         self._is_strict = is_strict
         self._descriptor = descriptor
@@ -119,7 +121,7 @@ class PairFile:
         self._reader.feed(text)
         while not self._is_read:
             self._reader.feed(await self._read())
-        self._first = list(self._reader.end())
+        self._first = self.known = list(self._reader.end())
         self._is_over, self.is_resumable, self.size_bytes = True, False, None
 
     def _report_name(self, named: str, part: FirstPart, detected: list[Record]) -> None:

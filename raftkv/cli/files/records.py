@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from itertools import chain
 from typing import Any, NamedTuple, Protocol
@@ -14,6 +15,9 @@ from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 EXPIRES = "expires_unix_ms"
 NO_NEWLINE = "no trailing newline: if the file was truncated, this value is incomplete"
 NO_VALUE = "skipped: the value is null"
+ENTRY_BYTES_MAX = VALUE_BYTES_MAX + 1_024
+ENTRY_STRINGS_MAX = 130_000
+"""What `decode_operations` accepts as the fields and values of one stream entry."""
 
 
 class Part(NamedTuple):
@@ -46,6 +50,9 @@ class Record(NamedTuple):
     about how many bytes of text have been read by then. `expires_ms` is when the pair expires, in Unix time, or None.
     A `remark` is reported to the user with the line number. If `value` is None nothing is stored, and it says why.
     The record of a collection has a `part`, and an empty `value`. `line` is 0 in a directory and in TOML.
+
+    A `refusal` says why the key can't be stored as it is; if there is a `value`, that much of it can. The first
+    `database_bytes` of the key name its Redis database. A `part` without a value withdraws the earlier parts.
     """
 
     key: bytes
@@ -57,6 +64,8 @@ class Record(NamedTuple):
     expires_ms: int | None = None
     remark: str = ""
     part: Part | None = None
+    refusal: str = ""
+    database_bytes: int = 0
 
     @property
     def is_continuation(self) -> bool:
@@ -65,8 +74,28 @@ class Record(NamedTuple):
 
     @property
     def place(self) -> str:
-        """Where a message says that the record is: its line, or its key if it has no line."""
-        return f"line {self.line}" if self.line else f"key {show_word(self.key, 200)}"
+        """How a message names the record: by its line, if it has one, and its key."""
+        database = re.sub(rb"\D", b"", self.key[: self.database_bytes]).decode()
+        key = f"key {show_word(self.key[self.database_bytes :], 200)}{database and f' (db {database})'}"
+        return f"line {self.line}: {key}" if self.line else key
+
+    def oversize(self) -> str:
+        """Return which size limit the record exceeds, or an empty string."""
+        if len(self.key) > KEY_BYTES_MAX:
+            return too_large("the key", len(self.key), KEY_BYTES_MAX)
+        if len(self.value or b"") > VALUE_BYTES_MAX:
+            return too_large("the value")
+        if self.part is None or 4 * self.size_bytes <= VALUE_BYTES_MAX:  # JSON's size counts characters
+            return ""
+        if self.part.kind != STREAM:
+            sizes = [len(item) for element in self.part.elements for item in element if type(item) is bytes]
+            return too_large("an element", max(sizes)) if max(sizes, default=0) > VALUE_BYTES_MAX else ""
+        for _, fields in self.part.elements:
+            if len(fields) > ENTRY_STRINGS_MAX:
+                return f"an entry has more than {ENTRY_STRINGS_MAX // 2:,} fields"
+            if max(map(len, fields)) > VALUE_BYTES_MAX or sum(map(len, fields)) + len(fields) > ENTRY_BYTES_MAX:
+                return too_large("an entry", sum(map(len, fields)))
+        return ""
 
 
 class Unreadable(Exception):
@@ -81,17 +110,25 @@ class Misread(Unreadable):
     """A line of a pipe shows that earlier lines, which are already stored, may have been read in the wrong format."""
 
 
+class Unsupported(Unreadable):
+    """The source is well-formed, but the cluster can't store a record, or the source's server refuses a request."""
+
+
+class Unavailable(Unreadable):
+    """The source's server doesn't answer."""
+
+
 class Unwritable(Exception):
     """A format can't represent a pair; str() says why."""
 
 
+def too_large(what: str, size_bytes: int = 0, limit: int = VALUE_BYTES_MAX) -> str:
+    return f"{what} is larger than {limit:,} bytes" + (f" (it has {size_bytes:,})" if size_bytes else "")
+
+
 def pair_record(name: str, text: str, line: int) -> Record:
-    """Return the record of a pair in a document. Raises Unreadable if it is too large to store."""
+    """Return the record of a pair in a document."""
     key, value = name.encode("utf-8", "surrogateescape"), text.encode("utf-8", "surrogateescape")
-    if len(key) > KEY_BYTES_MAX:
-        raise Unreadable(f"the key {excerpt(key)} is larger than {KEY_BYTES_MAX:,} bytes", line)
-    if len(value) > VALUE_BYTES_MAX:
-        raise Unreadable(f"the value of {excerpt(key)} is larger than {VALUE_BYTES_MAX:,} bytes", line)
     return Record(key, value, line, 0, len(key) + len(value), 0)
 
 

@@ -4,12 +4,29 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from enum import Enum, auto
 
-from raftkv.cli.files.records import NO_VALUE, Record
+from raftkv.cli.files.records import NO_VALUE, Record, Unsupported
 
 RANGES_PER_NOTE = 20
 REMEMBERED_KEYS = 100_000
 """A repeated key is noticed if at most so many other keys lie in between."""
+
+
+class OnRefusal(Enum):
+    """What to do about a key that the cluster can't store."""
+
+    STOP = auto()
+    LIST = auto()
+    SKIP = auto()
+
+
+class Refused(Unsupported):
+    """The cluster can't store a record. If `is_malformed`, the record's format doesn't allow it either."""
+
+    def __init__(self, record: Record, why: str, is_malformed: bool) -> None:
+        super().__init__(f"{record.place}: {why}")
+        self.is_malformed = is_malformed
 
 
 class Remarks:
@@ -17,10 +34,20 @@ class Remarks:
 
     `absent` counts the records whose value is null, and `expired` those whose expiry time has passed. With
     `skips_blank_keys`, a record whose key is empty or white space is not stored, and counts in `blank`.
+    Unless `on_refusal` stops the import, `refused` counts the keys that the cluster can't store, and `incomplete` those
+    that it can store only in part.
     """
 
-    def __init__(self, tell: Callable[[str], None], *, skips_blank_keys: bool = False) -> None:
-        self.absent = self.expired = self.blank = 0
+    def __init__(
+        self, tell: Callable[[str], None], *, skips_blank_keys: bool = False, on_refusal: OnRefusal = OnRefusal.STOP
+    ) -> None:
+        self.absent = self.expired = self.blank = self.refused = self.incomplete = 0
+        self.checks_keys = True
+        """Whether blank and duplicate keys are reported. They are no mistakes in a server's keys."""
+        self._on_refusal = on_refusal
+        self.first_refused: Refused | None = None
+        self._reported_key: bytes | None = None
+        self._is_skipping = False
         self._skips_blank_keys = skips_blank_keys
         self._recent_hashes: set[int] = set()
         self._older_hashes: set[int] = set()
@@ -28,7 +55,7 @@ class Remarks:
         self._ranges: dict[str, list[list[int]]] = {}  # first and last line, by remark
 
     def admit(self, record: Record) -> bool:
-        """Note a record's remark, and return whether the record is to be stored."""
+        """Note a record's remark, and return whether the record is to be stored or refused."""
         if record.value is not None and record.expires_ms is not None and record.expires_ms <= time.time() * 1000:
             self.expired += not record.is_continuation
             self._add("skipped: the key has expired", record.line)
@@ -36,7 +63,31 @@ class Remarks:
         if record.remark:
             self.absent += record.remark == NO_VALUE
             self._add(record.remark, record.line)
-        return record.value is not None and (record.is_continuation or self._admit_key(record))
+        if record.value is None:
+            return bool(record.refusal)
+        return not self.checks_keys or record.is_continuation or self._admit_key(record)
+
+    def storable(self, record: Record) -> Record | None:
+        """Return what to store of an admitted record that has its final key. Raises Refused."""
+        is_reported = record.key == self._reported_key and record.is_continuation
+        if is_reported and self._is_skipping:
+            return None
+        oversize = record.oversize()
+        if not oversize and (is_reported or not record.refusal):
+            self._reported_key = self._reported_key if is_reported else None
+            return record
+        refused = Refused(record, oversize or record.refusal, bool(record.line) and oversize.startswith("an element"))
+        if self._on_refusal is OnRefusal.STOP:
+            raise refused
+        self.first_refused = self.first_refused or refused
+        self._reported_key, self._is_skipping = record.key, bool(oversize) or record.value is None
+        self.refused += self._is_skipping
+        self.incomplete += -is_reported if self._is_skipping else 1
+        outcome = "skipped" if self._is_skipping else "copied without them"
+        self._tell(f"{refused}; {outcome}" if self._on_refusal is OnRefusal.SKIP else str(refused))
+        if not self._is_skipping:
+            return record
+        return record._replace(value=None) if record.is_continuation else None
 
     def _admit_key(self, record: Record) -> bool:
         if not record.key.decode(errors="replace").strip():

@@ -97,7 +97,9 @@ def test_import_stops_below_cluster_version_2(tmp_path, capsys):
     (tmp_path / "file").write_bytes(STRING + line(["a"]) + STRING.replace(b'"s"', b'"t"'))
     shell = Shell()
     assert run(shell, "import", tmp_path / "file") is ExitCode.REFUSED
-    assert "line 2: collections need cluster version (level) 2" in (error := capsys.readouterr().err)
+    assert "line 2: collections and Redis databases need cluster version (level) 2" in (
+        error := capsys.readouterr().err
+    )
     assert error.endswith("--from-line 2\n")
     assert stored(shell) == {b"s": b"v"}
 

@@ -125,11 +125,29 @@ def test_what_is_no_pair(shape: Shape, text: str, line: int, why: str) -> None:
 @pytest.mark.long
 def test_a_value_that_never_ends_is_refused_before_it_fills_memory() -> None:
     reader = JsonRecords(Shape.OBJECTS)
-    part = b"x" * 100_000
+    part = b'"x",' * 25_000
     read_bytes = 0
     with pytest.raises(Unreadable, match="a value is longer than"):
-        list(reader.feed(b'{"key": "'))
+        list(reader.feed(b'{"key": ['))
         while read_bytes < 10 * LINE_BYTES_MAX:
             read_bytes += len(part)
             list(reader.feed(part))
     assert read_bytes < 3 * LINE_BYTES_MAX
+
+
+@pytest.mark.parametrize("ends", [True, False])
+def test_a_huge_string_is_passed_over_without_filling_memory(ends: bool) -> None:
+    reader = JsonRecords(Shape.OBJECTS)
+    records = list(reader.feed(b'{"value": "\\'))
+    for _ in range(400):  # each part begins within an escape
+        records += reader.feed(b'"' + b"x" * 100_000 + b"\\")
+        assert len(reader._text) < 3 * LINE_BYTES_MAX
+    if not ends:
+        with pytest.raises(Unreadable, match="Unterminated string"):
+            list(reader.end())
+        return
+    records += [*reader.feed(b'n", "key": "big"}\n{"key": "next", "value": "v"}\n'), *reader.end()]
+    assert [(each.key, each.line, each.oversize()) for each in records] == [
+        (b"big", 1, "the value is larger than 1,048,576 bytes"),
+        (b"next", 2, ""),
+    ]

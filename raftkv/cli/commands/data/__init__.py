@@ -16,6 +16,6 @@ transaction  Begin, Commit, Abort, Txn
 locks        Lock, Elect and Keep, and locks_listing for Locks; locks_table has their entries
 watch        Watch, with watch_program (COMMAND) and watch_state (--state); watch_table has its entry
 importing    Import; bulk_writes counts its keys and lines, and rebuilds collections
-sources      opens the file of an Import
+sources      opens the source of an Import; from_redis/ reads a Redis server
 exporting    Export
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from raftkv.cli.files.records import Part, Record
@@ -32,6 +33,8 @@ class BulkWrites(BatchWriter[Record]):
         self._skipped = lines
         self._refused: dict[int, Record] = {}
         """Maps the `id` of a failed batch's first record to the record that was refused."""
+        self._was_new: dict[bytes, bool] = {}
+        """How each collection of several parts was counted, in case it is withdrawn."""
 
     @property
     def lines(self) -> int:
@@ -86,14 +89,23 @@ class BulkWrites(BatchWriter[Record]):
         new = len(set(keys) - existing)
         self.new += new
         self.replaced += len(keys) - new
+        for record in chain.from_iterable(parts.values()):
+            if record.value is None:
+                was_new = self._was_new.pop(record.key, True)
+                self.new, self.replaced = self.new - was_new, self.replaced - (not was_new)
+            elif record.part is not None and not record.part.offset and record.part.end < record.part.length:
+                self._was_new[record.key] = record.key not in existing
 
     async def _store_part(self, record: Record, part: Part) -> None:
         """Add the elements. The first part atomically replaces the key, so a repeated import duplicates nothing."""
+        if record.value is None:
+            await self.collections.operate(record.key, [[op.DELETE]])
+            return
         operations = ([] if part.offset else [[op.DELETE]]) + operations_adding(part.kind, part.chunk)
         if (ttl_s := _ttl_s(record)) is not None:  # with every part: the key may have expired since the last one
             operations.append([op.EXPIRE, min(round(ttl_s * 1000), NUMBER_MAX)])
         try:
-            replies = await self.collections.operate(record.key, operations)
+            replies = await self.collections.operate(record.key, operations) if operations else []
         except TooLarge:
             half = len(part.elements) // 2
             if not half:

@@ -90,6 +90,8 @@ async def _load(session: Session, call: Call) -> SortedSource:
     prefix, prunes = call.options.get("prefix", b""), call.options.get("prune")
     if prunes and not prefix:
         raise UsageError("Import --prune needs a --prefix that is not empty")
+    if prunes and call.options.get("skip_refused"):
+        raise UsageError("Import takes --prune or --skip-refused, not both: --prune would delete the skipped keys")
     if "from_line" in call.options:
         raise UsageError("Import takes --from-line only without --atomic and --prune, which need the whole source")
     if prunes and not prefix.endswith(DELIMITERS):

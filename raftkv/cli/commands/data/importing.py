@@ -1,4 +1,4 @@
-"""`Import` bulk-loads key-value pairs from a file or a directory.
+"""`Import` bulk-loads key-value pairs from a file, a directory or a Redis server.
 
 Nothing is stored until the start of the file has been parsed successfully. An import stops at the first line that can't
 be read or written, and reports how many leading lines are stored. The user can resume after those lines, or start over,
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import (
@@ -22,26 +23,27 @@ from raftkv.cli.command_table import (
     parse_count,
 )
 from raftkv.cli.commands.data.bulk_writes import BulkWrites
-from raftkv.cli.commands.data.sources import FILE_OPTIONS, Source, Unsupported, opened, to_store, unreadable
+from raftkv.cli.commands.data.sources import FILE_OPTIONS, opened, to_store, unreadable
 from raftkv.cli.commands.progress import Show, progress
 from raftkv.cli.denials import for_command
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.files.json_collections import summary_of
-from raftkv.cli.files.records import Misread, Record, Unreadable
-from raftkv.cli.files.remarks import Remarks
+from raftkv.cli.files.records import Misread, Record, Unreadable, Unsupported
+from raftkv.cli.files.remarks import Refused, Remarks
 from raftkv.cli.output.differences import DIFFERENCES_OR_OK
 from raftkv.cli.output.forms import PAIRS
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Pairs, Result, count
 
 if TYPE_CHECKING:
+    from raftkv.cli.commands.data.sources import Source
     from raftkv.cli.session import Session
 
 DRY_RUN_PAIRS = 10
 """--dry-run prints this many pairs."""
 PAUSE_S = 0.01
 """If the input stalls for this long, the buffered records are sent without waiting for more."""
-NEEDS_UPGRADE = "collections need cluster version (level) 2: run `raftkv-ctl Upgrade` first"
+NEEDS_UPGRADE = "collections and Redis databases need cluster version (level) 2: run `raftkv-ctl Upgrade` first"
 
 
 class Import:
@@ -56,6 +58,7 @@ class Import:
         self._from_line = call.options.get("from_line", 1)
         self._show = show
         self._call = call
+        self._is_upgraded = False
 
     async def run(self) -> None:
         """Store the pairs of the file, which is open.
@@ -66,13 +69,15 @@ class Import:
         try:
             while (records := await self._next_records()) is not None:
                 for record in to_store(records, self.remarks, self._call, self._call.options.get("prefix", b"")):
-                    if record.part is not None and not await self.writes.collections.are_supported():
+                    if (record.part or record.database_bytes) and not self._is_upgraded:
+                        self._is_upgraded = await self.writes.collections.are_supported()
+                    if (record.part or record.database_bytes) and not self._is_upgraded:
                         raise Unsupported(NEEDS_UPGRADE, record.line)
                     self.has_begun = True
                     await self.writes.add(record, record.key, record.size_bytes)
                 self.writes.settle()
                 if self.writes.last is not None:
-                    self._show(self._file.position_of(self.writes.last), count(self.pairs, "pair"))
+                    _report(self._show, self._file, self.writes.last, self.pairs)
             await self.writes.finish()
             if self._file.line < self._from_line - 1:
                 raise UsageError(f"--from-line {self._from_line}: the file has only {count(self._file.line, 'line')}")
@@ -130,7 +135,16 @@ async def import_file(session: Session, call: Call) -> Result:
             except Exception as error:
                 raise _failure(session, call, run, error) from None
     note(f"{session.settings.program}: {call}: {_summary(run)}")
-    return Done({"pairs": run.pairs, "lines": writes.lines, "new": writes.new, "replaced": writes.replaced})
+    fields = {"pairs": run.pairs, "lines": writes.lines, "new": writes.new, "replaced": writes.replaced}
+    if call.options.get("skip_refused"):
+        fields |= {"refused": remarks.refused, "incomplete": remarks.incomplete}
+    return Done(fields)
+
+
+def _report(show: Show, file: Source, record: Record, pairs: int) -> None:
+    part = record.part
+    within = f"; element {part.end:,} of {part.length:,}" if part is not None and part.end < part.length else ""
+    show(file.position_of(record), count(pairs, "pair") + within)
 
 
 async def _preview_pruning(session: Session, call: Call) -> Result:
@@ -142,23 +156,30 @@ async def _preview_pruning(session: Session, call: Call) -> Result:
 async def _first_pairs(session: Session, call: Call) -> AsyncIterator[tuple[bytes, bytes]]:
     """Yield the first pairs of the file, and read all others. Then report their number."""
     number = 0
-    async with opened(session, call, call.words[0]) as (file, remarks):
+    async with opened(session, call, call.words[0]) as (file, remarks), AsyncExitStack() as stack:
+        show: Show | None = None
         try:
             while (records := await file.more()) is not None:
+                record = None
                 for record in to_store(records, remarks, call, call.options.get("prefix", b"")):
-                    assert record.value is not None
-                    number += not record.is_continuation
-                    if number <= DRY_RUN_PAIRS and not record.is_continuation:
+                    number += -1 if record.value is None else not record.is_continuation
+                    if number <= DRY_RUN_PAIRS and record.value is not None and not record.is_continuation:
                         yield record.key, record.value if record.part is None else summary_of(record.part).encode()
+                if number > DRY_RUN_PAIRS + 1 and record is not None:  # nothing more is printed
+                    show = show or stack.enter_context(progress(str(call), file.size_bytes, counted=False))
+                    _report(show, file, record, number)
         except (Unreadable, OSError) as error:
             raise unreadable(call, error, f"there are {count(number, 'pair')} before it") from None
-    note(f"{session.settings.program}: {call}: {count(number, 'pair')}; nothing was stored")
+    summary = "; ".join([count(number, "pair"), *_skipped(remarks)])
+    note(f"{session.settings.program}: {call}: {summary}; nothing was stored")
 
 
 def _failure(session: Session, call: Call, run: Import, error: Exception) -> LocalFailure:
     """Return the error that says at which line the import ended, why, and how to continue it."""
     if isinstance(error, Misread):
         return unreadable(call, error, "earlier lines were stored as tsv and may be wrong: check them, and start again")
+    if isinstance(error, Refused) and run.has_begun and not (run.is_resumable and run.writes.lines):
+        return unreadable(call, error, f"{count(run.pairs, 'pair')} stored")
     if isinstance(error, Unreadable | OSError):
         return unreadable(call, error, _resume_advice(run))
     text = describe(for_command(call, error), controllers=session.settings.controllers)
@@ -172,11 +193,9 @@ def _resume_advice(run: Import) -> str:
     """
     if not run.has_begun:
         return "nothing was stored"
-    if not run.is_resumable:
-        return "some keys may be stored; it is safe to run the same command again"
     lines = run.writes.lines
-    if lines == 0:
-        return "no line is known to be stored: start again"
+    if not run.is_resumable or lines == 0:
+        return "some keys may be stored; it is safe to run the same command again"
     return (
         f"lines up to {lines} are stored, later ones may be; to resume, run the same command with --from-line "
         f"{lines + 1}"
@@ -185,19 +204,24 @@ def _resume_advice(run: Import) -> str:
 
 def _summary(run: Import) -> str:
     """Summarise how many pairs an import has stored and skipped."""
-    parts = [f"{count(run.pairs, 'pair')} stored: {run.writes.new} new, {run.writes.replaced} replaced"]
-    if run.remarks.absent:
-        parts.append(f"{run.remarks.absent} skipped (no value)")
-    if run.remarks.expired:
-        parts.append(f"{run.remarks.expired} skipped (expired)")
-    if run.remarks.blank:
-        parts.append(f"{run.remarks.blank} skipped (blank key)")
-    return "; ".join(parts)
+    stored = f"{count(run.pairs, 'pair')} stored: {run.writes.new} new, {run.writes.replaced} replaced"
+    return "; ".join([stored, *_skipped(run.remarks)])
+
+
+def _skipped(remarks: Remarks) -> list[str]:
+    numbers = {
+        "skipped (no value)": remarks.absent,
+        "skipped (expired)": remarks.expired,
+        "skipped (blank key)": remarks.blank,
+        "skipped (refused)": remarks.refused,
+        "incomplete": remarks.incomplete,
+    }
+    return [f"{number} {what}" for what, number in numbers.items() if number]
 
 
 IMPORT: Command = Command(
     "Import",
-    "load keys from a file, a directory or - (stdin)",
+    "load keys from a file, directory, Redis or - (stdin)",
     import_file,
     (Argument("PATH", completes="files"),),
     (
@@ -218,7 +242,8 @@ IMPORT: Command = Command(
         Option(("--yes",), "skip the confirmation prompt of --prune", variable=False),
         Option(
             ("--dry-run",),
-            "store nothing; print the first pairs and their count, or with --atomic or --prune the differences",
+            "store nothing; list the refused keys, and print the first pairs, or with --atomic or --prune the "
+            "differences",
             variable=False,
             forms=PAIRS,
         ),
@@ -238,6 +263,9 @@ IMPORT: Command = Command(
     "Import reports the detected format, refuses an ambiguous file, and reports each skipped record with its line\n"
     "number. Nested names in TOML and YAML are joined by /, and values stay as they were typed.\n"
     "In a directory, each file's relative path is a key, and its content the value; .git is skipped.\n"
+    "PATH may be redis://[USER:PASSWORD@]HOST:PORT[/DB] or rediss://…, a Redis or Valkey server or cluster, whose\n"
+    "keys are copied with their types, TTLs and databases. The password can also be in REDISCLI_AUTH. This is not\n"
+    "replication: stop the writers first. See `raftkv manual moving-in`.\n"
     "Existing keys are overwritten, in file order. If Import stops early, it prints how to resume. Importing a line\n"
     "again is safe unless another client has written that key since.",
     (
@@ -247,6 +275,7 @@ IMPORT: Command = Command(
         "Import dump.jsonl.gz --dry-run",
         "Import conf/ --prefix app/",
         "Import settings.yaml --format yaml --prefix app/",
+        "Import redis://localhost:6379 --dry-run",
         "Import -",
     ),
     writes=True,

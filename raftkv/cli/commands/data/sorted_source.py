@@ -23,9 +23,8 @@ from raftkv.cli.output.printers import note
 from raftkv.cli.words import show_word
 from raftkv.client.batches import BATCH_BYTES
 from raftkv.client.ranges.comparing import Match, Side, is_equal, matches
-from raftkv.client.values import Collection, ExpiringValue, Value, as_key, as_value
-from raftkv.machines.collections.operations import STREAM
-from raftkv.protocol.errors import TooLarge
+from raftkv.client.values import Collection, ExpiringValue, Value
+from raftkv.machines.collections.operations import HASH, SET, STREAM
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -62,6 +61,7 @@ class SortedSource:
         self._call = call
         self._are_all_doubled = bool(prefix) and not call.options.get("strip_prefix")
         self._chunks: list[list[object]] = []
+        self._scanned: set[bytes] = set()
         self._database = sqlite3.connect("")
         self._database.executescript(
             f"PRAGMA journal_mode = OFF; PRAGMA cache_size = -{CACHE_KIB};"
@@ -93,20 +93,25 @@ class SortedSource:
 
     def _rows(self, records: Iterator[Record]) -> Iterator[_Row]:
         for record in records:
-            assert record.value is not None
+            if record.value is None:
+                continue
+            if not record.key.startswith(self.prefix):
+                raise Unreadable(f"{record.place}: a prefix can be compared only in database 0: add /0 to the URL")
             if record.remark == NO_NEWLINE and self._call.options.get("prune"):
                 raise Unreadable("the file may be truncated: if it is complete, end it with a newline", record.line)
             self._are_all_doubled &= record.key.startswith(self.prefix, len(self.prefix))
-            try:
-                key, value, part = as_key(record.key), as_value(record.value), record.part
-            except TooLarge as error:
-                raise LocalFailure(f"{self._call}: key {show_word(record.key)}: {error}; nothing was changed") from None
+            key, value, part = record.key, record.value, record.part
             if part is None:
                 yield _Row(key, value, record.expires_ms, 0)
                 continue
             if not part.offset:
-                self._chunks = []
-            self._chunks.append(part.chunk)
+                self._chunks, self._scanned = [], set()
+            if part.kind in (HASH, SET) and not record.line:  # a scan of Redis may repeat elements
+                new = {element[0]: element for element in part.elements if element[0] not in self._scanned}
+                self._scanned.update(new)
+                self._chunks.append(part._replace(elements=list(new.values())).chunk)
+            else:
+                self._chunks.append(part.chunk)
             if part.end == part.length:
                 if part.kind == STREAM and part.last_id is None and part.elements:
                     last_id, _ = part.elements[-1]

@@ -1,13 +1,15 @@
-"""Opens the file or directory that a command reads its pairs from, and defines the options that say how to read it."""
+"""Opens the file, directory or Redis that a command reads its pairs from, and defines the options for reading it."""
 
 from __future__ import annotations
 
 import os
+import re
 import stat
 import sys
-from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, closing
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, closing
 from functools import partial
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import (
@@ -22,56 +24,89 @@ from raftkv.cli.files.documents import form_named
 from raftkv.cli.files.encodings import check_encoding
 from raftkv.cli.files.pair_file import PairFile
 from raftkv.cli.files.recognition import FORMATS, Stated
-from raftkv.cli.files.records import Record, Unreadable
-from raftkv.cli.files.remarks import Remarks
+from raftkv.cli.files.records import Record, Unavailable, Unreadable, Unsupported
+from raftkv.cli.files.remarks import OnRefusal, Refused, Remarks
 from raftkv.cli.files.tables import SEPARATORS
 from raftkv.cli.output.printers import note
+from raftkv.cli.output.results import count
 from raftkv.cli.words import show_word
 
 if TYPE_CHECKING:
+    from raftkv.cli.commands.data.from_redis.source import RedisSource
     from raftkv.cli.session import Session
+
+    Source = PairFile | Directory | RedisSource
 
 STDIN = 0
 PATH_MAX = 4096
-
-Source = PairFile | Directory
-
-
-class Unsupported(Unreadable):
-    """A line has a collection, which the cluster version doesn't allow."""
+_REDIS_URL = re.compile(rb"(redis|valkey)s?://", re.IGNORECASE)
 
 
 @asynccontextmanager
 async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tuple[Source, Remarks]]:
-    """Open the file or directory, and tell the user how it is read. Raises LocalFailure if it is refused."""
+    """Open the source, and tell the user how it is read. Raises LocalFailure if it is refused.
+
+    A dry run lists all refused keys, and fails at the end of the block if the command would have stopped at one.
+    """
 
     def tell(text: str) -> None:
         note(f"{session.settings.program}: {_subject(call)}: {text}")
 
-    with ExitStack() as stack:
-        descriptor = _open(session, call.command.name, name)
-        if descriptor != STDIN:
-            stack.callback(os.close, descriptor)
-        file = stack.enter_context(closing(_source(call, name, descriptor)))
+    options, outcome = call.options, f"nothing was {'stored' if call.command.writes else 'compared'}"
+    on_refusal = (
+        OnRefusal.SKIP if options.get("skip_refused") else OnRefusal.LIST if options.get("dry_run") else OnRefusal.STOP
+    )
+    async with AsyncExitStack() as stack:
+        file: Source
+        if _REDIS_URL.match(name):
+            file = await stack.enter_async_context(aclosing(_redis(session, call, name, tell)))
+        else:
+            descriptor = _open(session, call.command.name, name)
+            if descriptor != STDIN:
+                stack.callback(os.close, descriptor)
+            file = stack.enter_context(closing(_source(call, name, descriptor)))
         try:
             await file.open()
         except (Unreadable, OSError) as error:
-            raise unreadable(call, error, f"nothing was {'stored' if call.command.writes else 'compared'}") from None
+            raise unreadable(call, error, outcome) from None
+        first = next(
+            (Refused(each, why, True) for each in file.known if (why := each.refusal or each.oversize())), None
+        )
+        if first is not None and on_refusal is OnRefusal.STOP:
+            raise unreadable(call, first, outcome)
         tell(file.how)
-        is_id = call.options.get("key", "") not in ("", "key")  # the "key" of an export may be empty
-        yield file, stack.enter_context(closing(Remarks(tell, skips_blank_keys=is_id)))
+        is_id = options.get("key", "") not in ("", "key")  # the "key" of an export may be empty
+        remarks = stack.enter_context(closing(Remarks(tell, skips_blank_keys=is_id, on_refusal=on_refusal)))
+        remarks.checks_keys = isinstance(file, PairFile | Directory)
+        yield file, remarks
+    if on_refusal is OnRefusal.LIST and (first := first or remarks.first_refused):
+        refused = count(remarks.refused + remarks.incomplete, "key")
+        advice = "" if options.get("prune") else "; --skip-refused imports the rest"
+        raise LocalFailure(f"{_subject(call)}: {refused} would be refused{advice}; {outcome}", _exit_code(first))
 
 
-def _source(call: Call, name: bytes, descriptor: int) -> Source:
+def _redis(session: Session, call: Call, url: bytes, tell: Callable[[str], None]) -> RedisSource:
+    _refuse_file_options(call, "Redis' keys are copied unchanged")
+    if find_spec("redis") is None:
+        raise LocalFailure(f"{_subject(call)}: this needs the package redis; install `raftkv[redis]`")
+    from raftkv.cli.commands.data.from_redis.source import RedisSource
+
+    return RedisSource(os.fsdecode(url), session.timeout_s(call.options), tell)
+
+
+def _refuse_file_options(call: Call, reason: str) -> None:
+    if _stated(call) != Stated() or "from_line" in call.options:
+        raise UsageError(
+            f"{_subject(call)}: {reason}, so --format, --from-line and the other options for files don't apply"
+        )
+
+
+def _source(call: Call, name: bytes, descriptor: int) -> PairFile | Directory:
     options = call.options
     if name == b"-" or not stat.S_ISDIR(os.fstat(descriptor).st_mode):
         is_strict = bool(options.get("prune"))  # a misread file would delete every key
         return PairFile(descriptor, _stated(call), options.get("from_line", 1), form_named(name), is_strict=is_strict)
-    if _stated(call) != Stated() or "from_line" in options:
-        raise UsageError(
-            f"{_subject(call)}: a directory's files are read unchanged, so --format, --from-line and the other options "
-            "for files don't apply"
-        )
+    _refuse_file_options(call, "a directory's files are read unchanged")
     return Directory(name)
 
 
@@ -114,28 +149,46 @@ def _open(session: Session, command: str, name: bytes) -> int:
         return os.open(os.fsdecode(name), os.O_RDONLY | os.O_CLOEXEC)
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
-        raise UsageError(
-            f"{command}: can't read {show_word(name, PATH_MAX)}: {reason}; use - for standard input"
-        ) from None
+        is_address = re.search(rb"://|:[0-9]+\Z", name)
+        advice = "a Redis server is written as redis://HOST:PORT" if is_address else "use - for standard input"
+        raise UsageError(f"{command}: can't read {show_word(name, PATH_MAX)}: {reason}; {advice}") from None
 
 
 def to_store(records: Iterator[Record], remarks: Remarks, call: Call, prefix: bytes) -> Iterator[Record]:
     """Yield the records that are not skipped, with `prefix` in place of the --strip-prefix. Raises Unreadable."""
     stripped = call.options.get("strip_prefix", b"")
-    if not prefix and not stripped:
-        yield from filter(remarks.admit, records)
-        return
     for record in filter(remarks.admit, records):
-        if not record.key.startswith(stripped):
-            raise Unreadable(f"the key {show_word(record.key, 200)} lacks the --strip-prefix", record.line)
-        yield record._replace(key=prefix + record.key[len(stripped) :], size_bytes=len(prefix) + record.size_bytes)
+        if prefix or stripped:
+            at = record.database_bytes
+            if not record.key.startswith(stripped, at):
+                raise Unreadable(f"the key {show_word(record.key[at:], 200)} lacks the --strip-prefix", record.line)
+            key = record.key[:at] + prefix + record.key[at + len(stripped) :]
+            record = record._replace(key=key, size_bytes=len(prefix) + record.size_bytes)
+        if (storable := remarks.storable(record)) is not None:
+            yield storable
 
 
 def unreadable(call: Call, error: Unreadable | OSError, rest: str) -> LocalFailure:
     if isinstance(error, OSError):
         return LocalFailure(f"{_subject(call)}: can't read the file: {error.strerror}; {rest}")
     where = f"{_subject(call)}: line {error.line}" if error.line else _subject(call)
-    return LocalFailure(f"{where}: {error}; {rest}", ExitCode.REFUSED if type(error) is Unsupported else ExitCode.USAGE)
+    if isinstance(error, Refused):
+        rest += f"; {_skipping(call)}"
+    return LocalFailure(f"{where}: {error}; {rest}", _exit_code(error))
+
+
+def _skipping(call: Call) -> str:
+    if not call.command.writes:
+        return "--skip-refused skips such keys"
+    return "--dry-run lists all such keys" + ("" if call.options.get("prune") else ", and --skip-refused skips them")
+
+
+def _exit_code(error: Unreadable) -> ExitCode:
+    if isinstance(error, Refused) and error.is_malformed:
+        return ExitCode.USAGE
+    if isinstance(error, Unavailable):
+        return ExitCode.UNAVAILABLE
+    return ExitCode.REFUSED if isinstance(error, Unsupported) else ExitCode.USAGE
 
 
 def _subject(call: Call) -> str:
@@ -195,5 +248,6 @@ FILE_OPTIONS = (
         variable=False,
         if_empty="removes nothing from the keys",
     ),
+    Option(("--skip-refused",), "list and skip the keys that are too large or unsupported", variable=False),
 )
 """The options that say how a source is read."""

@@ -129,7 +129,7 @@ REFUSALS = [
     ("env", "A=1\nB='open\nC=2\n", "line 2: expected NAME=VALUE"),
     ("env", "A='x'y\n", "line 1: expected NAME=VALUE"),
     ("env", "A+=1\n", "line 1: a name may contain only"),
-    ("env", "A=1\nB=" + "x" * (VALUE_BYTES_MAX + 1), "line 2: the value of B is larger than"),
+    ("env", "A=1\nB=" + "x" * (VALUE_BYTES_MAX + 1), "line 2: key B: the value is larger than"),
     ("env", "#" * (DOCUMENT_BYTES_MAX + 1), "env files are limited to 4 MiB"),
     ("toml", "```toml\na = 1\n```\n", "remove the ``` lines"),
     ("yaml", "a:\n\xa0\xa0b: 1\n", "line 2 contains a no-break space"),

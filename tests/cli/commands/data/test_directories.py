@@ -67,7 +67,7 @@ def test_a_kubernetes_volume_gives_each_key_once() -> None:
         ({"y/l": "../z", "z/l": "../y"}, "y/l/l: the symbolic link loops"),
         ({"../conf-secret": b"s", "z": "../conf-secret"}, "z: the symbolic link leads out"),
         ({".git/config": b"s", "z": ".git/config"}, "z: the symbolic link leads out"),
-        ({"z": b"x" * (VALUE_BYTES_MAX + 1)}, "z: the file has 1,048,577 bytes"),
+        ({"z": b"x" * (VALUE_BYTES_MAX + 1)}, "key z: the file is larger than 1,048,576 bytes (it has 1,048,577)"),
         ({"z/" * 70 + "z": b""}, "nested more than 64 levels"),
         (
             {"d30/f": b"", **{f"d{n}/{name}": f"../d{n + 1}" for n in range(30) for name in "xy"}},

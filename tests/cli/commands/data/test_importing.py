@@ -174,7 +174,7 @@ def test_an_import_can_be_resumed_after_a_failed_write(
     path = file_of(tmp_path, b"".join(b"k%d\t%d\n" % (n, n) for n in range(5000)))
     assert run(shell, "import", path) is code
     said = capsys.readouterr().err
-    assert f"line 2501: {error}" in said
+    assert f"line 2501: key k2500: {error}" in said
     lines = int(said.split("lines up to ")[1].split()[0])
     assert 500 < lines <= 2500
     assert said.endswith(
@@ -324,7 +324,7 @@ def test_a_failed_write_stops_the_import_while_the_pipe_is_idle(
     monkeypatch.setattr(sources, "STDIN", read_end)
     os.write(write_end, b"a\t1\nb\t2\n")
     assert run(shell, "import", "-") is ExitCode.REFUSED
-    assert "line 2: the server is busy: queue; try again later; lines up to 1 are stored" in capsys.readouterr().err
+    assert "line 2: key b: the server is busy: queue; try again later; lines up to 1 are" in capsys.readouterr().err
     os.close(write_end)
     os.close(read_end)
 

@@ -1,0 +1,135 @@
+"""A pipelined connection to one Redis server. It never reconnects midway, because a restart invalidates cursors."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from hiredis import pack_command
+from redis import exceptions
+from redis.asyncio import Connection, SSLConnection
+
+from raftkv.cli.files.records import Unavailable, Unreadable, Unsupported
+from raftkv.protocol.addresses import format_address
+
+Command = tuple[Any, ...]
+
+TLS_PARAMETERS = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_check_hostname")
+"""The URL parameters of `rediss://`, with the names that redis-py gives them."""
+PERMISSIONS = "~* +@read +select +info +cluster|slots"
+CHANGING = "stop all writers, and any resharding"
+
+
+class MayFail(tuple[Any, ...]):
+    """A command that a server may lack, or that a provider may have disabled."""
+
+
+class Url(NamedTuple):
+    """`database` is None for all databases, and `tls` is None without TLS."""
+
+    host: str
+    port: int
+    database: int | None
+    user: str | None
+    password: str | None
+    tls: dict[str, Any] | None
+
+
+def parse_url(text: str) -> Url:
+    """Raise Unreadable for what redis-py's own parser would ignore, such as a mistyped database."""
+    try:
+        parts = urlsplit(text)
+        host, port = parts.hostname, 6379 if parts.port is None else parts.port
+        if not host or parts.fragment or "@" in parts.query or not re.fullmatch(r"(/[0-9]{0,9})?/?", parts.path):
+            raise ValueError
+        host.encode("idna"), text.encode()
+    except ValueError:
+        raise Unreadable(
+            "expected redis://[USER:PASSWORD@]HOST[:PORT][/DB]; percent-encode the password, or set REDISCLI_AUTH"
+        ) from None
+    is_tls = parts.scheme.endswith(("rediss", "valkeys"))
+    tls: dict[str, Any] = dict(parse_qsl(parts.query, keep_blank_values=True))
+    if not tls.keys() <= set(TLS_PARAMETERS if is_tls else ()):
+        raise Unreadable(f"only rediss:// takes parameters, and only these: {', '.join(TLS_PARAMETERS)}")
+    check = tls.pop("ssl_check_hostname", "true").lower()
+    if check not in ("true", "false"):
+        raise Unreadable("ssl_check_hostname must be true or false")
+    for name, path in tls.items():
+        if not os.access(path.replace("\0", "?"), os.R_OK):
+            raise Unreadable(f"{name}: can't read {path}")
+    tls["ssl_check_hostname"] = check == "true"
+    user, password = unquote(parts.username or ""), unquote(parts.password or "") or os.environ.get("REDISCLI_AUTH")
+    if parts.password is None and not password:  # as in redis-cli, a single word is the password
+        user, password = "", user
+    database = parts.path.strip("/")
+    return Url(host, port, int(database) if database else None, user or None, password or None, tls if is_tls else None)
+
+
+class Server:
+    """Connects at the first request, and again after `close`."""
+
+    def __init__(self, url: Url, timeout_s: float) -> None:
+        self.address = format_address(url.host, url.port)
+        self._timeout_s = timeout_s
+        self._is_tls = url.tls is not None
+        self._connection = (SSLConnection if self._is_tls else Connection)(
+            host=url.host,
+            port=url.port,
+            username=url.user,
+            password=url.password,
+            protocol=2,
+            socket_timeout=None,  # `ask` has one timer for a whole pipeline, which is much cheaper
+            socket_connect_timeout=None,
+            encoding_errors="surrogateescape",
+            **url.tls or {},
+        )
+
+    async def close(self) -> None:
+        await self._connection.disconnect(nowait=True)
+
+    async def ask(self, commands: Sequence[Command]) -> list[Any]:
+        """Return the replies; None for a key that has vanished, and for a `MayFail` command that fails."""
+        replies: list[Any] = []
+        read = self._connection.read_response
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                if commands:
+                    await self._connection.send_packed_command(b"".join(map(pack_command, commands)))
+                for command in commands:
+                    try:
+                        replies.append(await read())
+                    except exceptions.ResponseError as error:
+                        if type(command) is not MayFail and "no such key" not in str(error):
+                            raise
+                        replies.append(None)
+        except TimeoutError:
+            advice = "check the address, or raise --timeout" + ("" if self._is_tls else "; for TLS, use rediss://")
+            raise Unavailable(f"{self.address} didn't answer within {self._timeout_s:g} s: {advice}") from None
+        except (exceptions.RedisError, OSError) as error:
+            raise self._failure(error) from None
+        return replies
+
+    async def info(self) -> dict[str, str]:
+        (text,) = await self.ask([(b"INFO",)])
+        lines = text.decode(errors="replace").splitlines() if type(text) is bytes else ()
+        return {name: value for name, _, value in (line.partition(":") for line in lines)}
+
+    def _failure(self, error: Exception) -> Unreadable:
+        text = f"{self.address}: {str(error).rstrip('.')}"
+        if isinstance(error, exceptions.AuthenticationError):
+            return Unsupported(f"{text}; the URL or REDISCLI_AUTH must have the password that the server expects")
+        if isinstance(error, exceptions.NoPermissionError):
+            return Unsupported(f"{text}; the Redis user needs {PERMISSIONS}")
+        if isinstance(error, exceptions.AskError | exceptions.TryAgainError) or "WRONGTYPE" in text:
+            return Unsupported(f"a key on {self.address} has changed or moved while it was read: {CHANGING}")
+        if isinstance(error, exceptions.ResponseError):
+            return Unsupported(text)
+        if "CERTIFICATE_VERIFY_FAILED" in text:
+            return Unsupported(f"{text}; name the server's authority as in rediss://HOST:PORT?ssl_ca_certs=FILE")
+        if not self._connection.is_connected and "connecting to" not in text:
+            text += "; check whether it needs " + ("a client certificate" if self._is_tls else "TLS (rediss://)")
+        return Unavailable(text)
