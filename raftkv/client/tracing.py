@@ -5,6 +5,7 @@ This module is imported only if `is_tracing()`. A span never has a value, nor an
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,6 +25,8 @@ SCHEMA_URL = "https://opentelemetry.io/schemas/1.33.0"
 
 _INSIDE_CALL = context.create_key("inside a raftkv call")
 """Set while a traced call runs. The calls that implement it, and its background tasks, get no spans of their own."""
+_SKIPPING_KEYS = (_INSIDE_CALL, "suppress_instrumentation", getattr(context, "_SUPPRESS_INSTRUMENTATION_KEY", ""))
+"""The SDK sets the private key around its exporters. `suppress_instrumentation()` sets the plain name as well."""
 
 
 class Client(Protocol):
@@ -38,11 +41,17 @@ def _tracer(provider: trace.TracerProvider) -> trace.Tracer:
     return provider.get_tracer("raftkv", __version__, SCHEMA_URL)
 
 
+def _is_disabled() -> bool:
+    """Whether the environment turns our spans off. The variables are parsed as OpenTelemetry parses them."""
+    names = {name.strip() for name in os.environ.get("OTEL_PYTHON_DISABLED_INSTRUMENTATIONS", "").split(",")}
+    return "raftkv" in names or "*" in names or os.environ.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"
+
+
 def start(
     client: Client, name: str, key: bytes | None = None, keys: int = 0, parent: Span | None = None
 ) -> Span | None:
-    """Start a call's span; None inside another call. `key` may be a prefix, and `keys` is the size of a batch."""
-    if context.get_value(_INSIDE_CALL):
+    """Start a call's span; None inside another call or if turned off. `key` may be a prefix, `keys` a batch's size."""
+    if any(map(context.get_value, _SKIPPING_KEYS)) or _is_disabled():
         return None
     host, port = split_address(client.addresses[0])
     attributes: dict[str, str | int] = {

@@ -2,10 +2,10 @@
 
 import asyncio
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
-from opentelemetry import trace
+from opentelemetry import context, trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -180,3 +180,81 @@ def test_an_abandoned_scan_ends_without_an_error(blocking, spans):
     for _ in blocking.scan():
         break
     assert spans.tree() == "put_many scan"
+
+
+@contextmanager
+def suppressed(key=context._SUPPRESS_INSTRUMENTATION_KEY):
+    """What `suppress_instrumentation()` of the package opentelemetry-instrumentation does, for one of its two keys."""
+    token = context.attach(context.set_value(key, True))
+    try:
+        yield
+    finally:
+        context.detach(token)
+
+
+def make_every_kind_of_call():
+    async def asynchronously():
+        async with raftkv.connect_async(timeout_s=HANG_S) as kv, kv.watch("k"), kv.lock("lock", ttl_s=3600):
+            await kv.run_transaction(lambda txn: txn.incr("k"))
+            assert [pair async for pair in kv.scan("k")]
+
+    with raftkv.connect(timeout_s=HANG_S) as kv, kv.watch("k"), kv.lock("lock", ttl_s=3600):
+        kv.put("k", "1")
+        kv.get("k")
+        kv.run_transaction(lambda txn: txn.incr("k"))
+        assert list(kv.scan("k"))
+    asyncio.run(asynchronously())
+
+
+@pytest.mark.parametrize(
+    "key", [context._SUPPRESS_INSTRUMENTATION_KEY, "suppress_instrumentation"], ids=["private", "plain"]
+)
+def test_suppressed_calls_have_no_spans(raftkv_cluster, spans, key):
+    with application_span("request"):
+        with suppressed(key):
+            make_every_kind_of_call()
+        with raftkv.connect(timeout_s=HANG_S) as kv:
+            kv.count("k")
+    assert spans.tree() == "request(count)"
+
+
+@pytest.mark.usefixtures("path")
+def test_suppression_can_cover_part_of_a_transaction(blocking, spans):
+    with blocking.transaction() as txn:
+        with suppressed():
+            txn.get("a")
+        txn.put("a", "1")
+    with suppressed():
+        txn = blocking.transaction().begin()
+    txn.incr("a")
+    txn.commit()
+    assert spans.tree() == "transaction(commit)"
+
+
+def test_an_exporter_that_writes_to_raftkv_is_not_traced(blocking, spans):
+    class Storing(InMemorySpanExporter):
+        def export(self, spans):
+            blocking.append("exported", f"{spans[0].name} ")
+
+    trace.get_tracer_provider().add_span_processor(SimpleSpanProcessor(Storing()))
+    with application_span("request"):
+        blocking.count("k")
+    assert spans.tree() == "request(count)"
+    assert blocking.get("exported").text == "count request "
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "is_off"),
+    [
+        ("OTEL_PYTHON_DISABLED_INSTRUMENTATIONS", "redis, raftkv ,flask", True),
+        ("OTEL_PYTHON_DISABLED_INSTRUMENTATIONS", "*", True),
+        ("OTEL_PYTHON_DISABLED_INSTRUMENTATIONS", "redis,raftkv2", False),
+        ("OTEL_SDK_DISABLED", " True", True),
+        ("OTEL_SDK_DISABLED", "false", False),
+    ],
+)
+def test_the_environment_turns_spans_off(raftkv_cluster, spans, monkeypatch, variable, value, is_off):
+    monkeypatch.setenv(variable, value)
+    with application_span("request"):
+        make_every_kind_of_call()
+    assert (spans.tree() == "request") == is_off
