@@ -46,8 +46,11 @@ RUN [ "$RAFTKV_COMPILE" = 0 ] || echo "raftkv: compiling the servers to native c
 
 FROM packages AS build
 COPY --from=compiler /dist /dist
-COPY scripts/start-quietly scripts/
+# The manual is added here, to the place that it has in other wheels, so that editing a page compiles nothing.
+COPY . .
 RUN /opt/raftkv/bin/pip install --no-cache-dir --no-deps /dist/*.whl && \
+    manual=$(echo /opt/raftkv/lib/python3*/site-packages/raftkv/cli/manual/files) && \
+    cp -R CHANGELOG.md CONTRIBUTING.md compose deploy docs "$manual" && chmod -R a+rX "$manual" && \
     scripts/start-quietly /opt/raftkv/bin && \
     /opt/raftkv/bin/pip uninstall --yes --quiet setuptools pip
 

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
+from setuptools.command.build_py import build_py
 
 PACKAGES = ("raft", "machines", "machines/collections", "machines/control", "machines/group")
 MODULES = (
@@ -62,6 +63,7 @@ MODULES = (
     "sim/nodes/machine", "sim/process",
 )  # fmt: skip
 """Includes every module that subclasses a compiled class, because an interpreted class can't."""
+MANUAL = ("*.md", "docs/**/*.md", "deploy/systemd/*", "compose/alerts.yml")  # as in raftkv/cli/manual/pages.py
 NEVER_ON_THE_WAY = "raftkv/raft/invariants.py"
 REQUIRED_TO_COMPILE = ["mypy>=2.5,<2.6", "msgspec>=0.23,<0.24"]
 """With the same bounds as in pyproject.toml. Each minor release of mypy changes what type-checks and what code is
@@ -197,6 +199,15 @@ class BuildInParallel(build_ext):
             shutil.copy(self.get_ext_fullpath(first.name), self.get_ext_fullpath(other.name))
 
 
+class BuildWithManual(build_py):
+    def run(self) -> None:
+        super().run()
+        for file in (file for pattern in MANUAL for file in Path().glob(pattern)):
+            copy = Path(self.build_lib, "raftkv/cli/manual/files", file)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(file, copy)
+
+
 def build(*, compiled: bool) -> None:
     shutil.rmtree(BUILD, ignore_errors=True)
     extensions = []
@@ -211,7 +222,8 @@ def build(*, compiled: bool) -> None:
         # The other dependencies aren't installed during the build; `make check` checks against their types.
         flags = ["--config-file=", "--ignore-missing-imports", f"--cache-dir={BUILD}/mypy"]
         extensions = mypycify(flags + paths, opt_level=LEVEL, debug_level="0", multi_file=True, target_dir=BUILD)
-    setup(ext_modules=extensions, cmdclass={"build_ext": BuildInParallel}, options={"build": {"build_base": BUILD}})
+    commands = {"build_ext": BuildInParallel, "build_py": BuildWithManual}
+    setup(ext_modules=extensions, cmdclass=commands, options={"build": {"build_base": BUILD}})
 
 
 if WANTED == "1" and "editable_wheel" in sys.argv:

@@ -23,6 +23,7 @@ ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 CPUS = "raftkv/protocol/runtime/cpus.py"
 SOURCES = ["raftkv/__init__.py", CPUS, "raftkv/raft/__init__.py", "raftkv/raft/core.py", "raftkv/raft/invariants.py"]
+PACKED = sorted([*SOURCES, "raftkv/cli/manual/files/README.md"])
 
 MYPYC = """
 import os, signal, sys
@@ -119,7 +120,7 @@ class Project:
         [wheel] = (self.root / "dist").iterdir()
         with zipfile.ZipFile(wheel) as archive:
             names = sorted(name for name in archive.namelist() if ".dist-info/" not in name)
-        assert wheel.name.endswith("-py3-none-any.whl") == (names == SOURCES)
+        assert wheel.name.endswith("-py3-none-any.whl") == (names == PACKED)
         return names
 
     def build_requirements(self, *pip_options: str, fault: str = "", **variables: str) -> str:
@@ -152,7 +153,7 @@ def test_a_failure_falls_back_with_one_line(project: Project, fault: str) -> Non
     assert done.returncode == 0, done.stderr
     [line] = re.sub(NOTICE, "", done.stderr).splitlines()
     assert line.startswith("raftkv: can't compile (") and FAULTS[fault] in line and "interpreted" in line
-    assert project.packed() == SOURCES
+    assert project.packed() == PACKED
 
 
 @pytest.mark.parametrize("fault", ["broken compiler", "type check", "unloadable"])
@@ -173,6 +174,7 @@ def test_each_unit_is_compiled_with_its_flags(project: Project, fault: str) -> N
         flags[" ".join(names)] = options.split()
     assert ("-fno-tree-pta" in flags.pop("raft___core raft___log")) == (fault != "not gcc")
     assert flags == {"init": ["-O2"], "sim___disk": ["-O0"]}
+    assert set(PACKED) < set(project.packed())
 
 
 @pytest.mark.long
@@ -192,10 +194,10 @@ def test_nothing_of_an_earlier_build_is_packed(project: Project) -> None:
     for directory in ("build/lib", "build/setup/lib"):
         write(project.root / directory / "raftkv/stale.so")
     project.build("type check")
-    assert project.packed() == SOURCES
+    assert project.packed() == PACKED
     write(project.root / "build/setup/lib/raftkv/stale.so")
     assert project.build(RAFTKV_COMPILE="0").stderr == ""
-    assert project.packed() == SOURCES
+    assert project.packed() == PACKED
 
 
 @pytest.mark.release

@@ -29,6 +29,7 @@ Other commands of `raftkv`:
     top/           live monitor
     bench          front end of `raftkv/bench`
     verification   `sim` and `check`, the front ends of `raftkv/sim`
+    manual/        shows and searches the pages of docs/
     completion     shell completion scripts
 
 Helpers: lines (line reader), open_quote (multi-line script commands), config_file (option defaults from the

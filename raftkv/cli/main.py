@@ -93,6 +93,7 @@ _COMMANDS = {  # name: module, its click command, summary; without a module, `ra
     "salvage": ("raftkv.cli.salvage.command", "salvage", "Make a backup from data directories, without a quorum."),
     "bench": ("raftkv.cli.bench", "bench", "Benchmark a running cluster; report throughput and latency."),
     "top": ("raftkv.cli.top.screen", "top", "Monitor leaders, lag, rates, shards, transactions and events."),
+    "manual": ("raftkv.cli.manual.command", "manual", "Read or search the manual; print systemd units and alerts."),
     "completion": ("raftkv.cli.completion", "completion", "Print a shell completion script."),
     "sim": ("raftkv.cli.verification", "sim", "Run the real daemons in a deterministic simulation, once per seed."),
     "check": ("raftkv.cli.verification", "check", "Check a recorded client history for linearizability."),
@@ -110,6 +111,7 @@ _HELP = """A sharded, replicated, linearizable key-value store.
   raftkv-ctl status                       or raftkv ctl status
   raftkv top                              monitor the cluster
   raftkv bench --scenario put --clients 32
+  raftkv manual tutorial                  or raftkv manual, for all pages
   raftkv help local up                    or raftkv local up --help
 """
 
@@ -153,6 +155,8 @@ def _root() -> click.Group:
 
     def read_config() -> None:
         context = click.get_current_context()
+        if context.invoked_subcommand == "manual":
+            return  # the user may need the manual to fix the file
         context.obj = config_file.load(os.environ)
         context.default_map = config_file.click_defaults(context.obj)
 

@@ -138,6 +138,7 @@ def test_words_of_commands(typing: Typing) -> None:
     typing.completes("raftkv-ctl plan jo", "raftkv-ctl plan join")
     typing.completes("raftkv completion ba", "raftkv completion bash")
     typing.completes("raftkv check pai", "raftkv check pairs.tsv")
+    typing.completes("raftkv manual recov", "raftkv manual recovery")
     typing.completes("raftkv salvage fo", "raftkv salvage folder/")
     typing.offers_nothing("raftkv-kv get pai")  # a key, which nobody asks a server for
 

@@ -51,8 +51,9 @@ ASKED_ONCE = {"--wipe", "--chart", "--cleanup", "--version", "--help"}
 
 def test_every_option_of_raftkv_has_a_variable_or_is_asked_of_one_command_only() -> None:
     for row in ROWS.values():
-        if row.path.split()[0] != "raftkv" or row.path.removeprefix("raftkv ") in ("sim", "check", "secure", "salvage"):
-            continue  # those of the tables are tested with them; these four run no cluster
+        program, _, command = row.path.partition(" ")
+        if program != "raftkv" or command in ("sim", "check", "secure", "salvage", "manual"):
+            continue  # those of the tables are tested with them; these five run no cluster
         for option in row.options:
             assert option.variable.startswith("RAFTKV_") or option.names[-1] in ASKED_ONCE, (row.path, option.names)
 

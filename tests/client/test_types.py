@@ -1,4 +1,4 @@
-"""The installed package tells type checkers its types."""
+"""The installed package tells type checkers its types, and has the manual."""
 
 from __future__ import annotations
 
@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.cli.manual.pages import PATHS
+from tests.compiled import FILES, environment_of
+
 ROOT = Path(__file__).parents[2]
 CLIENTS = ROOT / "tests" / "compatibility" / "clients"
 EXAMPLES = [ROOT / "examples" / name for name in ("web_counter.py", "bulk_load.py", "worker.py")]
@@ -20,20 +23,38 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture(scope="module")
 def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """That of a new environment which has nothing but the package, out of its wheel."""
+    """That of a new environment which has nothing but the package, out of the wheel of its source distribution."""
     folder = tmp_path_factory.mktemp("types")
     source, wheels = folder / "source", folder / "wheels"
     source.mkdir()
     shutil.copytree(ROOT / "raftkv", source / "raftkv", ignore=shutil.ignore_patterns("__pycache__"))
-    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, source)
+    for name in (*FILES, "MANIFEST.in", *PATHS.values()):
+        (source / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, source / name)
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
     interpreted = {**os.environ, "RAFTKV_COMPILE": "0"}  # what is compiled has the same types
-    subprocess.run([*pip, "wheel", "--quiet", "--no-deps", "--wheel-dir", wheels, source], env=interpreted, check=True)
+    build_sdist = "from setuptools.build_meta import build_sdist; build_sdist('dist')"
+    subprocess.run([sys.executable, "-c", build_sdist], cwd=source, env=interpreted, check=True)
+    [sdist] = (source / "dist").iterdir()
+    subprocess.run([*pip, "wheel", "--quiet", "--no-deps", "--wheel-dir", wheels, sdist], env=interpreted, check=True)
     venv.create(folder / "environment", symlinks=True)
     python = folder / "environment" / "bin" / "python"
     subprocess.run([*pip, "--python", python, "install", "--quiet", "--no-deps", *wheels.iterdir()], check=True)
     return python
+
+
+def test_every_page_of_the_manual_opens_outside_the_checkout(python: Path, tmp_path: Path) -> None:
+    [packages] = python.parents[1].glob("lib/python*/site-packages")
+    program = """
+import sys
+from raftkv.cli.manual import command, pages
+assert pages.ROOT.is_relative_to(sys.argv[1]), pages.ROOT
+for path in sys.argv[2:]:
+    command.manual.main([path], standalone_mode=False)
+"""
+    command = [sys.executable, "-c", program, packages, *PATHS.values()]  # this Python has the dependencies
+    printed = subprocess.check_output(command, cwd=tmp_path, env={**os.environ, **environment_of(packages)})
+    assert printed == b"".join((ROOT / path).read_bytes() for path in PATHS.values())
 
 
 def mypy(python: Path, program: str, folder: Path, *options: str) -> str:

@@ -10,8 +10,10 @@ from pathlib import Path
 import pexpect
 import pytest
 
+from raftkv.cli.manual.pages import PATHS
 from tests.docker import stack
 from tests.docker.load import Load
+from tests.manual import read
 
 # The first test waits for the images to be built, too.
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(2_000), pytest.mark.usefixtures("cluster")]
@@ -29,6 +31,12 @@ def test_the_image_is_small_and_has_neither_root_nor_a_compiler() -> None:
     assert over_base <= OVER_BASE_BYTES_MAX
     assert stack.out("docker", "exec", "controller-0", "id", "-un") == "raftkv\n"
     assert stack.run("docker", "exec", "kv", "sh", "-c", "command -v cc gcc g++ clang make").stdout == ""
+
+
+def test_the_image_has_the_manual() -> None:
+    assert stack.out("docker", "exec", "kv", "raftkv", "manual", "recovery") == read("docs/recovery.md")
+    listed = stack.out("docker", "exec", "kv", "raftkv", "manual").splitlines()
+    assert [line.split("\t")[0] for line in listed] == list(PATHS)
 
 
 def test_the_image_has_the_s3_extra() -> None:
