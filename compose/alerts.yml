@@ -131,7 +131,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Redis commands keep being refused for their size, so a job scheduler may be stuck"
-          action: "Search the logs for 'oversized' to see the client, and shrink its backlog as in docs/collections.md"
+          action: "Search the logs for 'oversized' to see the client, and shrink its backlog as in raftkv manual collections#backlogs"
 
       - alert: RaftKVBackupTooOld
         # Ignore controllers that are not ready: a partitioned or lagging controller reports a stale age.

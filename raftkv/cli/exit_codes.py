@@ -128,7 +128,7 @@ def describe(error: BaseException, *, controllers: tuple[str, ...] = (), command
         return text
     advice = _advice_if_nothing_listens(details) or _advice(error)
     if command == "Status" and isinstance(error, errors.Unavailable):
-        advice = f"{advice}; if the controllers' disks are lost, see docs/recovery.md".removeprefix("; ")
+        advice = f"{advice}; if the controllers' disks are lost, see `raftkv manual recovery`".removeprefix("; ")
     if not advice:
         return text
     return f"{text.rstrip('.')}; {advice}"

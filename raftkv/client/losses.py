@@ -185,7 +185,8 @@ async def _check_gone(client: Asked, role: str, groups: Mapping[int, Sequence[st
         name = f"group {gid}" if role == "shardkv" else f"coordinator group {gid}"
         then = "if you accept losing its data"
         if role == "shardkv":
-            then = "and save its data with `raftkv salvage` for `raftkv-ctl Restore --shards`; see docs/recovery.md"
+            then = "and save its data with `raftkv salvage` for `raftkv-ctl Restore --shards`"
+            then += "; see `raftkv manual recovery`"
         status = await status_unless_dead(client, address)
         if status is not None and "node_directory" in status:
             then = f"(create the file {status['node_directory']}.down in its node's --data-dir) {then}"

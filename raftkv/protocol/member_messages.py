@@ -6,7 +6,7 @@ from enum import IntEnum
 
 MANAGED = (
     "the nodes manage this group's replicas, and would undo the change; use `raftkv-ctl decommission` or "
-    "`raftkv-ctl scale`, and see docs/nodes.md for how to rebuild one replica"
+    "`raftkv-ctl scale`, and see `raftkv manual nodes` for how to rebuild one replica"
 )
 
 

@@ -88,7 +88,8 @@ def test_who_was_tried_is_where_not_the_controllers_too() -> None:
 @pytest.mark.parametrize("tried", [REFUSED, (Tried("a:1", "no answer"),)])
 def test_status_points_to_disaster_recovery_if_no_controller_responds(tried: tuple[Tried, ...]) -> None:
     error = errors.Timeout("nobody answered", details=Details(problem="silence", tried=tried, sought="controllers"))
-    assert describe(error, command="Status").endswith("; if the controllers' disks are lost, see docs/recovery.md")
+    advice = "; if the controllers' disks are lost, see `raftkv manual recovery`"
+    assert describe(error, command="Status").endswith(advice)
     assert "recovery" not in describe(error, command="Query")
 
 

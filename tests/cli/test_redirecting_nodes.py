@@ -23,7 +23,7 @@ def test_init_is_advised_only_if_no_node_knows_a_cluster(uninitialized: int) -> 
                 await client.query()
         text = describe(failure.value, command="Status")
         assert text.startswith(NOT_INITIALIZED) == (uninitialized == 3)
-        assert ("docs/recovery.md" in text) == (uninitialized == 1)
+        assert ("raftkv manual recovery" in text) == (uninitialized == 1)
         assert exit_code_of(failure.value) is ExitCode.UNAVAILABLE
 
     with_cluster(test)

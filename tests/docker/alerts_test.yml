@@ -256,7 +256,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "Redis commands keep being refused for their size, so a job scheduler may be stuck"
-              action: "Search the logs for 'oversized' to see the client, and shrink its backlog as in docs/collections.md"
+              action: "Search the logs for 'oversized' to see the client, and shrink its backlog as in raftkv manual collections#backlogs"
       - {eval_time: 90m, alertname: RaftKVOversizedCommands}
 
   - interval: 1m

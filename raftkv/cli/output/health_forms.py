@@ -24,9 +24,10 @@ _TERMINAL_PHASES = {
 
 
 def without_jargon(text: str) -> str:
-    """Replace `level`, which piped output and older daemons use, with the manual's term."""
+    """Reword text of piped output and older daemons: `level` becomes the manual's term, and a page its command."""
     import re
 
+    text = re.sub(r"\bdocs/([\w/-]+)\.md", r"`raftkv manual \1`", text)
     return re.sub(r"(?<!\S)level(?= \d| waits)", "cluster version", text).replace("is at cluster v", "is at v")
 
 

@@ -55,7 +55,7 @@ def salvage(
     Each DATA_DIR is a daemon's or a node's --data-dir, or a directory that contains some. They are never modified. The
     report shows the best directory of each group, the source of each shard, and the transactions that may be partial.
     Given a majority of each group's directories, no acknowledged write is missing; otherwise the latest writes may be.
-    The logs are replayed in $TMPDIR. See docs/recovery.md.
+    The logs are replayed in $TMPDIR. See `raftkv manual recovery`.
     """
     if target is None and not dry_run:
         raise click.UsageError("specify --to BACKUP_DIR, or --dry-run for the report alone")

@@ -68,7 +68,7 @@ def check_file(path: str | Path, *, deadline_s: float | None = DEADLINE_S) -> Ve
 
 
 _ABOUT = """Check recorded histories for linearizability, exactly-once appends and strict serializability.
-docs/histories.md describes the file format.
+`raftkv manual histories` describes the file format.
 
   raftkv check history.jsonl
   raftkv check --deadline 600 run1.jsonl run2.jsonl

@@ -116,7 +116,7 @@ def lines_of(forecast: Forecast) -> list[str]:
         restore = f"raftkv-ctl Restore BACKUP --shards {ranges(forecast.shards)}"
         lines.append(
             f"to refill the empty shards afterwards, run `{restore}`; `raftkv salvage` makes a backup from a remaining "
-            "data directory; see docs/recovery.md"
+            "data directory; see `raftkv manual recovery`"
         )
     return lines or [f"no data is lost with {groups}: other groups hold all shards"]
 

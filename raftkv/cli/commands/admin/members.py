@@ -386,7 +386,7 @@ def _check_intact(what: str, target: ReplicaName, view: View, address: str | Non
     if answer is None or not answer.get("damaged"):
         return
     if members.voters == 1:
-        advice = "it has the only copy, so keep its data directory, and see docs/recovery.md"
+        advice = "it has the only copy, so keep its data directory, and see `raftkv manual recovery`"
     elif view.is_managed:
         advice = SEE_NODES
     elif len(set(view.living) - {present[-1]}) < members.quorum:
@@ -451,7 +451,7 @@ def _without_leader(what: str, group: Group, view: View) -> LocalFailure:
         text = f"of the {count(members.voters, 'voting replica')} of {group}, {who} {answer}"
         text += f", but the group needs a quorum of {members.quorum}"
     if view.is_managed:
-        advice = "`raftkv-ctl Nodes` shows which nodes to restart; if their disks are lost, see docs/recovery.md"
+        advice = "`raftkv-ctl Nodes` shows which nodes to restart; if disks are lost, see `raftkv manual recovery`"
         return LocalFailure(f"{what}: {text}: {advice}", ExitCode.UNAVAILABLE)
     text += ": restart the others with their existing data directories"
     if group.role == "shardkv":

@@ -18,7 +18,7 @@ from tests.cli.fakes import FakeControllers, Shell
 
 REFILL = (
     "to refill the empty shards afterwards, run `raftkv-ctl Restore BACKUP --shards {}`; `raftkv salvage` makes a "
-    "backup from a remaining data directory; see docs/recovery.md"
+    "backup from a remaining data directory; see `raftkv manual recovery`"
 )
 LOST = Forecast("shardkv", (2,), 3, shards=(2, 3))
 DOUBTFUL = Forecast("coordinator", (1,), 3, in_doubt=2)
