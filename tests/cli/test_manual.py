@@ -83,6 +83,7 @@ def home(tmp_path: Path) -> Iterator[Home]:
         "shell",
         "scripts",
         "import",
+        "moving-in",
         "locks",
         "undo",
         "redis",
