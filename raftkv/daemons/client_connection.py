@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftkv.daemons.access.logins import Login
+from raftkv.daemons.access.logins import Login, name_of
 from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.inspection.traces import Trace
 from raftkv.machines.results import CODE, OK
@@ -17,6 +17,7 @@ from raftkv.protocol.errors import Locked, RaftKVError, from_wire
 from raftkv.protocol.frames import encode_frame
 from raftkv.protocol.limits import NUMBER_MAX
 from raftkv.protocol.messages import KIND_INTERIM_REPLY, encode_error_reply, encode_reply
+from raftkv.protocol.replies.status import ClientStatus
 from raftkv.protocol.requests.base import Request
 from raftkv.protocol.transport.connection import Connection
 
@@ -50,6 +51,7 @@ class ClientConnection:
         "level",
         "login",
         "opened_s",
+        "origin",
         "requests",
         "users_num_sent",
     )
@@ -57,6 +59,7 @@ class ClientConnection:
     def __init__(self, connection: Connection, login: Login, slow_log: SlowLog) -> None:
         self.connection = connection
         self.login = login
+        self.origin: ClientStatus = {"address": login.address, "user": name_of(login), "via": ""}
         self.requests = 0
         self.opened_s = self.active_s = slow_log.clock()
         """When the connection was admitted, and when its latest request arrived."""

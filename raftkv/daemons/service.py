@@ -183,6 +183,8 @@ class Service:
         claims_to_be_daemon = hello.role != "client" or bool(hello.address)  # a gateway forwards as a client
         if not login.is_node and (not claims_to_be_daemon or self._logins.is_enforced(login)):
             self.clients[client] = hello.release
+        elif hello.address:
+            client.origin = {"address": "", "user": "", "via": hello.address}
         client.is_daemon = hello.role != "client"
         client.is_coordinator = hello.role == "coordinator"
         client.level = hello.level if client.is_daemon else 0

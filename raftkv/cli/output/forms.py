@@ -550,6 +550,7 @@ def _transactions_object(result: Transactions) -> Mapping[str, Any]:
                 "coordinator": txn.coordinator,
                 "shards": list(txn.shards),
                 "age_s": txn.age_s,
+                "client": txn.client,
             }
             for txn in result.transactions
         ],
@@ -561,6 +562,7 @@ def _transactions_object(result: Transactions) -> Mapping[str, Any]:
                 "kind": lock.kind,
                 "keys": [json_bytes(key) for key in lock.keys],
                 "age_s": lock.age_s,
+                "client": lock.client,
             }
             for lock in result.locks
         ],
@@ -573,7 +575,17 @@ def _keys_cell(lock: HeldLocks) -> str:
     return " ".join(map(_cell, lock.keys)) if lock.txid else "-"
 
 
-def _transaction_lines(result: Transactions) -> list[str]:
+def _client_lines(result: Transactions) -> list[str]:
+    """Return a table of the known clients, for a terminal. The other tables have no room for more columns."""
+    known = [(each.txid, each.client) for rows in (result.transactions, result.locks) for each in rows if each.client]
+    rows = dict.fromkeys(
+        (txid or "-", one_line(client["address"] or f"via {client['via']}"), one_line(client["user"]) or "-")
+        for txid, client in known
+    )
+    return [*table(["TXID", "CLIENT", "USER"], rows), ""] if rows else []
+
+
+def _transaction_lines(result: Transactions, is_terminal: bool = False) -> list[str]:
     """Return the open transactions and locks as lines, for the plain and table formats.
 
     Keys come last in a line, because they may hold spaces.
@@ -591,6 +603,7 @@ def _transaction_lines(result: Transactions) -> list[str]:
             for lock in result.locks
         ]
         lines += [*table(["TXID", "GROUP", "SHARD", "LOCKS", "SECONDS", "KEYS"], rows), ""]
+    lines += _client_lines(result) if is_terminal else []
     if not all(txn.txid for txn in result.transactions) or not all(lock.txid for lock in result.locks):
         lines.append("transaction IDs and keys are shown only to admins")
     lines += [f"not listed: {text}" for text in result.unlisted]
@@ -604,4 +617,6 @@ def _transaction_lines(result: Transactions) -> list[str]:
     return lines
 
 
-TRANSACTIONS = Forms(plain=_transaction_lines, json=_transactions_object)
+TRANSACTIONS = Forms(
+    plain=_transaction_lines, json=_transactions_object, terminal=lambda txns: _transaction_lines(txns, True)
+)

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from raftkv.backup.comparing import Finding
     from raftkv.client.admin.upgrade import Releases
     from raftkv.machines.shard_map import ShardMap
+    from raftkv.protocol.replies.status import ClientStatus
 
 
 class Outcome:
@@ -316,6 +317,7 @@ class OpenTransaction:
     coordinator: int
     shards: Sequence[int]
     age_s: float
+    client: ClientStatus | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,6 +330,7 @@ class HeldLocks:
     kind: str  # prepared, or explicit
     keys: Sequence[bytes]
     age_s: float
+    client: ClientStatus | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from raftkv.daemons.coordinator.outages import Outages
 from raftkv.machines.coordinator import TxnState
 from raftkv.protocol.errors import Aborted, BadRequest, Busy, OutcomeUnknown, RaftKVError
 from raftkv.protocol.parts import Part
+from raftkv.protocol.replies.status import ClientStatus
 from raftkv.protocol.replies.transactions import State
 
 OPEN_MAX = 4_096
@@ -37,6 +38,7 @@ class OpenTransaction:
         self.parts = parts
         self.size_bytes = size_bytes
         self.state = TxnState.BEGUN
+        self.client: ClientStatus | None = None
         self.waiters: list[Waiter] = []
         self.has_own_vote = False
         """Whether this leader got a new yes to `TxnVote`. Then no earlier leader has reported the commit."""

@@ -64,6 +64,7 @@ class CoordinatorRole:
                 "state": txn.state.name.lower(),
                 "shards": list(txn.shards),
                 "age_ms": self._age_ms(txid),
+                "client": driven.client if self.leader and (driven := self.leader.transactions.find(txid)) else None,
             }
             for txns in (logged, unlogged)
             for txid, txn in txns.items()

@@ -105,6 +105,7 @@ class TwoPhaseCommit:
             else:
                 self._groups.start(self._commits.commit(self._logged.admit(txn)), "commit")
         txn.wait((client, request_id, True), digest)
+        txn.client = client.origin
 
     def resolve(self, client: ClientConnection, request_id: int, txid: bytes, shards: Sequence[int]) -> None:
         """Reply whether a transaction over these shards is committed. If the answer is no, it never will be."""

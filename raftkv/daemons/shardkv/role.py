@@ -148,6 +148,7 @@ class ShardKvRole:
                     "keys": keys if shows_secrets else [],
                     "age_ms": max(0, now_ms - since_ms if voted_ms is None else group_ms - voted_ms),
                     "voters": machine.participants.voters(shard, txid),
+                    "client": self._transactions.clients.get(txid),
                 }
                 for txid, shard, kind, keys, since_ms, voted_ms in machine.participants.held_locks(LOCKS_SHOWN_MAX)
             ],

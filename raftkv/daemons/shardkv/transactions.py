@@ -37,7 +37,10 @@ from raftkv.machines.results import ABORTED, CODE, CONFLICT, HOLDER, LOCKED, OK,
 from raftkv.machines.rules import WITH_PARTS, check_item_counts, shards_of
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Busy, Locked, RaftKVError, Unavailable
+from raftkv.protocol.replies.status import ClientStatus
 
+ENDED_CLIENTS_MAX = 1_024
+"""The clients of ended transactions are forgotten in bulk after about this many, which costs commits nothing."""
 _FAILPOINTS: Final[dict[type[Command], tuple[str, str]]] = {
     TxnPrepare: ("group got prepare", "group logged prepare"),
     TxnVote: ("group got prepare", "group logged prepare"),
@@ -84,6 +87,9 @@ class Transactions:
         self.commits: Counter[str] = Counter()
         """How many transactions that this group decides alone, without coordinators, were committed, aborted or
         failed."""
+        self.clients: dict[bytes, ClientStatus] = {}
+        """The clients that hold explicit locks, by txid. A new leader learns them from their heartbeats."""
+        self._clients_max = ENDED_CLIENTS_MAX
         self._machine = machine
         self._view = view
         self._failpoints = failpoints
@@ -103,6 +109,7 @@ class Transactions:
     def clear(self) -> None:
         """Answer all requests that wait here, because the replica's role has changed or the daemon stops."""
         self._map_time_sent_ms = 0
+        self.clients.clear()
         self._decisions.flush()
         self._waits.clear()
         self._advisory.clear()
@@ -154,7 +161,17 @@ class Transactions:
             raise_if_refused(machine.participants.refuse_locks(command.shard, command.keys))
             self._lock(Request(client, request_id, raw, command))
         else:
+            if type(command) is TxnHeartbeat:
+                self._note_client(command.txid, client)
             self._submit(request)
+
+    def _note_client(self, txid: bytes, client: ClientConnection) -> None:
+        if len(self.clients) >= self._clients_max:
+            locks = [shard.locks for shard in self._machine.shards.serving.values()]
+            holders = {holder for each in locks for holder in [*each.held, *each.prepared]}
+            self.clients = {holder: origin for holder, origin in self.clients.items() if holder in holders}
+            self._clients_max = 2 * len(self.clients) + ENDED_CLIENTS_MAX
+        self.clients[txid] = client.origin
 
     def _admit(self, request: Request[WithParts], refusal: RaftKVError | None) -> None:
         """Continue with a commit, prepare or vote whose rows are prefetched."""
@@ -268,6 +285,7 @@ class Transactions:
         It waits until that transaction holds nothing at all in the shard.
         """
         if type(result) is not list or result[CODE] != LOCKED:
+            self._note_client(request.command.txid, request.client)
             request.client.deliver(request.request_id, result)
             return
         shard, holder = request.command.shard, result[HOLDER]

@@ -108,6 +108,14 @@ MoveStatus = TypedDict(
 """A shard migration, seen by the destination's leader. `waits_for` says why it is blocked; `slowed_by`, why slow."""
 
 
+class ClientStatus(TypedDict):
+    """The client of a transaction. Of a forwarded request, a leader knows only the gateway or relay, which is `via`."""
+
+    address: str
+    user: str
+    via: str
+
+
 class LockStatus(TypedDict):
     """One transaction's locks in one shard. `txid` and `keys` are empty for a client that may not see them."""
 
@@ -117,6 +125,7 @@ class LockStatus(TypedDict):
     keys: list[bytes]
     age_ms: int
     voters: NotRequired[list[int]]  # all shards of the transaction, if this one has voted yes; since 0.4.0
+    client: NotRequired[ClientStatus | None]  # leader only, if it has granted or renewed an explicit lock; since 0.6.0
 
 
 class ShardKvStatus(RoleStatus, total=False):
@@ -141,6 +150,7 @@ class TransactionStatus(TypedDict):
     state: str
     shards: list[int]
     age_ms: int
+    client: NotRequired[ClientStatus | None]  # only at the leader that has received the commit; since 0.6.0
 
 
 class CoordinatorStatus(RoleStatus, total=False):

@@ -554,6 +554,7 @@ COMMANDS = (
         details=(
             "Lists the coordinators' unfinished transactions, and each group's prepared transactions and explicit\n"
             "locks with their keys. Exit code 5 if a group or the coordinators have no reachable leader.\n"
+            "A terminal and JSON also show the address and user of each client, if a leader knows them.\n"
             "SECONDS counts from when the commit reached the coordinators' leader, from a group's vote, or from the\n"
             "first lock request. After a restart or a migration, that of a vote may be up to a minute too high."
         ),

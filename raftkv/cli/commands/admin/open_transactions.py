@@ -6,6 +6,7 @@ A leader that reports only counts appears in `unlisted`.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 from raftkv.cli.output.results import HeldLocks, OpenTransaction, Transactions, count
@@ -43,20 +44,22 @@ async def open_transactions(client: Controllers, timeout_s: float) -> Transactio
             locks += [_locks(gid, held) for held in leader["locks"]]
         elif prepared or keys:
             unlisted.append(f"group {gid} has {prepared} prepared, and {count(keys, 'key')} locked explicitly")
+    # A group gets its prepare requests from a coordinator, so only that knows their client.
+    clients = {each.txid: each.client for rows in (transactions, locks) for each in rows if each.txid and each.client}
+    locks = [replace(lock, client=lock.client or clients.get(lock.txid)) for lock in locks]
     transactions.sort(key=lambda txn: (-txn.age_s, txn.txid))
     locks.sort(key=lambda lock: (lock.txid, lock.shard))
     return Transactions(transactions, locks, unlisted, unanswered)
 
 
 def _transaction(gid: int, txn: TransactionStatus) -> OpenTransaction:
-    return OpenTransaction(
-        _hex(txn["txid"]), str(txn["state"]).lower(), gid, [int(shard) for shard in txn["shards"]], txn["age_ms"] / 1000
-    )
+    shards, age_s = [int(shard) for shard in txn["shards"]], txn["age_ms"] / 1000
+    return OpenTransaction(_hex(txn["txid"]), str(txn["state"]).lower(), gid, shards, age_s, txn.get("client"))
 
 
 def _locks(gid: int, held: LockStatus) -> HeldLocks:
-    keys = [bytes(key) for key in held["keys"]]
-    return HeldLocks(_hex(held["txid"]), gid, int(held["shard"]), str(held["kind"]), keys, held["age_ms"] / 1000)
+    keys, age_s = [bytes(key) for key in held["keys"]], held["age_ms"] / 1000
+    return HeldLocks(_hex(held["txid"]), gid, int(held["shard"]), str(held["kind"]), keys, age_s, held.get("client"))
 
 
 def _hex(txid: bytes | str) -> str:

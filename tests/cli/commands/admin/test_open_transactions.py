@@ -66,13 +66,14 @@ def test_json_output_lists_transactions_and_locks() -> None:
     assert code is ExitCode.DONE
     assert json.loads(out) == {
         "transactions": [
-            {"txid": OLD.hex(), "state": "committed", "coordinator": 9, "shards": [1], "age_s": 61.0},
-            {"txid": NEW.hex(), "state": "begun", "coordinator": 9, "shards": [0, 1], "age_s": 1.5},
+            {"txid": OLD.hex(), "state": "committed", "coordinator": 9, "shards": [1], "age_s": 61.0,
+             "client": None},
+            {"txid": NEW.hex(), "state": "begun", "coordinator": 9, "shards": [0, 1], "age_s": 1.5, "client": None},
         ],
         "locks": [
             {
                 "txid": NEW.hex(), "gid": 1, "shard": 0, "kind": "prepared", "keys": ["a", {"b64": "/wo="}],
-                "age_s": 0.9,
+                "age_s": 0.9, "client": None,
             },
         ],
         "unlisted": [],
