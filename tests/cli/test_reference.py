@@ -46,7 +46,7 @@ def test_help_begins_with_examples_and_names_every_option(row: CommandRow) -> No
         assert option.help, option.names
 
 
-ASKED_ONCE = {"--wipe", "--chart", "--cleanup", "--version", "--help"}
+ASKED_ONCE = {"--wipe", "--chart", "--cleanup", "--tail", "--follow", "--version", "--help"}
 
 
 def test_every_option_of_raftkv_has_a_variable_or_is_asked_of_one_command_only() -> None:

@@ -5,6 +5,7 @@
     ready      waits until the cluster is ready
     members    adds and removes individual replicas
     faults     kills, pauses, resumes and starts individual replicas
+    logs       prints and follows the daemons' logs
     admission  runs the membership changes for `members`
     security   TLS, the cluster key and the admin user of a secure cluster
     state      the state file in the cluster's data directory, and the port layout

@@ -15,11 +15,12 @@ import click
 from raftkv.cli import interrupts
 from raftkv.cli.commands.admin.members import parse_replica_name
 from raftkv.cli.daemons import Seconds, option
-from raftkv.cli.exit_codes import UsageError
+from raftkv.cli.exit_codes import ExitCode, UsageError
 from raftkv.cli.local import cluster as local_cluster
 from raftkv.cli.local import members as local_members
 from raftkv.cli.local import security
 from raftkv.cli.local.faults import Faults
+from raftkv.cli.local.logs import print_logs
 from raftkv.cli.local.ready import STATUS_TIMEOUT_S
 from raftkv.cli.local.state import COORDINATORS, COORDINATORS_MAX
 from raftkv.cli.output.forms import table
@@ -186,6 +187,23 @@ def status(data_dir: Path | None, output: str, timeout_s: float) -> None:
     header = [{"gid": "group", "addr": "address"}.get(name, name).upper() for name in columns]
     width = shutil.get_terminal_size().columns
     click.echo("\n".join(line for row in table(header, rows) for line in row.in_window(width)))
+
+
+@local.command()
+@click.argument("replicas", metavar="[REPLICA …]", nargs=-1)
+@click.option("-n", "--tail", type=click.IntRange(0), metavar="N", help="The last N lines of each log.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C.")
+@_data_dir
+def logs(replicas: tuple[str, ...], tail: int | None, follow: bool, data_dir: Path | None) -> None:
+    """Print the logs of all replicas or the named ones, merged by time.
+
+    \b
+      raftkv local logs -n 20 -f 1/leader controller/0
+    """
+    try:
+        print_logs(_directory(data_dir), replicas, tail, follow)
+    except KeyboardInterrupt:
+        os._exit(ExitCode.INTERRUPTED)  # without a last flush, which would wait for a pager
 
 
 _place = click.argument("place", metavar="GROUP/ID")

@@ -106,10 +106,10 @@ class Faults:
         """
         with cluster.locked(self._data_dir, self._timeout_s):
             self._state = cluster.require_state(self._data_dir)
-            found = [self._find(f"local {command}", name, is_stopped) for name in names]
+            found = [self.find(f"local {command}", name, is_stopped) for name in names]
             yield list({process.name: process for process in found}.values())
 
-    def _find(self, command: str, name: str, is_stopped: Callable[[LocalProcess], bool] | None) -> LocalProcess:
+    def find(self, command: str, name: str, is_stopped: Callable[[LocalProcess], bool] | None) -> LocalProcess:
         label, _, which = name.lower().partition("/")
         label = label.removesuffix("-1") if label.startswith("coordinator") else label
         group = [process for process in self._state.processes if place_of(process).group == label]

@@ -97,7 +97,7 @@ class Printer:
         return code
 
     async def _emit(self, forms: Forms, form: str, parts: Sequence[Any]) -> None:
-        if not parts and _has_lost_reader(self._stream):
+        if not parts and has_lost_reader(self._stream):
             raise OutputClosed
         self._write(line for part in parts for line in forms.lines(part, form))
         self._flush()
@@ -153,7 +153,7 @@ def _folded(lines: Iterable[bytes], columns: int) -> Iterator[bytes]:
             yield fold(line, columns).encode()
 
 
-def _has_lost_reader(stream: BinaryIO) -> bool:
+def has_lost_reader(stream: BinaryIO) -> bool:
     """Return whether `stream` is a pipe, socket or terminal whose other end is closed, without writing to it."""
     poll = select.poll()
     try:
