@@ -47,9 +47,9 @@ VALID = {
 READ_ONLY = {
     "raftkv-kv": "get show exists where ls scan count watch ttl export tree diff begin abort locks changes "
     "help ping version exit",
-    "raftkv-ctl": "nodes wait plan query status top events shards verify backups txns hot slow clients users "
+    "raftkv-ctl": "nodes wait plan query status top events shards verify backups txns hot slow clients report users "
     "help ping version exit",
-    "raftkv": "health status demo top completion sim check",
+    "raftkv": "health status logs demo top completion sim check",
 }
 WITH_PROGRAM_OPTIONS = ("delete --prefix p: --yes", "repair on")
 """All commands of a program share its options and variables, so one line has their rows."""

@@ -109,6 +109,7 @@ class ControllerRole:
         self._parked.clear()
 
     def status(self, shows_secrets: bool) -> ControllerStatus:
+        groups = {} if self.machine.latest is None else self.machine.latest.groups
         return {
             "config_num": self.machine.config_num,
             "map_time_ms": self.machine.map_time_ms,
@@ -116,6 +117,7 @@ class ControllerRole:
             "backup_age_ms": self.machine.backup_age_ms,
             "restoring": self.machine.restore.is_on,
             "coordinators": [(gid, list(addresses)) for gid, addresses in self.machine.coordinators.items()],
+            "groups": [(gid, list(addresses)) for gid, addresses in groups.items()],
             "bypassed": [(gid, list(joined), list(own)) for gid, joined, own in self._join_addresses.bypassed],
         }
 

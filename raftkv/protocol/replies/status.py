@@ -86,6 +86,7 @@ class ControllerStatus(RoleStatus, total=False):
     backup_age_ms: int | None  # since 0.2.0
     restoring: bool  # since 0.2.0
     coordinators: list[tuple[int, list[str]]]  # (gid, addresses)
+    groups: list[tuple[int, list[str]]]  # since 0.6.0; (gid, addresses) in the latest configuration that it has applied
     bypassed: list[tuple[int, list[str], list[str]]]  # since 0.6.0; (gid, unresponsive addresses, its own)
 
 

@@ -10,6 +10,7 @@ status/            Status
 open_transactions  Txns
 hot, slow, clients Hot, Slow and Clients
 events             Events
+bug_report         Report; redaction decides what it may contain
 members            Replace, Add, Remove and Lead
 nodes/             Init, Nodes, Scale, Drain, Decommission and Repair
 upgrade            Upgrade

@@ -297,6 +297,12 @@ async def txns(session: Session, call: Call) -> Result:
     return await open_transactions(session.controllers(call.options), session.timeout_s(call.options))
 
 
+async def report(session: Session, call: Call) -> Result:
+    from raftkv.cli.commands.admin.bug_report import write_report
+
+    return await write_report(session, call, {command.name.lower(): command for command in COMMANDS})
+
+
 _NO_WAIT = Option(
     ("--no-wait",),
     "return once the new configuration is committed, without waiting for shards to migrate",
@@ -565,5 +571,16 @@ COMMANDS = (
     HOT,
     SLOW,
     CLIENTS,
+    Command(
+        "Report",
+        "write a zip file to attach to a bug report",
+        report,
+        (Argument("FILE.zip", completes="files"),),
+        details="Collects releases, status, nodes, events, slow requests, transactions and sizes within --timeout,\n"
+        "and marks what did not respond. The file has addresses and host names, but no keys, values, secrets or user\n"
+        "names. It replaces only an earlier report. Exit code 0 if it was written, even if the cluster is down.",
+        examples=("Report report.zip", "Report report.zip --timeout 60"),
+        topic="Monitoring",
+    ),
     *USER_COMMANDS,
 )

@@ -21,12 +21,12 @@ def secret_file(controllers: Sequence[str], user: str) -> Path | None:
     return path if path.exists() else None
 
 
-def store(path: Path, secret: str) -> None:
+def store(path: Path, content: bytes) -> None:
     """Replace the file atomically, with mode 0600. Raises OSError."""
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f"{path.name}.")
     try:
-        with os.fdopen(descriptor, "w") as file:
-            file.write(f"{secret}\n")
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(content)
             file.flush()
             os.fsync(descriptor)
         Path(temporary).replace(path)

@@ -88,7 +88,7 @@ async def secret(session: Session, call: Call) -> Result:
     change = committed.change
     if path := local_admin.secret_file(session.settings.controllers, name):
         try:
-            local_admin.store(path, change.secret)
+            local_admin.store(path, f"{change.secret}\n".encode())
             _note(session, call, f"saved the new secret in {path}; restart clients that have read the old one")
         except OSError as error:
             _note(session, call, f"can't update {path}: {error.strerror}; write the new secret into it yourself")
