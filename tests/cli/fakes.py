@@ -213,6 +213,7 @@ class FakeTransaction:
         self.txid = b""
         self.phase = TxnPhase.NEW
         self.locked: list[bytes] = []
+        self._items = {}
 
     async def begin(self) -> None:
         await self._kv._enter("begin", b"begin")
@@ -236,6 +237,10 @@ class FakeTransaction:
             expires_ms = self._data[key].expires_ms
         self._written.add(key)
         self._data[key] = FakeValue(value, 0, *expiry(ttl_s, expires_ms))
+
+    def _write_all(self, items) -> None:
+        """The keys' errors and delays apply at the commit."""
+        self._items.update(items)
 
     async def append(self, key: bytes, suffix: bytes) -> None:
         await self._enter("append", key)
@@ -276,6 +281,9 @@ class FakeTransaction:
         self.locked += keys
 
     async def commit(self) -> None:
+        for key, item in self._items.items():
+            value, ttl_ms = item[:2] if type(item) is list else (item, None)
+            await self.put(key, value, ttl_s=ttl_ms and ttl_ms / 1000)
         await self._enter("commit", b"commit")
         for key in self._written:
             self._kv.data.pop(key, None)

@@ -42,8 +42,8 @@ class Remarks:
         self, tell: Callable[[str], None], *, skips_blank_keys: bool = False, on_refusal: OnRefusal = OnRefusal.STOP
     ) -> None:
         self.absent = self.expired = self.blank = self.refused = self.incomplete = 0
-        self.checks_keys = True
-        """Whether blank and duplicate keys are reported. They are no mistakes in a server's keys."""
+        self.are_keys_distinct = False
+        """Set for a server's keys, among which neither duplicates nor a blank key are reported."""
         self._on_refusal = on_refusal
         self.first_refused: Refused | None = None
         self._reported_key: bytes | None = None
@@ -65,7 +65,7 @@ class Remarks:
             self._add(record.remark, record.line)
         if record.value is None:
             return bool(record.refusal)
-        return not self.checks_keys or record.is_continuation or self._admit_key(record)
+        return self.are_keys_distinct or record.is_continuation or self._admit_key(record)
 
     def storable(self, record: Record) -> Record | None:
         """Return what to store of an admitted record that has its final key. Raises Refused."""

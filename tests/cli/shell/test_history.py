@@ -78,7 +78,7 @@ def test_a_file_that_goes_away_is_no_error(tmp_path: Path) -> None:
 
 def test_a_line_with_a_secret_is_not_saved(tmp_path: Path) -> None:
     history = opened(tmp_path)
-    for line in (f"put url redis://app:rkv_{'5f' * 32}@host", "get rkv_name"):
+    for line in (f"put url redis://app:rkv_{'5f' * 32}@host", "get rkv_name", "import rediss://:pw@host"):
         history.append_string(line)
-    assert len(history.get_strings()) == 2
+    assert len(history.get_strings()) == 3
     assert loaded(opened(tmp_path)) == ["get rkv_name"]

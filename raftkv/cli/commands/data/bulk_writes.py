@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from itertools import chain
 from typing import TYPE_CHECKING
 
 from raftkv.cli.files.records import Part, Record
 from raftkv.client.batches import BatchWriter
 from raftkv.client.tasks import gather_ordered
+from raftkv.client.values import expiring
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import operations_adding
 from raftkv.protocol.errors import BadRequest, Denied, TooLarge, show
@@ -31,6 +33,7 @@ class BulkWrites(BatchWriter[Record]):
         self.collections = collections
         self._client = client
         self._skipped = lines
+        self._empty_prefixes: tuple[bytes, ...] = ()
         self._refused: dict[int, Record] = {}
         """Maps the `id` of a failed batch's first record to the record that was refused."""
         self._was_new: dict[bytes, bool] = {}
@@ -46,6 +49,12 @@ class BulkWrites(BatchWriter[Record]):
         """The record at which storing has failed."""
         return self._refused.get(id(self.first_record), self.first_record)
 
+    async def expect_distinct_keys(self, prefix: bytes) -> None:
+        """If no key has the prefix yet, count such keys as new without a lookup, which is a quarter of the work."""
+        with suppress(Denied):
+            if not [pair async for pair in self._client.scan(prefix, keys_only=True, limit=1)]:
+                self._empty_prefixes = (prefix,)
+
     async def _store_batch(self, records: list[Record]) -> None:
         try:
             await self._store_records(records)
@@ -56,7 +65,8 @@ class BulkWrites(BatchWriter[Record]):
 
     async def _store_records(self, records: list[Record]) -> None:
         keys = [record.key for record in records if not record.is_continuation]
-        existing = await self._client.existing(keys)
+        unknown = [key for key in keys if not key.startswith(self._empty_prefixes)]
+        existing = await self._client.existing(unknown) if unknown else set()
         strings = [record for record in records if record.part is None]
         parts: dict[bytes, list[Record]] = {}
         for record in records:
@@ -66,13 +76,7 @@ class BulkWrites(BatchWriter[Record]):
                 parts.setdefault(record.key, []).append(record)
 
         async def put_all(txn: Transaction) -> None:
-            for record in strings:
-                assert record.value is not None
-                try:
-                    await txn.put(record.key, record.value, ttl_s=_ttl_s(record))
-                except Exception:
-                    self._refused[id(records[0])] = record
-                    raise
+            txn._write_all({each.key: expiring(each.value or b"", _ttl_s(each), None) for each in strings})
 
         async def build(key_records: list[Record]) -> None:
             for record in key_records:

@@ -77,7 +77,7 @@ async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tup
         tell(file.how)
         is_id = options.get("key", "") not in ("", "key")  # the "key" of an export may be empty
         remarks = stack.enter_context(closing(Remarks(tell, skips_blank_keys=is_id, on_refusal=on_refusal)))
-        remarks.checks_keys = isinstance(file, PairFile | Directory)
+        remarks.are_keys_distinct = not isinstance(file, PairFile | Directory)
         yield file, remarks
     if on_refusal is OnRefusal.LIST and (first := first or remarks.first_refused):
         refused = count(remarks.refused + remarks.incomplete, "key")

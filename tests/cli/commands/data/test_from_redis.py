@@ -3,6 +3,7 @@
 import shutil
 import socket
 from contextlib import ExitStack
+from itertools import product
 from math import inf
 
 import pytest
@@ -257,8 +258,13 @@ def test_replies_are_bounded_in_size(cli, source, monkeypatch):
     assert 600_000 < max(sizes) < keys.REPLY_BYTES and len(sizes) > 5_000 // (2 * keys.PAGE_ELEMENTS)
 
 
-@pytest.mark.parametrize("kind", ["string", "hash", "list", "set", "zset", "stream"])
-@pytest.mark.parametrize("after", [b"SCAN", b"PTTL"])
+@pytest.mark.parametrize(
+    ("kind", "after"),
+    [
+        *product(["string"], [b"SCAN", b"GETRANGE", b"STRLEN"]),
+        *product(["hash", "list", "set", "zset", "stream"], [b"SCAN", b"TYPE", b"MEMORY"]),
+    ],
+)
 def test_a_key_that_vanishes_is_skipped_with_a_warning(kind, after, cli, source, target, monkeypatch):
     fill(source)
     source.delete(*set(source.keys()) - {key := kind.encode() + b"\xff\x001"})

@@ -174,8 +174,8 @@ def test_an_import_can_be_resumed_after_a_failed_write(
     path = file_of(tmp_path, b"".join(b"k%d\t%d\n" % (n, n) for n in range(5000)))
     assert run(shell, "import", path) is code
     said = capsys.readouterr().err
-    assert f"line 2501: key k2500: {error}" in said
     lines = int(said.split("lines up to ")[1].split()[0])
+    assert f"line {lines + 1}: key k{lines}: {error}" in said  # the first of the batch
     assert 500 < lines <= 2500
     assert said.endswith(
         f"; lines up to {lines} are stored, later ones may be; "

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import AsyncIterator, Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 from raftkv.cli.commands.data.from_redis.server import CHANGING, Command, MayFail, Server
 from raftkv.cli.files.json_collections import id_of, id_text
@@ -21,12 +22,14 @@ T = TypeVar("T")
 REPLY_BYTES = 1 << 20
 """The approximate size of the replies to one pipeline."""
 SCAN_KEYS = 2_000
+SHORT_BYTES = 1_024
 PAGE_ELEMENTS = 1_000
 UNKNOWN_ELEMENT_BYTES = 16 * 1024
 """The assumed size of an element if the server doesn't answer MEMORY USAGE."""
 OBJECT_BYTES = 64
 """What Python adds to each string of an element."""
 
+_SHORT_END = b"%d" % (SHORT_BYTES - 1)
 _KINDS = {name.encode(): kind for kind, name in enumerate(TYPE_NAMES)}
 _LENGTHS: dict[int, Command] = {
     STRING: (b"STRLEN",),
@@ -36,24 +39,21 @@ _LENGTHS: dict[int, Command] = {
     SORTED_SET: (b"ZCARD",),
     STREAM: (b"XINFO", b"STREAM"),
 }
+_FIELD_TTLS = re.compile(rb"(?:subexpiry|keys_with_volatile_items)=[1-9]")
+"""How the keyspace section of INFO counts the hashes with TTLs on fields, in Redis and in Valkey."""
 _HYPERLOGLOG = "a HyperLogLog is copied as a string, but PFADD and PFCOUNT are not supported"
-
-
-class Key(NamedTuple):
-    name: bytes
-    kind: int
-    expires_ms: int | None
 
 
 class _Collection:
     """The position in a collection that is read in pages. `description` is its length, or a stream's XINFO."""
 
-    def __init__(self, key: Key, description: Any, size_bytes: int | None) -> None:
-        self.key = key
+    def __init__(self, name: bytes, kind: int, description: Any, size_bytes: int | None) -> None:
+        self.name = name
+        self._kind = kind
         self.is_done = False
         self.refusal = ""
         self._last_id = None
-        if key.kind == STREAM and description is not None:
+        if kind == STREAM and description is not None:
             info = dict(zip(description[::2], description[1::2], strict=True))
             description, self._last_id = info[b"length"], id_of(info[b"last-generated-id"].decode())
             if info[b"groups"]:
@@ -66,7 +66,7 @@ class _Collection:
         self._cursor = b"0"
 
     def next_read(self) -> Command:
-        name, kind, _ = self.key
+        name, kind = self.name, self._kind
         if kind in (HASH, SET):
             return (b"HSCAN" if kind == HASH else b"SSCAN", name, self._cursor, b"COUNT", self._count)
         if kind == STREAM:
@@ -74,9 +74,9 @@ class _Collection:
         ranks = (name, self._offset, self._offset + self._count - 1)
         return (b"LRANGE", *ranks) if kind == LIST else (b"ZRANGE", *ranks, b"WITHSCORES")
 
-    def take(self, reply: Any) -> tuple[Part, int]:
+    def take(self, reply: Any, expires_ms: int | None) -> tuple[Part, int]:
         """Advance by the reply to `next_read`. Return its elements, and their size in memory."""
-        kind, elements = self.key.kind, list[list[Any]]()
+        kind, elements = self._kind, list[list[Any]]()
         if kind in (HASH, SET):
             self._cursor, reply = reply
         strings = [text for _, fields in reply for text in fields] if kind == STREAM else reply
@@ -92,12 +92,13 @@ class _Collection:
         if kind == STREAM and not self.is_done:
             entry_id, _ = elements[-1]
             self._cursor = id_text((int.from_bytes(entry_id) + 1).to_bytes(17)[1:]).encode()
-        is_expired = self.key.expires_ms is not None and self.key.expires_ms <= time.time() * 1000
+        is_expired = expires_ms is not None and expires_ms <= time.time() * 1000
         if self.is_done and 0 < offset <= self._offset < self._length and not is_expired:
-            raise Unsupported(f"the key {show_word(self.key.name, 200)} has shrunk while it was read: {CHANGING}")
+            raise Unsupported(f"the key {show_word(self.name, 200)} has shrunk while it was read: {CHANGING}")
         length = self._offset if self.is_done else max(self._length, self._offset + 1)  # a scan may repeat elements
         size_bytes = sum(map(len, strings)) + OBJECT_BYTES * len(strings)
-        return Part(kind, length, offset, elements, self._last_id), size_bytes
+        has_vanished = self._length and not length
+        return Part(kind, length, offset, elements, None if has_vanished else self._last_id), size_bytes
 
 
 class Database:
@@ -106,13 +107,14 @@ class Database:
     `position` counts the keys that were listed, and is the `end` of the records.
     """
 
-    def __init__(self, server: Server, number: int, position: int, *, is_cluster: bool, has_field_ttls: bool) -> None:
+    def __init__(self, server: Server, number: int, position: int) -> None:
         self.position = position
         self._server = server
         self._number = number
-        self._is_cluster = is_cluster
-        self._has_field_ttls = has_field_ttls
         self._prefix = PREFIXES[number] if number < DATABASES else b""
+        self._has_field_ttls = False
+        self._expires_ms: dict[bytes, int] = {}
+        """The expiry times of the current keys that have one; 0 if a key is gone."""
 
     async def records(self) -> AsyncIterator[list[Record]]:
         """Yield all records in batches, which may be empty. The parts of a collection are consecutive."""
@@ -120,61 +122,62 @@ class Database:
         while cursor != b"0":
             scan = (b"SCAN", cursor or 0, b"COUNT", SCAN_KEYS)
             # The second scan only saves a TYPE for each string. Redis before 6 refuses it.
-            (cursor, names), typed = await self._server.ask([scan, MayFail((*scan, b"TYPE", b"string"))])
+            commands = [scan, MayFail((*scan, b"TYPE", b"string")), (b"INFO", b"keyspace")]
+            (cursor, names), typed, keyspace = await self._server.ask(commands)
             self.position += len(names)
-            keys, others = await self._described(names, typed[1] if typed else [])
+            counts = b"".join(re.findall(rb"(?m)^db%d:.*" % self._number, keyspace))
+            self._has_field_ttls = _FIELD_TTLS.search(counts) is not None
+            await self._read_expiry([] if b",expires=0" in counts else names)
+            kinds, others = await self._kinds(names, typed[1] if typed else [])
             yield others
-            async for records in self._strings([key for key in keys if not key.kind]):
+            async for records in self._strings([name for name, kind in kinds.items() if not kind]):
                 yield records
-            async for records in self._collections([key for key in keys if key.kind]):
+            async for records in self._collections({name: kind for name, kind in kinds.items() if kind}):
                 yield records
 
-    async def _described(self, names: list[bytes], strings: list[bytes]) -> tuple[list[Key], list[Record]]:
-        """Return the keys to read, and the records of those that are refused or gone."""
-        types = dict.fromkeys(strings, b"string")
-        unknown = [name for name in names if name not in types]
+    async def _read_expiry(self, names: list[bytes]) -> None:
         now_ms = int(time.time() * 1000)
-        replies = await self._server.ask([(b"PTTL", name) for name in names] + [(b"TYPE", name) for name in unknown])
-        types.update(zip(unknown, replies[len(names) :], strict=True))
-        keys, others = [], []
-        for name, ttl_ms in zip(names, replies, strict=False):
-            key = Key(name, _KINDS.get(types[name], -1), None if ttl_ms == -1 else now_ms + ttl_ms)
-            if ttl_ms == -2 or types[name] == b"none":
-                others.append(self._vanished(key))
-            elif refusal := self._refusal(key, types[name]):
-                others.append(self._record(key, None, refusal=refusal))
-            else:
-                keys.append(key)
-        return keys, others
+        ttls = zip(names, await self._server.ask([(b"PTTL", name) for name in names]), strict=True)
+        self._expires_ms = {name: 0 if ttl_ms < 0 else now_ms + ttl_ms for name, ttl_ms in ttls if ttl_ms != -1}
 
-    def _refusal(self, key: Key, type_name: bytes) -> str:
+    async def _kinds(self, names: list[bytes], strings: list[bytes]) -> tuple[dict[bytes, int], list[Record]]:
+        """Return the keys to read with their types, and the records of those that are refused or gone."""
+        usual = {name for name in strings if name < DATABASES_PREFIX} if self._number < DATABASES else set()
+        kinds, others = dict.fromkeys(usual.intersection(names), STRING), []
+        rest = [name for name in names if name not in kinds]
+        for name, type_name in zip(rest, await self._server.ask([(b"TYPE", name) for name in rest]), strict=True):
+            if type_name == b"none":
+                others.append(self._vanished(name))
+            elif refusal := self._refusal(name, type_name):
+                others.append(self._record(name, None, refusal))
+            else:
+                kinds[name] = _KINDS[type_name]
+        return kinds, others
+
+    def _refusal(self, name: bytes, type_name: bytes) -> str:
         if self._number >= DATABASES:
             return f"it is in database {self._number}, but RaftKV has only the databases 0 to {DATABASES - 1}"
-        if key.kind < 0:
+        if type_name not in _KINDS:
             return f"its type {show_word(type_name)} is not supported"
-        is_reserved = not self._number and key.name.startswith(DATABASES_PREFIX)
+        is_reserved = not self._number and name.startswith(DATABASES_PREFIX)
         return "its name is reserved for the other databases" if is_reserved else ""
 
-    async def _strings(self, keys: list[Key]) -> AsyncIterator[list[Record]]:
-        sizes = list(zip(keys, await self._server.ask([(b"STRLEN", key.name) for key in keys]), strict=True))
-        if refused := [(key, size) for key, size in sizes if size > VALUE_BYTES_MAX]:
-            yield [self._record(key, None, refusal=too_large("the value", size)) for key, size in refused]
-            sizes = [(key, size) for key, size in sizes if size <= VALUE_BYTES_MAX]
-        for group in _grouped(sizes):
-            if self._is_cluster:  # it refuses an MGET across slots
-                values = await self._server.ask([(b"GET", key.name) for key in group])
-            else:
-                (values,) = await self._server.ask([(b"MGET", *[key.name for key in group])])
-            yield [
-                self._vanished(key) if value is None else self._record(key, value)
-                for key, value in zip(group, values, strict=True)
-            ]
+    async def _strings(self, names: list[bytes]) -> AsyncIterator[list[Record]]:
+        """Read the beginning of each string, which is mostly all of it. An empty one may also have vanished."""
+        starts = await self._server.ask([(b"GETRANGE", name, b"0", _SHORT_END) for name in names])
+        rest = [name for name, start in zip(names, starts, strict=True) if not 0 < len(start) < SHORT_BYTES]
+        yield [self._record(*pair) for pair in zip(names, starts, strict=True) if 0 < len(pair[1]) < SHORT_BYTES]
+        sizes = list(zip(rest, await self._server.ask([(b"STRLEN", name) for name in rest]), strict=True))
+        yield [self._record(name, None, too_large("the value", size)) for name, size in sizes if size > VALUE_BYTES_MAX]
+        for group in _grouped([(name, size) for name, size in sizes if size <= VALUE_BYTES_MAX]):
+            values = zip(group, await self._server.ask([(b"GET", name) for name in group]), strict=True)
+            yield [self._vanished(name) if value is None else self._record(name, value) for name, value in values]
 
-    async def _collections(self, keys: list[Key]) -> AsyncIterator[list[Record]]:
-        lengths = [(*_LENGTHS[key.kind], key.name) for key in keys]
-        sizes = [MayFail((b"MEMORY", b"USAGE", key.name, b"SAMPLES", PAGE_ELEMENTS)) for key in keys]
+    async def _collections(self, kinds: dict[bytes, int]) -> AsyncIterator[list[Record]]:
+        lengths = [(*_LENGTHS[kind], name) for name, kind in kinds.items()]
+        sizes = [MayFail((b"MEMORY", b"USAGE", name, b"SAMPLES", PAGE_ELEMENTS)) for name in kinds]
         replies = await self._server.ask([*lengths, *sizes])
-        collections = map(_Collection, keys, replies[: len(keys)], replies[len(keys) :])
+        collections = map(_Collection, kinds, kinds.values(), replies[: len(kinds)], replies[len(kinds) :])
         for group in _grouped([(each, each.page_bytes) for each in collections]):
             pages = await self._next_pages(group)
             yield [record for each, page in zip(group, pages, strict=True) if each.is_done for record in page]
@@ -187,37 +190,36 @@ class Database:
 
     async def _next_pages(self, group: list[_Collection]) -> list[list[Record]]:
         """Return the next record of each collection, or none if a scan's page is empty."""
-        replies = await self._server.ask([each.next_read() for each in group])
-        parts = {each: each.take(reply) for each, reply in zip(group, replies, strict=True)}
+        replies = zip(group, await self._server.ask([each.next_read() for each in group]), strict=True)
+        parts = {each: each.take(reply, self._expires_ms.get(each.name)) for each, reply in replies}
         if self._has_field_ttls:
             await self._check_field_ttls({each: part for each, (part, _) in parts.items() if part.kind == HASH})
         pages = []
         for each, (part, size_bytes) in parts.items():
             if not part.length and part.last_id is None:
-                pages.append([self._vanished(each.key)])
+                pages.append([self._vanished(each.name)])
             else:
-                record = self._record(each.key, b"", each.refusal, part, size_bytes)
+                record = self._record(each.name, b"", each.refusal, part, size_bytes)
                 pages.append([record] if part.elements or each.is_done else [])
         return pages
 
     async def _check_field_ttls(self, parts: dict[_Collection, Part]) -> None:
         fields = {each: [field for field, _ in part.elements] for each, part in parts.items() if part.elements}
-        commands = [(b"HPTTL", each.key.name, b"FIELDS", len(names), *names) for each, names in fields.items()]
+        commands = [(b"HPTTL", each.name, b"FIELDS", len(names), *names) for each, names in fields.items()]
         for each, ttls in zip(fields, await self._server.ask(commands), strict=True):
             if any(ttl_ms >= 0 for ttl_ms in ttls or ()):
                 each.refusal = "some of its fields have TTLs, which RaftKV doesn't support"
 
-    def _vanished(self, key: Key) -> Record:
-        return self._record(key._replace(expires_ms=0), b"")
+    def _vanished(self, name: bytes) -> Record:
+        return self._record(name, b"")._replace(expires_ms=0)
 
     def _record(
-        self, key: Key, value: bytes | None, refusal: str = "", part: Part | None = None, size_bytes: int = 0
+        self, name: bytes, value: bytes | None, refusal: str = "", part: Part | None = None, size_bytes: int = 0
     ) -> Record:
-        name, remark = self._prefix + key.name, _HYPERLOGLOG if value and value.startswith(b"HYLL") else ""
-        size_bytes += len(name) + len(value or b"")
-        return Record(
-            name, value, 0, 0, size_bytes, self.position, key.expires_ms, remark, part, refusal, len(self._prefix)
-        )
+        key, expires_ms = self._prefix + name, self._expires_ms.get(name)
+        remark = _HYPERLOGLOG if value and value[:4] == b"HYLL" else ""
+        size_bytes += len(key) + len(value or b"")
+        return Record(key, value, 0, 0, size_bytes, self.position, expires_ms, remark, part, refusal, len(self._prefix))
 
 
 def _grouped(sized: list[tuple[T, int]]) -> Iterator[list[T]]:

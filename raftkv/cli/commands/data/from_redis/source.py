@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable, Iterator
 
@@ -9,9 +10,6 @@ from raftkv.cli.commands.data.from_redis.keys import Database
 from raftkv.cli.commands.data.from_redis.server import CHANGING, Server, parse_url
 from raftkv.cli.files.records import Record, Unavailable, Unreadable, Unsupported
 from raftkv.cli.output.results import count
-
-_FIELD_TTLS = re.compile(r"(?:subexpiry|keys_with_volatile_items)=[1-9]")
-"""How the keyspace section of INFO counts the hashes with TTLs on fields, in Redis and in Valkey."""
 
 
 class RedisSource:
@@ -31,6 +29,7 @@ class RedisSource:
         self._before: dict[Server, dict[str, str]] = {}
         """The INFO of each server to read, from before the first key was read."""
         self._batches = self._read()
+        self._ahead: asyncio.Task[list[Record] | None] | None = None
 
     def position_of(self, record: Record) -> int:
         return record.end
@@ -87,23 +86,32 @@ class RedisSource:
         return {number: counts for number, counts in found.items() if self._url.database in (None, number)}
 
     async def aclose(self) -> None:
+        if self._ahead is not None:
+            self._ahead.cancel()
+            await asyncio.gather(self._ahead, return_exceptions=True)
         await self._batches.aclose()
         for server in self._servers:
             await server.close()
 
     async def more(self) -> Iterator[Record] | None:
         """Return the next records; None at the end. Raises Unreadable."""
-        records = await anext(self._batches, None)
-        return None if records is None else iter(records)
+        records = await (self._ahead or self._next())
+        if records is None:
+            return None
+        self._ahead = asyncio.get_running_loop().create_task(self._next())
+        await asyncio.sleep(0)  # sends the next request, so that Redis works while the caller does
+        return iter(records)
+
+    async def _next(self) -> list[Record] | None:
+        return await anext(self._batches, None)
 
     async def _read(self) -> AsyncGenerator[list[Record], None]:
         position = 0
         for server, before in self._before.items():
-            for number, counts in self._databases(before).items():
+            for number in self._databases(before):
                 await server.close()  # a new connection is in database 0, and a cluster may have no SELECT
                 await server.ask([(b"SELECT", number)] if number else [])
-                is_cluster, has_field_ttls = server is not self._servers[0], bool(_FIELD_TTLS.search(counts))
-                database = Database(server, number, position, is_cluster=is_cluster, has_field_ttls=has_field_ttls)
+                database = Database(server, number, position)
                 async for records in database.records():
                     if records:
                         yield records
