@@ -71,7 +71,7 @@ def phased_progress(label: str, total: int | None, *, counted: bool, wanted: boo
         TextColumn("{task.fields[text]}", markup=False),
     )
     console = VisibleCursorConsole(stderr=True)
-    bar = DetailedProgress(*columns, console=console, transient=True, redirect_stdout=False, redirect_stderr=False)
+    bar = DetailedProgress(*columns, console=console, transient=True, redirect_stdout=False)  # notes go above the bar
     task = bar.add_task(label, total=total, text="", details="")
 
     def show(label: str, done: float, total: float | None, text: str) -> None:
