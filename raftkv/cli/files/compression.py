@@ -24,11 +24,11 @@ _OTHERS = {
 }
 _STORES = {
     rb"(?:REDIS\d{4}|VALKEY\d{3})[\xf4-\xff]": (
-        "a Redis dump: serve it with `redis-server --port 6380 --dir DIR --dbfilename FILE`, and run "
-        "`raftkv-kv import redis://localhost:6380`"
+        "a Redis dump: serve it with `redis-server --port 6380 --bind 127.0.0.1 --save '' --dir DIR --dbfilename "
+        "FILE`, and run `raftkv-kv import redis://127.0.0.1:6380`"
     ),
     rb"(?:#TS:\d+\r\n)?\*2\r\n\$6\r\nSELECT\r\n|file \S+ seq \d+ type [bi]\s": (
-        "part of a Redis append-only log: start a Redis server on it, and run `raftkv-kv import redis://HOST:PORT`"
+        "part of a Redis append-only log: start a Redis server on a copy of it, and run `raftkv-kv import redis://HOST:PORT`"
     ),
     rb"\0{8}.{8}\xed\xda\x0c\xed": (
         "an etcd snapshot, or another bbolt database: run `etcdutl snapshot restore`, start etcd on the result, and "

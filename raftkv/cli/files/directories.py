@@ -57,8 +57,9 @@ class _File(NamedTuple):
 class Directory:
     """Reads the files below a directory in key order, with the interface of `PairFile`."""
 
-    is_resumable = False
+    has_distinct_keys = is_resumable = False
     line = 0
+    database = None
 
     def __init__(self, path: bytes) -> None:
         self.how = ""

@@ -39,6 +39,8 @@ class PairFile:
     rely on what detection reads. With `is_strict`, a file that the two read differently is refused.
     """
 
+    database = None
+    has_distinct_keys = False
     _content: Content
     _reader: RecordReader
 

@@ -15,6 +15,7 @@ from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 EXPIRES = "expires_unix_ms"
 NO_NEWLINE = "no trailing newline: if the file was truncated, this value is incomplete"
 NO_VALUE = "skipped: the value is null"
+AN_ELEMENT = "an element"
 ENTRY_BYTES_MAX = VALUE_BYTES_MAX + 1_024
 ENTRY_STRINGS_MAX = 130_000
 """What `decode_operations` accepts as the fields and values of one stream entry."""
@@ -89,7 +90,7 @@ class Record(NamedTuple):
             return ""
         if self.part.kind != STREAM:
             sizes = [len(item) for element in self.part.elements for item in element if type(item) is bytes]
-            return too_large("an element", max(sizes)) if max(sizes, default=0) > VALUE_BYTES_MAX else ""
+            return too_large(AN_ELEMENT, max(sizes)) if max(sizes, default=0) > VALUE_BYTES_MAX else ""
         for _, fields in self.part.elements:
             if len(fields) > ENTRY_STRINGS_MAX:
                 return f"an entry has more than {ENTRY_STRINGS_MAX // 2:,} fields"

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from enum import Enum, auto
 
-from raftkv.cli.files.records import NO_VALUE, Record, Unsupported
+from raftkv.cli.files.records import AN_ELEMENT, NO_VALUE, Record, Unsupported
 
 RANGES_PER_NOTE = 20
 REMEMBERED_KEYS = 100_000
@@ -34,16 +34,21 @@ class Remarks:
 
     `absent` counts the records whose value is null, and `expired` those whose expiry time has passed. With
     `skips_blank_keys`, a record whose key is empty or white space is not stored, and counts in `blank`.
+    Without `checks_keys`, neither blank nor duplicate keys are reported.
     Unless `on_refusal` stops the import, `refused` counts the keys that the cluster can't store, and `incomplete` those
     that it can store only in part.
     """
 
     def __init__(
-        self, tell: Callable[[str], None], *, skips_blank_keys: bool = False, on_refusal: OnRefusal = OnRefusal.STOP
+        self,
+        tell: Callable[[str], None],
+        *,
+        skips_blank_keys: bool = False,
+        checks_keys: bool = True,
+        on_refusal: OnRefusal = OnRefusal.STOP,
     ) -> None:
         self.absent = self.expired = self.blank = self.refused = self.incomplete = 0
-        self.are_keys_distinct = False
-        """Set for a server's keys, among which neither duplicates nor a blank key are reported."""
+        self._checks_keys = checks_keys
         self._on_refusal = on_refusal
         self.first_refused: Refused | None = None
         self._reported_key: bytes | None = None
@@ -51,12 +56,16 @@ class Remarks:
         self._skips_blank_keys = skips_blank_keys
         self._recent_hashes: set[int] = set()
         self._older_hashes: set[int] = set()
-        self._tell = tell
+        self.tell = tell
         self._ranges: dict[str, list[list[int]]] = {}  # first and last line, by remark
 
     def admit(self, record: Record) -> bool:
         """Note a record's remark, and return whether the record is to be stored or refused."""
-        if record.value is not None and record.expires_ms is not None and record.expires_ms <= time.time() * 1000:
+        if (
+            (record.value is not None or record.refusal)
+            and record.expires_ms is not None
+            and record.expires_ms <= time.time() * 1000
+        ):
             self.expired += not record.is_continuation
             self._add("skipped: the key has expired", record.line)
             return False
@@ -65,7 +74,7 @@ class Remarks:
             self._add(record.remark, record.line)
         if record.value is None:
             return bool(record.refusal)
-        return self.are_keys_distinct or record.is_continuation or self._admit_key(record)
+        return not self._checks_keys or record.is_continuation or self._admit_key(record)
 
     def storable(self, record: Record) -> Record | None:
         """Return what to store of an admitted record that has its final key. Raises Refused."""
@@ -76,18 +85,38 @@ class Remarks:
         if not oversize and (is_reported or not record.refusal):
             self._reported_key = self._reported_key if is_reported else None
             return record
-        refused = Refused(record, oversize or record.refusal, bool(record.line) and oversize.startswith("an element"))
+        is_malformed = bool(record.line) and oversize.startswith(AN_ELEMENT)  # Export never writes such a line
+        refused = Refused(record, oversize or record.refusal, is_malformed)
         if self._on_refusal is OnRefusal.STOP:
             raise refused
         self.first_refused = self.first_refused or refused
         self._reported_key, self._is_skipping = record.key, bool(oversize) or record.value is None
-        self.refused += self._is_skipping
-        self.incomplete += -is_reported if self._is_skipping else 1
-        outcome = "skipped" if self._is_skipping else "copied without them"
-        self._tell(f"{refused}; {outcome}" if self._on_refusal is OnRefusal.SKIP else str(refused))
+        if self._is_skipping:
+            self.refused += 1
+            self.incomplete -= is_reported
+        else:
+            self.incomplete += 1
+        outcome = "skipped" if self._is_skipping else "the rest of the key is kept"
+        self.tell(f"{refused}; {outcome}" if self._on_refusal is OnRefusal.SKIP else str(refused))
         if not self._is_skipping:
             return record
         return record._replace(value=None) if record.is_continuation else None
+
+    def skipped(self) -> list[str]:
+        """Return the numbers of skipped records, by reason, for a summary."""
+        numbers = {
+            "skipped (no value)": self.absent,
+            "skipped (expired)": self.expired,
+            "skipped (blank key)": self.blank,
+            "skipped (refused)": self.refused,
+            "incomplete": self.incomplete,
+        }
+        return [f"{number} {what}" for what, number in numbers.items() if number]
+
+    def refusal_counts(self) -> dict[str, int]:
+        """Return the members that --skip-refused adds to a command's JSON."""
+        is_skipping = self._on_refusal is OnRefusal.SKIP
+        return {"refused": self.refused, "incomplete": self.incomplete} if is_skipping else {}
 
     def _admit_key(self, record: Record) -> bool:
         if not record.key.decode(errors="replace").strip():
@@ -121,4 +150,4 @@ class Remarks:
     def _report(self, remark: str) -> None:
         ranges = self._ranges.pop(remark)
         numbers = ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
-        self._tell(remark if numbers == "0" else f"{'line' if numbers.isdecimal() else 'lines'} {numbers}: {remark}")
+        self.tell(remark if numbers == "0" else f"{'line' if numbers.isdecimal() else 'lines'} {numbers}: {remark}")

@@ -189,11 +189,15 @@ def note(text: str) -> None:
 
 
 def without_secrets(text: str) -> str:
-    """Mask secrets and cluster keys: an error may quote one that was pasted in place of a command or an argument."""
-    if SECRET_PREFIX not in text:
+    """Mask secrets and cluster keys: an error may quote one that was pasted in place of a command or an argument.
+
+    The password in a Redis URL is masked too.
+    """
+    if SECRET_PREFIX not in text and "://" not in text:
         return text
     import re
 
+    text = re.sub(r"(?i)((?:redis|valkey)s?://)[^\s\[]\S*@", r"\1***@", text)  # [ begins the URL's syntax in advice
     return re.sub(f"{SECRET_PREFIX}[0-9a-f]{{16,}}", f"{SECRET_PREFIX}***", text)
 
 

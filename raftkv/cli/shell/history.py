@@ -18,7 +18,7 @@ from raftkv.protocol.credentials import SECRET_PREFIX
 HISTORY_BYTES_MAX = 1_000_000
 """If the history file is larger than this when a shell starts, its older half is dropped."""
 LINE_CHARS_MAX = 10_000
-_SECRET = re.compile(f"{SECRET_PREFIX}[0-9a-f]{{16}}|(redis|valkey)s?://.*(@|password=)", re.IGNORECASE)
+_SECRET = re.compile(f"{SECRET_PREFIX}[0-9a-f]{{16}}|(redis|valkey)s?://.*(@|password=)|^import .*@", re.IGNORECASE)
 """The start of a secret or a cluster key, so that one that was pasted incompletely counts too, or a Redis URL
 with a password."""
 

@@ -22,6 +22,7 @@ from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Lines
 from raftkv.cli.session import Session
 from raftkv.client.admin.inspection import find_groups, inspect
+from raftkv.client.admin.status import read_status
 from raftkv.client.settings import local_data_dir
 from raftkv.protocol.errors import Denied, NotLeader, RaftKVError
 from raftkv.protocol.levels import PRESENT
@@ -105,7 +106,7 @@ async def _collect(session: Session, timeout_s: float, commands: Mapping[str, Co
         if address in daemons:
             return
         answers = daemons[address] = {"status": {"unanswered": ["timed out"]}}
-        status = answers["status"] = await marked(client.status_of(address))
+        status = answers["status"] = await marked(read_status(client, address))
         if "role" in status:
             answers["events"] = await marked(inspect(client, address, InspectEvents(NUMBER_MAX), timeout_s=step_s))
             answers["slow"] = await marked(inspect(client, address, InspectSlow(), timeout_s=step_s))

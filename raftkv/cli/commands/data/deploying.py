@@ -60,9 +60,9 @@ async def _deploy(session: Session, call: Call) -> Done:
             counts = await _in_batches(session, call, source)
     fields = {"new": counts[ADDED], "replaced": counts[CHANGED], "deleted": counts[REMOVED]}
     fields["unchanged"] = source.pairs - counts[ADDED] - counts[CHANGED]
-    summary = ", ".join(f"{number} {name}" for name, number in fields.items())
+    summary = "; ".join([", ".join(f"{number} {name}" for name, number in fields.items()), *source.remarks.skipped()])
     note(f"{session.settings.program}: {call}: {count(source.pairs, 'pair')}: {summary}")
-    return Done({"pairs": source.pairs, **fields})
+    return Done({"pairs": source.pairs, **fields, **source.remarks.refusal_counts()})
 
 
 async def preview_pruning(session: Session, call: Call) -> Result:

@@ -73,6 +73,10 @@ class Import:
                         self._is_upgraded = await self.writes.collections.are_supported()
                     if (record.part or record.database_bytes) and not self._is_upgraded:
                         raise Unsupported(NEEDS_UPGRADE, record.line)
+                    if record.value is None:
+                        self.remarks.tell(
+                            f"{record.place}: deleting it, because a part of it has replaced any old value"
+                        )
                     self.has_begun = True
                     await self.writes.add(record, record.key, record.size_bytes)
                 self.writes.settle()
@@ -124,7 +128,7 @@ async def import_file(session: Session, call: Call) -> Result:
     async with opened(session, call, call.words[0]) as (file, remarks):
         with progress(str(call), file.size_bytes, counted=False) as show:
             writes = BulkWrites(client, session.collections(call.options), await client.shard_count(), from_line - 1)
-            if remarks.are_keys_distinct:
+            if file.has_distinct_keys:
                 await writes.expect_distinct_keys(call.options.get("prefix", b""))
             run = Import(file, writes, remarks, call, show)
             try:
@@ -138,9 +142,7 @@ async def import_file(session: Session, call: Call) -> Result:
                 raise _failure(session, call, run, error) from None
     note(f"{session.settings.program}: {call}: {_summary(run)}")
     fields = {"pairs": run.pairs, "lines": writes.lines, "new": writes.new, "replaced": writes.replaced}
-    if call.options.get("skip_refused"):
-        fields |= {"refused": remarks.refused, "incomplete": remarks.incomplete}
-    return Done(fields)
+    return Done(fields | remarks.refusal_counts())
 
 
 def _report(show: Show, file: Source, record: Record, pairs: int) -> None:
@@ -164,15 +166,16 @@ async def _first_pairs(session: Session, call: Call) -> AsyncIterator[tuple[byte
             while (records := await file.more()) is not None:
                 record = None
                 for record in to_store(records, remarks, call, call.options.get("prefix", b"")):
-                    number += -1 if record.value is None else not record.is_continuation
-                    if number <= DRY_RUN_PAIRS and record.value is not None and not record.is_continuation:
+                    if record.value is None:  # its earlier parts were counted
+                        number -= 1
+                    elif not record.is_continuation and (number := number + 1) <= DRY_RUN_PAIRS:
                         yield record.key, record.value if record.part is None else summary_of(record.part).encode()
                 if number > DRY_RUN_PAIRS + 1 and record is not None:  # nothing more is printed
                     show = show or stack.enter_context(progress(str(call), file.size_bytes, counted=False))
                     _report(show, file, record, number)
         except (Unreadable, OSError) as error:
-            raise unreadable(call, error, f"there are {count(number, 'pair')} before it") from None
-    summary = "; ".join([count(number, "pair"), *_skipped(remarks)])
+            raise unreadable(call, error, f"it follows {count(number, 'pair')}") from None
+    summary = "; ".join([count(number, "pair"), *remarks.skipped()])
     note(f"{session.settings.program}: {call}: {summary}; nothing was stored")
 
 
@@ -207,18 +210,7 @@ def _resume_advice(run: Import) -> str:
 def _summary(run: Import) -> str:
     """Summarise how many pairs an import has stored and skipped."""
     stored = f"{count(run.pairs, 'pair')} stored: {run.writes.new} new, {run.writes.replaced} replaced"
-    return "; ".join([stored, *_skipped(run.remarks)])
-
-
-def _skipped(remarks: Remarks) -> list[str]:
-    numbers = {
-        "skipped (no value)": remarks.absent,
-        "skipped (expired)": remarks.expired,
-        "skipped (blank key)": remarks.blank,
-        "skipped (refused)": remarks.refused,
-        "incomplete": remarks.incomplete,
-    }
-    return [f"{number} {what}" for what, number in numbers.items() if number]
+    return "; ".join([stored, *run.remarks.skipped()])
 
 
 IMPORT: Command = Command(

@@ -18,13 +18,16 @@ from raftkv.cli.commands.data.exporting import expiry_in_files
 from raftkv.cli.commands.data.sources import opened, to_store, unreadable
 from raftkv.cli.exit_codes import LocalFailure
 from raftkv.cli.files.records import NO_NEWLINE, Record, Unreadable
+from raftkv.cli.files.remarks import Remarks
 from raftkv.cli.output.differences import Difference
 from raftkv.cli.output.printers import note
 from raftkv.cli.words import show_word
 from raftkv.client.batches import BATCH_BYTES
 from raftkv.client.ranges.comparing import Match, Side, is_equal, matches
 from raftkv.client.values import Collection, ExpiringValue, Value
+from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.machines.collections.operations import HASH, SET, STREAM
+from raftkv.protocol.levels import DATABASES_PREFIX
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -53,12 +56,15 @@ class _Row(NamedTuple):
 class SortedSource:
     """The pairs of a source, with `prefix` before their keys. Of duplicate keys the last wins."""
 
+    remarks: Remarks
+
     def __init__(self, call: Call, prefix: bytes) -> None:
         import sqlite3
 
         self.prefix = prefix
         self.pairs = 0
         self._call = call
+        self._redis_database: int | None = None
         self._are_all_doubled = bool(prefix) and not call.options.get("strip_prefix")
         self._chunks: list[list[object]] = []
         self._scanned: set[bytes] = set()
@@ -74,6 +80,11 @@ class SortedSource:
         source = cls(call, prefix)
         try:
             async with opened(session, call, name) as (file, remarks):
+                source.remarks, source._redis_database = remarks, file.database
+                if file.database and call.options.get("prune"):
+                    raise Unreadable("--prune works only in database 0")
+                if file.database and file.database < len(PREFIXES):
+                    source.prefix = PREFIXES[file.database] + prefix
                 while (records := await file.more()) is not None:
                     with source._on_disk():
                         rows = source._rows(to_store(records, remarks, call, prefix))
@@ -96,7 +107,7 @@ class SortedSource:
             if record.value is None:
                 continue
             if not record.key.startswith(self.prefix):
-                raise Unreadable(f"{record.place}: a prefix can be compared only in database 0: add /0 to the URL")
+                raise Unreadable(f"{record.place}: a prefix is compared in one database only: end the URL with /DB")
             if record.remark == NO_NEWLINE and self._call.options.get("prune"):
                 raise Unreadable("the file may be truncated: if it is complete, end it with a newline", record.line)
             self._are_all_doubled &= record.key.startswith(self.prefix, len(self.prefix))
@@ -147,6 +158,8 @@ class SortedSource:
         async with aclosing(matches(stored, source, skips_equal=True)) as batches:
             async for batch in batches:
                 for match in batch:
+                    if self._redis_database == 0 and (self.prefix + match.name).startswith(DATABASES_PREFIX):
+                        continue
                     if not await is_equal(stored, source, match) or _has_other_expiry(match):
                         yield Difference(*match)
 

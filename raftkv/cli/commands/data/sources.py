@@ -52,7 +52,7 @@ async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tup
     def tell(text: str) -> None:
         note(f"{session.settings.program}: {_subject(call)}: {text}")
 
-    options, outcome = call.options, f"nothing was {'stored' if call.command.writes else 'compared'}"
+    options, outcome = call.options, f"nothing was {'compared' if call.command.name == 'Diff' else 'stored'}"
     on_refusal = (
         OnRefusal.SKIP if options.get("skip_refused") else OnRefusal.LIST if options.get("dry_run") else OnRefusal.STOP
     )
@@ -76,9 +76,8 @@ async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tup
             raise unreadable(call, first, outcome)
         tell(file.how)
         is_id = options.get("key", "") not in ("", "key")  # the "key" of an export may be empty
-        remarks = stack.enter_context(closing(Remarks(tell, skips_blank_keys=is_id, on_refusal=on_refusal)))
-        remarks.are_keys_distinct = not isinstance(file, PairFile | Directory)
-        yield file, remarks
+        remarks = Remarks(tell, skips_blank_keys=is_id, checks_keys=not file.has_distinct_keys, on_refusal=on_refusal)
+        yield file, stack.enter_context(closing(remarks))
     if on_refusal is OnRefusal.LIST and (first := first or remarks.first_refused):
         refused = count(remarks.refused + remarks.incomplete, "key")
         advice = "" if options.get("prune") else "; --skip-refused imports the rest"
@@ -149,7 +148,8 @@ def _open(session: Session, command: str, name: bytes) -> int:
         return os.open(os.fsdecode(name), os.O_RDONLY | os.O_CLOEXEC)
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
-        is_address = re.search(rb"://|:[0-9]+\Z", name)
+        is_address = re.search(rb"://|:[0-9]+(/[0-9]*)?\Z", name)
+        name = re.sub(rb"(?s).*@", b"***@", name) if is_address else name
         advice = "a Redis server is written as redis://HOST:PORT" if is_address else "use - for standard input"
         raise UsageError(f"{command}: can't read {show_word(name, PATH_MAX)}: {reason}; {advice}") from None
 
@@ -164,7 +164,13 @@ def to_store(records: Iterator[Record], remarks: Remarks, call: Call, prefix: by
                 raise Unreadable(f"the key {show_word(record.key[at:], 200)} lacks the --strip-prefix", record.line)
             key = record.key[:at] + prefix + record.key[at + len(stripped) :]
             record = record._replace(key=key, size_bytes=len(prefix) + record.size_bytes)
-        if (storable := remarks.storable(record)) is not None:
+        try:
+            storable = remarks.storable(record)
+        except Refused:
+            if record.is_continuation:
+                yield record._replace(value=None)
+            raise
+        if storable is not None:
             yield storable
 
 
@@ -178,7 +184,7 @@ def unreadable(call: Call, error: Unreadable | OSError, rest: str) -> LocalFailu
 
 
 def _skipping(call: Call) -> str:
-    if not call.command.writes:
+    if call.command.name == "Diff":
         return "--skip-refused skips such keys"
     return "--dry-run lists all such keys" + ("" if call.options.get("prune") else ", and --skip-refused skips them")
 

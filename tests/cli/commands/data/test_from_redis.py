@@ -14,6 +14,7 @@ from raftkv.cli.commands.data import sources
 from raftkv.cli.commands.data.from_redis import keys, server
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from tests.cli.clusters import run
 from tests.cli.commands.data.cluster_rig import cli  # noqa: F401
 from tests.ports import free_port
 from tests.protocol.certificates import Authority
@@ -117,7 +118,8 @@ def test_diff_verifies_a_copy(cli, source, target):
     fill(source)
     fill(in_db(source, 1))
     cli(f"import {url(source)}")
-    assert cli(f'diff "" --file {url(source)}')[:2] == (0, "")
+    for prefix, database in (('""', ""), ('""', "/0"), ('""', "/1"), ("list --strip-prefix ''", "/5")):
+        assert cli(f"diff {prefix} --file {url(source, database)}")[:2] == (0, "")
     source.rpush(b"list\xff\x00620", "more")
     assert cli(f'diff "" --file {url(source)} --keys')[0] == 9
 
@@ -127,9 +129,11 @@ def test_one_database_keeps_its_number_and_the_prefix_applies_within_it(cli, sou
     in_db(source, 2).set("old/two", 2)
     assert cli(f"import {url(source, '/2')} --strip-prefix old/ --prefix new/")[0] == 0
     assert (target.keys(), in_db(target, 2).keys()) == ([], [b"new/two"])
+    assert cli(f"diff new/ --strip-prefix old/ --file {url(source, '/2')}")[0] == 0
+    assert cli(f"import {url(source, '/2')} --prefix new/ --prune --yes")[0] == 2
     target.set("new/extra", 1)
     code, _, said = cli(f"import {url(source)} --prefix new/ --prune --yes")
-    assert (code, "add /0 to the URL" in said, target.keys()) == (2, True, [b"new/extra"])
+    assert (code, "end the URL with /DB" in said, target.keys()) == (2, True, [b"new/extra"])
     assert (cli(f"import {url(source, '/0')} --prefix new/ --prune --yes")[0], target.keys()) == (0, [b"new/zero"])
 
 
@@ -155,6 +159,8 @@ def test_a_user_that_can_only_read_suffices(cli, source, target, monkeypatch):
         ("redis://:hunter2" + "x" * 80 + "@", "", 1),
         (f"redis://:{PASSWORD}@", "", 2),
         ("reddis://:hunter2@", "", 2),
+        ("tls://:hunter2@", "", 2),
+        (":hunter2@", "/0", 2),
         ("redis://", "?password=hunter2", 2),
         ("redis://:hunter2@", "/one", 2),
         ("redis://:hunter2%2F%40%23@", "/99", 1),
@@ -197,6 +203,10 @@ def test_a_cluster_is_read_from_all_its_primaries(cli, target, tmp_path):
         code, _, said = cli(f"import {url(nodes[1])}")
         assert (code, "a cluster of 3 shards: 41 keys" in said) == (0, True)
         assert contents(target) == {key: value for node in nodes for key, value in contents(node).items()}
+        nodes[0].execute_command("CLUSTER", "SETSLOT", 7, "MIGRATING", nodes[1].execute_command("CLUSTER", "MYID"))
+        code, _, said = cli(f"import {url(nodes[1])}")
+        assert code == 1 and "is migrating slot 7" in said
+        nodes[0].execute_command("CLUSTER", "SETSLOT", 7, "STABLE")
         nodes[2].shutdown(nosave=True)
         assert cli(f"import {url(nodes[1])}")[0] == 3
 
@@ -273,11 +283,27 @@ def test_a_key_that_vanishes_is_skipped_with_a_warning(kind, after, cli, source,
     assert (code, target.keys(), "was written meanwhile" in said) == (0, [], True)
 
 
-def test_a_collection_that_shrinks_stops_the_import(cli, source, monkeypatch):
+def test_a_collection_that_shrinks_is_refused_and_not_left_incomplete(cli, source, target, monkeypatch):
     source.rpush("jobs", *range(200))
+    source.set("k", "v")
     spy(monkeypatch, lambda command, reply: (command[0] == b"LRANGE" and source.lpop("jobs"), reply)[1])
+    code, _, said = cli(f"import {url(source)} --dry-run")
+    assert code == 1 and "1 key would be refused" in said
     code, _, said = cli(f"import {url(source)}")
-    assert code == 1 and "the key jobs has shrunk while it was read: stop all writers" in said
+    assert (code, target.exists("jobs")) == (1, 0)
+    assert "key jobs: deleting it" in said and "key jobs: it has shrunk while it was read: stop all writers" in said
+
+
+def test_large_elements_beyond_the_first_page_make_pages_small(cli, source, monkeypatch):
+    monkeypatch.setattr(keys, "SKEWED_ELEMENTS", 2)
+    source.rpush("list", *range(200_000), *[HUGE[:600_000]] * 8)
+    monkeypatch.setattr(keys, "PAGE_ELEMENTS", 199_990)
+    monkeypatch.setattr(keys, "OBJECT_BYTES", 0)
+    monkeypatch.setattr(keys, "REPLY_BYTES", 1 << 30)
+    lengths = []
+    spy(monkeypatch, lambda command, reply: (command[0] == b"LRANGE" and lengths.append(len(reply)), reply)[1])
+    assert cli(f"import {url(source)} --dry-run")[0] == 0
+    assert lengths == [199_990, *[2] * 9]
 
 
 def test_a_scan_may_repeat_elements_and_end_with_an_empty_page(cli, source, target, monkeypatch):
@@ -335,3 +361,8 @@ def test_the_missing_extra_is_named(cli, monkeypatch):
     monkeypatch.setattr(sources, "find_spec", lambda name: None)
     code, _, said = cli("import redis://127.0.0.1:1")
     assert code == 1 and "install `raftkv[redis]`" in said
+
+
+def test_a_hint_does_not_repeat_a_password():
+    ran = run("raftkv", "import", "redis://:hunter2@127.0.0.1:1")
+    assert "raftkv kv import" in ran.err and "hunter2" not in ran.err

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from raftkv.cli.commands.data.from_redis.server import CHANGING, Command, MayFail, Server
 from raftkv.cli.files.json_collections import id_of, id_text
-from raftkv.cli.files.records import Part, Record, Unsupported, too_large
+from raftkv.cli.files.records import Part, Record, too_large
 from raftkv.cli.output.results import count
 from raftkv.cli.words import show_word
 from raftkv.daemons.redis.execution.databases import DATABASES, PREFIXES
@@ -24,6 +24,7 @@ REPLY_BYTES = 1 << 20
 SCAN_KEYS = 2_000
 SHORT_BYTES = 1_024
 PAGE_ELEMENTS = 1_000
+SKEWED_ELEMENTS = 32
 UNKNOWN_ELEMENT_BYTES = 16 * 1024
 """The assumed size of an element if the server doesn't answer MEMORY USAGE."""
 OBJECT_BYTES = 64
@@ -31,42 +32,45 @@ OBJECT_BYTES = 64
 
 _SHORT_END = b"%d" % (SHORT_BYTES - 1)
 _KINDS = {name.encode(): kind for kind, name in enumerate(TYPE_NAMES)}
-_LENGTHS: dict[int, Command] = {
-    STRING: (b"STRLEN",),
-    HASH: (b"HLEN",),
-    LIST: (b"LLEN",),
-    SET: (b"SCARD",),
-    SORTED_SET: (b"ZCARD",),
-    STREAM: (b"XINFO", b"STREAM"),
-}
+_LENGTHS = {HASH: b"HLEN", LIST: b"LLEN", SET: b"SCARD", SORTED_SET: b"ZCARD", STREAM: b"XLEN"}
 _FIELD_TTLS = re.compile(rb"(?:subexpiry|keys_with_volatile_items)=[1-9]")
 """How the keyspace section of INFO counts the hashes with TTLs on fields, in Redis and in Valkey."""
 _HYPERLOGLOG = "a HyperLogLog is copied as a string, but PFADD and PFCOUNT are not supported"
 
 
 class _Collection:
-    """The position in a collection that is read in pages. `description` is its length, or a stream's XINFO."""
+    """The position in a collection that is read in pages. A stream must also be given its XINFO, by `describe`."""
 
-    def __init__(self, name: bytes, kind: int, description: Any, size_bytes: int | None) -> None:
+    def __init__(self, name: bytes, kind: int, length: int, size_bytes: int | None) -> None:
         self.name = name
-        self._kind = kind
+        self.kind = kind
         self.is_done = False
         self.refusal = ""
-        self._last_id = None
-        if kind == STREAM and description is not None:
-            info = dict(zip(description[::2], description[1::2], strict=True))
-            description, self._last_id = info[b"length"], id_of(info[b"last-generated-id"].decode())
-            if info[b"groups"]:
-                self.refusal = f"it has {count(info[b'groups'], 'consumer group')}, which RaftKV doesn't support"
-        self._length: int = description or 0
+        self._length = length
+        self._last_id: bytes | None = None
         element_bytes = size_bytes // max(1, self._length) + 1 if size_bytes else UNKNOWN_ELEMENT_BYTES
         self._count = max(1, min(PAGE_ELEMENTS, REPLY_BYTES // element_bytes))
         self.page_bytes = min(self._count, self._length) * element_bytes
         self._offset = 0
         self._cursor = b"0"
 
+    @property
+    def has_shrunk(self) -> bool:
+        return self.is_done and self._offset < self._length
+
+    def describe(self, reply: list[Any]) -> None:
+        info = dict(zip(reply[::2], reply[1::2], strict=True))
+        self._last_id = id_of(info[b"last-generated-id"].decode())
+        if info[b"groups"]:
+            self.refusal = f"it has {count(info[b'groups'], 'consumer group')}, which RaftKV doesn't support"
+
+    def expect(self, total_bytes: int, first_page_bytes: int) -> None:
+        """Take small pages if the collection is much larger than its first page suggests: any may be the large one."""
+        if total_bytes - first_page_bytes * self._length // max(1, self._offset) > SKEWED_ELEMENTS * VALUE_BYTES_MAX:
+            self._count = min(self._count, SKEWED_ELEMENTS)
+
     def next_read(self) -> Command:
-        name, kind = self.name, self._kind
+        name, kind = self.name, self.kind
         if kind in (HASH, SET):
             return (b"HSCAN" if kind == HASH else b"SSCAN", name, self._cursor, b"COUNT", self._count)
         if kind == STREAM:
@@ -74,9 +78,9 @@ class _Collection:
         ranks = (name, self._offset, self._offset + self._count - 1)
         return (b"LRANGE", *ranks) if kind == LIST else (b"ZRANGE", *ranks, b"WITHSCORES")
 
-    def take(self, reply: Any, expires_ms: int | None) -> tuple[Part, int]:
+    def take(self, reply: Any) -> tuple[Part, int]:
         """Advance by the reply to `next_read`. Return its elements, and their size in memory."""
-        kind, elements = self._kind, list[list[Any]]()
+        kind, elements = self.kind, list[list[Any]]()
         if kind in (HASH, SET):
             self._cursor, reply = reply
         strings = [text for _, fields in reply for text in fields] if kind == STREAM else reply
@@ -92,9 +96,6 @@ class _Collection:
         if kind == STREAM and not self.is_done:
             entry_id, _ = elements[-1]
             self._cursor = id_text((int.from_bytes(entry_id) + 1).to_bytes(17)[1:]).encode()
-        is_expired = expires_ms is not None and expires_ms <= time.time() * 1000
-        if self.is_done and 0 < offset <= self._offset < self._length and not is_expired:
-            raise Unsupported(f"the key {show_word(self.name, 200)} has shrunk while it was read: {CHANGING}")
         length = self._offset if self.is_done else max(self._length, self._offset + 1)  # a scan may repeat elements
         size_bytes = sum(map(len, strings)) + OBJECT_BYTES * len(strings)
         has_vanished = self._length and not length
@@ -174,16 +175,25 @@ class Database:
             yield [self._vanished(name) if value is None else self._record(name, value) for name, value in values]
 
     async def _collections(self, kinds: dict[bytes, int]) -> AsyncIterator[list[Record]]:
-        lengths = [(*_LENGTHS[kind], name) for name, kind in kinds.items()]
+        lengths = [(_LENGTHS[kind], name) for name, kind in kinds.items()]
         sizes = [MayFail((b"MEMORY", b"USAGE", name, b"SAMPLES", PAGE_ELEMENTS)) for name in kinds]
         replies = await self._server.ask([*lengths, *sizes])
         collections = map(_Collection, kinds, kinds.values(), replies[: len(kinds)], replies[len(kinds) :])
         for group in _grouped([(each, each.page_bytes) for each in collections]):
+            streams = [each for each in group if each.kind == STREAM]  # XINFO contains two whole entries
+            infos = await self._server.ask([(b"XINFO", b"STREAM", each.name) for each in streams])
+            for stream, info in zip(streams, infos, strict=True):
+                if info is not None:
+                    stream.describe(info)
             pages = await self._next_pages(group)
             yield [record for each, page in zip(group, pages, strict=True) if each.is_done for record in page]
             for each, page in zip(group, pages, strict=True):
-                if not each.is_done:
-                    yield page
+                if each.is_done:
+                    continue
+                if each.kind in (LIST, STREAM):  # for other types, an exact size would block Redis for long
+                    (total_bytes,) = await self._server.ask([MayFail((b"MEMORY", b"USAGE", each.name, b"SAMPLES", 0))])
+                    each.expect(total_bytes or 0, sum(record.size_bytes for record in page))
+                yield page
                 while not each.is_done:
                     (page,) = await self._next_pages([each])
                     yield page
@@ -191,13 +201,15 @@ class Database:
     async def _next_pages(self, group: list[_Collection]) -> list[list[Record]]:
         """Return the next record of each collection, or none if a scan's page is empty."""
         replies = zip(group, await self._server.ask([each.next_read() for each in group]), strict=True)
-        parts = {each: each.take(reply, self._expires_ms.get(each.name)) for each, reply in replies}
+        parts = {each: each.take(reply) for each, reply in replies}
         if self._has_field_ttls:
             await self._check_field_ttls({each: part for each, (part, _) in parts.items() if part.kind == HASH})
         pages = []
         for each, (part, size_bytes) in parts.items():
             if not part.length and part.last_id is None:
                 pages.append([self._vanished(each.name)])
+            elif part.offset and each.has_shrunk and not (part.kind == HASH and self._has_field_ttls):
+                pages.append([self._record(each.name, None, f"it has shrunk while it was read: {CHANGING}", part)])
             else:
                 record = self._record(each.name, b"", each.refusal, part, size_bytes)
                 pages.append([record] if part.elements or each.is_done else [])

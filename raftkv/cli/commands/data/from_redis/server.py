@@ -20,7 +20,7 @@ Command = tuple[Any, ...]
 
 TLS_PARAMETERS = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_check_hostname")
 """The URL parameters of `rediss://`, with the names that redis-py gives them."""
-PERMISSIONS = "~* +@read +select +info +cluster|slots"
+PERMISSIONS = "~* +@read +select +info +cluster|slots +cluster|nodes"
 CHANGING = "stop all writers, and any resharding"
 
 
@@ -119,9 +119,10 @@ class Server:
         return {name: value for name, _, value in (line.partition(":") for line in lines)}
 
     def _failure(self, error: Exception) -> Unreadable:
-        text = f"{self.address}: {str(error).rstrip('.')}"
+        text = f"{self.address}: {str(error).rstrip('.?')}"
         if isinstance(error, exceptions.AuthenticationError):
-            return Unsupported(f"{text}; the URL or REDISCLI_AUTH must have the password that the server expects")
+            state = "is set" if os.environ.get("REDISCLI_AUTH") else "is not set"
+            return Unsupported(f"{text}; the password comes from the URL, or else from REDISCLI_AUTH, which {state}")
         if isinstance(error, exceptions.NoPermissionError):
             return Unsupported(f"{text}; the Redis user needs {PERMISSIONS}")
         if isinstance(error, exceptions.AskError | exceptions.TryAgainError) or "WRONGTYPE" in text:

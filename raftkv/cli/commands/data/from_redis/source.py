@@ -13,8 +13,12 @@ from raftkv.cli.output.results import count
 
 
 class RedisSource:
-    """Has the interface of `PairFile`, but measures sizes and positions in keys, and ends with `aclose`."""
+    """Has the interface of `PairFile`, but measures sizes and positions in keys, and ends with `aclose`.
 
+    After `open`, `database` is the one in the URL, or None for all.
+    """
+
+    has_distinct_keys = True
     is_resumable = False
     line = 0
     known = ()
@@ -22,6 +26,7 @@ class RedisSource:
     def __init__(self, url: str, timeout_s: float, tell: Callable[[str], None]) -> None:
         self.how = ""
         self.size_bytes = 0
+        self.database: int | None = None
         self._text = url
         self._timeout_s = timeout_s
         self._tell = tell
@@ -36,7 +41,8 @@ class RedisSource:
 
     async def open(self) -> None:
         """Find the servers and their databases. Raises Unreadable."""
-        self._url = url = parse_url(self._text)
+        url = parse_url(self._text)
+        self.database = url.database
         self._servers.append(first := Server(url, self._timeout_s))
         info = await first.info()
         if "raftkv_version" in info:  # if it is the target, each key would be replaced while it is read
@@ -55,6 +61,8 @@ class RedisSource:
                 self._servers.append(Server(url._replace(host=host.strip("?") or url.host, port=port), self._timeout_s))
         for server in self._servers[1:] or [first]:
             self._before[server] = before = await server.info()
+            if mode == "cluster":
+                await _check_no_migration(server)
             await server.close()  # the server may close an idle connection before its turn
             self._check(server, before)
         databases = [each for before in self._before.values() for each in self._databases(before).items()]
@@ -83,7 +91,7 @@ class RedisSource:
     def _databases(self, info: dict[str, str]) -> dict[int, str]:
         """Return the databases to read that have keys, each with its line of INFO."""
         found = {int(name[2:]): counts for name, counts in info.items() if re.fullmatch(r"db\d+", name)}
-        return {number: counts for number, counts in found.items() if self._url.database in (None, number)}
+        return {number: counts for number, counts in found.items() if self.database in (None, number)}
 
     async def aclose(self) -> None:
         if self._ahead is not None:
@@ -122,6 +130,14 @@ class RedisSource:
                 self._tell(
                     f"warning: {server.address} was written meanwhile, so keys may differ: {CHANGING}, and repeat"
                 )
+
+
+async def _check_no_migration(server: Server) -> None:
+    """Some keys of a migrating slot are on a node that doesn't serve them yet, and may not be listed in the slots."""
+    (nodes,) = await server.ask([(b"CLUSTER", b"NODES")])
+    if slot := re.search(rb"\[(\d+)-[<>]-", nodes):
+        advice = "wait for the resharding, or finish it with `redis-cli --cluster fix`"
+        raise Unsupported(f"{server.address} is migrating slot {int(slot[1])}: {advice}")
 
 
 def _was_written(before: dict[str, str], after: dict[str, str]) -> bool:
