@@ -53,7 +53,7 @@ class Record(NamedTuple):
     The record of a collection has a `part`, and an empty `value`. `line` is 0 in a directory and in TOML.
 
     A `refusal` says why the key can't be stored as it is; if there is a `value`, that much of it can. The first
-    `database_bytes` of the key name its Redis database. A `part` without a value withdraws the earlier parts.
+    `database_bytes` of the key name its Redis database.
     """
 
     key: bytes
@@ -79,6 +79,10 @@ class Record(NamedTuple):
         database = re.sub(rb"\D", b"", self.key[: self.database_bytes]).decode()
         key = f"key {show_word(self.key[self.database_bytes :], 200)}{database and f' (db {database})'}"
         return f"line {self.line}: {key}" if self.line else key
+
+    def withdrawal(self) -> Record:
+        """Return the record that deletes the earlier parts of this collection. None of its lines counts as stored."""
+        return self._replace(value=None, lines_read=0)
 
     def oversize(self) -> str:
         """Return which size limit the record exceeds, or an empty string."""

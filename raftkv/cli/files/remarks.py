@@ -100,7 +100,7 @@ class Remarks:
         self.tell(f"{refused}; {outcome}" if self._on_refusal is OnRefusal.SKIP else str(refused))
         if not self._is_skipping:
             return record
-        return record._replace(value=None) if record.is_continuation else None
+        return record.withdrawal() if record.is_continuation else None
 
     def skipped(self) -> list[str]:
         """Return the numbers of skipped records, by reason, for a summary."""

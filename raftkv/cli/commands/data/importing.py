@@ -74,9 +74,7 @@ class Import:
                     if (record.part or record.database_bytes) and not self._is_upgraded:
                         raise Unsupported(NEEDS_UPGRADE, record.line)
                     if record.value is None:
-                        self.remarks.tell(
-                            f"{record.place}: deleting it, because a part of it has replaced any old value"
-                        )
+                        self.remarks.tell(f"{record.place}: deleting it, since its first part replaced any old value")
                     self.has_begun = True
                     await self.writes.add(record, record.key, record.size_bytes)
                 self.writes.settle()

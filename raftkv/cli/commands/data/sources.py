@@ -168,7 +168,7 @@ def to_store(records: Iterator[Record], remarks: Remarks, call: Call, prefix: by
             storable = remarks.storable(record)
         except Refused:
             if record.is_continuation:
-                yield record._replace(value=None)
+                yield record.withdrawal()
             raise
         if storable is not None:
             yield storable

@@ -129,6 +129,8 @@ def test_a_collection_that_is_refused_midway_is_not_left_incomplete(options, cli
     Path("f").write_text("".join(json.dumps(line) + "\n" for line in [*parts, {"key": "k", "value": "v"}]))
     code, _, said = cli(f"import f --dry-run {options}")
     assert (code, "line 2: key jobs: an element is larger" in said, "1 key would be" in said) == (2, True, True)
+    code, _, said = cli(f"import f {options}")
+    assert (code, other.keys(), "--from-line" in said) == (2, [], False)
     code, _, said = cli(f"import f --skip-refused {options}")
     assert (code, other.keys()) == (0, [b"k"])
     assert "1 pair" in said and "1 new, 0 replaced" in said and "1 skipped (refused)" in said
