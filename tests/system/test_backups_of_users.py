@@ -71,7 +71,8 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Login]:
         for login in (app, user(source, "reader", "read")):
             run(source, f"allow {login['user']} write a:")
             ran = run(source, f"import {folder}/denied.tsv", login, code=1, program="kv")
-            assert "line 3: permission denied" in ran.err and "no write permission on 'b:{t}'" in ran.err
+            assert "line 3: key b:{t}: permission denied" in ran.err
+            assert "no write permission on 'b:{t}'" in ran.err
         assert "no admin permission;" in run(source, f"restore {folder}/backups", app, code=1).err
         wait_until(lambda: has_refused(source))
     return folder / "backups", app
