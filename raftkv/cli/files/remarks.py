@@ -82,7 +82,8 @@ class Remarks:
         if is_reported and self._is_skipping:
             return None
         oversize = record.oversize()
-        if not oversize and (is_reported or not record.refusal):
+        is_unstorable = bool(oversize) or record.value is None
+        if not is_unstorable and (is_reported or not record.refusal):
             self._reported_key = self._reported_key if is_reported else None
             return record
         is_malformed = bool(record.line) and oversize.startswith(AN_ELEMENT)  # Export never writes such a line
@@ -90,7 +91,7 @@ class Remarks:
         if self._on_refusal is OnRefusal.STOP:
             raise refused
         self.first_refused = self.first_refused or refused
-        self._reported_key, self._is_skipping = record.key, bool(oversize) or record.value is None
+        self._reported_key, self._is_skipping = record.key, is_unstorable
         if self._is_skipping:
             self.refused += 1
             self.incomplete -= is_reported

@@ -294,6 +294,48 @@ def test_a_collection_that_shrinks_is_refused_and_not_left_incomplete(cli, sourc
     assert "key jobs: deleting it" in said and "key jobs: it has shrunk while it was read: stop all writers" in said
 
 
+def test_an_incomplete_key_that_then_shrinks_is_counted_as_skipped(cli, source, target, monkeypatch):
+    for _ in range(200):
+        source.xadd("events", {"f": "v"})
+    source.xgroup_create("events", "workers")
+    spy(monkeypatch, lambda command, reply: (command[0] == b"XRANGE" and source.xtrim("events", 9, False), reply)[1])
+    code, _, said = cli(f"import {url(source)} --skip-refused")
+    assert (code, target.keys(), "it has shrunk" in said) == (0, [], True)
+    assert said.endswith("0 pairs stored: 0 new, 0 replaced; 1 skipped (refused)\n")
+
+
+def test_fields_may_expire_while_their_hash_is_read(cli, source, target, monkeypatch):
+    def as_in_redis_8(command, reply):
+        if command[0] == b"HLEN":
+            source.hdel("sessions", *range(100))
+        if command[0] == b"INFO":
+            return reply.replace(b"avg_ttl", b"subexpiry=1,avg_ttl")
+        return [5_000] if command[0] == b"HPTTL" else reply
+
+    source.hset("sessions", mapping=dict.fromkeys(range(700), "v"))
+    pack = server.pack_command
+    monkeypatch.setattr(server, "pack_command", lambda words: pack((b"PING",) if words[0] == b"HPTTL" else words))
+    spy(monkeypatch, as_in_redis_8)
+    assert cli(f"import {url(source)} --skip-refused")[0] == 0
+    assert (target.hlen("sessions"), contents(target)) == (600, contents(source))
+
+
+def test_many_streams_are_described_in_bounded_pipelines(cli, source, monkeypatch):
+    monkeypatch.setattr(keys, "SCAN_KEYS", 100)
+    for number in range(40):
+        source.xadd(f"stream{number}", {"f": HUGE[:300_000]})
+    sizes, ask = [], server.Server.ask
+
+    async def measured(self, commands):
+        replies = await ask(self, commands)
+        sizes.append(len(repr(replies)))
+        return replies
+
+    monkeypatch.setattr(server.Server, "ask", measured)
+    assert cli(f"import {url(source)} --dry-run")[0] == 0
+    assert keys.REPLY_BYTES < max(sizes) < 3 * keys.REPLY_BYTES  # XINFO has each entry twice
+
+
 def test_large_elements_beyond_the_first_page_make_pages_small(cli, source, monkeypatch):
     monkeypatch.setattr(keys, "SKEWED_ELEMENTS", 2)
     source.rpush("list", *range(200_000), *[HUGE[:600_000]] * 8)
