@@ -18,6 +18,7 @@ LAYERS = (
     "storage",
     "machines",
     "client",
+    "http",
     "daemons",
     "backup",
     "salvage",
@@ -31,7 +32,8 @@ LAYERS = (
 
 NOT_IMPORTED_BY = {
     "client": {"storage"},  # a client is no server: it must stay quick to import
-    "daemons": {"client"},
+    "http": {"storage", "machines", "client"},  # only the public SDK, through the names in `raftkv`
+    "daemons": {"client", "http"},
     "backup": {"daemons"},
     "bench": {"storage", "daemons", "sim"},
 }

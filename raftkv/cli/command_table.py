@@ -16,14 +16,13 @@ from typing import TYPE_CHECKING, Any
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import OK, Forms
 from raftkv.cli.words import JSON_HINT, SHELL_SYNTAX, Word, begins_json, show_word
-from raftkv.protocol.durations import DAY_S, parse_duration
+from raftkv.protocol.durations import parse_lifetime
 
 if TYPE_CHECKING:
     from raftkv.cli.output.results import Result
     from raftkv.cli.session import Session
 
 PROGRAM_USAGE = "[-- COMMAND …]"
-LIFETIME_S_MAX = 36_525 * DAY_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -533,11 +532,6 @@ def _value(option: Option, name: str, text: str | None) -> Any:
         return option.parse(text)
     except ValueError as error:
         raise UsageError(f"{name}: {error}") from None
-
-
-def parse_lifetime(text: str) -> float:
-    """Convert how long a key is to live to seconds. Raises ValueError."""
-    return parse_duration(text, LIFETIME_S_MAX, noun="valid TTL")
 
 
 def parse_bytes(text: str) -> bytes:

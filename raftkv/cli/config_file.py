@@ -45,7 +45,7 @@ def click_defaults(config: SettingsFile) -> dict[str, Any]:
     """
     output = {"output": config.client["output"]} if "output" in config.client else {}
     return {
-        **{name: by_parameter(config.client) for name in ("bench", "health", "top")},
+        **{name: by_parameter(config.client) for name in ("bench", "health", "http", "top")},
         **{name: by_parameter(config.daemon) for name in DAEMONS},
         "local": {"status": output},
         "salvage": output,

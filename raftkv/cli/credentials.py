@@ -59,8 +59,27 @@ class Target(NamedTuple):
     output: str
 
 
+class Selection(NamedTuple):
+    """The cluster of a click command. `settings` merges the options that were `given`, the variables and the file."""
+
+    controllers: tuple[str, ...]
+    context: str
+    settings: Mapping[str, Any]
+    given: Mapping[str, Any]
+    environment: Mapping[str, str]
+    file: Mapping[str, Any]
+
+
 def click_target() -> Target:
     """Select the cluster and the credentials of the running click command. Raise UsageError."""
+    controllers, context, settings, given, environment, file = click_selection()
+    access = select_access(controllers, given, environment, file)
+    arguments = client_arguments(access, context)
+    return Target(controllers, settings["timeout_s"], access, arguments, settings.get("output", "plain"))
+
+
+def click_selection() -> Selection:
+    """Select the cluster of the running click command. Raise UsageError."""
     import click
     from click.core import ParameterSource
 
@@ -79,9 +98,7 @@ def click_target() -> Target:
     controllers = settings["controllers"] or local_controllers()
     if not controllers:
         raise UsageError(NO_CONTROLLERS)
-    access = select_access(controllers, given, environment, file)
-    arguments = client_arguments(access, context)
-    return Target(controllers, settings["timeout_s"], access, arguments, settings.get("output", "plain"))
+    return Selection(controllers, context, settings, given, environment, file)
 
 
 def context_session(session: Session, name: str) -> Session:

@@ -167,13 +167,7 @@ def _replica_options(function: F) -> F:
             is_flag=True,
             help="Vote normally although the end of the log was damaged. This may lose the last writes.",
         ),
-        option(
-            "--log-level",
-            type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False),
-            default="info",
-            help="Minimum level of the log messages written to standard error.",
-        ),
-        option("--log-format", type=click.Choice(["text", "json"]), default="text", help="Log format."),
+        log_options,
         option("--supervision", hidden=True),
         option("--cluster-key", metavar="FILE", help="Key that daemons prove to each other; see `raftkv secure`."),
         option(
@@ -199,6 +193,17 @@ def _replica_options(function: F) -> F:
     for decorate in reversed(decorators):
         function = decorate(function)
     return function
+
+
+def log_options(function: F) -> F:
+    """Add the options `--log-level` and `--log-format` to a click command."""
+    function = option("--log-format", type=click.Choice(["text", "json"]), default="text", help="Log format.")(function)
+    return option(
+        "--log-level",
+        type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False),
+        default="info",
+        help="Minimum level of the log messages written to standard error.",
+    )(function)
 
 
 def tls_options(function: F) -> F:

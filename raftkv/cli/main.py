@@ -49,7 +49,7 @@ def _run(program: str, arguments: Sequence[str]) -> None:
     except KeyboardInterrupt:
         os._exit(130)
     interrupts.end_at_once()
-    interrupts.expect_to_be_stopped(is_daemon=program == "raftkv" and arguments[:1] in _DAEMONS)
+    interrupts.expect_to_be_stopped(is_daemon=program == "raftkv" and arguments[:1] in (*_DAEMONS, ["http"]))
     sent_with = None
     if program == "raftkv-kv":
         from raftkv.cli import quick
@@ -86,6 +86,7 @@ _COMMANDS = {  # name: module, its click command, summary; without a module, `ra
     "controller": ("raftkv.cli.daemons", "controller", "Run one controller replica."),
     "shardkv": ("raftkv.cli.daemons", "shardkv", "Run one replica of a group that serves shards."),
     "coordinator": ("raftkv.cli.daemons", "coordinator", "Run one transaction coordinator replica."),
+    "http": ("raftkv.cli.gateway.command", "http", "Serve a cluster's HTTP API, for curl and any language."),
     "health": ("raftkv.cli.daemon_health", "health", "Check the health of one daemon."),
     "local": ("raftkv.cli.local.command", "local", "Start, stop and inspect a cluster on this machine."),
     "demo": ("raftkv.cli.demo.command", "demo", "Watch a disposable cluster survive three failures and a mistake."),

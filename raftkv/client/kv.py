@@ -359,24 +359,37 @@ class RaftKV:
                     yield pair
 
     async def ls(
-        self, prefix: bytes | str = b"", *, delimiter: bytes | str | None = None
+        self,
+        prefix: bytes | str = b"",
+        *,
+        delimiter: bytes | str | None = None,
+        after: bytes | str | None = None,
+        limit: int | None = None,
     ) -> AsyncGenerator[bytes, None]:
         """Yield the names one level below `prefix`, in byte order, like the entries of a directory.
 
         A name is a key of any type, cut after the first delimiter that follows the prefix. `/` and `:` are both
         delimiters unless `delimiter` is given. A name costs at most one seek in each shard, however many keys are
-        below it. This is not atomic.
+        below it. This is not atomic. `after` and `limit` are as in `scan`, but apply to names.
         """
         with self._cluster.scan_span("ls", as_key(prefix, "prefix")):
-            async with contextlib.aclosing(self._names(prefix, delimiter)) as batches:
+            async with contextlib.aclosing(self._names(prefix, delimiter, after, limit)) as batches:
                 async for batch in batches:
                     for each in batch:
                         yield each.name
 
     def _names(
-        self, prefix: bytes | str, delimiter: bytes | str | None, expected: int | None = None
+        self,
+        prefix: bytes | str,
+        delimiter: bytes | str | None,
+        after: bytes | str | None = None,
+        limit: int | None = None,
     ) -> AsyncGenerator[list[Name], None]:
-        return name_batches(self._scanner(key_range(prefix), keys_only=True), delimiters_of(delimiter), expected)
+        scanner, after = (
+            self._scanner(key_range(prefix), keys_only=True),
+            None if after is None else as_key(after, "after"),
+        )
+        return name_batches(scanner, delimiters_of(delimiter), after, limit)
 
     async def count(
         self,

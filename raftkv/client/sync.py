@@ -264,14 +264,23 @@ class SyncRaftKV:
         keys = key_range(prefix, start, end, after, reverse)
         yield from blocking_scan(self._runner, self._kv, keys, limit, reverse, keys_only, skipped)
 
-    def ls(self, prefix: bytes | str = b"", *, delimiter: bytes | str | None = None) -> Generator[bytes, None, None]:
+    def ls(
+        self,
+        prefix: bytes | str = b"",
+        *,
+        delimiter: bytes | str | None = None,
+        after: bytes | str | None = None,
+        limit: int | None = None,
+    ) -> Generator[bytes, None, None]:
         """Yield the names one level below `prefix`, in byte order, like the entries of a directory.
 
         A name is a key of any type, cut after the first delimiter that follows the prefix. `/` and `:` are both
         delimiters unless `delimiter` is given. A name costs at most one seek in each shard, however many keys are
-        below it. This is not atomic.
+        below it. This is not atomic. `after` and `limit` are as in `scan`, but apply to names.
         """
-        for each in blocking_items(self._runner, self._kv, "ls", prefix, self._kv._names(prefix, delimiter)):
+        for each in blocking_items(
+            self._runner, self._kv, "ls", prefix, self._kv._names(prefix, delimiter, after, limit)
+        ):
             yield each.name
 
     def count(

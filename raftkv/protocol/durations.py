@@ -6,6 +6,7 @@ The fast path of one-shot commands uses it, so it imports nothing, not even `re`
 from __future__ import annotations
 
 DAY_S = 86_400
+LIFETIME_S_MAX = 36_525 * DAY_S
 _UNITS_S = {
     name: seconds
     for names, seconds in (
@@ -44,6 +45,11 @@ def parse_duration(
         least = "at least 0" if may_be_zero else "more than 0"
         raise ValueError(f"{shown} is out of range: a {noun} must be {least} and at most {most_s / DAY_S:g}d")
     return seconds
+
+
+def parse_lifetime(text: str) -> float:
+    """Convert how long a key is to live to seconds. Raises ValueError."""
+    return parse_duration(text, LIFETIME_S_MAX, noun="valid TTL")
 
 
 def format_duration(seconds: float) -> str:

@@ -131,7 +131,12 @@ class FakeKv:
                 await self.gates[key].wait()
             yield key, self.data[key]
 
-    async def _names(self, prefix, delimiter, expected=None):
+    async def ls(self, prefix, limit):
+        async for batch in self._names(prefix, None):
+            for each in batch[:limit]:
+                yield each.name
+
+    async def _names(self, prefix, delimiter):
         await self._enter("ls", prefix)
         keys = [key for key in self.data if key.startswith(prefix)]
         if keys:

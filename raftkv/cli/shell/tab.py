@@ -6,7 +6,7 @@ Only Tab sends a request, with the user's own permissions. If it fails, the keys
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from prompt_toolkit.completion import CompleteEvent, get_common_complete_suffix
@@ -63,13 +63,7 @@ class TabKey:
             _complete(buffer)
 
     async def _first_names(self, prefix: bytes) -> list[bytes]:
-        names: list[bytes] = []
-        async with aclosing(self._session.kv({})._names(prefix, None, CANDIDATES_MAX)) as batches:
-            async for batch in batches:
-                names += [each.name for each in batch]
-                if len(names) >= CANDIDATES_MAX:
-                    break
-        return names
+        return [name async for name in self._session.kv({}).ls(prefix, limit=CANDIDATES_MAX)]
 
 
 def _complete(buffer: Buffer) -> None:

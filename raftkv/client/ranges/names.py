@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from typing import NamedTuple
 
-from raftkv.client.ranges.scan import Scanner
+from raftkv.client.ranges.scan import Scanner, check_limit
 from raftkv.client.values import as_key
 from raftkv.machines.key_ranges import KeyRange, subtree_of
 from raftkv.protocol.errors import BadRequest
@@ -43,27 +43,29 @@ def delimiters_of(delimiter: bytes | str | None) -> tuple[bytes, ...]:
 
 
 async def name_batches(
-    scanner: Scanner, delimiters: tuple[bytes, ...], expected: int | None = None
+    scanner: Scanner, delimiters: tuple[bytes, ...], after: bytes | None = None, limit: int | None = None
 ) -> AsyncGenerator[list[Name], None]:
-    """Yield the names below the prefix of a scanner for keys only, in byte order.
-
-    A caller that will stop after `expected` names says so, and gets smaller pages.
-    """
+    """Yield up to `limit` names above `after`, below the prefix of a scanner for keys only, in byte order."""
+    check_limit(limit)
     prefix, servers_skip = scanner.prefix, await scanner.level() >= NAMES_LEVEL
     scanner.delimiters = delimiters if servers_skip else ()
-    keys_max = expected if servers_skip else SCAN_KEYS
     last: Name | None = None
-    while True:
-        scanned = 0
+    if after is not None and after >= prefix:
+        if not after.startswith(prefix):
+            return
+        last = Name.of(after, prefix, delimiters)
+    while limit != 0:
+        if last is not None:
+            low = KeyRange(last.name).end if last.is_prefix else last.name + b"\0"
+            if low is None:
+                return
+            scanner.keys = KeyRange(prefix, low)
+        keys_max, scanned = limit if servers_skip else SCAN_KEYS, 0
         async for batch in await scanner.begin(keys_max):
             scanned += len(batch)
-            names = [name for name in {Name.of(key, prefix, delimiters): 0 for key, _ in batch} if name != last]
+            names = [name for name in {Name.of(key, prefix, delimiters): 0 for key, _ in batch} if name != last][:limit]
             if names:
-                last = names[-1]
+                last, limit = names[-1], limit and limit - len(names)
                 yield names
-        if keys_max is None or scanned < keys_max or last is None:
+        if keys_max is None or scanned < keys_max:
             return
-        low = KeyRange(last.name).end if last.is_prefix else last.name + b"\0"
-        if low is None:
-            return
-        scanner.keys = KeyRange(prefix, low)

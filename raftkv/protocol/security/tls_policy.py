@@ -57,12 +57,13 @@ def _new_context(
     # An intermediate CA in --tls-ca is trusted by itself: with its root, all that the root vouches for would come in.
     context.verify_flags |= VERIFY_X509_PARTIAL_CHAIN
     if cert is not None and key is not None:
-        _load_certificate(context, cert, key)
+        load_certificate(context, cert, key)
     _trust(context, ca, "--tls-ca")
     return context
 
 
-def _load_certificate(context: ssl.SSLContext, cert: PemFile, key: PemFile) -> None:
+def load_certificate(context: ssl.SSLContext, cert: PemFile, key: PemFile, options: str = "--tls") -> None:
+    """Raise BadTls. `options` is how the names of the files' options begin."""
     is_encrypted = False
 
     def no_passphrase() -> str:
@@ -74,15 +75,16 @@ def _load_certificate(context: ssl.SSLContext, cert: PemFile, key: PemFile) -> N
         cert.pass_to(lambda chain: key.pass_to(lambda path: context.load_cert_chain(chain, path, no_passphrase)))
     except SSLError as error:
         reason = getattr(error, "reason", None) or str(error)
-        _trust(type(context)(context.protocol), cert, "--tls-cert")
+        _trust(type(context)(context.protocol), cert, f"{options}-cert")
         if reason in _MISMATCHES:
-            raise BadTls(f"--tls-key {key}: the key does not match the certificate in --tls-cert {cert}") from None
+            problem = f"the key does not match the certificate in {options}-cert {cert}"
+            raise BadTls(f"{options}-key {key}: {problem}") from None
         if is_encrypted:
-            raise BadTls(f"--tls-key {key}: the key is encrypted; a daemon can't prompt for a passphrase") from None
+            raise BadTls(f"{options}-key {key}: the key is encrypted; a daemon can't prompt for a passphrase") from None
         if reason in _WEAK:
-            raise BadTls(f"--tls-cert {cert}: too weak for OpenSSL ({reason_text(reason)})") from None
+            raise BadTls(f"{options}-cert {cert}: too weak for OpenSSL ({reason_text(reason)})") from None
         problem = _MALFORMED if b"PRIVATE KEY-----" in key.data else "the file contains no PEM private key"
-        raise BadTls(f"--tls-key {key}: {problem}") from None
+        raise BadTls(f"{options}-key {key}: {problem}") from None
 
 
 _MALFORMED = "the file has a malformed PEM block; check that it is complete, unindented, and has its line breaks"

@@ -56,7 +56,10 @@ def test_ls_agrees_with_a_model(level, seed, monkeypatch):
             for delimiter in (None, rng.choice([b"\xff", b"\0", b"a/", b"\xff\xff", "é".encode(), b"nowhere"])):
                 expected = model(strings + collections, prefix, delimiter)
                 assert await listed(kv, prefix, delimiter=delimiter) == expected
-                assert [each.name async for batch in kv._names(prefix, delimiter, 9) for each in batch] == expected
+                for after in (None, random_key(3), *rng.sample(expected, min(3, len(expected))), *expected[-1:]):
+                    rest, limit = [name for name in expected if after is None or name > after], rng.choice([0, 1, 9])
+                    assert await listed(kv, prefix, delimiter=delimiter, after=after, limit=limit) == rest[:limit]
+                assert await listed(kv, prefix, delimiter=delimiter, after=after) == rest
 
     with TxnRig(seed, servers=1, level=level) as rig:
         clerk = rig.clerk()

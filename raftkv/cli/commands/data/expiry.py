@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
-from raftkv.cli.command_table import Argument, Call, Command, InTransaction, parse_lifetime
+from raftkv.cli.command_table import Argument, Call, Command, InTransaction
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import LIFETIME, OK_OR_MISSING
 from raftkv.cli.output.results import Done, Lifetime, Missing, Result
+from raftkv.protocol.durations import parse_lifetime
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session

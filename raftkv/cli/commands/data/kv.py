@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count, parse_lifetime
+from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count
 from raftkv.cli.commands.data.browsing import LS, WHERE
 from raftkv.cli.commands.data.comparing import DIFF
 from raftkv.cli.commands.data.copying import COPY_COMMANDS
@@ -28,6 +28,7 @@ from raftkv.cli.output.forms import DELETION, EXISTENCE, VALUE, VALUES, one_line
 from raftkv.cli.output.results import Done, Existence, Found, Missing, Result, Values
 from raftkv.cli.words import show_word
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
+from raftkv.protocol.durations import parse_lifetime
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftkv.cli.command_table import LIFETIME_S_MAX, Argument, Call, Command, InTransaction, Option, parse_lifetime
+from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import Forms, json_bytes, printable
 from raftkv.cli.output.results import Done, Result
 from raftkv.cli.words import escape_bytes
-from raftkv.protocol.durations import parse_duration
+from raftkv.protocol.durations import LIFETIME_S_MAX, parse_duration, parse_lifetime
 
 if TYPE_CHECKING:
     from raftkv.cli.commands.data.locks_listing import LockList

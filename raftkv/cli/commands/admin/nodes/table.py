@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from raftkv.cli.command_table import LIFETIME_S_MAX, Argument, Call, Command, Handler, Option, parse_count
+from raftkv.cli.command_table import Argument, Call, Command, Handler, Option, parse_count
 from raftkv.cli.output.forms import Forms
-from raftkv.protocol.durations import parse_duration
+from raftkv.protocol.durations import LIFETIME_S_MAX, parse_duration
 
 if TYPE_CHECKING:
     from raftkv.cli.output.results import Result

@@ -1,0 +1,1 @@
+"""`raftkv http`, which runs the HTTP gateway of `raftkv/http/`."""

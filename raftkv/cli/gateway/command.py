@@ -1,0 +1,107 @@
+"""The command `raftkv http`. It selects the cluster as the clients do, but takes none of their credentials."""
+
+from __future__ import annotations
+
+import ipaddress
+import logging
+import os
+import re
+from importlib.util import find_spec
+from typing import Any
+
+import click
+
+from raftkv.cli.credentials import click_selection, select_access
+from raftkv.cli.daemons import CONTROLLERS_HELP, AddressesType, Seconds, log_options, option, tls_options
+from raftkv.cli.exit_codes import LocalFailure, UsageError
+from raftkv.cli.tls_files import client_ssl
+from raftkv.client.settings import TIMEOUT_S_DEFAULT, TLS_KEYS
+from raftkv.daemons import logs
+from raftkv.protocol.addresses import split_address
+from raftkv.protocol.tls import BadTls
+
+PACKAGES = ("starlette", "uvicorn", "httptools")
+_TLS_VARIABLES = [f"RAFTKV_{key.upper()}" for key in TLS_KEYS]
+
+_HELP = """Serve the HTTP API of a cluster, until SIGTERM or Ctrl-C.
+
+\b
+  raftkv http &
+  curl -X PUT -d hello http://127.0.0.1:7080/v1/kv/greeting
+  curl http://127.0.0.1:7080/v1/kv/greeting
+
+The gateway keeps no state, so you can run any number of them. It has no credentials: each request runs as the user of
+its Basic authentication. The --tls-* options are for the connections to the cluster, and the --https-* options for
+those from callers. This command needs `raftkv[http]`; see `raftkv manual http`.
+"""
+
+
+@click.command(help=_HELP, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120})
+@option(
+    "--listen", variable="RAFTKV_HTTP_LISTEN", metavar="HOST:PORT", default="127.0.0.1:7080", help="Address to serve."
+)
+@option(
+    "--allow-host",
+    "hosts",
+    variable="RAFTKV_HTTP_ALLOW_HOST",
+    metavar="NAME,…",
+    multiple=True,
+    help="Host names that callers use, besides IP addresses, localhost and the name in --listen.",
+)
+@option("--https-cert", metavar="FILE", help="Certificate for callers (PEM); enables HTTPS.")
+@option("--https-key", metavar="FILE", help="Private key of that certificate (PEM).")
+@option("--controllers", type=AddressesType(), help=CONTROLLERS_HELP)
+@option("--context", metavar="NAME", help="Use the cluster of the table [contexts.NAME] in the settings file.")
+@option("--timeout", "timeout_s", type=Seconds(), default=str(TIMEOUT_S_DEFAULT), help="Timeout of each request.")
+@tls_options
+@click.option("--access-log", is_flag=True, help="Log each request's address, URL and status. URLs contain keys.")
+@log_options
+def http(**options: Any) -> None:
+    if missing := [name for name in PACKAGES if find_spec(name) is None]:
+        raise LocalFailure(f"`http` needs {', '.join(missing)}, which this installation lacks; install `raftkv[http]`")
+    import uvloop
+
+    from raftkv.http.logins import Cluster
+    from raftkv.http.server import Certificate, serve
+
+    try:
+        host, port = split_address(options["listen"])
+    except ValueError as error:
+        raise UsageError(f"--listen: {error}") from None
+    hosts = " ".join(options["hosts"]).replace(",", " ").split()
+    if bad := [name for name in hosts if not re.fullmatch(r"[\w.-]+", name, re.ASCII)]:
+        raise UsageError(
+            f"--allow-host: {bad[0]!r} is not a host name; omit the scheme and the port, and list each name"
+        )
+    cert, key = options["https_cert"], options["https_key"]
+    if (cert is None) != (key is None):
+        raise UsageError("--https-cert and --https-key must be given together")
+    try:
+        https = None if cert is None else Certificate.load(cert, key).following_context()
+    except BadTls as error:
+        raise UsageError(str(error)) from None
+
+    selection = click_selection()
+    variables = {name: text for name, text in selection.environment.items() if name in _TLS_VARIABLES}
+    file = {name: path for name, path in selection.file.items() if name in TLS_KEYS}
+    files = select_access(selection.controllers, selection.given, variables, file).tls
+    cluster = Cluster(selection.controllers, selection.settings["timeout_s"], client_ssl(*files), bool(files[0]))
+
+    logs.configure_logging(options["log_level"], options["log_format"], {"role": "http"})
+    logging.getLogger("uvicorn.access").propagate = options["access_log"]
+    if https is None and not _is_loopback(host):
+        logging.warning("%s accepts secrets and data without encryption; see --https-cert", options["listen"])
+    try:
+        uvloop.run(serve(cluster, host, port, hosts, https))
+    except OSError as error:
+        reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or error
+        raise LocalFailure(f"can't listen on {options['listen']}: {reason}; choose another --listen") from None
+    finally:
+        logs.flush()
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"

@@ -1,0 +1,12 @@
+"""The HTTP gateway, `raftkv http`: a stateless process that serves docs/http.md through the public SDK.
+
+    server        the listener, its certificate, and the shutdown
+    connection    the limits of one connection, added to uvicorn's protocol
+    app           the steps of every request: browser checks, login, decoding, and sending the reply
+    logins        one SDK client for each caller's credentials
+    operations    the table of all operations, which drives both `app` and `openapi`
+    messages      the types of queries, bodies and replies
+    keys, ranges, transactions, watches    the handlers
+
+It must never act with credentials of its own, and never report "nothing was written" for a write that may apply.
+"""

@@ -1,0 +1,91 @@
+"""Decodes a request's query and body into the types of its operation. It refuses whatever it would have to ignore."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from functools import cache
+from urllib.parse import unquote_to_bytes
+
+import msgspec
+
+from raftkv.http.exchange import Request
+from raftkv.http.limits import TXN_BODY_BYTES_MAX
+from raftkv.http.messages import Input, Key, KeyQuery
+from raftkv.http.operations import Operation
+from raftkv.http.problems import Problem
+from raftkv.protocol.limits import VALUE_BYTES_MAX
+
+_STRAY_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+_PRECONDITIONS = frozenset([b"if-match", b"if-none-match"])
+_UNSUPPORTED = frozenset([b"if-unmodified-since", b"content-range", b"content-encoding"])
+
+
+def decode_query(request: Request, operation: Operation) -> Input:
+    """The path is decoded anew, because the router's is text, in which invalid UTF-8 was replaced."""
+    path, query, kinds = _unquote(request.scope["raw_path"]), request.scope["query_string"], _kinds(operation.query)
+    given: dict[str, bytes | str] = {}
+    if operation.has_key and len(path) > len(operation.path):
+        given["key"] = key = path[len(operation.path) + 1 :]
+        if not query and issubclass(operation.query, KeyQuery):
+            return operation.query(key)
+    for parameter in filter(None, query.replace(b"+", b" ").split(b"&")):
+        raw_name, equals, raw_value = parameter.partition(b"=")
+        name, value = _unquote(raw_name).decode(errors="replace"), _unquote(raw_value)
+        if name not in kinds:
+            raise _bad(f"unknown parameter {name!r}; {operation.path} takes {', '.join(kinds) or 'none'}")
+        if name in given:
+            raise _bad(f"{name} is specified twice")
+        if kinds[name] is bool and not equals:
+            value = b"true"
+        given[name] = value if kinds[name] in (Key, Key | None) else value.decode(errors="replace")
+    if operation.has_key and "key" not in given:
+        raise _bad(f"the key is missing; use {operation.path}/KEY or {operation.path}?key=KEY")
+    try:
+        return msgspec.convert(given, operation.query, strict=False)
+    except msgspec.ValidationError as error:
+        raise _bad(f"invalid parameter: {error}") from None
+
+
+async def decode_body(request: Request, operation: Operation) -> Input | bytes:
+    """Read the whole body, even if there should be none: a write must not begin before its request is complete."""
+    if names := request.fields.keys() & (_UNSUPPORTED if operation.is_conditional else _UNSUPPORTED | _PRECONDITIONS):
+        raise _bad(f"{operation.method} {operation.path} doesn't support the header {min(names).decode().title()}")
+    most = 0 if operation.body is None else VALUE_BYTES_MAX if operation.body is bytes else TXN_BODY_BYTES_MAX
+    size, body = int(request.fields.get(b"content-length", b"").lstrip(b"0") or 0), bytearray()
+    if size <= most:
+        async for chunk in request.stream():
+            body += chunk
+            if (size := len(body)) > most:
+                break
+            request.hold(size)
+    if size > most and not most:
+        raise _bad(f"{operation.method} {operation.path} takes no body; put its parameters into the URL")
+    if size > most:
+        raise Problem("too_large", f"the body is larger than the limit of {most} bytes")
+    if operation.body is None or not issubclass(operation.body, Input):
+        return bytes(body)
+    try:
+        return msgspec.json.decode(body.removeprefix(codecs.BOM_UTF8), type=operation.body)
+    except RecursionError:
+        raise _bad("invalid body: the JSON is nested too deeply") from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        is_not_utf8 = isinstance(error, UnicodeDecodeError) or b"\0" in body[:4]
+        raise _bad(f"invalid body: {'the JSON must be encoded as UTF-8' if is_not_utf8 else error}") from None
+
+
+@cache
+def _kinds(query: type[Input]) -> dict[str, object]:
+    return {field.name: field.type for field in msgspec.structs.fields(query)}
+
+
+def _unquote(text: bytes) -> bytes:
+    if b"%" not in text:
+        return text
+    if _STRAY_PERCENT.search(text):
+        raise _bad("the URL has a % without two hexadecimal digits; write a percent sign as %25")
+    return unquote_to_bytes(text)
+
+
+def _bad(detail: str) -> Problem:
+    return Problem("bad_request", detail)

@@ -1,0 +1,25 @@
+"""The limits of one gateway. docs/limits.md lists them, so this module imports nothing."""
+
+HEAD_BYTES_MAX = 64 * 1024
+"""A request's line and headers. The longest key takes 24 KiB when it is percent-encoded."""
+TXN_BODY_BYTES_MAX = 16 * 1024 * 1024
+"""The largest transaction takes 11 MiB in base64."""
+TXN_READ_BYTES_MAX = 16 * 1024 * 1024
+PAGE_ITEMS_MAX = 10_000
+PAGE_BYTES_MAX = 4 * 1024 * 1024
+EVENT_ID_BYTES_MAX = 4 * 1024
+"""A client sends the ID back in a header, and many proxies accept only 8 KiB of headers."""
+
+CONNECTIONS_MAX = 10_000
+PIPELINED_MAX = 256
+WATCHERS_MAX = 5_000
+SNAPSHOTS_MAX = 16
+LOGINS_MAX = 256
+HELD_BYTES_MAX = 256 * 1024 * 1024
+HELD_BYTES_FREE = 16 * 1024
+"""The bodies and unsent replies of all requests. A request that holds less than the second figure is never refused."""
+
+REQUEST_S_MAX = 60
+STALL_S_MAX = 30
+IDLE_S_MAX = 75
+"""Longer than the usual 60 s of load balancers, so that they don't send a request on a connection that is closing."""

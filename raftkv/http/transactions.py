@@ -1,0 +1,110 @@
+"""The handler that runs a request's conditions and operations as one transaction. The SDK retries it on conflicts."""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from msgspec import UNSET
+from starlette.responses import Response
+
+import raftkv
+from raftkv.http import messages
+from raftkv.http.exchange import ITEM_BYTES, Request, item_of, json_reply, ttl_s_of
+from raftkv.http.limits import TXN_READ_BYTES_MAX
+from raftkv.http.messages import Append, Condition, Delete, Get, Incr, Put, Result, Scan, to_bytes
+from raftkv.http.problems import Problem
+from raftkv.http.ranges import Skipped
+
+
+async def run(request: Request, query: messages.Input, body: messages.Txn) -> Response:
+    """Check conditions, and read and write any keys, in one strictly serializable transaction."""
+    if not body.conditions and not body.operations:
+        raise Problem("bad_request", "the transaction has neither `conditions` nor `operations`")
+    for index, each in enumerate(body.conditions):
+        if each.version is UNSET and each.value is UNSET and each.exists is UNSET:
+            raise Problem("bad_request", f"condition {index} needs a `version`, a `value` or `exists`")
+    body_bytes = request.held_bytes
+    return await request.kv.run_transaction(lambda txn: Attempt(request, txn, body_bytes).run(body))
+
+
+class Attempt:
+    """One attempt of the transaction. It builds the whole reply, because nothing may be refused after the commit."""
+
+    def __init__(self, request: Request, txn: raftkv.Transaction, body_bytes: int) -> None:
+        self._request = request
+        self._txn = txn
+        self._body_bytes = body_bytes
+        self._read_bytes = 0
+
+    async def run(self, body: messages.Txn) -> Response:
+        reads = [each for each in body.operations if isinstance(each, Get | Append | Incr)]
+        await self._txn.read_ahead(to_bytes(each.key) for each in body.conditions + reads)
+        for index, condition in enumerate(body.conditions):
+            await self._check(index, condition)
+        reply = json_reply(messages.Results([await self._apply(each) for each in body.operations]))
+        self._request.hold(self._body_bytes + len(reply.body))
+        return reply
+
+    async def _check(self, index: int, condition: Condition) -> None:
+        found = await self._get(to_bytes(condition.key))
+        version = 0 if found is None else found.version
+        if condition.exists not in (UNSET, found is not None) or condition.version not in (UNSET, version):
+            reason = f"is at version {version}"
+        elif condition.value is not UNSET and (found is None or found.value != to_bytes(condition.value)):
+            reason = "has another value"
+        else:
+            return
+        detail = f"condition {index} failed: the key {reason if version else 'does not exist'}; nothing was written"
+        raise Problem("condition_failed", detail, version=version, condition=index, key=condition.key)
+
+    async def _apply(self, step: messages.TxnOperation) -> Result:
+        if isinstance(step, Scan):
+            return await self._scan(step)
+        txn, key = self._txn, to_bytes(step.key)
+        match step:
+            case Get():
+                found = await self._get(key)
+                return Result(item=None if found is None else item_of(key, found))
+            case Incr():
+                ttl_s, max_ttl_s = ttl_s_of(step.ttl), ttl_s_of(step.max_ttl)
+                return Result(value=await txn.incr(key, step.by, ttl_s=ttl_s, max_ttl_s=max_ttl_s))
+            case Put():
+                if step.keep_ttl:
+                    await self._get(key)
+                await txn.put(key, to_bytes(step.value), ttl_s=ttl_s_of(step.ttl), keep_ttl=step.keep_ttl)
+            case Append():
+                await self._get(key)
+                await txn.append(key, to_bytes(step.value))
+            case Delete():
+                await txn.delete(key)
+            case _:
+                assert_never(step)
+        return Result()
+
+    async def _scan(self, step: Scan) -> Result:
+        items, skipped = [], Skipped()
+        async for key, found in self._txn.scan(
+            to_bytes(step.prefix),
+            start=None if step.start is UNSET else to_bytes(step.start),
+            end=None if step.end is UNSET else to_bytes(step.end),
+            limit=None if step.limit is UNSET else step.limit,
+            reverse=step.reverse,
+            keys_only=step.keys_only,
+            skipped=skipped,
+        ):
+            self._count(len(key) + len(found.value))
+            items.append(item_of(key, found, keys_only=step.keys_only))
+        return Result(items=items, skipped=skipped.count)
+
+    async def _get(self, key: bytes) -> raftkv.Value | None:
+        found = await self._txn.get(key)
+        self._count(0 if found is None else len(found.value))
+        return found
+
+    def _count(self, read_bytes: int) -> None:
+        """Otherwise a small request could read gigabytes, or copy them on the event loop with repeated appends."""
+        self._read_bytes += ITEM_BYTES + read_bytes
+        if self._read_bytes > TXN_READ_BYTES_MAX:
+            advice = "read fewer keys, or use /v1/snapshot"
+            raise raftkv.TooLarge("the data that the transaction reads", TXN_READ_BYTES_MAX, advice=advice)
+        self._request.hold(self._body_bytes + self._read_bytes)

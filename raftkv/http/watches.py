@@ -1,0 +1,67 @@
+"""The handlers that serve a watch as Server-Sent Events. An event's ID is its token, which any gateway accepts.
+
+A batch of changes is one event. A client discards an incomplete event, so it never sees half of a shard's commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+
+import msgspec
+
+import raftkv
+from raftkv.http.exchange import Request, Stream
+from raftkv.http.limits import EVENT_ID_BYTES_MAX
+from raftkv.http.messages import KeyChange, Resumption, WatchEvent, WatchQuery, to_data
+
+EVENTS = "text/event-stream"
+TOO_LARGE = "too-large"
+"""The ID of an event whose token might not fit into a header. Resuming from it causes a reset."""
+TOO_LARGE_REASON = "the token was too large for an event ID; to avoid this, POST the token in the event's data"
+
+
+async def watch(request: Request, query: WatchQuery) -> Stream:
+    """Stream the changes of a prefix or a key. Each event's data is a WatchEvent, or finally a Failure."""
+    after = request.fields.get(b"last-event-id", b"").decode("latin-1") or query.after
+    return Stream(EVENTS, _events(request, query, after), _failure, has_end=False)
+
+
+async def resume(request: Request, query: WatchQuery, body: Resumption) -> Stream:
+    """Like GET, with a token of any size in the body."""
+    return Stream(EVENTS, _events(request, query, body.after), _failure, has_end=False)
+
+
+async def _events(request: Request, query: WatchQuery, after: str | None) -> AsyncGenerator[bytes, None]:
+    resets = after == TOO_LARGE
+    initial, after = query.initial or resets, None if resets else after
+    watch = request.kv.watch(query.prefix, key=query.key, initial=initial, after=after, keys_only=query.keys_only)
+    with request.quotas.watchers.one():
+        async with watch:
+            yield _frame(WatchEvent("started", watch.token))
+            if resets:
+                yield _frame(WatchEvent("reset", watch.token, reason=TOO_LARGE_REASON))
+            async for event in watch:
+                yield _frame(_message(event))
+
+
+def _message(event: raftkv.Event) -> WatchEvent:
+    if isinstance(event, raftkv.Changes):
+        return WatchEvent("changes", event.token, [_change(each) for each in event.changes])
+    if isinstance(event, raftkv.Reset):
+        return WatchEvent("reset", event.token, reason=event.reason)
+    return WatchEvent("synced" if isinstance(event, raftkv.Synced) else "progress", event.token)
+
+
+def _change(change: raftkv.Change) -> KeyChange:
+    kind, key, value, revision, shard, ttl_s, type_name, operations = change
+    data = None if value is None else to_data(value)
+    return KeyChange(kind, to_data(key), revision, shard, data, ttl_s, type_name, operations)
+
+
+def _frame(message: WatchEvent) -> bytes:
+    event_id = message.token if len(message.token) <= EVENT_ID_BYTES_MAX else TOO_LARGE
+    return f"event: {message.event}\nid: {event_id}\ndata: ".encode() + msgspec.json.encode(message) + b"\n\n"
+
+
+def _failure(json: bytes) -> bytes:
+    return b"event: problem\ndata: %s\n\n" % json
