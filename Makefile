@@ -150,7 +150,7 @@ wheel: $(VENV)/.installed
 
 # Stamp files: reinstall when the dependency list or the setup script changes.
 $(VENV)/.installed: pyproject.toml scripts/set-up-venv
-	@PYTHON='$(PYTHON)' scripts/set-up-venv $(VENV) .
+	@PYTHON='$(PYTHON)' scripts/set-up-venv $(VENV) '.[http]'
 	@touch $@
 
 # The tests import only a small part of these packages, so Python compiles modules on first use, if it may cache them.

@@ -398,6 +398,44 @@ _RETENTION = (
         f"{NO_ERROR}its further changes are recorded without their old values, and can't be undone",
     ),
 )
+_HTTP = (
+    Limit("http.limits.HEAD_BYTES_MAX", "size of a request's URL and headers", "the URL and headers are larger than"),
+    Limit("http.limits.TXN_BODY_BYTES_MAX", "size of a JSON body", "the body is larger than"),
+    Limit(
+        "http.limits.TXN_READ_BYTES_MAX",
+        "data that a transaction reads; each read also counts 128 bytes",
+        "the data that the transaction reads",
+    ),
+    Limit("http.limits.PAGE_ITEMS_MAX", "`limit` of a page", "invalid parameter"),
+    Limit("http.limits.PAGE_BYTES_MAX", "keys and values of a page", f"{NO_ERROR}the page ends after this item"),
+    Limit("http.limits.CONNECTIONS_MAX", "connections", "the gateway has reached its limit of"),
+    Limit(
+        "http.limits.PIPELINED_MAX",
+        "pipelined requests that wait on one connection",
+        f"{NO_ERROR}they are not executed, and the connection is closed after the current reply",
+    ),
+    Limit("http.limits.WATCHERS_MAX", "watchers", "*busy:* the gateway has reached its limit of watchers"),
+    Limit(
+        "http.limits.SNAPSHOTS_MAX", "snapshots being sent", "*busy:* the gateway has reached its limit of snapshots"
+    ),
+    Limit(
+        "http.limits.LOGINS_MAX",
+        "cached logins; the least recently used idle one is dropped",
+        "*busy:* different logins have requests in progress",
+    ),
+    Limit(
+        "http.limits.HELD_BYTES_MAX",
+        "total size of bodies and unsent replies, beyond 16 KiB per request",
+        "*busy:* memory for bodies and unsent replies is full",
+    ),
+    Limit("http.limits.REQUEST_S_MAX", "seconds for a request to arrive", "the request did not arrive within"),
+    Limit(
+        "http.limits.STALL_S_MAX",
+        "seconds for which a reply waits for a client that doesn't read",
+        f"{NO_ERROR}the connection is closed",
+    ),
+    Limit("http.limits.IDLE_S_MAX", "seconds for which a connection is idle", f"{NO_ERROR}the connection is closed"),
+)
 SECTIONS = {
     "Data": _DATA,
     "Transactions": _TRANSACTIONS,
@@ -407,6 +445,7 @@ SECTIONS = {
     "Nodes": _NODES,
     "Per daemon": _DAEMON,
     "Redis clients": _REDIS,
+    "Per HTTP gateway": _HTTP,
 }
 
 

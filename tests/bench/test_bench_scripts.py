@@ -42,6 +42,11 @@ SCRIPTS = {
         6,
     ),
     "failover": (["--times", "1"], r"^SIG(?:KILL|TERM): median ([\d.]+) s", 2),
+    "http_gateway": (
+        ["--only", "watchers", "--watchers", "20", "--seconds", "0.3"],
+        r"^20 idle watchers: (\d+) MB",
+        1,
+    ),
     "latency": (["--keys", "500", "--writers", "2"], r"^\w+ +([\d.]+) m?s\b", 14),
     "latency disturbed": (
         ["--keys", "500", "--only", "rebalance", "--disturbed", "--seconds", "0.5"],

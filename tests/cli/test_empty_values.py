@@ -49,7 +49,7 @@ READ_ONLY = {
     "help ping version exit",
     "raftkv-ctl": "nodes wait plan query status top events shards verify backups txns hot slow clients report users "
     "help ping version exit",
-    "raftkv": "health status logs demo top manual completion sim check",
+    "raftkv": "http health status logs demo top manual completion sim check",
 }
 WITH_PROGRAM_OPTIONS = ("delete --prefix p: --yes", "repair on")
 """All commands of a program share its options and variables, so one line has their rows."""

@@ -58,6 +58,9 @@ class Gateway:
         wait_until(lambda: self.log().count(" serving ") > starts or self.popen.poll() is not None, self.log)
         assert self.popen.poll() is None, self.log()
 
+    def signal(self, number):
+        self.popen.send_signal(number)
+
     def kill(self):
         self.popen.kill()
         self.popen.wait()

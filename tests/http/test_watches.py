@@ -1,0 +1,83 @@
+"""Server-Sent Events. test_history.py has a watcher that changes gateways during failures."""
+
+from contextlib import ExitStack
+
+from raftkv.client.watch.cursors import decode_token, encode_token
+from tests.http.gateway import Gateway
+from tests.waiting import wait_until
+
+
+def following(events):
+    return next(each for each in events if each["event"] not in ("started", "progress"))
+
+
+def test_listing_and_changes(gateway, kv):
+    version = kv.put("{w}/a", b"line\n\ndata: \xff")
+    with gateway.watch("prefix=%7Bw%7D/&initial") as events:
+        (listed,) = following(events)["changes"]
+        assert (listed["key"], listed["revision"], listed["value"]) == (
+            "{w}/a",
+            version,
+            {"b64": "bGluZQoKZGF0YTog/w=="},
+        )
+        assert following(events)["event"] == "synced"
+        kv.commit_if({}, {"{w}/a": None, "{w}/b": "\r\n\n"})
+        changes = following(events)["changes"]
+        assert [(each["event"], each["key"], each.get("value")) for each in changes] == [
+            ("delete", "{w}/a", None),
+            ("put", "{w}/b", "\r\n\n"),
+        ]
+
+
+def test_first_event_resumes_and_the_header_overrides_the_url(gateway, kv):
+    with gateway.watch("key=one") as events:
+        started = next(events)
+    kv.put("one", "1")
+    kv.put("one!", "other key")
+    with gateway.watch(f"key=one&after={started['id']}") as events:
+        first = following(events)
+    kv.put("one", "2")
+    for headers, body in (({"Last-Event-ID": first["id"]}, None), (None, {"after": first["token"]})):
+        with gateway.watch(f"key=one&initial&after={started['id']}", headers, body) as events:
+            assert [each["value"] for event in (first, following(events)) for each in event["changes"]] == ["1", "2"]
+
+
+def test_unusable_token_is_refused_or_resets(gateway, kv):
+    kv.put("reset", "v")
+    with gateway.watch("prefix=reset") as events:
+        token = next(events)["id"]
+    for query, sent in (("prefix=other", token), ("prefix=reset", token[:-1]), ("prefix=reset", "é")):
+        assert gateway.get(f"/v1/watch?{query}", {"Last-Event-ID": sent}).problem == (400, "bad_request")
+    scope, cursors = decode_token(token)
+    foreign = encode_token(scope._replace(cluster_id=bytes(16)), cursors)
+    with gateway.watch("prefix=reset", {"Last-Event-ID": foreign}) as events:
+        assert following(events)["reason"] == "the token is from another cluster"
+        assert [following(events)["event"] for _ in range(2)] == ["changes", "synced"]
+
+
+def test_token_too_large_for_a_header_leaves_no_silent_gap(shared_cluster, kv, tmp_path):
+    with Gateway(tmp_path, "--controllers", shared_cluster.addresses, limits={"EVENT_ID_BYTES_MAX": 50}) as gateway:
+        with gateway.watch("prefix=large") as events:
+            started = next(events)
+        assert started["id"] == "too-large"
+        kv.put("large", "missed")
+        with gateway.watch("prefix=large", {"Last-Event-ID": started["id"]}) as events:
+            assert [following(events)["event"] for _ in range(3)] == ["reset", "changes", "synced"]
+        with gateway.watch("prefix=large", body={"after": started["token"]}) as events:
+            assert following(events)["changes"][0]["value"] == "missed"
+
+
+def test_watchers_are_limited_and_released(shared_cluster, tmp_path):
+    with Gateway(tmp_path, "--controllers", shared_cluster.addresses, limits={"WATCHERS_MAX": 2}) as gateway:
+        with gateway.watch("key=a"), gateway.socket() as pipelining:
+            pipelining.sendall(b"GET /v1/watch HTTP/1.1\r\nHost: localhost\r\n\r\n" * 2)
+            assert pipelining.recv(12) == b"HTTP/1.1 200"
+            assert gateway.get("/v1/watch").problem == (503, "busy")
+            assert gateway.get("/v1/count").status == 200
+
+        def has_room_for_two():
+            with ExitStack() as stack:
+                return all(stack.enter_context(gateway.open("GET", "/v1/watch")).status == 200 for _ in range(2))
+
+        wait_until(has_room_for_two)
+        wait_until(lambda: gateway.ask("HEAD", "/v1/watch").status == 200)
