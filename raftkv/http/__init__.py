@@ -2,11 +2,13 @@
 
     server        the listener, its certificate, and the shutdown
     connection    the limits of one connection, added to uvicorn's protocol
-    app           the steps of every request: browser checks, login, decoding, and sending the reply
+    app           the steps of every request: browser checks, the login, the handler, and sending the reply
     logins        one SDK client for each caller's credentials
     operations    the table of all operations, which drives both `app` and `openapi`
-    messages      the types of queries, bodies and replies
+    messages      the types of queries, bodies and replies; `decoding` fills them in
+    exchange      what a handler gets and returns, and its share of the `limits`
     keys, ranges, transactions, watches    the handlers
+    problems      the status and code of each error
 
 It must never act with credentials of its own, and never report "nothing was written" for a write that may apply.
 """

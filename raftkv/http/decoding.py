@@ -9,6 +9,7 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
+import raftkv
 from raftkv.http.exchange import Request
 from raftkv.http.limits import TXN_BODY_BYTES_MAX
 from raftkv.http.messages import Input, Key, KeyQuery
@@ -62,7 +63,7 @@ async def decode_body(request: Request, operation: Operation) -> Input | bytes:
     if size > most and not most:
         raise _bad(f"{operation.method} {operation.path} takes no body; put its parameters into the URL")
     if size > most:
-        raise Problem("too_large", f"the body is larger than the limit of {most} bytes")
+        raise raftkv.TooLarge("the body", most)
     if operation.body is None or not issubclass(operation.body, Input):
         return bytes(body)
     try:

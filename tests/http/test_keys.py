@@ -96,12 +96,13 @@ def test_ttls(gateway, kv):
     ],
 )
 def test_preconditions_of_writes(gateway, kv, headers, if_present, if_absent):
-    for method, route, body, result in (("PUT", "kv", b"+", b"+"), ("POST", "append", b"+", b"v+"), ("DELETE", "kv", None, None)):  # fmt: skip
+    writes = ("PUT", "kv", b"+", b"+"), ("POST", "append", b"+", b"v+"), ("DELETE", "kv", None, None)
+    for method, route, body, result in writes:
         version = kv.put("if", "v")
         sent = {name: text.replace("V", str(version)) for name, text in headers.items()}
         reply = gateway.ask(method, f"/v1/{route}/if", body, sent)
         assert (reply.status == 412) != if_present
-        assert gateway.get("/v1/kv/if").body == (result if if_present else b"v") or result is kv.get("if") is None
+        assert getattr(kv.get("if"), "value", None) == (result if if_present else b"v")
         kv.delete("if")
         reply = gateway.ask(method, f"/v1/{route}/if", body, sent)
         assert reply.status == ((200 if body else 404) if if_absent else 412)

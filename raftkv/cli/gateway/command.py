@@ -54,7 +54,7 @@ those from callers. This command needs `raftkv[http]`; see `raftkv manual http`.
 @option("--context", metavar="NAME", help="Use the cluster of the table [contexts.NAME] in the settings file.")
 @option("--timeout", "timeout_s", type=Seconds(), default=str(TIMEOUT_S_DEFAULT), help="Timeout of each request.")
 @tls_options
-@click.option("--access-log", is_flag=True, help="Log each request's address, URL and status. URLs contain keys.")
+@option("--access-log", is_flag=True, help="Log each request's address, URL and status. URLs contain keys.")
 @log_options
 def http(**options: Any) -> None:
     if missing := [name for name in PACKAGES if find_spec(name) is None]:
