@@ -97,17 +97,17 @@ def test_permissions_and_revocations_apply_to_cached_logins(secure, admin, tmp_p
 
 def test_logins_are_bounded(secure, admin, tmp_path):
     users = {name: user(admin, name) for name in ("u1", "u2", "u3")}
-    with Gateway(tmp_path, environment={"RAFTKV_DATA_DIR": str(secure.data_dir)}, limits={"LOGINS_MAX": 2}) as gateway:
-        with gateway.watch("prefix=u1/", users["u1"]) as events:
-            for number in range(20):
-                assert gateway.get("/v1/kv/u2/a", basic("u2", f"wrong{number}")).problem == REFUSED
-                for name in ("u2", "u3"):
-                    assert gateway.get(f"/v1/kv/{name}/a", users[name]).status == 404
-            wait_until(lambda: len(sockets_of(gateway.popen.pid)) < 15)
-            with gateway.watch("prefix=u2/", users["u2"]):
-                assert gateway.get("/v1/kv/u3/a", users["u3"]).problem == (503, "busy")
-            gateway.ask("PUT", "/v1/kv/u1/a", b"v", users["u1"])
-            assert any(each["event"] == "changes" for each in events)
+    gateway = Gateway(tmp_path, environment={"RAFTKV_DATA_DIR": str(secure.data_dir)}, limits={"LOGINS_MAX": 2})
+    with gateway, gateway.watch("prefix=u1/", users["u1"]) as events:
+        for number in range(20):
+            assert gateway.get("/v1/kv/u2/a", basic("u2", f"wrong{number}")).problem == REFUSED
+            for name in ("u2", "u3"):
+                assert gateway.get(f"/v1/kv/{name}/a", users[name]).status == 404
+        wait_until(lambda: len(sockets_of(gateway.popen.pid)) < 15)
+        with gateway.watch("prefix=u2/", users["u2"]):
+            assert gateway.get("/v1/kv/u3/a", users["u3"]).problem == (503, "busy")
+        gateway.ask("PUT", "/v1/kv/u1/a", b"v", users["u1"])
+        assert any(each["event"] == "changes" for each in events)
 
 
 def test_certificate_of_the_gateway_is_not_lent_once_authentication_is_on(tmp_path):
