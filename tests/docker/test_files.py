@@ -27,7 +27,7 @@ def test_the_lock_file_fits_what_the_project_asks_for() -> None:
     assert "mypy" not in pins, "what only compiles isn't needed later"
     assert "mypy" in pins_of("requirements-build.lock")
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    extras = [text for name in ("redis", "s3") for text in project["project"]["optional-dependencies"][name]]
+    extras = [text for name in ("http", "redis", "s3") for text in project["project"]["optional-dependencies"][name]]
     for text in [*project["project"]["dependencies"], *extras, *project["build-system"]["requires"]]:
         wanted = Requirement(text)
         if wanted.marker is not None and not wanted.marker.evaluate(IMAGE):
