@@ -4,6 +4,7 @@
 #
 # The groups are joined automatically when the cluster is new; set RAFTKV_BOOTSTRAP=none to join them yourself.
 # RAFTKV_IMAGE sets the image name. With RAFTKV_LOG_FORMAT=json the daemons log one JSON object per line.
+# `docker-compose --profile http up` adds the HTTP gateway at http://127.0.0.1:7080; RAFTKV_HTTP_PORT sets that port.
 
 x-controllers: &controllers controller-0:8000,controller-1:8000,controller-2:8000
 x-log-format: &log-format ${RAFTKV_LOG_FORMAT:-text}
@@ -175,6 +176,25 @@ services:
 
   kv: {<<: *client, container_name: kv}
 
+  gateway:
+    <<: *daemon
+    profiles: [http]
+    container_name: gateway
+    command: http
+    environment:
+      RAFTKV_CONTROLLERS: *controllers
+      RAFTKV_HTTP_LISTEN: 0.0.0.0:7080
+      RAFTKV_HTTP_ALLOW_HOST: gateway
+      RAFTKV_LOG_FORMAT: *log-format
+      no_proxy: 127.0.0.1  # for the health check, in case Docker sets http_proxy
+    healthcheck:
+      test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:7080/livez', timeout=5)"]
+    tmpfs: /data
+    ports: ["127.0.0.1:${RAFTKV_HTTP_PORT:-7080}:7080"]
+    networks: [default, http]
+    depends_on:
+      bootstrap: {condition: service_completed_successfully}
+
 volumes:
   controller-0:
   controller-1:
@@ -192,3 +212,5 @@ volumes:
 networks:
   default:
     internal: true
+  # Only for the gateway, because an internal network can't publish a port.
+  http:

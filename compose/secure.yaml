@@ -43,7 +43,7 @@ services:
     container_name: secure-files
     user: root
     network_mode: none
-    volumes: ["secure-ca:/ca", "secure-daemon:/etc/raftkv/secure", "secure-client:/client"]
+    volumes: ["secure-ca:/ca", "secure-daemon:/etc/raftkv/secure", "secure-client:/client", "secure-trust:/trust"]
     command:
       - |
         names=daemon
@@ -53,7 +53,8 @@ services:
         raftkv secure /ca --days 3650 --hosts $$names >/dev/null
         cp /ca/hosts/daemon/* /etc/raftkv/secure
         cp /ca/ca.pem /client
-        chown -R raftkv: /etc/raftkv/secure /client
+        cp /ca/ca.pem /trust
+        chown -R raftkv: /etc/raftkv/secure /client /trust
 
   # The retries and `auth on` are for an existing, open cluster: all its daemons must be up to turn authentication on.
   secure-admin:
@@ -95,7 +96,14 @@ services:
   ctl: *client
   kv: *client
 
+  # Each request has its own credentials, so the gateway gets only the CA certificate.
+  gateway:
+    <<: *client
+    environment: {RAFTKV_TLS_CA: /trust/ca.pem}
+    volumes: ["secure-trust:/trust:ro"]
+
 volumes:
   secure-ca:
   secure-daemon:
   secure-client:
+  secure-trust:

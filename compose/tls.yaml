@@ -69,6 +69,7 @@ services:
   bootstrap: *client
   ctl: *client
   kv: *client
+  gateway: *client
 
 volumes:
   ca:

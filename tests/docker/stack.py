@@ -13,7 +13,8 @@ import re
 import shutil
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,7 @@ ENVIRONMENT = {
     "COMPOSE_PROJECT_NAME": NAME,
     "RAFTKV_IMAGE": NAME,
     "RAFTKV_OPTIMIZE": "0",
+    "RAFTKV_HTTP_PORT": "26900-26999",  # Docker picks a free one
 }
 GROUPS: tuple[tuple[str, int | None], ...] = (
     ("controller", None),
@@ -162,6 +164,23 @@ def kv(*words: str) -> str:
 
 def ctl(*words: str) -> str:
     return out("docker", "exec", *PATIENT, "ctl", "raftkv-ctl", *words)
+
+
+@contextmanager
+def gateway(*files: str) -> Iterator[Callable[..., str]]:
+    """Add the HTTP gateway to the running cluster. Yield a function that curls a path, and returns "BODY STATUS"."""
+    try:
+        compose(*files, "--profile", "http", "up", "-d", "--no-deps", "gateway")
+        (address,) = out("docker", "port", "gateway", "7080").split()
+        assert address.startswith("127.0.0.1:")
+
+        def curl(path: str, *options: str) -> str:
+            return out("curl", "-sS", "--noproxy", "*", "-w", " %{http_code}", *options, f"http://{address}{path}")
+
+        curl("/livez", "--retry", "60", "--retry-delay", "1", "--retry-all-errors")
+        yield curl
+    finally:
+        run("docker", "rm", "--force", "gateway")
 
 
 class Shell:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import subprocess
 import time
@@ -88,12 +89,21 @@ def test_the_files_name_the_project(files: tuple[str, ...], tmp_path: Path) -> N
 
 
 def test_nothing_outside_reaches_it() -> None:
-    networks = stack.out("docker", "network", "ls", "--quiet", "--filter", f"label={stack.LABEL}").split()
-    assert len(networks) == 1
-    assert stack.out("docker", "network", "inspect", "--format", "{{.Internal}}", *networks) == "true\n"
+    assert "gateway" not in stack.ours()
+    assert stack.out("docker", "network", "inspect", "--format", "{{.Internal}}", stack.NETWORK) == "true\n"
+    networks = "{{range $name, $_ := .NetworkSettings.Networks}}{{$name}} {{end}}"
     for name in stack.DAEMONS:
-        assert stack.out("docker", "inspect", "--format", "{{len .NetworkSettings.Networks}}", name) == "1\n"
+        assert stack.out("docker", "inspect", "--format", networks, name).split() == [stack.NETWORK]
         assert stack.out("docker", "port", name) == ""
+
+
+def test_the_gateway_serves_the_host_and_other_containers() -> None:
+    with stack.gateway() as curl:
+        assert curl("/v1/kv/curled", "-X", "PUT", "-d", "hello").endswith(" 200")
+        program = "import urllib.request as r; print(r.urlopen('http://gateway:7080/v1/kv/curled').read())"
+        assert stack.out("docker", "exec", "-e", "no_proxy=*", "kv", "python", "-c", program) == "b'hello'\n"
+        check = stack.out("docker", "inspect", "--format", "{{json .Config.Healthcheck.Test}}", "gateway")
+        stack.out("docker", "exec", "gateway", *json.loads(check)[1:])
 
 
 def test_any_user_can_use_the_volume_of_the_image() -> None:

@@ -42,6 +42,8 @@ def test_every_daemon_has_the_settings_of_raftkv_secure_and_no_client_has_a_key(
         assert secured[name]["environment"] == daemon_settings(INSTALLED)
         assert secured[name]["volumes"] == [f"secure-daemon:{INSTALLED}:ro"]
     assert secured["kv"]["volumes"] == secured["ctl"]["volumes"] == ["secure-client:/client:ro"]
+    assert secured["gateway"]["volumes"] == ["secure-trust:/trust:ro"]
+    assert list(secured["gateway"]["environment"]) == ["RAFTKV_TLS_CA"]
     assert [name for name, service in secured.items() if "secure-ca" in str(service["volumes"])] == ["secure-files"]
 
 
@@ -52,7 +54,8 @@ def test_the_compose_certificate_is_valid_for_every_daemon_and_is_kept(tmp_path:
     for name in DAEMONS:
         handshake(installed, installed, name)
     assert {path.stat().st_mode & 0o777 for path in installed.glob("*.key")} == {0o600}
-    assert [path.name for path in (tmp_path / "client").iterdir()] == ["ca.pem"]
+    for volume in ("client", "trust"):
+        assert [path.name for path in (tmp_path / volume).iterdir()] == ["ca.pem"]
     before = {path: path.read_bytes() for path in installed.iterdir()}
     run_service(services("secure.yaml")["secure-files"], tmp_path)
     assert {path: path.read_bytes() for path in installed.iterdir()} == before
@@ -122,6 +125,10 @@ def test_the_compose_cluster_admits_only_users(engine: None) -> None:
         assert (refused.returncode, refused.stdout) == (1, "")
         for container, path in (("kv", "/client/admin.secret"), ("controller-0", f"{INSTALLED}/cluster.key")):
             assert stack.out("docker", "exec", container, "stat", "-c", "%U %a", path) == "raftkv 600\n"
+        with stack.gateway(*SECURE) as curl:
+            secret = stack.out("docker", "exec", "kv", "cat", "/client/admin.secret").strip()
+            assert curl("/v1/kv/k").endswith(" 401")
+            assert curl("/v1/kv/k", "--user", f"admin:{secret}") == "v 200"
         stack.compose(*SECURE, "down")
         stack.compose(*SECURE, "up", "-d")
         assert stack.kv("get", "k") == "v\n"

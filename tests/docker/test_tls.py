@@ -40,6 +40,8 @@ def test_everything_speaks_tls(cluster: None) -> None:
     across = "begin\n" + "".join(f"put key{number} {number}\n" for number in range(9)) + "commit\n"
     assert stack.run("docker", "exec", "-i", *stack.PATIENT, "kv", "raftkv-kv", stdin=across).returncode == 0
     assert stack.kv("get", "key8") == "8\n"
+    with stack.gateway(*WITH_TLS) as curl:
+        assert curl("/v1/kv/key8") == "8 200"
     for container in ("controller-0", "shardkv3-2", "coordinator-1"):
         assert container.split("-")[1] in stack.out("docker", "exec", container, "raftkv", "health")
     plain = stack.run("docker", "exec", *NO_FILES, "kv", "raftkv-kv", "get", "key8")
