@@ -6,7 +6,7 @@
 # the daemons' metrics endpoint, on port 9000 of the private network; docs/metrics.md lists the metrics.
 # RAFTKV_GRAFANA_PORT and RAFTKV_PROMETHEUS_PORT set the host ports.
 
-x-daemon: &daemon
+x-observability-daemon: &daemon
   environment: {RAFTKV_METRICS_LISTEN: "0.0.0.0:9000"}
 
 services:

@@ -2,7 +2,7 @@
 #
 #   docker-compose -f compose/compose.yaml -f compose/secure.yaml -f compose/scale.yaml -f compose/scale-secure.yaml up -d
 
-x-daemon: &daemon
+x-scale-secure-daemon: &daemon
   environment:
     RAFTKV_TLS_CA: /etc/raftkv/secure/ca.pem
     RAFTKV_TLS_CERT: /etc/raftkv/secure/tls.pem

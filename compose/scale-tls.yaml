@@ -2,7 +2,7 @@
 #
 #   docker-compose -f compose/compose.yaml -f compose/tls.yaml -f compose/scale.yaml -f compose/scale-tls.yaml up -d
 
-x-daemon: &daemon
+x-scale-tls-daemon: &daemon
   environment:
     RAFTKV_TLS_CERT: /tls/tls.crt
     RAFTKV_TLS_KEY: /tls/tls.key

@@ -3,7 +3,7 @@
 #   docker-compose -f compose/compose.yaml -f compose/scale.yaml up -d
 #   docker exec ctl raftkv-ctl join 3:shardkv3-0:8000,shardkv3-1:8000,shardkv3-2:8000
 
-x-daemon: &daemon
+x-scale-daemon: &daemon
   image: ${RAFTKV_IMAGE:-raftkv}
   dns_opt: ["ndots:1"]
   logging: {driver: json-file, options: {max-size: 10m, max-file: "3"}}

@@ -6,7 +6,7 @@
 # `secure-admin` creates the user admin, as whom `docker exec kv raftkv-kv` and `docker exec ctl raftkv-ctl` log in. The
 # volume secure-client has what a client needs: ca.pem and admin.secret. Only `secure-files` mounts the CA's key.
 
-x-daemon: &daemon
+x-secure-daemon: &daemon
   environment: &daemon-settings
     RAFTKV_TLS_CA: /etc/raftkv/secure/ca.pem
     RAFTKV_TLS_CERT: /etc/raftkv/secure/tls.pem
@@ -18,7 +18,7 @@ x-daemon: &daemon
   depends_on:
     secure-files: {condition: service_completed_successfully}
 
-x-client: &client
+x-secure-client: &client
   environment:
     RAFTKV_TLS_CA: /client/ca.pem
     RAFTKV_USER: admin

@@ -6,20 +6,20 @@
 # for ten years. Each has its key in a separate volume. Neither daemons nor clients can read the CA's key.
 # Every holder of a certificate has full access; secure.yaml has users and permissions instead.
 
-x-image: &image ${RAFTKV_IMAGE:-raftkv}
+x-tls-image: &image ${RAFTKV_IMAGE:-raftkv}
 
 x-files: &files
   RAFTKV_TLS_CERT: /tls/tls.crt
   RAFTKV_TLS_KEY: /tls/tls.key
   RAFTKV_TLS_CA: /tls/ca.crt
 
-x-daemon: &daemon
+x-tls-daemon: &daemon
   environment: *files
   volumes: ["daemon-tls:/tls:ro"]
   depends_on: &made
     certificates: {condition: service_completed_successfully}
 
-x-client: &client
+x-tls-client: &client
   environment: *files
   volumes: ["client-tls:/tls:ro"]
   depends_on: *made

@@ -5,6 +5,7 @@ Its JSON schema is the one that check-jsonschema carries. No engine is needed.
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -27,6 +28,12 @@ def check(path: Path) -> subprocess.CompletedProcess[str]:
 def test_it_fits_the_specification(path: Path) -> None:
     done = check(path)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_no_two_files_share_an_extension_field() -> None:
+    """Compose 2 merges such fields, and fails with `cannot override` if their types differ."""
+    names = [name for path in FILES for name in re.findall(r"^x-[\w-]+", path.read_text("utf-8"), re.MULTILINE)]
+    assert sorted(names) == sorted(set(names))
 
 
 @pytest.mark.long
