@@ -14,6 +14,7 @@ import yaml
 from cryptography import x509
 
 import raftkv
+from raftkv.cli.gateway.command import http
 from raftkv.cli.node import node
 from raftkv.cli.secure.directory import INSTALLED, daemon_settings
 from raftkv.kubernetes.__main__ import HOOKS, programs
@@ -33,7 +34,8 @@ EVERYTHING = (
     "backup.url=s3://b/new,backup.existingSecret=s3,backup.caSecret=ca,backup.serviceAccountName=cloud,"
     "restore.url=s3://b/old,restore.args={--users},storage.className=ssd,priorityClassName=high,podLabels.team=a,"
     "podAnnotations.note=b,nodeSelector.pool=db,tolerations[0].operator=Exists,imagePullSecrets[0].name=registry,"
-    "podAntiAffinity=preferred,nodes=5,replicas=5"
+    "podAntiAffinity=preferred,nodes=5,replicas=5,http.enabled=true,http.httpsSecret=web,"
+    "http.allowedHosts={kv.example.com}"
 )
 POD = "raftkv-4.raftkv-nodes.raftkv.svc.cluster.local"
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())["properties"]
@@ -66,7 +68,7 @@ def of_kind(kind, *arguments):
 def pods(values):
     """Yield each pod or pod template."""
     for each in rendered(values):
-        if each["kind"] in ("Pod", "StatefulSet", "Job", "CronJob"):
+        if each["kind"] in ("Pod", "StatefulSet", "Deployment", "Job", "CronJob"):
             workload = each["spec"].get("jobTemplate", each)
             yield workload["spec"].get("template", workload)
 
@@ -143,6 +145,7 @@ def test_all_pods_meet_the_restricted_profile():
         "test",
         "backup",
         "restore",
+        "http",
     }
     for spec in (pod["spec"] for pod in found):
         assert spec["securityContext"]["runAsNonRoot"] is True
@@ -221,6 +224,7 @@ def test_memory_limit_caps_the_daemons(file, daemons):
         ("replicaCount=5", "replicaCount"),
         ("settings.cache=1", "cache"),
         ("backup.url=/backups", "url"),
+        ("http.allowedHosts={*.example.com}", "allowedHosts"),
     ],
 )
 def test_bad_values_are_refused(values, message):
@@ -285,3 +289,44 @@ def test_the_operator_gets_the_same_targets():
 def test_redis_service_keeps_a_client_at_one_pod():
     (service,) = (each for each in of_kind("Service", EVERYTHING) if each["metadata"]["name"] == "raftkv-redis")
     assert service["spec"]["sessionAffinity"] == "ClientIP"
+
+
+def test_gateway_is_optional_and_restarts_no_node():
+    assert not of_kind("Deployment")
+    assert of_kind("StatefulSet") == of_kind("StatefulSet", "http.enabled=true")
+
+
+def test_only_its_own_service_selects_the_gateway():
+    labels = of_kind("Deployment", EVERYTHING)[0]["spec"]["template"]["metadata"]["labels"]
+    selecting = [
+        (each["kind"], each["metadata"]["name"])
+        for each in rendered(EVERYTHING)
+        if (selector := each.get("spec", {}).get("selector"))
+        and selector.get("matchLabels", selector).items() <= labels.items()
+    ]
+    assert selecting == [("Service", "raftkv-http"), ("Deployment", "raftkv-http")]
+
+
+@pytest.mark.parametrize(
+    ("values", "files"),
+    [
+        ("tls.enabled=false", []),
+        ("tls.enabled=true", ["ca.pem"]),
+        ("tls.enabled=true,settings.tls_clients=require", ["ca.pem", "tls.pem", "tls.key"]),
+    ],
+)
+def test_gateway_gets_only_the_files_of_a_client(values, files):
+    pod = of_kind("Deployment", f"http.enabled=true,{values}")[0]["spec"]["template"]["spec"]
+    assert pod["automountServiceAccountToken"] is False
+    assert [item["key"] for each in pod["volumes"] if "secret" in each for item in each["secret"]["items"]] == files
+    assert [each.rpartition("/")[2] for each in pod["containers"][0]["args"] if each.startswith("--tls-")] == files
+
+
+def test_gateway_accepts_its_arguments_and_the_names_of_its_service():
+    (container,) = of_kind("Deployment", EVERYTHING)[0]["spec"]["template"]["spec"]["containers"]
+    values = http.make_context("http", container["args"][1:]).params
+    names = [f"raftkv-http{suffix}" for suffix in ("", ".raftkv", ".raftkv.svc", ".raftkv.svc.cluster.local")]
+    assert values["hosts"] == (",".join([*names, "kv.example.com"]),)
+    assert values["https_cert"] == "/etc/raftkv/https/tls.crt"
+    for probe in ("livenessProbe", "readinessProbe"):
+        assert container[probe]["httpGet"] == {"path": "/livez", "port": "http", "scheme": "HTTPS"}

@@ -63,6 +63,22 @@ redis:
     type: ClusterIP
     annotations: {}
 
+http:
+  # Run HTTP gateways behind the Service NAME-http, on port 7080. With TLS they get only the CA certificate, unless
+  # settings.tls_clients is "require": then they also get the nodes' certificate and its key.
+  enabled: false
+  replicas: 2
+  # Host names that callers use besides those of the Service, such as that of an Ingress. Wildcards are not supported.
+  allowedHosts: []
+  # A Secret with tls.crt and tls.key turns on HTTPS. Without it, callers' secrets and data are not encrypted.
+  httpsSecret: ""
+  service:
+    type: ClusterIP
+    annotations: {}
+  resources:
+    requests: {cpu: 200m, memory: 128Mi}
+    limits: {memory: 1Gi}
+
 prometheus:
   # Create the ConfigMap NAME-prometheus, which has the scrape configuration.
   enabled: false
@@ -125,5 +141,6 @@ tolerations: []
 # These apply to the nodes' pods. Changing one restarts them.
 podAnnotations: {}
 podLabels: {}
+# These apply to the nodes' and the gateways' pods. Changing one restarts them.
 priorityClassName: ""
 nodeAffinity: {}

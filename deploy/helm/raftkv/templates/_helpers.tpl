@@ -12,6 +12,12 @@
 {{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
+{{/* A Service's host names, separated by commas. Takes (list $ SERVICE). */}}
+{{- define "raftkv.serviceNames" -}}
+{{- $short := printf "%s.%s" (last .) (first .).Release.Namespace }}
+{{- last . }},{{ $short }},{{ $short }}.svc,{{ last . }}.{{ include "raftkv.serviceDomain" (first .) }}
+{{- end }}
+
 {{/* What follows a pod's name in its host name. */}}
 {{- define "raftkv.podDomain" -}}
 {{ include "raftkv.fullname" . }}-nodes.{{ include "raftkv.serviceDomain" . }}

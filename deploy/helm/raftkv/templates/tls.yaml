@@ -4,8 +4,7 @@
 {{- $secret := include "raftkv.tlsSecret" . }}
 {{- $names := concat (list (printf "*.%s" (include "raftkv.podDomain" .)) "localhost") .Values.tls.extraNames }}
 {{- range $service := list $name (printf "%s-redis" $name) }}
-{{- $short := printf "%s.%s" $service $.Release.Namespace }}
-{{- $names = concat $names (list $service $short (printf "%s.svc" $short) (printf "%s.svc.%s" $short $.Values.clusterDomain)) }}
+{{- $names = concat $names (include "raftkv.serviceNames" (list $ $service) | splitList ",") }}
 {{- end }}
 {{- $existing := lookup "v1" "Secret" .Release.Namespace $secret }}
 {{- if $existing }}
