@@ -72,7 +72,7 @@ class Gateway:
             )
             if isinstance(reply, Stream):
                 await _send_stream(request, reply, login, send)
-            else:
+            elif not connection.reply_at_once(reply):
                 if not operation.is_write:
                     request.hold(len(reply.body))
                 await _send(reply, send)
@@ -83,7 +83,7 @@ class Gateway:
             raise Problem("browser_refused", "the request comes from a web page, which may not use this gateway")
         name = _host_name(fields.get(b"host", b"localhost"))
         if name is not None and name not in self._hosts:
-            raise Problem("browser_refused", f"unknown host {name!r}; add it to the gateway's --allow-host")
+            raise Problem("unknown_host", f"unknown host {name!r}; add it to the gateway's --allow-host")
 
     async def _describe(self, request: Request, send: Send) -> None:
         self._refuse_browsers(request.fields)

@@ -9,6 +9,7 @@ import asyncio
 from typing import Any
 
 import httptools
+from starlette.responses import Response
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
 
 from raftkv.http import limits
@@ -63,6 +64,19 @@ class Connection(HttpToolsProtocol):
             self.abort()
         elif self._is_receiving and self._is_parsing and not self.pipeline and self._waited_s > limits.REQUEST_S_MAX:
             self._refuse(Problem("too_slow", f"the request did not arrive within {limits.REQUEST_S_MAX} s"))
+
+    def reply_at_once(self, reply: Response) -> bool:
+        """Send an ordinary reply with one system call, where uvicorn needs two. Return False for any other."""
+        cycle = self._running
+        if cycle is None or not cycle.keep_alive or cycle.scope["method"] == "HEAD":
+            return False
+        if self.access_log or self.flow.write_paused or len(reply.body) > limits.HELD_BYTES_FREE:
+            return False
+        fields = [b"%s: %s\r\n" % each for each in cycle.default_headers + reply.raw_headers]
+        self.transport.write(b"".join([STATUS_LINE[reply.status_code], *fields, b"\r\n", reply.body]))
+        cycle.response_started = cycle.response_complete = True
+        self.on_response_complete()
+        return True
 
     def cancel_on_close(self) -> None:
         """Cancel the calling task when the client leaves or the gateway stops. The task must only read."""

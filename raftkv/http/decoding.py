@@ -8,6 +8,7 @@ from functools import cache
 from urllib.parse import unquote_to_bytes
 
 import msgspec
+from starlette.requests import ClientDisconnect
 
 import raftkv
 from raftkv.http.exchange import Request
@@ -54,12 +55,14 @@ async def decode_body(request: Request, operation: Operation) -> Input | bytes:
         raise _bad(f"{operation.method} {operation.path} doesn't support the header {min(names).decode().title()}")
     most = 0 if operation.body is None else VALUE_BYTES_MAX if operation.body is bytes else TXN_BODY_BYTES_MAX
     size, body = int(request.fields.get(b"content-length", b"").lstrip(b"0") or 0), bytearray()
-    if size <= most:
-        async for chunk in request.stream():
-            body += chunk
-            if (size := len(body)) > most:
-                break
-            request.hold(size)
+    has_more = True
+    while has_more and size <= most:  # `request.stream` would cost a tenth of a small put
+        part = await request.receive()
+        if part["type"] == "http.disconnect":
+            raise ClientDisconnect
+        body += part["body"]
+        size, has_more = len(body), part["more_body"]
+        request.hold(size)
     if size > most and not most:
         raise _bad(f"{operation.method} {operation.path} takes no body; put its parameters into the URL")
     if size > most:

@@ -18,6 +18,7 @@ STATUSES = {
     "not_authenticated": 401,
     "denied": 403,
     "browser_refused": 403,
+    "unknown_host": 403,
     "not_found": 404,
     "no_such_route": 404,
     "method_not_allowed": 405,

@@ -156,7 +156,7 @@ def test_certificate_of_the_gateway_is_not_lent_once_authentication_is_on(tmp_pa
     ids=str,
 )
 def test_web_page_is_refused(gateway, headers):
-    assert_refuses_all(gateway, headers, (403, "browser_refused"))
+    assert_refuses_all(gateway, headers, (403, "unknown_host" if "Host" in headers else "browser_refused"))
     assert gateway.get("/readyz", headers).status == 200
 
 
