@@ -194,6 +194,14 @@ class Service:
             request_id, verb, body = decode_request(frame)
             dispatcher.dispatch(client, request_id, verb, body)
 
+        def on_unchecked_frame(_: Connection, frame: list[Any]) -> None:
+            """The client may have the shard map of an earlier cluster at the same addresses."""
+            if cluster_id := self._peers.hello.for_client().cluster_id:
+                if cluster_id != hello.cluster_id:
+                    raise WrongCluster(cluster_id, hello.cluster_id)
+                connection.on_frame = on_frame
+            on_frame(connection, frame)
+
         def on_lost(_: Connection, error: Exception | None) -> None:
             logins.disconnect(login)
             self.clients.pop(client, None)
@@ -209,6 +217,8 @@ class Service:
             return login.is_anonymous and logins.is_enforced(login)
 
         connection.on_frame, connection.on_lost, connection.is_stranger = on_frame, on_lost, is_stranger
+        if hello.cluster_id and not mine.cluster_id:
+            connection.on_frame = on_unchecked_frame
         if is_stranger():
             self._timers[connection] = self._loop.call_later(LOGIN_TIMEOUT_S, self._close_if_stranger, connection)
         connection.send(encode_hello_reply(mine))
