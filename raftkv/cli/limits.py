@@ -399,7 +399,8 @@ _RETENTION = (
     ),
 )
 _HTTP = (
-    Limit("http.limits.HEAD_BYTES_MAX", "size of a request's URL and headers", "the URL and headers are larger than"),
+    Limit("http.limits.HEAD_BYTES_MAX", "size of a request's URL and headers", "the URL and headers are limited to"),
+    Limit("http.limits.HEADERS_MAX", "headers per request", "the URL and headers are limited to"),
     Limit("http.limits.TXN_BODY_BYTES_MAX", "size of a JSON body", "the body is larger than"),
     Limit(
         "http.limits.TXN_READ_BYTES_MAX",
@@ -416,6 +417,11 @@ _HTTP = (
     ),
     Limit("http.limits.WATCHERS_MAX", "watchers", "*busy:* the gateway has reached its limit of watchers"),
     Limit(
+        "http.limits.LAGGING_STREAMS_MAX",
+        "watches and snapshots whose clients have been behind for over a second",
+        f"{NO_ERROR}the slowest are disconnected; a watcher can resume",
+    ),
+    Limit(
         "http.limits.SNAPSHOTS_MAX", "snapshots being sent", "*busy:* the gateway has reached its limit of snapshots"
     ),
     Limit(
@@ -431,7 +437,7 @@ _HTTP = (
     Limit("http.limits.REQUEST_S_MAX", "seconds for a request to arrive", "the request did not arrive within"),
     Limit(
         "http.limits.STALL_S_MAX",
-        "seconds for which a reply waits for a client that doesn't read",
+        "seconds in which a client must read about 256 KiB of a waiting reply",
         f"{NO_ERROR}the connection is closed",
     ),
     Limit("http.limits.IDLE_S_MAX", "seconds for which a connection is idle", f"{NO_ERROR}the connection is closed"),

@@ -17,10 +17,9 @@ from starlette.types import Receive, Scope, Send
 
 import raftkv
 from raftkv.http import openapi, problems
-from raftkv.http.connection import Connection
 from raftkv.http.decoding import decode_body, decode_query
 from raftkv.http.exchange import Quotas, Request, Stream, json_reply
-from raftkv.http.logins import ANONYMOUS, Login, Logins
+from raftkv.http.logins import ANONYMOUS, Login, Logins, credentials_in
 from raftkv.http.messages import Failure, Health
 from raftkv.http.operations import OPERATIONS, Operation
 from raftkv.http.problems import Problem, problem_of
@@ -59,20 +58,22 @@ class Gateway:
 
     async def _operate(self, operation: Operation, request: Request, send: Send) -> None:
         self._refuse_browsers(request.fields)
-        connection: Connection = request.scope["state"]["connection"]
         if not operation.is_write and not operation.has_key:
-            connection.cancel_on_close()
-        async with await self._logins.get(request.fields.get(b"authorization", ANONYMOUS)) as login:
+            request.connection.cancel_on_close()
+        async with await self._logins.get(credentials_in(request.fields.get(b"authorization"))) as login:
             await login.check()
             request.kv = login.kv
             query = decode_query(request, operation)
-            body = None if operation.method == "GET" else await decode_body(request, operation)
+            body = None
+            if operation.method != "GET":
+                body = await decode_body(request, operation)
+                await login.check()  # the body may have taken a minute
             reply = await (
                 operation.handler(request, query, body) if operation.body else operation.handler(request, query)
             )
             if isinstance(reply, Stream):
                 await _send_stream(request, reply, login, send)
-            elif not connection.reply_at_once(reply):
+            elif not request.connection.reply_at_once(reply):
                 if not operation.is_write:
                     request.hold(len(reply.body))
                 await _send(reply, send)
@@ -115,17 +116,23 @@ class _Endpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive, self._quotas)
+        connection = request.connection
         try:
             await self._methods.get(scope["method"], self._refuse)(request, send)
         except (ClientDisconnect, asyncio.CancelledError):
-            scope["state"]["connection"].abort()
+            connection.abort()
         except Exception as error:
             problem = problem_of(error, is_write=scope["method"] not in ("GET", "HEAD"))
-            if b"expect" in request.fields:  # the client may or may not send the body that it has announced
+            if expects := b"expect" in request.fields:  # the client may or may not send the body that it has announced
                 problem.headers["connection"] = "close"
-            await _send(Response(problem.encode(), problem.status, problem.headers, problems.MEDIA_TYPE), send)
+            reply = Response(problem.encode(), problem.status, problem.headers, problems.MEDIA_TYPE)
+            await _send(reply, send, is_last=False)
+            request.hold(0)
+            if not expects:
+                await connection.discard_body()
+            await _send_body(b"", send, is_last=True)
         finally:
-            self._quotas.memory.left += request.held_bytes
+            request.hold(0)
 
     async def _refuse(self, request: Request, send: Send) -> None:
         if not self._methods:
@@ -147,9 +154,9 @@ def _host_name(header: bytes) -> str | None:
     return None if is_ip_address(name) else name
 
 
-async def _send(reply: Response, send: Send) -> None:
+async def _send(reply: Response, send: Send, *, is_last: bool = True) -> None:
     await send({"type": "http.response.start", "status": reply.status_code, "headers": reply.raw_headers})
-    await _send_body(bytes(reply.body), send, is_last=True)
+    await _send_body(bytes(reply.body), send, is_last=is_last)
 
 
 async def _send_body(body: bytes, send: Send, *, is_last: bool) -> None:
@@ -178,5 +185,5 @@ async def _send_stream(request: Request, stream: Stream, login: Login, send: Sen
         failure = Failure("problem", problem_of(error, is_write=False).details)
         await _send_body(stream.frame(msgspec.json.encode(failure)), send, is_last=False)
         if stream.has_end:
-            request.scope["state"]["connection"].close()
+            request.connection.close()
     await _send_body(b"", send, is_last=True)

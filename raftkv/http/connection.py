@@ -6,6 +6,9 @@ This class uses uvicorn's internals, so pyproject.toml pins its minor version.
 from __future__ import annotations
 
 import asyncio
+import socket
+from collections.abc import Collection
+from contextlib import suppress
 from typing import Any
 
 import httptools
@@ -16,9 +19,12 @@ from raftkv.http import limits
 from raftkv.http.problems import MEDIA_TYPE, Problem
 from raftkv.protocol.transport.descriptors import shortage
 
+UNSENT_BYTES_MAX = 64 * 1024
+"""What the kernel queues for a client. With its default of megabytes, a slow reader would look stalled."""
+
 
 class Connection(HttpToolsProtocol):
-    """The server calls `tick` once a second. A request finds its connection in `scope["state"]`."""
+    """A request finds its connection in `scope["state"]`."""
 
     _running: RequestResponseCycle | None = None
     _cancellable: asyncio.Task[Any] | None = None
@@ -28,10 +34,16 @@ class Connection(HttpToolsProtocol):
     """What has arrived since the parser last completed a head or passed on a part of a body. It may buffer all that."""
     _waited_s = 0
     _stalled_s = 0
+    _lagging_s = 0
+    """For how many consecutive ticks the reply has waited for the client, even if it has advanced between them."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self.app_state = {"connection": self}
+        with suppress(OSError):  # the client has left already
+            sock = transport.get_extra_info("socket")
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+        transport.set_write_buffer_limits(UNSENT_BYTES_MAX)
         if len(self.connections) > limits.CONNECTIONS_MAX:
             self._refuse(Problem("busy", f"the gateway has reached its limit of {limits.CONNECTIONS_MAX} connections"))
         elif reason := shortage(transport, is_client=True):
@@ -53,12 +65,24 @@ class Connection(HttpToolsProtocol):
             except httptools.HttpParserError as error:
                 cause = error.__context__ or error
                 self._refuse(cause if isinstance(cause, Problem) else _malformed(cause))
-            if self._unparsed_bytes > limits.HEAD_BYTES_MAX and self._is_parsing:
+            is_too_large = self._unparsed_bytes > limits.HEAD_BYTES_MAX or len(self.headers or ()) > limits.HEADERS_MAX
+            if is_too_large and self._is_parsing:
                 self._refuse(_head_too_large())
             return
 
-    def tick(self) -> None:
+    @staticmethod
+    def tick(connections: Collection[Connection]) -> None:
+        """Enforce the time limits; call this once a second. Of too many lagging streams, keep those that advance."""
+        for each in list(connections):
+            each._tick()
+        lagging = [each for each in connections if each._lagging_s > 1 and each._cancellable is not None]
+        lagging.sort(key=lambda each: (each._stalled_s, -each._lagging_s))
+        for each in lagging[limits.LAGGING_STREAMS_MAX :]:
+            each.abort()
+
+    def _tick(self) -> None:
         self._waited_s += 1
+        self._lagging_s = self._lagging_s + 1 if self.flow.write_paused else 0
         self._stalled_s += self.flow.write_paused
         if self._stalled_s > limits.STALL_S_MAX or (self._running is None and self._waited_s > limits.IDLE_S_MAX):
             self.abort()
@@ -77,6 +101,11 @@ class Connection(HttpToolsProtocol):
         cycle.response_started = cycle.response_complete = True
         self.on_response_complete()
         return True
+
+    async def discard_body(self) -> None:
+        """Wait for the rest of a refused request. Closing earlier could reset the connection, and lose the reply."""
+        while (cycle := self._running) is not None and cycle.more_body:
+            await cycle.receive()
 
     def cancel_on_close(self) -> None:
         """Cancel the calling task when the client leaves or the gateway stops. The task must only read."""
@@ -107,12 +136,13 @@ class Connection(HttpToolsProtocol):
 
     def on_headers_complete(self) -> None:
         self._unparsed_bytes = 0
-        if len(self.url) + sum([len(name) + len(value) + 4 for name, value in self.headers]) > limits.HEAD_BYTES_MAX:
+        size = len(self.url) + sum([len(name) + len(value) + 4 for name, value in self.headers])
+        if size > limits.HEAD_BYTES_MAX or len(self.headers) > limits.HEADERS_MAX:
             raise _head_too_large()
         if len(self.pipeline) >= limits.PIPELINED_MAX:
             raise Problem("busy", "too many pipelined requests")
-        if self.parser.get_method() == b"CONNECT":
-            raise Problem("bad_request", "the gateway is not a proxy")
+        if self.parser.get_method() == b"CONNECT" or (not self.url.startswith(b"/") and self.url.count(b"/") < 3):
+            raise Problem("bad_request", "the URL has no path, and the gateway is not a proxy")
         super().on_headers_complete()
         if not self.parser.should_upgrade():
             self.headers = []  # for trailers, which must not count as headers
@@ -155,9 +185,14 @@ class Connection(HttpToolsProtocol):
     def _refuse(self, problem: Problem) -> None:
         """Stop reading requests. An earlier one gets its own reply instead, because it may have written something."""
         self._is_parsing = False
+        if self.headers:
+            self.headers.clear()
         running = self._running
-        if running is not None and (running.response_started or not running.more_body):
+        if running is not None and not running.more_body:
             running.keep_alive = False
+            return
+        if running is not None and running.response_started:
+            self.close()
             return
         body = problem.encode()
         fields = {**problem.headers, "content-type": MEDIA_TYPE, "content-length": len(body), "connection": "close"}
@@ -182,4 +217,5 @@ def _malformed(cause: BaseException) -> Problem:
 
 
 def _head_too_large() -> Problem:
-    return Problem("head_too_large", f"the URL and headers are larger than the limit of {limits.HEAD_BYTES_MAX} bytes")
+    most = f"{limits.HEAD_BYTES_MAX} bytes, and {limits.HEADERS_MAX} headers"
+    return Problem("head_too_large", f"the URL and headers are limited to {most}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import json
 import re
 from functools import cache
 from urllib.parse import unquote_to_bytes
@@ -13,20 +14,23 @@ from starlette.requests import ClientDisconnect
 import raftkv
 from raftkv.http.exchange import Request
 from raftkv.http.limits import TXN_BODY_BYTES_MAX
-from raftkv.http.messages import Input, Key, KeyQuery
+from raftkv.http.messages import Input, Key, KeyQuery, Limit, Step
 from raftkv.http.operations import Operation
 from raftkv.http.problems import Problem
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 
 _STRAY_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+_INTEGER = re.compile(rb"-?\d{1,30}")
+_FLAGS = {b"true": True, b"1": True, b"false": False, b"0": False}
 _PRECONDITIONS = frozenset([b"if-match", b"if-none-match"])
-_UNSUPPORTED = frozenset([b"if-unmodified-since", b"content-range", b"content-encoding"])
+_UNSUPPORTED = frozenset([b"if-unmodified-since", b"content-range"])
+_CODINGS = ((b"content-encoding", b"identity"), (b"transfer-encoding", b"chunked"))
 
 
 def decode_query(request: Request, operation: Operation) -> Input:
     """The path is decoded anew, because the router's is text, in which invalid UTF-8 was replaced."""
     path, query, kinds = _unquote(request.scope["raw_path"]), request.scope["query_string"], _kinds(operation.query)
-    given: dict[str, bytes | str] = {}
+    given: dict[str, bytes | str | int] = {}
     if operation.has_key and len(path) > len(operation.path):
         given["key"] = key = path[len(operation.path) + 1 :]
         if not query and issubclass(operation.query, KeyQuery):
@@ -38,13 +42,16 @@ def decode_query(request: Request, operation: Operation) -> Input:
             raise _bad(f"unknown parameter {name!r}; {operation.path} takes {', '.join(kinds) or 'none'}")
         if name in given:
             raise _bad(f"{name} is specified twice")
-        if kinds[name] is bool and not equals:
-            value = b"true"
-        given[name] = value if kinds[name] in (Key, Key | None) else value.decode(errors="replace")
+        if kinds[name] is bool and (not equals or value.lower() in _FLAGS):
+            given[name] = not equals or _FLAGS[value.lower()]
+        elif kinds[name] in (Limit, Step) and _INTEGER.fullmatch(value):
+            given[name] = int(value)
+        else:
+            given[name] = value if kinds[name] in (Key, Key | None) else value.decode(errors="replace")
     if operation.has_key and "key" not in given:
         raise _bad(f"the key is missing; use {operation.path}/KEY or {operation.path}?key=KEY")
     try:
-        return msgspec.convert(given, operation.query, strict=False)
+        return msgspec.convert(given, operation.query)
     except msgspec.ValidationError as error:
         raise _bad(f"invalid parameter: {error}") from None
 
@@ -53,6 +60,9 @@ async def decode_body(request: Request, operation: Operation) -> Input | bytes:
     """Read the whole body, even if there should be none: a write must not begin before its request is complete."""
     if names := request.fields.keys() & (_UNSUPPORTED if operation.is_conditional else _UNSUPPORTED | _PRECONDITIONS):
         raise _bad(f"{operation.method} {operation.path} doesn't support the header {min(names).decode().title()}")
+    for name, plain in _CODINGS:
+        if request.fields.get(name, plain).lower() != plain:
+            raise _bad(f"{name.decode().title()} can only be {plain.decode()}; send the body uncompressed")
     most = 0 if operation.body is None else VALUE_BYTES_MAX if operation.body is bytes else TXN_BODY_BYTES_MAX
     size, body = int(request.fields.get(b"content-length", b"").lstrip(b"0") or 0), bytearray()
     has_more = True
@@ -70,12 +80,23 @@ async def decode_body(request: Request, operation: Operation) -> Input | bytes:
     if operation.body is None or not issubclass(operation.body, Input):
         return bytes(body)
     try:
-        return msgspec.json.decode(body.removeprefix(codecs.BOM_UTF8), type=operation.body)
+        decoded = msgspec.json.decode(body.removeprefix(codecs.BOM_UTF8), type=operation.body)
+        json.loads(body, object_pairs_hook=_refuse_repeated_members)
+        return decoded
     except RecursionError:
         raise _bad("invalid body: the JSON is nested too deeply") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         is_not_utf8 = isinstance(error, UnicodeDecodeError) or b"\0" in body[:4]
         raise _bad(f"invalid body: {'the JSON must be encoded as UTF-8' if is_not_utf8 else error}") from None
+
+
+def _refuse_repeated_members(members: list[tuple[str, object]]) -> None:
+    """msgspec keeps the last one, which could drop a transaction's conditions."""
+    names = set()
+    for name, _ in members:
+        if name in names:
+            raise _bad(f"invalid body: an object has the member {name!r} twice")
+        names.add(name)
 
 
 @cache

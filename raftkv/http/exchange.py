@@ -13,6 +13,7 @@ from starlette.types import Receive, Scope
 
 import raftkv
 from raftkv.http import limits
+from raftkv.http.connection import Connection
 from raftkv.http.messages import Item, to_data
 from raftkv.http.problems import Problem
 from raftkv.protocol.durations import parse_lifetime
@@ -56,6 +57,7 @@ class Request(starlette.requests.Request):
 
     def __init__(self, scope: Scope, receive: Receive, quotas: Quotas) -> None:
         super().__init__(scope, receive)
+        self.connection: Connection = scope["state"]["connection"]
         self.quotas = quotas
         self.held_bytes = 0
         self.fields: dict[bytes, bytes] = {}
@@ -90,8 +92,12 @@ def item_of(key: bytes, found: raftkv.Value, *, keys_only: bool = False) -> Item
     return Item(to_data(key), found.version, None if keys_only else to_data(found.value), found.ttl_s)
 
 
-def ttl_s_of(ttl: float | str | msgspec.UnsetType | None) -> float | None:
+def ttl_s_of(ttl: float | str | msgspec.UnsetType | None, keep_ttl: bool = False) -> float | None:
+    if ttl is None or ttl is msgspec.UNSET:
+        return None
+    if keep_ttl:
+        raise Problem("bad_request", "specify either ttl or keep_ttl, not both")
     try:
-        return None if ttl is None or ttl is msgspec.UNSET else parse_lifetime(str(ttl))
+        return parse_lifetime(str(ttl))
     except ValueError as error:
         raise Problem("bad_request", str(error)) from None

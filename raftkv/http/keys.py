@@ -62,7 +62,7 @@ async def get(request: Request, query: KeyQuery) -> Response:
 
 async def put(request: Request, query: PutQuery, value: bytes) -> Response:
     """Store the body as the key's value. Without `ttl` or `keep_ttl`, the key no longer expires."""
-    kv, ttl_s = request.kv, ttl_s_of(query.ttl)
+    kv, ttl_s = request.kv, ttl_s_of(query.ttl, query.keep_ttl)
     return _written(
         await _write(request, lambda at: kv.put(query.key, value, if_version=at, ttl_s=ttl_s, keep_ttl=query.keep_ttl))
     )
@@ -120,9 +120,11 @@ def _tags(request: Request, name: bytes) -> Tags | None:
         is_weak, quoted, bare = tag.groups()
         if _VERSION.fullmatch(quoted or bare or b"") and not (is_weak and name == b"if-match"):
             versions.add(int(quoted or bare))
+        elif name == b"if-none-match" and request.method not in ("GET", "HEAD"):
+            break  # ignoring the tag, which is often a * in quotes, would make the write unconditional
         at = tag.end()
     if not text or at < len(text):
-        raise Problem("bad_request", f'{name.decode().title()} must be * or versions in quotes, such as "17"')
+        raise Problem("bad_request", f'{name.decode().title()} must be * without quotes, or versions, such as "17"')
     return Tags(frozenset(versions))
 
 

@@ -2,6 +2,7 @@
 
 HEAD_BYTES_MAX = 64 * 1024
 """A request's line and headers. The longest key takes 24 KiB when it is percent-encoded."""
+HEADERS_MAX = 200
 TXN_BODY_BYTES_MAX = 16 * 1024 * 1024
 """The largest transaction takes 11 MiB in base64."""
 TXN_READ_BYTES_MAX = 16 * 1024 * 1024
@@ -13,6 +14,8 @@ EVENT_ID_BYTES_MAX = 4 * 1024
 CONNECTIONS_MAX = 10_000
 PIPELINED_MAX = 256
 WATCHERS_MAX = 5_000
+LAGGING_STREAMS_MAX = 32
+"""The SDK prefetches up to about 10 MiB, and 1 MiB per group, for a stream whose client is behind."""
 SNAPSHOTS_MAX = 16
 LOGINS_MAX = 256
 HELD_BYTES_MAX = 256 * 1024 * 1024

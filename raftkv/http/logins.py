@@ -1,4 +1,4 @@
-"""Caches one SDK client for each `Authorization` header. The cluster checks every request, so revocations apply."""
+"""Caches one SDK client for each user and secret. The cluster checks every request, so revocations apply."""
 
 from __future__ import annotations
 
@@ -11,7 +11,13 @@ import raftkv
 from raftkv.http.limits import LOGINS_MAX
 from raftkv.http.problems import NO_LOGIN
 
-ANONYMOUS = b""
+
+class Credentials(NamedTuple):
+    user: str | None
+    secret: str | None
+
+
+ANONYMOUS = Credentials(None, None)
 
 
 class Cluster(NamedTuple):
@@ -29,8 +35,8 @@ class Login:
     The client is created directly, because `connect_async` would add credentials from the gateway's environment.
     """
 
-    def __init__(self, cluster: Cluster, authorization: bytes) -> None:
-        user, secret = (None, None) if authorization == ANONYMOUS else _credentials(authorization)
+    def __init__(self, cluster: Cluster, credentials: Credentials) -> None:
+        user, secret = credentials
         addresses, timeout_s, tls, has_certificate = cluster
         try:
             self.kv = raftkv.RaftKV(addresses, timeout_s=timeout_s, ssl=tls, user=user, password=secret)
@@ -78,24 +84,24 @@ class Login:
 
 
 class Logins:
-    """At most LOGINS_MAX logins, the least recently used first."""
+    """At most LOGINS_MAX logins, the least recently used first. There is always room for the anonymous one too."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._cached: OrderedDict[bytes, Login] = OrderedDict()
+        self._cached: OrderedDict[Credentials, Login] = OrderedDict()
 
-    async def get(self, authorization: bytes) -> Login:
+    async def get(self, credentials: Credentials) -> Login:
         """Return the caller's login, which it must enter at once. Raise NotAuthenticated or Busy."""
         cached = self._cached
-        while (login := cached.get(authorization)) is None or login.is_retired:
-            if login is not None or len(cached) < LOGINS_MAX:
-                cached[authorization] = Login(self._cluster, authorization)
+        while (login := cached.get(credentials)) is None or login.is_retired:
+            if login is not None or len(cached) < LOGINS_MAX or credentials == ANONYMOUS:
+                cached[credentials] = Login(self._cluster, credentials)
                 continue
             idle = [each for each in cached if not cached[each].requests]
             if not idle:
                 raise raftkv.Busy(f"{LOGINS_MAX} different logins have requests in progress at this gateway")
             await cached.pop(next((each for each in idle if cached[each].is_retired), idle[0])).close()
-        cached.move_to_end(authorization)
+        cached.move_to_end(credentials)
         return login
 
     async def close(self) -> None:
@@ -103,8 +109,10 @@ class Logins:
             await self._cached.popitem()[1].close()
 
 
-def _credentials(authorization: bytes) -> tuple[str, str]:
+def credentials_in(authorization: bytes | None) -> Credentials:
     """Decode a header (RFC 7617). Refuse an empty secret, which would log in with the gateway's certificate."""
+    if authorization is None:
+        return ANONYMOUS
     scheme, _, encoded = authorization.partition(b" ")
     try:
         user, _, secret = base64.b64decode(encoded.strip(), validate=True).decode().partition(":")
@@ -112,4 +120,4 @@ def _credentials(authorization: bytes) -> tuple[str, str]:
         raise raftkv.NotAuthenticated(NO_LOGIN) from None
     if scheme.lower() != b"basic" or not secret.strip():
         raise raftkv.NotAuthenticated(NO_LOGIN)
-    return user or "default", secret
+    return Credentials(user or "default", secret.strip())

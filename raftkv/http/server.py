@@ -19,6 +19,7 @@ from raftkv.http.connection import Connection
 from raftkv.http.logins import Cluster, Logins
 from raftkv.http.problems import log
 from raftkv.protocol.addresses import format_address, listening_hosts
+from raftkv.protocol.limits import CLOSE_TIMEOUT_S
 from raftkv.protocol.security.pem_files import PemFile, read_pem
 from raftkv.protocol.security.reloading import Reloader
 from raftkv.protocol.security.tls_policy import load_certificate
@@ -87,8 +88,7 @@ async def serve(cluster: Cluster, host: str, port: int, hosts: Collection[str], 
     log.info("serving %s for the cluster at %s", url, ",".join(cluster.controllers))
     while True:
         state.default_headers = [(b"date", formatdate(usegmt=True).encode()), *HEADERS]
-        for connection in list(connections):
-            connection.tick()
+        Connection.tick(connections)
         with suppress(TimeoutError):
             await asyncio.wait_for(signals.get(), 1)
             break
@@ -96,6 +96,8 @@ async def serve(cluster: Cluster, host: str, port: int, hosts: Collection[str], 
     listener.close()
     deadline_s = loop.time() + cluster.timeout_s + SHUTDOWN_SLACK_S
     while (connections or state.tasks) and signals.empty() and loop.time() < deadline_s:
+        if not state.tasks:  # an idle client never answers the end of TLS
+            deadline_s = min(deadline_s, loop.time() + CLOSE_TIMEOUT_S)
         for connection in list(connections):
             connection.shutdown()
         await asyncio.sleep(0.05)

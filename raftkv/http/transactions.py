@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import assert_never
 
 from msgspec import UNSET
@@ -46,7 +47,13 @@ class Attempt:
         return reply
 
     async def _check(self, index: int, condition: Condition) -> None:
-        found = await self._get(to_bytes(condition.key))
+        key = to_bytes(condition.key)
+        try:
+            found = await self._get(key)
+        except raftkv.WrongType:
+            if condition.value is not UNSET:
+                raise
+            found = await self._collection(key)
         version = 0 if found is None else found.version
         if condition.exists not in (UNSET, found is not None) or condition.version not in (UNSET, version):
             reason = f"is at version {version}"
@@ -69,9 +76,11 @@ class Attempt:
                 ttl_s, max_ttl_s = ttl_s_of(step.ttl), ttl_s_of(step.max_ttl)
                 return Result(value=await txn.incr(key, step.by, ttl_s=ttl_s, max_ttl_s=max_ttl_s))
             case Put():
+                ttl_s = ttl_s_of(step.ttl, step.keep_ttl)
                 if step.keep_ttl:
-                    await self._get(key)
-                await txn.put(key, to_bytes(step.value), ttl_s=ttl_s_of(step.ttl), keep_ttl=step.keep_ttl)
+                    with suppress(raftkv.WrongType):
+                        await self._get(key)
+                await txn.put(key, to_bytes(step.value), ttl_s=ttl_s, keep_ttl=step.keep_ttl)
             case Append():
                 await self._get(key)
                 await txn.append(key, to_bytes(step.value))
@@ -100,6 +109,11 @@ class Attempt:
         found = await self._txn.get(key)
         self._count(0 if found is None else len(found.value))
         return found
+
+    async def _collection(self, key: bytes) -> raftkv.Value | None:
+        """Only a scan tells the version of a Redis collection. The key sorts first among those that it begins."""
+        found = [value async for each, value in self._txn.scan(key, limit=1, keys_only=True) if each == key]
+        return found[0] if found else None
 
     def _count(self, read_bytes: int) -> None:
         """Otherwise a small request could read gigabytes, or copy them on the event loop with repeated appends."""

@@ -8,7 +8,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from raftkv.http.limits import HEAD_BYTES_MAX, PIPELINED_MAX
+from raftkv.http.limits import HEAD_BYTES_MAX, HEADERS_MAX, PIPELINED_MAX
 from raftkv.protocol.limits import VALUE_BYTES_MAX
 from tests.http.gateway import Gateway
 from tests.shared_cluster import paused
@@ -55,7 +55,9 @@ def test_offer_of_http2_keeps_the_body(gateway, kv, body):
         (b"\x16\x03\x01\x02\x00\x01", [400]),
         (b"GET /livez" + HOST + b"X: " + b"x" * HEAD_BYTES_MAX + b"\r\n\r\n", [431]),
         (b"GET /" + b"x" * HEAD_BYTES_MAX, [431]),
-        (b"GET /livez" + HOST + b"X: y\r\n" * HEAD_BYTES_MAX, [431]),
+        (b"GET /livez" + HOST + b"X: y\r\n" * HEADERS_MAX + b"X: y\r\n", [431]),
+        (b"GET /livez" + HOST + b"X: y\r\n" * HEADERS_MAX + b"\r\n", [431]),
+        (b"PUT /v1/kv/a" + HOST + b"Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n" + LAST, [400, 200]),
         (b"PUT /v1/kv/a" + HOST + b"Expect: 100-continue\r\nContent-Length: 9000000000\r\n\r\n", [413]),
         (b"PUT /v1/kv/a" + HOST + b"Content-Length: 2000000\r\n\r\n" + b"v" * 2_000_000 + LAST, [413, 200]),
         (b"DELETE /v1/kv/a" + HOST + b"Transfer-Encoding: chunked\r\n\r\nbad\r\n" + b"x" * 3_000, [400]),
@@ -73,6 +75,26 @@ def test_endless_body_is_refused_early(gateway):
         client.sendall(b"PUT /v1/kv/a" + HOST + b"Transfer-Encoding: chunked\r\n\r\n7fffffff\r\n")
         client.sendall(b"v" * (VALUE_BYTES_MAX + 1))
         assert client.recv(12) == b"HTTP/1.1 413"
+
+
+def test_client_that_reads_only_after_sending_gets_the_refusal(gateway):
+    assert gateway.ask("PUT", "/v1/kv/a", b"v" * 30_000_000, {"Connection": "close"}).problem == (413, "too_large")
+
+
+def test_lagging_streams_are_limited(shared_cluster, kv, tmp_path):
+    kv.put_many({f"lag/{number}": b"v" * VALUE_BYTES_MAX for number in range(12)})
+    limits = {"LAGGING_STREAMS_MAX": 1, "STALL_S_MAX": 9_999}
+    with Gateway(tmp_path, "--controllers", shared_cluster.addresses, limits=limits) as gateway, ExitStack() as stack:
+        clients = {(each := stack.enter_context(gateway.socket())).getsockname()[1]: each for _ in range(3)}
+        for client in clients.values():
+            client.sendall(b"GET /v1/watch?prefix=lag/&initial" + HOST + b"\r\n")
+            assert client.recv(12) == b"HTTP/1.1 200"
+
+        def connected():
+            return [clients[port] for port, _ in sockets_of(gateway.popen.pid) if port in clients]
+
+        wait_until(lambda: len(connected()) == 1)
+        assert b"event: synced\n" in stack.enter_context(connected()[0].makefile("rb"))
 
 
 def test_applied_write_is_not_reported_as_malformed(gateway, kv):

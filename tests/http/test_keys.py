@@ -58,7 +58,10 @@ def test_value_is_exact_and_never_rendered(gateway, value):
 
 
 def test_chunked_value_is_joined(gateway, kv):
-    assert gateway.ask("PUT", "/v1/kv/chunks", iter([b"a", b"b" * 100_000])).status == 200
+    assert (
+        gateway.ask("PUT", "/v1/kv/chunks", iter([b"a", b"b" * 100_000]), {"Content-Encoding": "identity"}).status
+        == 200
+    )
     assert kv.get("chunks").value == b"a" + b"b" * 100_000
 
 
@@ -135,13 +138,16 @@ def test_only_one_concurrent_conditional_write_wins(gateway, kv):
         ("PUT /v1/kv/kept?ttl=0", {}, 400, "'0' is out of range"),
         ("PUT /v1/kv/kept?ttl=nan", {}, 400, "out of range"),
         ("PUT /v1/kv/kept?ttl=1&ttl=2", {}, 400, "ttl is specified twice"),
-        ("PUT /v1/kv/kept?ttl=1&keep_ttl", {}, 400, "specify only one of keep_ttl"),
+        ("PUT /v1/kv/kept?ttl=1&keep_ttl", {}, 400, "either ttl or keep_ttl"),
         ("PUT /v1/kv/kept?keep_ttl=", {}, 400, "Expected `bool`"),
         ("PUT /v1/kv/kept?key=other", {}, 400, "key is specified twice"),
         ("PUT /v1/kv", {}, 400, "the key is missing"),
         ("PUT /v1/kv/kept%", {}, 400, "write a percent sign as %25"),
         ("PUT /v1/kv/kept", {"If-Match": ""}, 400, "If-Match must be"),
         ("PUT /v1/kv/kept", {"If-None-Match": "a.txt b.txt"}, 400, "If-None-Match must be"),
+        ("PUT /v1/kv/kept", {"If-None-Match": '"*"'}, 400, "must be * without quotes"),
+        ("PUT /v1/kv/kept", {"If-None-Match": '""'}, 400, "If-None-Match must be"),
+        ("POST /v1/incr/kept?by=9007199254740993.0", {}, 400, "Expected `int`"),
         ("PUT /v1/kv/kept", {"If-Unmodified-Since": "Sat, 29 Oct 1994 19:43:31 GMT"}, 400, "If-Unmodified-Since"),
         ("PUT /v1/kv/kept", {"Content-Range": "bytes 0-0/9"}, 400, "Content-Range"),
         ("PUT /v1/kv/kept", {"Content-Encoding": "gzip"}, 400, "Content-Encoding"),

@@ -106,6 +106,8 @@ def test_logins_are_bounded(secure, admin, tmp_path):
         wait_until(lambda: len(sockets_of(gateway.popen.pid)) < 15)
         with gateway.watch("prefix=u2/", users["u2"]):
             assert gateway.get("/v1/kv/u3/a", users["u3"]).problem == (503, "busy")
+            respelt = {"Authorization": users["u2"]["Authorization"].replace("Basic", "basic  ")}
+            assert (gateway.get("/v1/kv/u2/a", respelt).status, gateway.get("/readyz").status) == (404, 200)
         gateway.ask("PUT", "/v1/kv/u1/a", b"v", users["u1"])
         assert any(each["event"] == "changes" for each in events)
 
@@ -125,8 +127,14 @@ def test_certificate_of_the_gateway_is_not_lent_once_authentication_is_on(tmp_pa
         app = user(admin, "app")
         admin.use_certificate("root")
         admin.allow("root", "admin")
-        with gateway.watch("key=key") as events:
+        with gateway.watch("key=key") as events, gateway.socket() as late:
+            late.sendall(
+                b"PUT /v1/kv/key HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n"
+            )
+            assert late.recv(100).startswith(b"HTTP/1.1 100 ")
             admin.set_auth("on")
+            late.sendall(b"v")
+            assert late.recv(12) == b"HTTP/1.1 401"
             with raftkv.connect(cluster.addresses, ssl=raftkv.client_context(*own), timeout_s=HANG_S) as kv:
                 kv.put("key", "secret")  # the certificate alone has full access
             assert last_code(events) == ["not_authenticated"]
@@ -184,3 +192,7 @@ def test_https_follows_its_certificate(shared_cluster, tmp_path):
         wait_until(lambda: common_name() == "first" and "the key does not match" in gateway.log())
         shutil.copy(second.key, first.key)
         wait_until(lambda: common_name() == "second")
+        with tls.wrap_socket(gateway.socket(), server_hostname="127.0.0.1"):
+            assert gateway.get("/livez").status == 200
+            gateway.popen.terminate()
+            assert gateway.popen.wait(HANG_S) == 0  # an idle client would delay it by more than the gateway's timeout

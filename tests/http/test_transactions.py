@@ -8,6 +8,7 @@ import pytest
 
 from raftkv.http.limits import TXN_BODY_BYTES_MAX
 from raftkv.protocol.limits import TXN_KEYS_MAX, VALUE_BYTES_MAX
+from tests.system.resp import Resp
 
 WRITE = {"op": "put", "key": "written", "value": "x"}
 
@@ -56,6 +57,19 @@ def test_conditions(gateway, kv, condition, if_present, if_absent):
         kv.delete("if")
 
 
+def test_collection_has_a_version_and_a_ttl_but_no_value(gateway, shared_cluster, kv):
+    def status(operations=(), **condition):
+        body = {"conditions": [{"key": "set", **condition}], "operations": operations}
+        return gateway.ask("POST", "/v1/txn", body).status
+
+    with Resp(shared_cluster.leader(1).redis_port) as redis:
+        assert (redis.ask("SADD", "set", "x"), redis.ask("EXPIRE", "set", "86400")) == (1, 1)
+    version = gateway.get("/v1/keys?prefix=set&keys_only").json["items"][0]["version"]
+    assert [status(exists=True), status(exists=False), status(version=0), status(value="")] == [200, 412, 412, 409]
+    assert status([{"op": "put", "key": "set", "value": "text", "keep_ttl": True}], version=version) == 200
+    assert kv.get("set").ttl_s > 0
+
+
 def test_conflicts_are_retried(gateway, shared_cluster, kv):
     keys = [shared_cluster.key_of(gid, "hot").decode() for gid in (1, 2)]
     body = {"operations": [{"op": "incr", "key": key} for key in keys]}
@@ -79,6 +93,7 @@ def provided(condition):
         (b"{}", 400, "neither `conditions` nor `operations`"),
         (then()[:-1], 400, "truncated"),
         (then().replace(b"{", b'{"condition": [], ', 1), 400, "unknown field `condition`"),
+        (then().replace(b"{", b'{"operations": [], ', 1), 400, "has the member 'operations' twice"),
         (then().decode().encode("utf-16"), 400, "must be encoded as UTF-8"),
         (then().replace(b'"x"', b'"\xe9"'), 400, "UTF-8"),
         (provided({"key": "a"}), 400, "condition 0 needs"),

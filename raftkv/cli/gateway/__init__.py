@@ -1,1 +1,1 @@
-"""`raftkv http`, which runs the HTTP gateway of `raftkv/http/`."""
+"""`raftkv http`: `command` reads the options, and runs the HTTP gateway of `raftkv/http/`."""
