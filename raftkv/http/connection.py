@@ -96,8 +96,8 @@ class Connection(HttpToolsProtocol):
             return False
         if self.access_log or self.flow.write_paused or len(reply.body) > limits.HELD_BYTES_FREE:
             return False
-        fields = [b"%s: %s\r\n" % each for each in cycle.default_headers + reply.raw_headers]
-        self.transport.write(b"".join([STATUS_LINE[reply.status_code], *fields, b"\r\n", reply.body]))
+        fields = b"\r\n".join(map(b": ".join, cycle.default_headers + reply.raw_headers))
+        self.transport.write(b"".join([STATUS_LINE[reply.status_code], fields, b"\r\n\r\n", reply.body]))
         cycle.response_started = cycle.response_complete = True
         self.on_response_complete()
         return True

@@ -31,22 +31,9 @@ class Tags(NamedTuple):
         return version in self.versions or (self.is_any and version > 0)
 
 
-class Preconditions(NamedTuple):
-    required: Tags | None
-    excluded: Tags | None
-
-    @classmethod
-    def of(cls, request: Request) -> Preconditions:
-        return cls(_tags(request, b"if-match"), _tags(request, b"if-none-match"))
-
-    def hold(self, version: int) -> bool:
-        is_excluded = self.excluded is not None and self.excluded.match(version)
-        return (self.required is None or self.required.match(version)) and not is_excluded
-
-
 async def get(request: Request, query: KeyQuery) -> Response:
     """Return the value's exact bytes."""
-    required, excluded = Preconditions.of(request)
+    required, excluded = _tags(request, b"if-match"), _tags(request, b"if-none-match")
     found = await request.kv.get(query.key)
     if found is None:
         raise _not_found()
@@ -91,11 +78,15 @@ async def _write(request: Request, write: Callable[[int | None], Awaitable[T]]) 
 
     The cluster compares only one version. For `If-Match: *` or a list, a mismatch tells which one to try next.
     """
-    required, excluded = conditions = Preconditions.of(request)
+    required, excluded = _tags(request, b"if-match"), _tags(request, b"if-none-match")
     if required is None and excluded is None:
         return await write(None)
+
+    def is_allowed(version: int) -> bool:
+        return (required is None or required.match(version)) and not (excluded is not None and excluded.match(version))
+
     guesses = [*(required.versions if required else ()), 0, max(excluded.versions if excluded else (), default=0) + 1]
-    version = next(filter(conditions.hold, guesses), None)
+    version = next(filter(is_allowed, guesses), None)
     if version is None:
         detail = "no version can match the condition; send an ETag as it was received, or `If-None-Match: *` to create"
         raise Problem("condition_failed", detail)
@@ -104,7 +95,7 @@ async def _write(request: Request, write: Callable[[int | None], Awaitable[T]]) 
             return await write(version)
         except raftkv.VersionMismatch as mismatch:
             version = mismatch.version
-        if not conditions.hold(version):
+        if not is_allowed(version):
             raise _failed(version)
     raise Problem("conflict", "other clients keep changing the key; nothing was written; retry, or use a transaction")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import ipaddress
 import logging
 import os
@@ -91,6 +92,7 @@ def http(**options: Any) -> None:
     logging.getLogger("uvicorn.access").propagate = options["access_log"]
     if https is None and not _is_loopback(host):
         logging.warning("%s accepts secrets and data without encryption; see --https-cert", options["listen"])
+    gc.freeze()  # or each full collection would examine all modules
     try:
         uvloop.run(serve(cluster, host, port, hosts, https))
     except OSError as error:
