@@ -385,11 +385,8 @@ class RaftKV:
         after: bytes | str | None = None,
         limit: int | None = None,
     ) -> AsyncGenerator[list[Name], None]:
-        scanner, after = (
-            self._scanner(key_range(prefix), keys_only=True),
-            None if after is None else as_key(after, "after"),
-        )
-        return name_batches(scanner, delimiters_of(delimiter), after, limit)
+        after = None if after is None else as_key(after, "after")
+        return name_batches(self._scanner(key_range(prefix), keys_only=True), delimiters_of(delimiter), after, limit)
 
     async def count(
         self,

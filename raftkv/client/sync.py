@@ -278,9 +278,8 @@ class SyncRaftKV:
         delimiters unless `delimiter` is given. A name costs at most one seek in each shard, however many keys are
         below it. This is not atomic. `after` and `limit` are as in `scan`, but apply to names.
         """
-        for each in blocking_items(
-            self._runner, self._kv, "ls", prefix, self._kv._names(prefix, delimiter, after, limit)
-        ):
+        batches = self._kv._names(prefix, delimiter, after, limit)
+        for each in blocking_items(self._runner, self._kv, "ls", prefix, batches):
             yield each.name
 
     def count(

@@ -68,9 +68,8 @@ class Gateway:
             if operation.method != "GET":
                 body = await decode_body(request, operation)
                 await login.check()  # the body may have taken a minute
-            reply = await (
-                operation.handler(request, query, body) if operation.body else operation.handler(request, query)
-            )
+            handler = operation.handler
+            reply = await (handler(request, query, body) if operation.body else handler(request, query))
             if isinstance(reply, Stream):
                 await _send_stream(request, reply, login, send)
             elif not request.connection.reply_at_once(reply):
@@ -101,9 +100,7 @@ class Gateway:
                     await login.check()
                     await login.kv.ping()
         except raftkv.RaftKVError:
-            raise Problem(
-                "unavailable", "the gateway can't reach the controllers; the reply to a read says why"
-            ) from None
+            raise Problem("unavailable", "the gateway can't reach the controllers; get a key to see why") from None
         await self._live(request, send)
 
 
@@ -136,9 +133,7 @@ class _Endpoint:
 
     async def _refuse(self, request: Request, send: Send) -> None:
         if not self._methods:
-            raise Problem(
-                "no_such_route", "no such route; keys are at /v1/kv/KEY, and /v1/openapi.json lists all routes"
-            )
+            raise Problem("no_such_route", "no such route; keys are at /v1/kv/KEY, and /v1/openapi.json has the rest")
         allowed = ", ".join(self._methods)
         problem = Problem("method_not_allowed", f"{request.method} is not allowed here; use {allowed}")
         problem.headers["allow"] = allowed
@@ -174,7 +169,7 @@ async def _send_stream(request: Request, stream: Stream, login: Login, send: Sen
                 await login.check()
                 request.hold(len(chunk))
                 if not has_started:
-                    has_started = True
+                    has_started = request.connection.is_streaming = True
                     await send({"type": "http.response.start", "status": 200, "headers": headers})
                 if request.method == "HEAD":
                     break

@@ -26,6 +26,8 @@ UNSENT_BYTES_MAX = 64 * 1024
 class Connection(HttpToolsProtocol):
     """A request finds its connection in `scope["state"]`."""
 
+    is_streaming = False
+    """Whether the current reply may never end."""
     _running: RequestResponseCycle | None = None
     _cancellable: asyncio.Task[Any] | None = None
     _is_parsing = True
@@ -75,7 +77,7 @@ class Connection(HttpToolsProtocol):
         """Enforce the time limits; call this once a second. Of too many lagging streams, keep those that advance."""
         for each in list(connections):
             each._tick()
-        lagging = [each for each in connections if each._lagging_s > 1 and each._cancellable is not None]
+        lagging = [each for each in connections if each._lagging_s > 1 and each.is_streaming]
         lagging.sort(key=lambda each: (each._stalled_s, -each._lagging_s))
         for each in lagging[limits.LAGGING_STREAMS_MAX :]:
             each.abort()
@@ -108,14 +110,14 @@ class Connection(HttpToolsProtocol):
             await cycle.receive()
 
     def cancel_on_close(self) -> None:
-        """Cancel the calling task when the client leaves or the gateway stops. The task must only read."""
+        """Cancel the calling task when the connection closes. The task must only read."""
         self._cancellable = asyncio.current_task()
         if self.transport.is_closing():
             self._disconnect()
 
     def shutdown(self) -> None:
-        """Close the connection after the current reply, or at once if that may never end."""
-        if self._running is None or self._cancellable is not None:
+        """Close the connection after the current reply, or at once if that is a stream."""
+        if self._running is None or self.is_streaming:
             self.close()
         else:
             self._running.keep_alive = False
@@ -156,7 +158,7 @@ class Connection(HttpToolsProtocol):
         super().on_message_complete()
 
     def on_response_complete(self) -> None:
-        self._running, self._cancellable, self._waited_s = None, None, 0
+        self._running, self._cancellable, self.is_streaming, self._waited_s = None, None, False, 0
         if not self.transport.is_closing():
             self.flow.resume_reading()
             if self.pipeline:

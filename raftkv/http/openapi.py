@@ -16,6 +16,7 @@ Json = dict[str, Any]
 
 _REFERENCE = "#/components/schemas/{name}"
 _TEXT = {"type": "string"}
+_TAGS = {**_TEXT, "pattern": r'^(\*|"[1-9][0-9]{0,17}"(, "[1-9][0-9]{0,17}")*)$'}
 _HEALTH = {"livez": "Succeeds while the gateway runs.", "readyz": "Succeeds if the cluster's controllers answer."}
 
 
@@ -44,13 +45,13 @@ def document() -> Json:
 
 
 def _operation(operation: Operation, in_path: bool) -> Json:
-    headers = ["If-Match", "If-None-Match"] if operation.is_conditional else []
-    headers += ["Last-Event-ID"] if operation.handler is watches.watch else []
+    headers = {"If-Match": _TAGS, "If-None-Match": _TAGS} if operation.is_conditional else {}
+    headers |= {"Last-Event-ID": _TEXT} if operation.handler is watches.watch else {}
     described: Json = {
         "operationId": operation.handler.__name__ + ("_by_query" if operation.has_key and not in_path else ""),
         "summary": operation.handler.__doc__,
         "parameters": [_parameter(field, in_path) for field in msgspec.structs.fields(operation.query)]
-        + [{"name": name, "in": "header", "schema": _TEXT} for name in headers],
+        + [{"name": name, "in": "header", "schema": schema} for name, schema in headers.items()],
         "responses": {**_successes(operation), **_errors()},
     }
     if operation.body is not None:

@@ -169,20 +169,23 @@ def test_unknown_outcome_differs_from_unavailability(shared_cluster, kv, tmp_pat
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_stopping_gateway_finishes_writes_and_ends_watches(shared_cluster, kv, tmp_path, number):
+def test_stopping_gateway_finishes_requests_and_ends_watches(shared_cluster, kv, tmp_path, number):
     key, (replica,) = shared_cluster.key_of(2, f"stop{number}").decode(), shared_cluster.groups[2]
     with Gateway(tmp_path, "--controllers", shared_cluster.addresses) as gateway, gateway.socket() as idle:
-        with gateway.watch(f"key={key}") as events, gateway.socket() as writer:
+        with gateway.watch(f"key={key}") as events, gateway.socket() as writer, gateway.socket() as reader:
             writer.sendall(
                 b"PUT /v1/kv/%s" % key.encode() + HOST + b"Expect: 100-continue\r\nContent-Length: 1\r\n\r\n"
             )
             assert writer.recv(100).startswith(b"HTTP/1.1 100 ")
             with paused(replica):
                 writer.sendall(b"v")
+                reader.sendall(b"GET /v1/count" + HOST + b"\r\n")
+                assert gateway.get("/livez").status == 200  # so the gateway has read both
                 gateway.signal(number)
                 assert rest_of(idle) == b""
                 with suppress(http.client.IncompleteRead):
                     assert {each["event"] for each in events} <= {"started", "progress"}
             assert re.match(rb"HTTP/1.1 200 .*connection: close", rest_of(writer), re.DOTALL)
+            assert rest_of(reader).startswith(b"HTTP/1.1 200 ")
         assert gateway.popen.wait(HANG_S) == 0
     assert kv.get(key).value == b"v"
