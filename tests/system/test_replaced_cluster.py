@@ -1,10 +1,11 @@
 """A new cluster has the addresses of an earlier one, whose clients are still running."""
 
 import asyncio
+import shutil
 
 import pytest
 
-from raftkv.protocol.errors import RaftKVError
+from raftkv import RaftKV, RaftKVError, WrongCluster
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.transport.channel import Channel
 from tests.system.cluster import Cluster
@@ -28,5 +29,29 @@ def test_client_of_an_earlier_cluster_is_refused_although_it_connected_early(tmp
         replica.start()
         replica.wait_ready()
         asyncio.run(ask_before_and_after())
+    finally:
+        cluster.stop()
+
+
+def test_client_that_connected_before_its_cluster_existed_refuses_the_next_one(tmp_path):
+    cluster = Cluster(tmp_path, replicas=1, controllers=2)
+
+    async def outlive():
+        async with RaftKV(cluster.controller_addresses[:1], timeout_s=HANG_S) as kv:
+            await kv._cluster.pool.get(cluster.controller_addresses[0], timeout_s=HANG_S)
+            cluster.controllers[1].start()
+            await kv.ping()
+            assert kv._cluster.pool.cluster_id
+            cluster.stop()
+            for process in cluster.controllers:
+                shutil.rmtree(process.data_dir)
+            await asyncio.to_thread(cluster.start)
+            with pytest.raises(WrongCluster):
+                await kv.ping()
+
+    try:
+        cluster.controllers[0].start()
+        cluster.controllers[0].wait_ready()
+        asyncio.run(outlive())
     finally:
         cluster.stop()

@@ -159,7 +159,6 @@ class Router:
         one."""
         pool = self._caller.pool
         while not pool.cluster_id:
-            pool.drop_unidentified()
             await self.fetch(call, LATEST)
         return pool.cluster_id
 
@@ -394,6 +393,11 @@ class Router:
     async def _ask(self, call: Call, request: GetConfig) -> Fetched:
         """Send a CONFIG request, and save the controllers' addresses from the reply."""
         fetched = await self._caller.ask(call, self.controllers_route, request, _fetched)
+        if (
+            not self._caller.pool.cluster_id
+        ):  # without it, this map would be used for a later cluster at these addresses
+            self._caller.pool.drop_unidentified()
+            await self._caller.ask(call, self.controllers_route, GetConfig(LATEST, NO_WAIT, 0), _fetched)
         self._current_controllers = fetched.controllers
         if fetched.own_addresses:
             pool, left_s = self._caller.pool, call.deadline - asyncio.get_running_loop().time()
