@@ -431,7 +431,7 @@ _HTTP = (
     ),
     Limit(
         "http.limits.HELD_BYTES_MAX",
-        "total size of bodies and unsent replies, beyond 16 KiB per request",
+        "total size of bodies and unsent replies, beyond 16 KiB per request; a watch's changes count four times",
         "*busy:* memory for bodies and unsent replies is full",
     ),
     Limit("http.limits.REQUEST_S_MAX", "seconds for a request to arrive", "the request did not arrive within"),

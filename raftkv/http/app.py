@@ -158,6 +158,8 @@ async def _send_body(body: bytes, send: Send, *, is_last: bool) -> None:
     for at in range(0, len(body) or 1, PIECE_BYTES):
         has_more = not is_last or at + PIECE_BYTES < len(body)
         await send({"type": "http.response.body", "body": body[at : at + PIECE_BYTES], "more_body": has_more})
+        if at + PIECE_BYTES < len(body):
+            await asyncio.sleep(0)  # a fast reader never blocks, and a thousand would stall all other requests
 
 
 async def _send_stream(request: Request, stream: Stream, login: Login, send: Send) -> None:
@@ -167,13 +169,13 @@ async def _send_stream(request: Request, stream: Stream, login: Login, send: Sen
         async with aclosing(stream.chunks) as chunks:
             async for chunk in chunks:
                 await login.check()
-                request.hold(len(chunk))
                 if not has_started:
                     has_started = request.connection.is_streaming = True
                     await send({"type": "http.response.start", "status": 200, "headers": headers})
                 if request.method == "HEAD":
                     break
-                await _send_body(chunk, send, is_last=False)
+                for part in chunk if sum(map(len, chunk)) > PIECE_BYTES else [b"".join(chunk)]:
+                    await _send_body(part, send, is_last=False)
     except Exception as error:
         if not has_started:
             raise

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import msgspec
@@ -14,12 +15,17 @@ from starlette.types import Receive, Scope
 import raftkv
 from raftkv.http import limits
 from raftkv.http.connection import Connection
-from raftkv.http.messages import Item, to_data
+from raftkv.http.messages import Item, KeyChange, to_data
 from raftkv.http.problems import Problem
 from raftkv.protocol.durations import parse_lifetime
 
+Chunk = tuple[bytes, ...]
+"""Parts of a stream that nothing may come between. Their producer counts them against the quota of memory."""
+
 ITEM_BYTES = 128
 """What an item of a reply counts besides its key and value."""
+BATCH_COPIES = 4
+"""How often a watch's unsent changes count. The SDK holds their source too, and has prefetched more."""
 
 
 class Quota:
@@ -43,11 +49,47 @@ class Quota:
             self.left += 1
 
 
+@dataclass(slots=True)
+class _Batch:
+    json: bytes
+    held_bytes: int
+    senders: int = 0
+
+
+class Batches:
+    """The JSON of the changes that are being sent. The SDK gives the watchers of the same keys the same objects.
+
+    Encoding those for each watcher would stall the gateway for seconds, and exhaust its memory.
+    """
+
+    def __init__(self, memory: Quota) -> None:
+        self._memory = memory
+        self._sending: dict[tuple[int, int], _Batch] = {}
+
+    @contextmanager
+    def json_of(self, changes: list[raftkv.Change]) -> Iterator[bytes]:
+        """Raise Busy. The caller keeps `changes` alive, so no other object gets the identity that is the key."""
+        key = id(changes[0]), len(changes)
+        if (batch := self._sending.get(key)) is None:
+            json = msgspec.json.encode([_change(each) for each in changes])
+            batch = _Batch(json, BATCH_COPIES * max(0, len(json) - limits.HELD_BYTES_FREE))
+            self._memory.take(batch.held_bytes)
+            self._sending[key] = batch
+        batch.senders += 1
+        try:
+            yield batch.json
+        finally:
+            batch.senders -= 1
+            if not batch.senders:
+                self._memory.left += self._sending.pop(key).held_bytes
+
+
 class Quotas:
     def __init__(self) -> None:
         self.memory = Quota(limits.HELD_BYTES_MAX, "the gateway's memory for bodies and unsent replies is full")
         self.watchers = Quota(limits.WATCHERS_MAX, "the gateway has reached its limit of watchers")
         self.snapshots = Quota(limits.SNAPSHOTS_MAX, "the gateway has reached its limit of snapshots")
+        self.batches = Batches(self.memory)
 
 
 class Request(starlette.requests.Request):
@@ -79,7 +121,7 @@ class Stream(NamedTuple):
     """
 
     media_type: str
-    chunks: AsyncGenerator[bytes, None]
+    chunks: AsyncGenerator[Chunk, None]
     frame: Callable[[bytes], bytes]
     has_end: bool
 
@@ -101,3 +143,9 @@ def ttl_s_of(ttl: float | str | msgspec.UnsetType | None, keep_ttl: bool = False
         return parse_lifetime(str(ttl))
     except ValueError as error:
         raise Problem("bad_request", str(error)) from None
+
+
+def _change(change: raftkv.Change) -> KeyChange:
+    kind, key, value, revision, shard, ttl_s, type_name, operations = change
+    data = None if value is None else to_data(value)
+    return KeyChange(kind, to_data(key), revision, shard, data, ttl_s, type_name, operations)

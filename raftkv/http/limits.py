@@ -15,7 +15,7 @@ CONNECTIONS_MAX = 10_000
 PIPELINED_MAX = 256
 WATCHERS_MAX = 5_000
 LAGGING_STREAMS_MAX = 32
-"""The SDK prefetches up to about 10 MiB, and 1 MiB per group, for a stream whose client is behind."""
+"""Each holds what the SDK has prefetched: 2 MiB and 1 MiB per group for a watch, and 8 MiB for a snapshot."""
 SNAPSHOTS_MAX = 16
 LOGINS_MAX = 256
 HELD_BYTES_MAX = 256 * 1024 * 1024

@@ -12,7 +12,7 @@ from starlette.responses import Response
 
 import raftkv
 from raftkv.http import messages
-from raftkv.http.exchange import ITEM_BYTES, Request, Stream, item_of, json_reply
+from raftkv.http.exchange import ITEM_BYTES, Chunk, Request, Stream, item_of, json_reply
 from raftkv.http.limits import PAGE_BYTES_MAX
 from raftkv.http.messages import NamesQuery, PageQuery, RangeQuery, ScanQuery, to_bytes, to_data
 from raftkv.http.problems import Problem
@@ -70,7 +70,7 @@ async def count(request: Request, query: RangeQuery) -> Response:
 async def snapshot(request: Request, query: ScanQuery) -> Stream:
     """Stream a consistent snapshot of a range: one Item per line, and then a Total or a Failure."""
 
-    async def chunks() -> AsyncGenerator[bytes, None]:
+    async def chunks() -> AsyncGenerator[Chunk, None]:
         chunk, items, skipped = bytearray(), 0, Skipped()
         with request.quotas.snapshots.one():
             async with request.kv.snapshot() as view, aclosing(_scan(view, query, skipped)) as pairs:
@@ -78,9 +78,10 @@ async def snapshot(request: Request, query: ScanQuery) -> Stream:
                     items += 1
                     chunk += _line(msgspec.json.encode(item_of(key, found, keys_only=query.keys_only)))
                     if len(chunk) >= CHUNK_BYTES:
-                        yield bytes(chunk)
+                        request.hold(len(chunk))
+                        yield (bytes(chunk),)
                         chunk.clear()
-        yield bytes(chunk) + _line(msgspec.json.encode(messages.Total(items, skipped.count)))
+        yield bytes(chunk), _line(msgspec.json.encode(messages.Total(items, skipped.count)))
 
     return Stream(LINES, chunks(), _line, has_end=True)
 

@@ -10,9 +10,9 @@ from collections.abc import AsyncGenerator
 import msgspec
 
 import raftkv
-from raftkv.http.exchange import Request, Stream
+from raftkv.http.exchange import Chunk, Request, Stream
 from raftkv.http.limits import EVENT_ID_BYTES_MAX
-from raftkv.http.messages import KeyChange, Resumption, WatchEvent, WatchQuery, to_data
+from raftkv.http.messages import Resumption, WatchEvent, WatchQuery
 
 EVENTS = "text/event-stream"
 TOO_LARGE = "too-large"
@@ -31,7 +31,7 @@ async def resume(request: Request, query: WatchQuery, body: Resumption) -> Strea
     return Stream(EVENTS, _events(request, query, body.after), _failure, has_end=False)
 
 
-async def _events(request: Request, query: WatchQuery, after: str | None) -> AsyncGenerator[bytes, None]:
+async def _events(request: Request, query: WatchQuery, after: str | None) -> AsyncGenerator[Chunk, None]:
     resets = after == TOO_LARGE
     initial, after = query.initial or resets, None if resets else after
     watch = request.kv.watch(query.prefix, key=query.key, initial=initial, after=after, keys_only=query.keys_only)
@@ -41,26 +41,24 @@ async def _events(request: Request, query: WatchQuery, after: str | None) -> Asy
             if resets:
                 yield _frame(WatchEvent("reset", watch.token, reason=TOO_LARGE_REASON))
             async for event in watch:
-                yield _frame(_message(event))
+                if isinstance(event, raftkv.Changes):
+                    with request.quotas.batches.json_of(event.changes) as changes:
+                        yield _frame(WatchEvent("changes", event.token), b',"changes":', changes)
+                else:
+                    yield _frame(_message(event))
 
 
 def _message(event: raftkv.Event) -> WatchEvent:
-    if isinstance(event, raftkv.Changes):
-        return WatchEvent("changes", event.token, [_change(each) for each in event.changes])
     if isinstance(event, raftkv.Reset):
         return WatchEvent("reset", event.token, reason=event.reason)
     return WatchEvent("synced" if isinstance(event, raftkv.Synced) else "progress", event.token)
 
 
-def _change(change: raftkv.Change) -> KeyChange:
-    kind, key, value, revision, shard, ttl_s, type_name, operations = change
-    data = None if value is None else to_data(value)
-    return KeyChange(kind, to_data(key), revision, shard, data, ttl_s, type_name, operations)
-
-
-def _frame(message: WatchEvent) -> bytes:
+def _frame(message: WatchEvent, *members: bytes) -> Chunk:
+    """`members` is JSON that is added to the message's, without being copied."""
     event_id = message.token if len(message.token) <= EVENT_ID_BYTES_MAX else TOO_LARGE
-    return f"event: {message.event}\nid: {event_id}\ndata: ".encode() + msgspec.json.encode(message) + b"\n\n"
+    fields = f"event: {message.event}\nid: {event_id}\ndata: ".encode()
+    return fields, msgspec.json.encode(message).removesuffix(b"}"), *members, b"}\n\n"
 
 
 def _failure(json: bytes) -> bytes:

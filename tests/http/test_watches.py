@@ -2,7 +2,11 @@
 
 from contextlib import ExitStack
 
+import pytest
+
+import raftkv
 from raftkv.client.watch.cursors import decode_token, encode_token
+from raftkv.http.exchange import Batches, Quota
 from tests.http.gateway import Gateway
 from tests.waiting import wait_until
 
@@ -27,6 +31,12 @@ def test_listing_and_changes(gateway, kv):
             ("delete", "{w}/a", None),
             ("put", "{w}/b", "\r\n\n"),
         ]
+
+
+def test_large_change_arrives_whole_at_each_watcher(gateway, kv):
+    with gateway.watch("key=wide") as first, gateway.watch("key=wide") as second:
+        kv.put("wide", "é" * 400_000)
+        assert [following(each)["changes"][0]["value"] for each in (first, second)] == ["é" * 400_000] * 2
 
 
 def test_first_event_resumes_and_the_header_overrides_the_url(gateway, kv):
@@ -81,3 +91,14 @@ def test_watchers_are_limited_and_released(shared_cluster, tmp_path):
 
         wait_until(has_room_for_two)
         wait_until(lambda: gateway.ask("HEAD", "/v1/watch").status == 200)
+
+
+def test_watchers_share_the_memory_of_a_batch():
+    memory = Quota(5_000_000, "full")
+    batches, change = Batches(memory), raftkv.Change("put", b"k", b"v" * 1_000_000, 1, 0)
+    with ExitStack() as stack:
+        first, *others = [stack.enter_context(batches.json_of([change])) for _ in range(100)]
+        assert all(each is first for each in others)
+        with pytest.raises(raftkv.Busy):
+            stack.enter_context(batches.json_of([change._replace(revision=2)]))
+    assert memory.left == 5_000_000

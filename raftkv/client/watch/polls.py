@@ -56,6 +56,8 @@ class Reply(NamedTuple):
     arrived: Sequence[list[int]] = ()
     pages: Sequence[list[Any]] = ()
     reason: str = ""
+    value_bytes: int = 0
+    """The total size of the values in `changes`."""
 
 
 class PollState(Protocol):
@@ -201,7 +203,7 @@ def _reply(body: Any) -> Reply:
             return Reply(status, reason=str(reason))
         status, ticket, position, config_num, records, left, arrived, pages = body[:8]
         is_valid = type(ticket) is type(position) is type(config_num) is int
-        changes, positions = [], []
+        changes, positions, value_bytes = [], [], 0
         for record in records:
             at, shard, revision, kind, key, value, ttl_ms = record[:7]
             is_valid = is_valid and type(key) is bytes
@@ -211,8 +213,9 @@ def _reply(body: Any) -> Reply:
             else:
                 changes.append(tuple.__new__(Change, (_KINDS[kind], key, value, revision, shard, ttl_s, None, ())))
             positions.append(at)
+            value_bytes += len(value) if value else 0
         if is_valid and (not (left or arrived or pages) or _are_valid(left, arrived, pages)):
-            fields = (status, ticket, position, config_num, changes, positions, left, arrived, pages, "")
+            fields = (status, ticket, position, config_num, changes, positions, left, arrived, pages, "", value_bytes)
             return tuple.__new__(Reply, fields)
     except (TypeError, ValueError, LookupError):
         pass

@@ -35,7 +35,9 @@ from raftkv.protocol.replies.watches import CONFIRMED, CURRENT, EXACT, GONE, PAR
 from raftkv.protocol.requests.reads import KEYS_ONLY
 
 QUEUED_EVENTS_MAX: Final = 8
-"""No poll begins while so many events are queued. The polls in flight still add theirs."""
+EVENT_BYTES: Final = 256 * 1024
+"""No poll begins while so many events are queued; one also counts once for each EVENT_BYTES of its values. The polls in
+flight still add theirs."""
 STALL_S_MIN: Final = 1.5
 """A watch waits at least so long for progress, whatever the client's timeout: a confirmation takes up to two ticks."""
 PROBE_S: Final = 1.0
@@ -73,7 +75,7 @@ class _Feed(Poller):
         self.watch._take(self.gid, self, reply, ticket_s)
 
     def absorb(self, reply: Reply, ticket_s: float, now_s: float) -> bool:
-        if reply.left or len(self.watch._events) >= QUEUED_EVENTS_MAX - 1:
+        if reply.left or self.watch._load + reply.value_bytes // EVENT_BYTES >= QUEUED_EVENTS_MAX - 1:
             return False
         if reply.status == CONFIRMED:
             self.since_s, self.stalled_s = now_s, 0.0
@@ -131,6 +133,9 @@ class Watch:
         self._feeds: dict[int, _Feed] = {}
         self._tasks: dict[asyncio.Task[None], None] = {}  # ordered, so that simulations are reproducible
         self._events: deque[Event] = deque()
+        self._weights: deque[int] = deque()
+        self._load = 0
+        """What each queued event counts towards QUEUED_EVENTS_MAX, and the sum."""
         self._readers: list[asyncio.Future[None]] = []
         """The consumers that wait. An `asyncio.Event` would double the objects that each event allocates."""
         self._has_room = asyncio.Event()
@@ -221,15 +226,19 @@ class Watch:
                 reader.set_result(None)
 
     def _pop(self) -> Event:
-        if len(self._events) >= QUEUED_EVENTS_MAX:
+        if self._load >= QUEUED_EVENTS_MAX:
             self._has_room.set()
+        self._load -= self._weights.popleft()
         self._delivered = self._events.popleft()
         return self._delivered
 
-    def _push(self, event: Event) -> None:
+    def _push(self, event: Event, value_bytes: int = 0) -> None:
         if type(event) is Progress and len(self._events) > 1 and type(self._events[-1]) is Progress:
-            self._events.pop()
-        self._events.append(event)
+            self._events[-1] = event
+        else:
+            self._events.append(event)
+            self._weights.append(weight := 1 + value_bytes // EVENT_BYTES)
+            self._load += weight
         self._wake_readers()
 
     @property
@@ -319,6 +328,8 @@ class Watch:
             reason = await self._follow(gid, self._feeds[gid])
             if reason:
                 await self._reset(gid, reason)
+        except asyncio.CancelledError:
+            pass  # or the task keeps the traceback, whose cycle holds megabytes until a full garbage collection
         except Exception as error:  # the consumer gets it
             self._end(error)
 
@@ -327,7 +338,7 @@ class Watch:
         loop, polls = asyncio.get_running_loop(), self._polls
         is_replaced = False  # then any replica that is left may still tell where the shards went
         while gid in self._cursors:
-            while len(self._events) >= QUEUED_EVENTS_MAX:
+            while self._load >= QUEUED_EVENTS_MAX:
                 self._has_room.clear()
                 await self._has_room.wait()
             cursor, began_s = self._cursors[gid], loop.time()
@@ -403,7 +414,8 @@ class Watch:
         if self._unlisted:
             self._take_listing(gid, reply)
         elif reply.changes:
-            self._push(Changes(self._scope, self._cursors, list(reply.changes), before, gid, reply.positions))
+            changes = Changes(self._scope, self._cursors, list(reply.changes), before, gid, reply.positions)
+            self._push(changes, reply.value_bytes)
         if reply.status == CONFIRMED:
             feed.as_of, feed.ticket = feed.ticket_s, 0
             self._report_progress()
@@ -420,7 +432,7 @@ class Watch:
             else:
                 self._unlisted.pop(shard, None)
         if changes:
-            self._push(Changes(self._scope, {}, changes, {}, gid, ()))
+            self._push(Changes(self._scope, {}, changes, {}, gid, ()), sum(len(each.value or b"") for each in changes))
         if not self._unlisted:
             self._push(Synced(self._scope, self._cursors))
 

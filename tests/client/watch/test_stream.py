@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 
 import pytest
 
@@ -314,6 +316,42 @@ def test_a_slow_consumer_costs_the_server_nothing_and_delays_no_other_watcher() 
         slow.is_paused = False
         assert (slow.catch_up().resets, slow.pairs) == ([GONE_REASON], rig.stored(TAG))
         assert (fast.resets, len(fast.changes)) == ([], 260)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("initial", [False, True])
+def test_a_slow_consumer_holds_few_large_values(initial: bool) -> None:
+    with WatchRig() as rig:
+        token = rig.token(TAG)
+        for key, value in tagged(12, bytes(600_000)).items():
+            rig.put(key, value)
+        slow = rig.watch(TAG, **({"initial": True} if initial else {"after": token}))
+        slow.is_paused = True
+        rig.sleep(5.0)
+        queued = [change for event in slow.watch._events if isinstance(event, Changes) for change in event]
+        assert 2 <= len(queued) <= 4
+        slow.is_paused = False
+        assert slow.catch_up().pairs == rig.stored(TAG)
+
+
+@pytest.mark.long
+def test_a_closed_watch_is_freed_without_a_garbage_collection() -> None:
+    """It holds its last event, which may have megabytes."""
+    with WatchRig() as rig:
+        watcher = rig.watch(TAG)
+
+        async def watch_briefly() -> bool:
+            async with watcher.kv.watch(b"other") as watch:
+                await asyncio.sleep(0.1)
+            reference, watch = weakref.ref(watch), None
+            await asyncio.sleep(0.1)
+            return reference() is None
+
+        gc.disable()
+        try:
+            assert watcher.clerk.do(watch_briefly())
+        finally:
+            gc.enable()
 
 
 @pytest.mark.long
