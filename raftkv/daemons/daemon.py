@@ -287,10 +287,8 @@ class Daemon:
             await self._redis.listen(self.strangers)
         except OSError as error:
             raise OSError(error.errno, error.strerror or str(error), self.options.redis_listen) from None
-        supervision = self.options.supervision
-        if supervision is not None and supervision.shared_redis is not None:
-            sharing = self._redis.share(supervision.shared_redis, self.readiness, self.strangers)
-            self._tasks.start(sharing, "redis-port")
+        if self.options.supervision is not None:
+            self._tasks.start(self._redis.share(self.strangers), "redis-port")
 
     def _begin(self) -> None:
         """Take part in the group from now on."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import base64
 import os
+import socket
+import stat
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -25,13 +27,15 @@ if TYPE_CHECKING:
 
 STATUS_S: Final = 0.25
 TEXT_CHARACTERS_MAX: Final = 400
+SOCKETS_MAX: Final = 64
+"""An address has one listening socket for each IP address of its host."""
 _STDIN, _STDOUT, _STDERR = range(3)
 
 
 def replica_status(daemon: Daemon) -> ReplicaStatus:
     """Return what the reconciler needs to know of a daemon that has started."""
-    replica, store = daemon.replica, daemon.store
-    problem = next((problem for name, problem in daemon.readiness() if problem and name != CONFIGURATION), None)
+    replica, store, checks = daemon.replica, daemon.store, daemon.readiness()
+    problem = next((problem for name, problem in checks if problem and name != CONFIGURATION), None)
     is_established = replica is not None and replica.is_leader and replica.raft.node.changes.may_change()
     return ReplicaStatus(
         0 if replica is None else replica.raft.term,
@@ -40,7 +44,7 @@ def replica_status(daemon: Daemon) -> ReplicaStatus:
         store.integrity.damage is not None,
         _leader_view(daemon.member) if daemon.member is not None and is_established else None,
         NOBODY if replica is None or replica.raft.leader is None else replica.raft.leader,
-        daemon.redis is not None and daemon.redis.wants_shared,
+        daemon.redis is not None and daemon.redis.is_able and not any(problem for _, problem in checks),
         daemon.redis is not None and daemon.redis.has_shared,
     )
 
@@ -72,22 +76,38 @@ class NodePipes:
         self._output = os.dup(_STDOUT)
         os.dup2(_STDERR, _STDOUT)
         os.set_blocking(self._output, False)
+        # A node of 0.5.0 or earlier starts this release if it was upgraded in place. It has no sockets to lend.
+        self._input = socket.socket(fileno=os.dup(_STDIN)) if stat.S_ISSOCK(os.fstat(_STDIN).st_mode) else None
 
     def attach(self, daemon: Daemon, stopping: asyncio.Event) -> None:
         """Send the daemon's status from now on, and set `stopping` when the node closes its pipe."""
         loop = asyncio.get_running_loop()
 
-        def on_closed() -> None:
-            loop.remove_reader(_STDIN)
-            stopping.set()
+        def on_input() -> None:
+            sockets = self._receive()
+            if sockets is None:
+                loop.remove_reader(_STDIN)
+                stopping.set()
+            elif daemon.redis is not None:
+                daemon.redis.borrow(sockets)
 
         def send_status() -> None:
             if daemon.serving:
-                self._send(ChildMessage(replica_status(daemon)))
+                status = replica_status(daemon)
+                self._send(ChildMessage(status._replace(wants_redis=False) if self._input is None else status))
                 loop.call_later(STATUS_S, send_status)
 
-        loop.add_reader(_STDIN, on_closed)
+        loop.add_reader(_STDIN, on_input)
         send_status()
+
+    def _receive(self) -> list[socket.socket] | None:
+        """Return the sockets in the node's next message; None if it has closed its end."""
+        if self._input is not None:
+            with suppress(ConnectionError):
+                data, descriptors, _, _ = socket.recv_fds(self._input, 1, SOCKETS_MAX)
+                if data:
+                    return [socket.socket(fileno=each) for each in descriptors]
+        return None
 
     def tell_end(self, text: str) -> None:
         self._send(ChildMessage(None, fault_of(text), encodable(text[:TEXT_CHARACTERS_MAX])))

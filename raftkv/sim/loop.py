@@ -332,10 +332,13 @@ class SimLoop(asyncio.AbstractEventLoop):
         return task
 
     async def create_server(  # type: ignore[override]
-        self, factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **options: Any
+        self, factory: Callable[[], asyncio.BaseProtocol], host: str = "", port: int = 0, **options: Any
     ) -> Listener:
         assert options.get("ssl") is None, "no TLS in the simulator"
-        return self.interface.listen(factory, host, port)
+        listener: Listener = options.get("sock") or self.interface.listen(None, host, port)
+        if options.get("start_serving", True):
+            listener.factory = factory
+        return listener
 
     def look_up(self, host: str) -> list[str]:
         """`protocol/transport/lookup.py` calls this. The simulated network knows hosts by name."""

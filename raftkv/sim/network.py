@@ -37,6 +37,7 @@ SEGMENT_BYTES = 4096
 """On a link with limited bandwidth, data arrives in parts of this size."""
 SYN_AGAIN_S = (1.0, 3.0, 7.0, 15.0, 31.0)
 """When TCP tries again to connect, in seconds after the first attempt."""
+BACKLOG_POLL_S = 0.05
 CONNECT_TIMEOUT_S = 63.0
 LOOKUP_S_MAX = 10.0
 IP_PREFIX = "ip-"
@@ -78,22 +79,29 @@ class Link:
 
 
 class Listener:
-    """A listening socket, which is also the server object that asyncio returns."""
+    """One descriptor of a listening socket, and the server that asyncio returns. It accepts if it has a `factory`."""
 
-    def __init__(self, interface: Interface, factory: Callable[[], Any], host: str, port: int) -> None:
+    def __init__(self, interface: Interface, factory: Callable[[], Any] | None, host: str, port: int) -> None:
         self.interface = interface
         self.factory = factory
         self.address = (host, port)
         self.sockets = [self]
+        interface.listeners.setdefault(port, []).append(self)
 
     def getsockname(self) -> tuple[str, int]:
         return self.address
+
+    def dup(self, interface: Interface | None = None) -> Listener:
+        return Listener(interface or self.interface, None, *self.address)
+
+    def listen(self, backlog: int) -> None:
+        """It listens from the start, and its backlog has no limit."""
 
     def close(self) -> None:
         self.interface.close_listener(self)
 
     def is_serving(self) -> bool:
-        return self.interface.listeners.get(self.address[1]) is self
+        return self in self.interface.listeners.get(self.address[1], ())
 
 
 class _Socket:
@@ -335,23 +343,28 @@ class Interface:
     def __init__(self, network: Network, host: str, kernel: Interface | None = None) -> None:
         self.network = network
         self.host = host
-        self.listeners: dict[int, Listener] = {} if kernel is None else kernel.listeners
+        self.listeners: dict[int, list[Listener]] = {} if kernel is None else kernel.listeners
         self.transports: dict[SimTransport, None] = {}
         self.loop: SimLoop
         self.on = True
         network.interfaces[host] = kernel or self
 
-    def listen(self, factory: Callable[[], Any], host: str, port: int) -> Listener:
+    def listen(self, factory: Callable[[], Any] | None, host: str, port: int) -> Listener:
         if host != self.host:
             raise OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
         if port in self.listeners:
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
-        listener = self.listeners[port] = Listener(self, factory, host, port)
-        return listener
+        return Listener(self, factory, host, port)
+
+    def acceptors(self, port: int) -> list[Listener]:
+        return [each for each in self.listeners.get(port, ()) if each.factory is not None]
 
     def close_listener(self, listener: Listener) -> None:
         if listener.is_serving():
-            del self.listeners[listener.address[1]]
+            port = listener.address[1]
+            self.listeners[port].remove(listener)
+            if not self.listeners[port]:
+                del self.listeners[port]
 
     async def connect(self, factory: Callable[[], Any], host: str, port: int) -> tuple[SimTransport, Any]:
         """Connect as `loop.create_connection` does."""
@@ -374,7 +387,7 @@ class Interface:
 
     def process_ended(self, *, silently: bool) -> None:
         """Close all connections of a process that was killed; `silently` if its machine has lost its power."""
-        for listener in [each for each in self.listeners.values() if each.interface is self]:
+        for listener in [each for copies in self.listeners.values() for each in copies if each.interface is self]:
             listener.close()
         transports, self.transports = self.transports, {}
         for transport in transports:
@@ -510,10 +523,14 @@ class Network:
         if not target.on or not interface.loop.alive:
             return
         answered_at = self.scheduler.now + self._latency_s(back)
-        listener = target.listeners.get(port)
-        if listener is None:
+        if port not in target.listeners:
             refused = ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
             self.scheduler.at(answered_at, self._fail, interface, connected, refused)
+            return
+        listener = next(iter(target.acceptors(port)), None)
+        if listener is None:  # this stands in for the backlog
+            if not connected.done():
+                self.scheduler.after(BACKLOG_POLL_S, self._syn_arrives, interface, host, port, connected, back)
             return
         target = listener.interface
         self._ephemeral_port = 32768 + (self._ephemeral_port + 1 - 32768) % 28000
@@ -534,7 +551,7 @@ class Network:
     def _accepted(transport: SimTransport, listener: Listener) -> None:
         if transport.gone:
             return
-        if not listener.is_serving():
+        if listener.factory is None or not listener.is_serving():
             transport.protocol = asyncio.Protocol()
             transport.abort()
             return

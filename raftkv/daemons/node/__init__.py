@@ -6,7 +6,7 @@
     children   starts, restarts, stops and deletes the replicas
     hangs      tells a daemon that hangs from one that is slow
     redis_port keeps its Redis address served
-    forwarding copies a Redis client's bytes to and from another node's daemon
+    forwarding copies a Redis client's bytes to and from another node's daemon, which redis_proxy chooses
     front      answers at the node's address while no controller runs there
     seeds      finds out what is wrong with the addresses in `--join`
     launcher   starts daemons as child processes

@@ -7,7 +7,8 @@ an initial member could bootstrap a second group.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+import socket
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from raftkv.daemons.node.directory import DOWN_SUFFIX, NodeDirectory, Recorded
@@ -42,6 +43,9 @@ class Process(Protocol):
 
     def activity(self) -> Activity | None:
         """Return None if the operating system doesn't tell."""
+
+    def lend(self, sockets: Sequence[socket.socket]) -> None:
+        """Give it copies of the sockets of the node's Redis address, in place of those that it has."""
 
     def stop(self) -> None:
         """Ask it to shut down gracefully."""
@@ -82,6 +86,10 @@ class Child:
     def is_stopped(self) -> bool:
         """Whether it is retired, and nothing uses its directory."""
         return self._retirement is not None and self._retirement[0] == self.assignment.revision
+
+    @property
+    def is_stopping(self) -> bool:
+        return self._kill_s is not None
 
     def report(self) -> ChildReport:
         status = None if self.process is None else self.process.status()

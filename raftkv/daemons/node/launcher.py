@@ -1,7 +1,8 @@
 """Starts daemons as child processes of the node.
 
-A child's standard input is a pipe that the node never writes to: the child shuts down when it closes, even if the node
-is killed. Its standard output carries `ChildMessage`s, one per line, in base64. It shares the node's standard error.
+A child's standard input is a Unix socket: the child shuts down when it closes, even if the node is killed. Each byte on
+it carries the sockets of the node's Redis address, or none to take them back. The child's standard output carries
+`ChildMessage`s, one per line, in base64. It shares the node's standard error.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import base64
 import binascii
 import os
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -46,13 +48,18 @@ class Launcher:
         environment |= {"RAFTKV_CONFIG": "", SUPERVISION_VARIABLE: msgpack.packb(options.supervision).hex()}
         # -P keeps the working directory out of the import path.
         command = [sys.executable, "-P", "-m", "raftkv", *_arguments(options), *self._shared_arguments[options.role]]
+        ours, theirs = socket.socketpair()
         # Ctrl-C reaches the whole process group, and would abort a child that is starting. The child inherits the mask.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
         try:
-            process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
+            process = subprocess.Popen(command, stdin=theirs.fileno(), stdout=subprocess.PIPE, env=environment)
+        except OSError:
+            ours.close()
+            raise
         finally:
+            theirs.close()
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        return ChildProcess(process)
+        return ChildProcess(process, ours)
 
 
 def _arguments(options: DaemonOptions) -> list[str]:
@@ -74,9 +81,10 @@ def _arguments(options: DaemonOptions) -> list[str]:
 class ChildProcess:
     """Reads the pipe only when asked, so that an idle node wakes once a second however many children it has."""
 
-    def __init__(self, process: subprocess.Popen[bytes]) -> None:
-        assert process.stdin is not None and process.stdout is not None
-        self._process, self._input, self._output = process, process.stdin, process.stdout
+    def __init__(self, process: subprocess.Popen[bytes], its_input: socket.socket) -> None:
+        assert process.stdout is not None
+        self._process, self._input, self._output = process, its_input, process.stdout
+        self._input.setblocking(False)
         os.set_blocking(self._output.fileno(), False)
         self._message = ChildMessage(None)
         self._received_s = 0.0
@@ -99,6 +107,13 @@ class ChildProcess:
 
     def activity(self) -> Activity | None:
         return activity_of(self._process.pid)
+
+    def lend(self, sockets: Sequence[socket.socket]) -> None:
+        with suppress(OSError):  # it has exited; otherwise its status shows that this must be repeated
+            if sockets:
+                socket.send_fds(self._input, [b"R"], [each.fileno() for each in sockets])
+            else:
+                self._input.send(b"R")
 
     def stop(self) -> None:
         self._input.close()

@@ -23,6 +23,7 @@ from raftkv.daemons.node.directory import NodeDirectory, NodeFile, Recorded, Wro
 from raftkv.daemons.node.front import Front, listen_reason
 from raftkv.daemons.node.options import NodeOptions
 from raftkv.daemons.node.redis_port import RedisPort
+from raftkv.daemons.node.redis_proxy import RedisProxy
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.nodes.operations import check_creation
 from raftkv.machines.nodes.permits import PERMIT_S
@@ -128,7 +129,8 @@ class NodeDaemon:
         self._redis: RedisPort | None = None
         if options.shared.redis_listen is not None:
             rng = random.Random(self._boot)
-            self._redis = RedisPort(options, self._hello, self._find_daemons, self._tasks, rng, strangers)
+            proxy = RedisProxy(options, self._hello, self._find_daemons, self._tasks, rng, strangers)
+            self._redis = RedisPort(options.shared.redis_listen, proxy, lambda: self.all_children, self._tasks)
         self._orders: Orders | None = None
         self._wake = asyncio.Event()
         self._has_reported = asyncio.Event()
@@ -170,7 +172,7 @@ class NodeDaemon:
         if followed_files(options.shared):
             self._tasks.start(follow_files(options.name, options.shared), "follow files")
         if self._redis is not None:
-            self._tasks.start(self._redis.run(lambda: self.all_children), "redis port")
+            self._tasks.start(self._redis.run(), "redis port")
 
     async def _check_binding(self) -> None:
         self._bind_problem = await seeds.misbound(self.options) or ""

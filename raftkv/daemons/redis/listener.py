@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
-from contextlib import suppress
+import socket
+from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from raftkv.daemons.redis.admission import admit
@@ -28,13 +29,12 @@ from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import Busy
 from raftkv.protocol.transport.connection import accepting
 from raftkv.protocol.transport.descriptors import backlog
-from raftkv.protocol.transport.listening import listen
+from raftkv.protocol.transport.listening import listen, serve
 
 if TYPE_CHECKING:
     from raftkv.daemons.access.logins import Logins
     from raftkv.daemons.inspection.slow_log import SlowLog
     from raftkv.daemons.options import DaemonOptions
-    from raftkv.daemons.replica.readiness import Check
     from raftkv.daemons.tasks import Tasks
     from raftkv.machines.kv import KvMachine
     from raftkv.protocol.replies.nodes import Origin
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from raftkv.protocol.transport.strangers import Strangers
     from raftkv.storage.store import Store
 
-SHARE_RETRY_S = 0.25
+SHARE_INTERVAL_S = 0.25
 FORWARDED_STRANGERS_MAX = 512
 LACKS_MAX = 1_024
 """How many audited refusals of scripts a session remembers. A retry audits further ones again."""
@@ -77,9 +77,9 @@ class RedisListener:
         )
         self._holdings = holdings
         self._server: asyncio.Server | None = None
-        self._shared: asyncio.Server | None = None
-        """Listens at the Redis address of the daemon's node, while this daemon has it."""
-        self.wants_shared = False
+        self._lent: list[socket.socket] = []
+        self._shared: list[asyncio.Server] = []
+        """The sockets of the node's Redis address, before and after this daemon has begun to accept from them."""
         self._forwarded: list[RedisConnection] = []
         """The clients of other nodes that may not have logged in yet, oldest first."""
 
@@ -87,26 +87,32 @@ class RedisListener:
         """Begin to accept clients. Raise OSError if the address can't be used."""
         gateway = self.gateway
         assert gateway.options.redis_listen is not None
-        self._server = await self._bind(gateway.options.redis_listen, strangers)
+        self._server = await listen(
+            partial(self._accept, strangers), *parse_address(gateway.options.redis_listen), backlog()
+        )
         gateway.tasks.start(gateway.local.watch_log(gateway.options.redis_timeout_s), "redis-log")
         gateway.tasks.start(gateway.bus.watch(), "redis-bus")
         gateway.tasks.start(gateway.pool.watch(), "redis-pool")
         if gateway.nodes is not None:
             gateway.tasks.start(gateway.nodes.watch(), "redis-nodes")
 
-    async def share(self, address: str, readiness: Callable[[], list[Check]], strangers: Strangers | None) -> None:
-        """Compete with the node's other shardkv daemons for its Redis address.
-
-        With SO_REUSEPORT a client's pool would span daemons, and each would need its own script workers.
-        """
+    async def share(self, strangers: Strangers | None) -> None:
+        """Accept clients from the sockets that the node lends (`node/redis_port.py`), while this daemon `is_able`."""
         while True:
-            await asyncio.sleep(SHARE_RETRY_S)
-            self.wants_shared = self.is_able and not any(problem for _, problem in readiness())
+            await asyncio.sleep(SHARE_INTERVAL_S)
             if not self.is_able:
-                self._release_shared()
-            elif self._shared is None and self.wants_shared:
-                with suppress(OSError):  # the node reports it if no daemon has the address
-                    self._shared = await self._bind(address, strangers)
+                self.borrow([])
+            while self._lent:
+                server = await serve(partial(self._accept, strangers), self._lent.pop(), backlog())
+                self._shared.append(server)
+
+    def borrow(self, sockets: Sequence[socket.socket]) -> None:
+        """Close the sockets that the node has lent before, and take these instead."""
+        for lent in self._lent:
+            lent.close()
+        for server in self._shared:
+            server.close()
+        self._lent, self._shared = list(sockets), []
 
     @property
     def is_able(self) -> bool:
@@ -117,7 +123,7 @@ class RedisListener:
 
     @property
     def has_shared(self) -> bool:
-        return self._shared is not None
+        return bool(self._lent or self._shared)
 
     def forwarded(self, origin: Origin) -> asyncio.Protocol:
         """Return the protocol for a client that another node forwards."""
@@ -129,29 +135,18 @@ class RedisListener:
         self._forwarded = [*waiting[-FORWARDED_STRANGERS_MAX:], connection]
         return tunnel
 
-    def _release_shared(self) -> None:
-        if self._shared is not None:
-            self._shared.close()
-            self._shared = None
-
-    async def _bind(self, address: str, strangers: Strangers | None) -> asyncio.Server:
-        gateway, options = self.gateway, self.gateway.options
-        host, port = parse_address(address)
-
-        def factory() -> asyncio.BaseProtocol:
-            connection = RedisConnection(gateway, self._holdings, strangers)
-            return accepting(
-                connection,
-                connection.needs_login,
-                options.server_ssl,
-                accepts_plain=options.accepts_plain,
-                strangers=strangers,
-            )
-
-        return await listen(factory, host, port, backlog())
+    def _accept(self, strangers: Strangers | None) -> asyncio.BaseProtocol:
+        options, connection = self.gateway.options, RedisConnection(self.gateway, self._holdings, strangers)
+        return accepting(
+            connection,
+            connection.needs_login,
+            options.server_ssl,
+            accepts_plain=options.accepts_plain,
+            strangers=strangers,
+        )
 
     def stop_listening(self) -> None:
-        self._release_shared()
+        self.borrow([])
         if self._server is not None:
             self._server.close()
 

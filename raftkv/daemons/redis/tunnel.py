@@ -1,4 +1,4 @@
-"""The connection over which a node forwards one Redis client (`node/redis_port.py`).
+"""The connection over which a node forwards one Redis client (`node/redis_proxy.py`).
 
 Replies travel unchanged. The client's bytes come in frames, whose header also says how many bytes of replies the node
 confirms (`node/forwarding.py`). Otherwise a popped element would count as delivered when only the node had it. A node

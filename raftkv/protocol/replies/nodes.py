@@ -62,13 +62,12 @@ class Creation(NamedTuple):
 
 
 class Supervision(NamedTuple):
-    """What a node tells a daemon beyond its ordinary options. `shared_redis` is the node's `--redis-listen`."""
+    """What a node tells a daemon beyond its ordinary options."""
 
     node: bytes
     join: tuple[str, ...]
     cluster_id: bytes
     is_initial: bool
-    shared_redis: str | None = None
 
 
 class Fault(IntEnum):
@@ -116,7 +115,7 @@ class LeaderView(NamedTuple):
 class ReplicaStatus(NamedTuple):
     """A running daemon's state. `problem` is its first failing readiness check. It `follows` a member ID, or -1.
 
-    It `wants_redis` if it is able to serve the node's Redis address, and `has_redis` while it listens there.
+    It `wants_redis` if it is able to serve the node's Redis address, and `has_redis` while it has its sockets.
     """
 
     term: int

@@ -6,8 +6,8 @@ import asyncio
 import errno
 import os
 import socket
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, closing, suppress
 from typing import Any, cast
 
 from raftkv.protocol.addresses import listening_hosts
@@ -28,9 +28,33 @@ async def listen(factory: Factory, host: str, port: int, backlog: int) -> asynci
     """
     loop = asyncio.get_running_loop()
     hosts = listening_hosts(host) if port else host  # each would take a free port of its own
+    return await _start(factory, lambda each: loop.create_server(each, hosts, port, backlog=backlog))
+
+
+async def open_sockets(host: str, port: int, backlog: int) -> list[socket.socket]:
+    """Return listening sockets that several processes can `serve` in turn; meanwhile clients wait. Raise OSError."""
+    loop = asyncio.get_running_loop()
+    server = await loop.create_server(asyncio.Protocol, listening_hosts(host), port, start_serving=False)
+    with closing(server), ExitStack() as on_error:
+        sockets = [on_error.enter_context(closing(each.dup())) for each in server.sockets]
+        if not sockets:
+            raise OSError(errno.EAFNOSUPPORT, os.strerror(errno.EAFNOSUPPORT))
+        for each in sockets:
+            each.listen(backlog)
+        on_error.pop_all()
+    return sockets
+
+
+async def serve(factory: Factory, listening: socket.socket, backlog: int) -> asyncio.Server:
+    """Accept connections from a socket of `open_sockets`. The server takes over this descriptor."""
+    loop = asyncio.get_running_loop()
+    return await _start(factory, lambda each: loop.create_server(each, sock=listening, backlog=backlog))
+
+
+async def _start(factory: Factory, create_server: Callable[[Factory], Awaitable[asyncio.Server]]) -> asyncio.Server:
     batches = _Batches(factory)
-    is_uvloop = type(loop).__module__ == "uvloop"
-    server = await loop.create_server(batches.on_accepted if is_uvloop else factory, hosts, port, backlog=backlog)
+    is_uvloop = type(asyncio.get_running_loop()).__module__ == "uvloop"
+    server = await create_server(batches.on_accepted if is_uvloop else factory)
     batches.server = server
     sockets = batches.sockets()
     if not sockets or None in sockets:

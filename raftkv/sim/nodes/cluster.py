@@ -131,6 +131,8 @@ class NodeCluster(Cluster):
         if child not in self._watched:
             self._watched.add(child)
             self.invariants.check_start(child)
+        if child.machine.refuses_while_ready:
+            self.violate(f"ReadyNodeListens: {child.machine} is ready, but refuses Redis clients")
         if child.reconciler is not None:
             self.invariants.watch(child.reconciler)
         if daemon.replica is not None and self.census.note_turn(child):

@@ -12,6 +12,7 @@ from raftkv.machines.nodes.scaling import coordinators_for
 from raftkv.protocol.node_records import SHARDKV, AssignmentState, GroupState, NodeState
 from raftkv.sim.network import SimTransport
 from raftkv.sim.nodes.machine import ChildProcess
+from raftkv.sim.workloads.redis_user import REDIS_PORT
 
 if TYPE_CHECKING:
     from raftkv.sim.nodes.cluster import NodeCluster
@@ -36,14 +37,17 @@ def problems(cluster: NodeCluster) -> Iterator[str]:
 def _unsettled_forwarders(cluster: NodeCluster) -> Iterator[str]:
     """Name the nodes that have yet to disconnect their Redis clients because of an earlier fault or move."""
     for machine in cluster.machines:
+        if machine.kernel is not None and len(machine.kernel.acceptors(REDIS_PORT)) > 1:
+            yield f"several processes of {machine} accept its Redis clients"
         if machine.forwards and machine.node is not None and (port := machine.node._redis) is not None:
-            connection = None if port._target is None else port._target._connection
+            proxy = port.proxy
+            connection = None if proxy._target is None else proxy._target._connection
             link = None if connection is None else connection._transport
             if any(child.group.role == SHARDKV for child in machine.children):
                 yield f"{machine} forwards, although it has a gateway"
             elif not isinstance(link, SimTransport) or link.gone or link.into.sender.gone:
                 yield f"{machine} has lost its connection to the daemon for its clients"
-            elif port._loop.time() - port._served_s > 2 * INTERVAL_S:
+            elif proxy._loop.time() - proxy._served_s > 2 * INTERVAL_S:
                 yield f"{machine} has not found its daemon ready lately"
 
 

@@ -7,8 +7,10 @@ for the service manager, which restarts a node that has exited.
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, cast
 
 from raftkv.daemons.controller.reconciler import Reconciler
 from raftkv.daemons.controller.role import ControllerRole
@@ -23,7 +25,7 @@ from raftkv.protocol.node_records import GroupId
 from raftkv.protocol.replies.nodes import ChildMessage, ReplicaStatus
 from raftkv.sim.disk import Directory, Media, MediaFile, SimDisk
 from raftkv.sim.loop import Clock, SimLoop
-from raftkv.sim.network import Interface
+from raftkv.sim.network import Interface, Listener
 from raftkv.sim.process import ClientProcess, DaemonProcess, World
 from raftkv.sim.workloads.redis_user import REDIS_PORT
 from raftkv.storage.disk import parent_of
@@ -143,6 +145,11 @@ class ChildProcess(DaemonProcess):
         text = self.exit_text or "it was killed"
         return None if self.running else ChildMessage(None, fault_of(text), str(text))
 
+    def lend(self, sockets: Sequence[socket.socket]) -> None:
+        if self.running and self.loop is not None and self.daemon is not None and self.daemon.redis is not None:
+            copies = [cast(Listener, each).dup(self.loop.interface) for each in sockets]
+            self.loop.post(self.daemon.redis.borrow, copies)
+
     def stop(self) -> None:
         if not self._is_stopping:
             self._is_stopping = True
@@ -249,8 +256,13 @@ class Machine:
     @property
     def forwards(self) -> bool:
         """Whether the node itself accepts the Redis clients, and not one of its daemons."""
-        listener = None if self.kernel is None else self.kernel.listeners.get(REDIS_PORT)
-        return listener is not None and self.process is not None and listener.interface.loop is self.process.loop
+        acceptors = [] if self.kernel is None else self.kernel.acceptors(REDIS_PORT)
+        return self.process is not None and any(each.interface.loop is self.process.loop for each in acceptors)
+
+    @property
+    def refuses_while_ready(self) -> bool:
+        port = None if self.node is None else self.node._redis
+        return port is not None and not port.problem and not (self.kernel and REDIS_PORT in self.kernel.listeners)
 
     def boot(self, *, starts_node: bool = True) -> None:
         if self.kernel is None:

@@ -318,6 +318,27 @@ def addresses_compared_as_text(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(operations, "check_node", lambda node, others=(): None)
 
 
+def ignores_taken_port(patch: pytest.MonkeyPatch) -> None:
+    open_port = RedisPort._open
+
+    async def open_silently(self: RedisPort, **options: Any) -> str:
+        await open_port(self, **options)
+        return ""
+
+    patch.setattr(RedisPort, "_open", open_silently)
+
+
+def closes_lent_sockets(patch: pytest.MonkeyPatch) -> None:
+    lend = RedisPort._lend
+
+    async def lend_and_close(self: RedisPort, *arguments: Any, **options: Any) -> str:
+        problem = await lend(self, *arguments, **options)
+        self._close()
+        return problem
+
+    patch.setattr(RedisPort, "_lend", lend_and_close)
+
+
 # ---- more coordinator groups, and more replicas
 
 
@@ -521,9 +542,12 @@ ABLATIONS = {
     ),
     "one full disk stops its group": Ablation(fullest_disk_stops_writes, FULL_DISKS, "FullMinorityStopsNothing"),
     "taken Redis port is ignored": Ablation(
-        setting(RedisPort, "_tend", lambda self, own: asyncio.sleep(0, "")),
+        ignores_taken_port,
         with_redis(directed("take_port", machines=3, seconds=40)),
         "ReadyNodeServes",
+    ),
+    "node closes the Redis sockets that it has lent": Ablation(
+        closes_lent_sockets, with_redis(directed("add_machine", "scale", machines=3, groups=2)), "ReadyNodeListens"
     ),
     "second node at one address registers": Ablation(
         addresses_compared_as_text, directed("copy_settings", machines=3, seconds=16), "OneNodePerAddress"
