@@ -74,8 +74,8 @@ def release_of(pid: int) -> str | None:
 def _release_imported_by(python: tuple[str, ...], variables: tuple[str, ...], directory: Path) -> str | None:
     environment = dict(each.split("=", 1) for each in variables)
     command = [*python, "-c", "import raftkv; print(raftkv.__path__[0], end='')"]
-    package = Path(subprocess.check_output(command, env=environment, cwd=directory, text=True))
-    return next((version for version in COMMITS if package == old_source(version) / "raftkv"), None)
+    package = Path(subprocess.check_output(command, env=environment, cwd=directory, text=True)).resolve()
+    return next((version for version in COMMITS if package == (old_source(version) / "raftkv").resolve()), None)
 
 
 def old_command(*arguments: str) -> list[str]:

@@ -15,8 +15,8 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.levels import PERMITS_LEVEL, PRESENT
 from tests.compatibility import application_0_4_0, application_0_5_0
 from tests.compatibility.nodes import MixedNodes, initialized, table_of
-from tests.compatibility.old_release import LEVELS, mixed_with_releases_since
-from tests.compatibility.procedure import DATA, DAY_S, NEW, Load, release
+from tests.compatibility.old_release import LEVELS, mixed_with_releases_since, old_source
+from tests.compatibility.procedure import DATA, DAY_S, NEW, Load
 from tests.compatibility.releases import check_clients_of_all_releases, releases_since
 from tests.nodes.cluster import Node, summary_of
 from tests.system.collection_data import READS, SIZES, write_collections
@@ -261,7 +261,7 @@ def test_nodes_are_replaced_across_releases_and_then_upgraded(version: str, tmp_
 def test_old_node_serves_redis_clients_with_daemons_that_were_upgraded_in_place(tmp_path: Path) -> None:
     """Such a node lends its daemons no sockets, so it must forward the clients to them."""
     installed = tmp_path / "installed"
-    installed.symlink_to(release("0.5.0")["PYTHONPATH"])
+    installed.symlink_to(old_source("0.5.0"))
     with initialized(tmp_path, "0.5.0", groups=1, environment={"PYTHONPATH": str(installed)}) as cluster:
         [node] = cluster.nodes
         with cluster.redis() as redis:
@@ -273,5 +273,5 @@ def test_old_node_serves_redis_clients_with_daemons_that_were_upgraded_in_place(
         wait_until(lambda: old not in node.processes())
         with cluster.redis() as redis:
             assert redis.ask("GET", "k") == b"v"
-            assert node.redis_port in (each.local_port for each in sockets_of(node.pid))
+            assert any(each.remote_port == redis.socket.getsockname()[1] for each in sockets_of(node.pid))
         assert node.terminate() == 0
