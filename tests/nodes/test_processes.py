@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import redis
 
+from raftkv.daemons.node.launcher import SUPERVISION_VARIABLE
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.node_records import FIRST_ASSIGNMENT, NODE_PORTS
 from tests.cli.clusters import BIN, clean_environment
@@ -129,6 +130,19 @@ def test_ctrl_c_while_the_daemons_start_is_clean(node: Node) -> None:
     assert node.wait() == 0
     assert node.processes() == {}
     assert "Traceback" not in node.recent_log() and "will be restarted" not in node.recent_log()
+
+
+@pytest.mark.parametrize(("variables", "code"), [({}, 130), ({SUPERVISION_VARIABLE: "90"}, 0)])
+def test_starting_daemon_leaves_ctrl_c_to_its_node(variables: dict[str, str], code: int) -> None:
+    program = """if True:
+        import os, signal, sys
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+        os.kill(os.getpid(), signal.SIGINT)
+        os.execv(sys.executable, [sys.executable, "-m", "raftkv", "shardkv", "--help"])
+    """
+    ran = subprocess.run([sys.executable, "-c", program], env=os.environ | variables, capture_output=True, check=False)
+    assert ran.returncode == code
 
 
 def test_drain_refuses_to_stop_the_only_replica(cluster: NodeCluster, node: Node) -> None:
