@@ -105,6 +105,8 @@ class NodePipes:
         if self._input is not None:
             with suppress(ConnectionError):
                 data, descriptors, _, _ = socket.recv_fds(self._input, 1, SOCKETS_MAX)
+                for each in descriptors:
+                    os.set_inheritable(each, False)
                 if data:
                     return [socket.socket(fileno=each) for each in descriptors]
         return None

@@ -270,7 +270,7 @@ def test_old_node_serves_redis_clients_with_daemons_that_were_upgraded_in_place(
         installed.symlink_to(Path(raftkv.__file__).parent.parent)
         [old] = (pid for pid, command in node.processes().items() if "shardkv" in command)
         os.kill(old, signal.SIGKILL)
-        wait_until(lambda: old not in node.processes())
+        wait_until(lambda: f"process {old} was killed" in node.recent_log())
         with cluster.redis() as redis:
             assert redis.ask("GET", "k") == b"v"
             assert any(each.remote_port == redis.socket.getsockname()[1] for each in sockets_of(node.pid))

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from raftkv.daemons.node import redis_port
-from raftkv.daemons.node.redis_port import GRACE_S, INTERVAL_S, RedisPort
+from raftkv.daemons.node.redis_port import GRACE_S, INTERVAL_S, RESTART_S, RedisPort
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.node_records import SHARDKV, AssignmentState
 from raftkv.protocol.replies.nodes import ReplicaStatus
@@ -80,9 +80,26 @@ def test_address_is_closed_only_if_no_daemon_is_found_in_time(sockets, reason):
         own = daemon(WANTS)
         port = await started([own], AsyncMock(return_value=reason))
         own.process = None
-        await asyncio.sleep(INTERVAL_S * 1.5)
+        await asyncio.sleep(RESTART_S + 2 * INTERVAL_S)
         assert (port.is_forwarding, sockets[0].close.called) == (reason == "", False)
         await asyncio.sleep(GRACE_S)
         assert (bool(port.problem), sockets[0].close.called) == (reason != "", reason != "")
+
+    run_virtual(scenario())
+
+
+@pytest.mark.parametrize("has_crashed", [True, False])
+def test_clients_wait_for_a_restart_but_not_for_a_daemon_that_leaves(sockets, has_crashed):
+    async def scenario():
+        own = daemon(WANTS)
+        port = await started([own], AsyncMock(return_value=""))
+        if has_crashed:
+            own.process = daemon(None).process
+        await report(own, None if has_crashed else UNABLE)
+        await asyncio.sleep(2)
+        assert (port.is_forwarding, redis_port.serve.called) == (not has_crashed, not has_crashed)
+        await report(own, WANTS)
+        own.process.lend.assert_called_with(sockets)
+        assert not port.is_forwarding
 
     run_virtual(scenario())

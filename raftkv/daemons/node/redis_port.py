@@ -24,9 +24,11 @@ from raftkv.protocol.transport.listening import open_sockets, serve
 
 INTERVAL_S: Final = 1.0
 STARTING_INTERVAL_S: Final = 0.1
-"""The interval while the node has shardkv daemons, but none has the sockets."""
+"""The interval while shardkv daemons of the node run, but none has the sockets."""
 GRACE_S: Final = 10.0
 """How long a closed address is left to a daemon that starts, and an open one stays open without a daemon."""
+RESTART_S: Final = 5.0
+"""How long clients wait for a holder that has exited: its return would disconnect forwarded clients."""
 
 
 class RedisPort:
@@ -62,7 +64,8 @@ class RedisPort:
         try:
             while True:
                 await self._tend()
-                await asyncio.sleep(STARTING_INTERVAL_S if self._holder is None and self._own() else INTERVAL_S)
+                is_starting = self._holder is None and any(each.process is not None for each in self._own())
+                await asyncio.sleep(STARTING_INTERVAL_S if is_starting else INTERVAL_S)
         finally:
             self.problem = self._waiting
             self._close()
@@ -85,7 +88,8 @@ class RedisPort:
             self.problem = await self._lend(self._holder, statuses[self._holder], is_new=self._holder is not before)
         elif self._forwarding is None:
             self.problem, self._forwarding = self._waiting, self._tasks.child()
-            self._forwarding.start(self._forward(), "forward Redis clients")
+            delay_s = GRACE_S if not self._sockets else 0.0 if before in statuses else RESTART_S
+            self._forwarding.start(self._forward(delay_s), "forward Redis clients")
 
     def _choose(self, statuses: dict[Process, ReplicaStatus | None]) -> Process | None:
         """Keep a holder that is silent or unready: all clients should reach the same daemon."""
@@ -105,18 +109,21 @@ class RedisPort:
         holder.lend(self._sockets)
         return "" if is_new else self._waiting
 
-    async def _forward(self) -> None:
-        """Open the address only with a daemon to forward to, because scripts take an open port for a working one."""
+    async def _forward(self, delay_s: float) -> None:
+        """Open the address only with a daemon to forward to, because scripts take an open port for a working one.
+
+        While the node has a voter, leave it `delay_s` to become ready after another daemon has been found.
+        """
         closing = self._loop.call_later(GRACE_S, self._close)
-        opens_s = self._loop.time() + GRACE_S
+        begins_s = self._loop.time() + delay_s
         try:
             while True:
                 reason = await self.proxy.aim()
                 has_voter = any(each.assignment.state is AssignmentState.ACTIVE for each in self._own())
                 if reason != "":
-                    opens_s = self._loop.time() + GRACE_S
+                    begins_s = self._loop.time() + delay_s
                     self.problem = self._waiting if has_voter or reason is None else self._without_daemon(reason)
-                elif not self._sockets and has_voter and self._loop.time() < opens_s:
+                elif not self._servers and has_voter and self._loop.time() < begins_s:
                     self.problem = self._waiting
                 else:
                     closing.cancel()
