@@ -88,7 +88,7 @@ def test_servingz_fails_only_for_reasons_of_the_node_itself(tmp_path: Path) -> N
         run_replica("shardkv", 1)
         assert problem() == ""
         node.children.clear()
-        node._redis._server = object()  # it forwards
+        node._redis._servers = [object()]  # it forwards
         assert problem() == ""
 
         for is_drained in (True, False, True):
