@@ -174,9 +174,11 @@ class RangePage:
 
     A count visits the shards in the order of the request. Its `resume` applies only to the last shard that it has
     served; the others are complete.
+
+    `is_plain` says that a scan has met only strings without an expiry. It isn't sent.
     """
 
-    __slots__ = ("count", "details", "keys", "origin", "resume", "unserved", "values", "versions")
+    __slots__ = ("count", "details", "is_plain", "keys", "origin", "resume", "unserved", "values", "versions")
 
     def __init__(self) -> None:
         self.resume: bytes | None = None
@@ -187,6 +189,7 @@ class RangePage:
         self.versions: list[int] = []
         self.details: list[list[int]] = []
         self.origin: list[int] = []
+        self.is_plain = True
 
     def to_wire(self) -> list[Any]:
         pairs: list[Any] = [self.keys, self.values, self.versions, self.details]

@@ -10,6 +10,7 @@ import pytest
 from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.machines.group import kv_writes, range_reads
 from raftkv.machines.group.keyspace import Keyspace
+from raftkv.machines.group.page_cache import PageCache
 from raftkv.machines.group.range_reads import RangeReads
 from raftkv.machines.group.slices import Slice, plan_slice
 from raftkv.machines.key_ranges import KeyRange, subtree_of
@@ -55,6 +56,10 @@ def prepared_writes_skipped(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(range_reads, "prepared_writes", lambda *_: [])
 
 
+def cached_page_outlives_a_write(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PageCache, "_drop", lambda *_: None)
+
+
 def subtree_without_its_delimiter(patch: pytest.MonkeyPatch) -> None:
     """After the name `1.`, a listing also skips `10.` to `19.`."""
 
@@ -98,6 +103,7 @@ def run_without_bounds(patch: pytest.MonkeyPatch) -> None:
 PREFIX_ABLATIONS = {
     "group scan omits a migrated shard": Ablation(migrated_shards_not_reported, PREFIXES, EXACT),
     "group scan ignores prepared writes": Ablation(prepared_writes_skipped, PREFIXES, EXACT),
+    "a cached page outlives a write": Ablation(cached_page_outlives_a_write, PREFIXES, EXACT),
     "a listing skips more than a subtree": Ablation(subtree_without_its_delimiter, PREFIXES, EXACT),
     "a retried slice applies again": Ablation(lambda patch: bypass_session(patch, DeleteSlice), LOST_REPLIES, EXACT),
     "slice doesn't report locked keys": Ablation(locked_keys_not_reported, PREFIXES, EXACT),

@@ -14,7 +14,7 @@ import math
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from itertools import repeat
-from operator import gt, itemgetter, lt
+from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.rpc.cluster import bad_reply
@@ -87,7 +87,7 @@ class _Window:
     async def run(self, requests: list[Coroutine[Any, Any, T]]) -> list[T]:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
-        results = await gather_ordered(requests, REQUESTS_AT_ONCE)
+        results = [await requests[0]] if len(requests) == 1 else await gather_ordered(requests, REQUESTS_AT_ONCE)
         self._fastest_s = min(self._fastest_s, loop.time() - began_s)
         self.rounds += 1
         return results
@@ -141,7 +141,8 @@ def _take_ready(cursors: list[_Cursor], is_reverse: bool) -> list[Pair]:
     batch: list[Pair] = []
     if not spans:
         for cursor in cursors:
-            batch += cursor.take(len(cursor.pairs))
+            batch += cursor.pairs
+            cursor.pairs = []
     elif not is_reverse:
         low = min(span.low for span in spans)
         for cursor in cursors:
@@ -246,17 +247,20 @@ async def _count(fetch: FetchRange, span: Span, add: Callable[[int], Awaitable[N
 def decode_range(body: Any, prefix: bytes, span: Span, range_flags: int) -> Reply:
     """Decode the reply to a RANGE. Raise an error unless it makes progress and is in order: merges rely on that."""
     resume, unserved, counted, keys, values, versions, details, origin = first_fields(body, 8)
-    columns = [(unserved, int), (keys, bytes), (values, bytes), (versions, int), (details, list), (origin, int)]
-    for column, kind in columns:
-        if type(column) is not list or not _are_all(column, kind):
-            raise bad_reply("a scan")
-    left_out = set(unserved)
-    served = [shard for shard in span.shards if shard not in left_out] if unserved else span.shards
-    is_valid = type(counted) is int and len(keys) == len(values) == len(versions)
-    is_valid &= False not in map(gt if range_flags & REVERSE else lt, keys, keys[1:])
-    is_valid &= served[:1] == span.shards[:1] and len(served) + len(unserved) == len(span.shards)
-    for key in keys[:1] + keys[-1:]:
-        is_valid &= key >= span.low and (span.high is None or key < span.high) and key.startswith(prefix)
+    is_valid = _are_all(unserved, int) and _are_all(keys, bytes) and _are_all(values, bytes)
+    if not (is_valid and _are_all(versions, int) and _are_all(details, list) and _are_all(origin, int)):
+        raise bad_reply("a scan")
+    served = span.shards
+    if unserved:
+        left_out = set(unserved)
+        served = [shard for shard in served if shard not in left_out]
+        is_valid = served[:1] == span.shards[:1] and len(served) + len(unserved) == len(span.shards)
+    is_valid &= type(counted) is int and len(keys) == len(values) == len(versions)
+    if keys:
+        ascending: list[bytes] = keys[::-1] if range_flags & REVERSE else keys
+        first, last = ascending[0], ascending[-1]
+        is_valid &= _ascends(ascending) and first.startswith(prefix) and last.startswith(prefix)
+        is_valid &= first >= span.low and (span.high is None or last < span.high)
     if resume is not None and type(resume) is not bytes:
         is_valid = False
     elif resume is not None and range_flags & REVERSE:
@@ -272,8 +276,15 @@ def decode_range(body: Any, prefix: bytes, span: Span, range_flags: int) -> Repl
     return Reply(zip(keys, found, strict=True), counted, resume, served, unserved, tuple(origin))
 
 
-def _are_all(items: list[Any], kind: object) -> bool:
+def _are_all(column: object, kind: object) -> bool:
+    if type(column) is not list:
+        return False
+    items: list[object] = column
     return all(type(item) is kind for item in items)
+
+
+def _ascends(keys: list[bytes]) -> bool:
+    return all(keys[at - 1] < keys[at] for at in range(1, len(keys)))
 
 
 def _with_details(found: list[Value], details: list[list[object]]) -> list[Value]:

@@ -5,7 +5,7 @@ Keys:
     keyspace       the only reader and writer of value rows; expiry holds its index of expiring keys
     kv_writes      client writes outside transactions; clearing plans `Clear`, and slices `DeleteSlice`
     kv_reads       client reads and scans, and reads of a whole shard for a backup
-    range_reads    scans and counts of several shards
+    range_reads    scans and counts of several shards; page_cache keeps the latest short pages
     collection_rows, collection_writes
                    store collections in rows, and execute writes to them
     receipts       the elements that blocking pops have taken, and large replies

@@ -13,6 +13,7 @@ from bisect import insort
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.machines.group.keyspace import EXPIRED_MAX, SKIPS_MAX, key_of, row_range
+from raftkv.machines.group.page_cache import PAIRS_MAX, PageCache
 from raftkv.machines.key_ranges import subtree_of
 from raftkv.machines.records import RangePage
 from raftkv.protocol.errors import Locked
@@ -42,6 +43,7 @@ class RangeReads:
         self._serving = shards.serving
         self._placement = placement
         self._keyspace = keyspace
+        self._cache = PageCache(shards)
 
     def read(self, engine: RowSource, request: Range, seeker: StorageEngine | None = None) -> RangePage:
         """Return the reply. Raise WrongGroup unless the first shard is served here, or Locked.
@@ -50,9 +52,38 @@ class RangeReads:
         does on a cold engine, because those rows weren't prefetched.
         """
         self._placement.served(request.shard)
-        is_count = request.range_flags & COUNT_ONLY != 0
-        page = self._count(engine, request) if is_count else self._scan(engine, request, seeker)
+        if request.range_flags & COUNT_ONLY:
+            page = self._count(engine, request)
+        elif seeker is not None and self._is_cacheable(request):
+            page = self._scan_cached(engine, request)
+        else:
+            page = self._scan(engine, request, seeker)
         page.origin = [self._shards.gid, self._shards.config_num, self._shards.history.end]
+        return page
+
+    def _is_cacheable(self, request: Range) -> bool:
+        if request.max_pairs > PAIRS_MAX or request.delimiters:
+            return False
+        for number in request.shards:
+            shard = self._serving.get(number)
+            if shard is None or prepared_writes(shard, request.prefix, request.low, request.high):
+                return False
+        return True
+
+    def _scan_cached(self, engine: RowSource, request: Range) -> RangePage:
+        whole = self._cache.find(request)
+        if whole is None:
+            page = self._scan(engine, request, None)
+            if page.is_plain and not page.unserved:
+                self._cache.store(request, page)
+            return page
+        for number in request.shards:
+            self._serving[number].reads += 1
+        page, count = RangePage(), min(request.max_pairs, whole.count)
+        page.keys, page.values, page.versions = whole.keys[:count], whole.values[:count], whole.versions[:count]
+        page.count, page.resume = count, whole.resume
+        if count < whole.count:
+            page.resume = _resume_at(whole.keys[count], request.range_flags & REVERSE != 0)
         return page
 
     def _scan(self, engine: RowSource, request: Range, seeker: StorageEngine | None) -> RangePage:
@@ -137,14 +168,17 @@ class RangeReads:
                 try:
                     found = self._keyspace.decode(shard, key, row)
                 except Locked:  # it has expired, and a prepared transaction has read it
+                    page.is_plain = False
                     if not page.keys:
                         raise
                     page.resume = _resume_at(key, is_reverse)
                     break
                 if found.value is None or (found.kind and not has_collections):
                     skips_left -= 1
+                    page.is_plain = False
                 else:
                     if found.kind or found.expires_ms:
+                        page.is_plain = False
                         page.details.append([len(page.keys), *found.to_wire()[2:]])
                     page.keys.append(key)
                     page.values.append(found.value if has_values else b"")

@@ -80,7 +80,7 @@ class PrefixUser:
         tag = b"{%d}" % rng.randrange(100) if rng.random() < 0.2 else b""
         self._prefix, self._keys = b"p/%s/%d/%s" % (self._name, next(self._numbers), tag), []
         await kv.put_many((key, key) for key in self._new_keys(round(draw(rng, self._plan.keys))))
-        for step in (self._scan, self._count, self._list, self._delete):
+        for step in (self._scan, self._scan, self._count, self._list, self._scan, self._delete):
             if rng.random() < 0.5:
                 async with kv.transaction() as txn:
                     for key in self._new_keys(3):
