@@ -40,6 +40,7 @@ class ClientConnection:
 
     __slots__ = (
         "_backlog",
+        "_is_held",
         "_slow_log",
         "_traces",
         "_watched",
@@ -72,6 +73,7 @@ class ClientConnection:
         self.users_num_sent = 0
         """At a controller: the number of the user table in the last CONFIG reply."""
         self._backlog: deque[tuple[Callable[[Any], None], Any]] = deque()
+        self._is_held = False
         self._watched: dict[int, Watcher] = {}
         self._watches = 0
         connection.on_drained = self._work_off
@@ -128,7 +130,9 @@ class ClientConnection:
         """Call `answer(token)` as soon as the client has read enough of its earlier responses, possibly at once."""
         if self._backlog or self.connection.congested:
             self._backlog.append((answer, token))
-            self.connection.hold()
+            if not self._is_held:
+                self._is_held = True
+                self.connection.hold()
         else:
             answer(token)
 
@@ -179,5 +183,6 @@ class ClientConnection:
         while backlog and not self.connection.congested:
             answer, token = backlog.popleft()
             answer(token)
-        if not backlog:
+        if not backlog and self._is_held:
+            self._is_held = False
             self.connection.release()

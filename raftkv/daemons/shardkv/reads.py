@@ -18,6 +18,7 @@ from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.lookups import LOOKUPS, read_pinned
 from raftkv.daemons.shardkv.pins import Pins
 from raftkv.daemons.shardkv.serving import Serving
+from raftkv.daemons.shardkv.turns import Turns
 from raftkv.machines.group.keyspace import as_string
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
@@ -46,6 +47,7 @@ from raftkv.protocol.requests.reads import (
     ReadRequest,
     Versions,
 )
+from raftkv.protocol.runtime.long_work import note_work
 from raftkv.storage.read_plan import BLOCK, MISS, VALUE
 from raftkv.storage.store import Store
 
@@ -82,6 +84,7 @@ class ReadRequests:
         self._decisions = decisions
         self._waits = waits
         self._pins = pins
+        self._turns = Turns(_take_turn)
         self.advisory = AdvisoryLocks(machine, decisions, self._grant_advisory)
         self.handlers: Handlers = {
             ReadRequest: self._handle,
@@ -127,7 +130,9 @@ class ReadRequests:
             _proceed(overlap.reading, error, self._answer)
 
     def _after_barrier(self, reading: Reading, error: RaftKVError | None) -> None:
-        _proceed(reading, error, self._prefetch)
+        _, _, request, _ = reading
+        is_ready = type(request) is Get and not self._store.waits.is_cold
+        _proceed(reading, error, self._answer if is_ready else self._prefetch)
 
     def _prefetch(self, reading: Reading) -> None:
         if self._store.waits.is_cold:
@@ -135,10 +140,17 @@ class ReadRequests:
             plan = self._machine.planner.for_request(request)
             self._prefetcher.add(plan, client, _size_bytes(request), self._after_prefetch, reading)
         else:
-            self._answer(reading)
+            self._answer_in_turn(reading)
 
     def _after_prefetch(self, reading: Reading, error: RaftKVError | None) -> None:
-        _proceed(reading, error, self._answer)
+        _proceed(reading, error, self._answer_in_turn)
+
+    def _answer_in_turn(self, reading: Reading) -> None:
+        client, _, request, _ = reading
+        if type(request) is Get:
+            self._answer(reading)
+        else:
+            self._turns.add(client, (self._answer, reading))
 
     def _answer(self, reading: Reading) -> None:
         """Reply from the applied state. Any state after the barrier is fresh enough, so this call may be delayed."""
@@ -173,7 +185,10 @@ class ReadRequests:
 
     def _handle_pinned(self, client: ClientConnection, request_id: int, request: PinnedRead) -> None:
         reading = (client, request_id, request.read, 0.0)
-        answer = partial(self._answer_pinned, request.token)
+
+        def answer(reading: Reading) -> None:
+            self._turns.add(client, (partial(self._answer_pinned, request.token), reading))
+
         if not self._store.waits.is_cold:
             client.when_writable(answer, reading)
             return
@@ -238,6 +253,7 @@ class ReadRequests:
         """
         shards = self._machine.shard_count or 1
         for number, key in enumerate(keys):
+            note_work()  # the engine doesn't for a cached row
             try:
                 result = get(shard_of(key, shards), key, flags)
             except (Locked, WrongType):
@@ -304,6 +320,11 @@ def _proceed(reading: Reading, error: RaftKVError | None, then: Callable[[Readin
         client.refuse(request_id, Unavailable(STALE_FORWARDER))
     else:
         client.when_writable(then, reading)
+
+
+def _take_turn(turn: tuple[Callable[[Reading], None], Reading]) -> None:
+    answer, reading = turn
+    _proceed(reading, None, answer)
 
 
 def _size_bytes(request: ReadRequest) -> int:

@@ -19,6 +19,7 @@ ITEM_BYTES: Final = 1024
 class _Meter:
     def __init__(self) -> None:
         self.work_bytes = 0
+        self.reported_bytes = 0
         self.on_progress: Callable[[], None] | None = None
 
 
@@ -35,6 +36,12 @@ def note_work(size_bytes: int = 0) -> None:
     """Report that one item has been processed."""
     _meter.work_bytes += ITEM_BYTES + size_bytes
     if _meter.work_bytes >= PROGRESS_BYTES:
+        _meter.reported_bytes += _meter.work_bytes
         _meter.work_bytes = 0
         if _meter.on_progress is not None:
             _meter.on_progress()
+
+
+def work_done() -> int:
+    """Return the running total of the reported work."""
+    return _meter.reported_bytes + _meter.work_bytes

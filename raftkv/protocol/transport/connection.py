@@ -127,7 +127,7 @@ class Connection(asyncio.Protocol):
         self._out: list[bytes] = []
         self._queued_bytes = 0
         self._paused_by_transport = False
-        self._held = False
+        self._holds = 0
         self._reads_when_congested = reads_when_congested
         self._drained: list[asyncio.Future[None]] = []
         self.on_drained: Callable[[], None] | None = None
@@ -192,12 +192,12 @@ class Connection(asyncio.Protocol):
             self._flush()
 
     def hold(self) -> None:
-        """Stop reading until `release`, because requests of this connection wait until earlier replies are sent."""
-        self._held = True
+        """Stop reading until the matching `release`, because earlier requests of this connection are waiting."""
+        self._holds += 1
         self._update_reading()
 
     def release(self) -> None:
-        self._held = False
+        self._holds -= 1
         self._update_reading()
 
     async def drained(self) -> None:
@@ -397,7 +397,7 @@ class Connection(asyncio.Protocol):
     def _update_reading(self) -> None:
         if self._transport is None or self.closing:
             return
-        if self._held or (self._paused_by_transport and not self._reads_when_congested):
+        if self._holds or (self._paused_by_transport and not self._reads_when_congested):
             self._transport.pause_reading()
         else:
             self._transport.resume_reading()
