@@ -573,6 +573,18 @@ def test_rows_that_rocksdb_keeps_after_a_read_are_never_old(
     engine.close()
 
 
+def test_a_full_row_cache_is_freed_as_the_next_one_grows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rocks, "READ_BYTES_MAX", 100 * rocks.ROW_OVERHEAD_BYTES)
+    engine, held = RocksEngine(str(tmp_path / "engine")), []
+    rows = {b"%03d" % number: b"v" for number in range(400)}
+    engine.write(rows)
+    for key in rows:
+        engine.get(key)
+        held.append(len(engine._read) + len(engine._forgotten))
+    assert held == [min(99, count) for count in range(1, 401)]
+    engine.close()
+
+
 def _kept_bytes(row: tuple[bytes, bytes]) -> int:
     return len(row[0]) + len(row[1]) + rocks.ROW_OVERHEAD_BYTES
 

@@ -189,6 +189,8 @@ class RocksEngine:
         self._read: dict[bytes, bytes] = {}
         """Rows that were read, as RocksDB has them now."""
         self._read_bytes = 0
+        self._forgotten: dict[bytes, bytes] = {}
+        """An earlier `_read`, which is freed as the new one grows. Freeing it at once would take 20 ms."""
         self._absent: set[bytes] = set()
         """Keys that had no row, since the last write to RocksDB. Creating a key may read it three times."""
         self._large: dict[bytes, _LargeRow] = {}
@@ -265,10 +267,15 @@ class RocksEngine:
 
     def _remember(self, key: bytes, value: bytes) -> None:
         if self._read_bytes > READ_BYTES_MAX:
+            self._forgotten = self._read
             self._forget_reads()
         if len(value) <= READ_ROW_BYTES_MAX:
+            size_bytes = len(key) + len(value) + ROW_OVERHEAD_BYTES
             self._read[key] = value
-            self._read_bytes += len(key) + len(value) + ROW_OVERHEAD_BYTES
+            self._read_bytes += size_bytes
+            while size_bytes > 0 and self._forgotten:
+                old_key, old_value = self._forgotten.popitem()
+                size_bytes -= len(old_key) + len(old_value) + ROW_OVERHEAD_BYTES
         elif key not in self._large:
             self.largest_row_bytes = max(self.largest_row_bytes, len(value))
             self._large[key] = _LargeRow(value[:HEAD_BYTES], len(value))
