@@ -58,4 +58,12 @@ class QueueingDelay:
         """Return the clients' queueing delay as a multiple of the tolerated one; 0 if they are idle."""
         if not self.has_clients(now_ms):
             return 0.0
-        return max(0.0, self._average_ms) / max(TARGET_MS, self.base_ms / 2)
+        return max(0.0, self._average_ms) / self._tolerated_ms
+
+    def pressure_of(self, latency_ms: float) -> float:
+        """Return the `pressure` of clients whose requests take this long."""
+        return max(0.0, latency_ms - self.base_ms) / self._tolerated_ms
+
+    @property
+    def _tolerated_ms(self) -> float:
+        return max(TARGET_MS, self.base_ms / 2)

@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
+import pytest
+
 from raftkv.daemons.replica.delays import BASE_PERIOD_MS, TARGET_MS, QueueingDelay
 from raftkv.daemons.shardkv.migration.pacing import MEASURED_S, NormalLoad
+from raftkv.daemons.shardkv.migration.pages import Copier
+from raftkv.machines.group.exports import PAGE_BYTES_MAX
+from tests.virtual import run_virtual
 
 
 def test_only_latency_above_the_base_is_pressure():
@@ -43,3 +50,20 @@ def test_samples_before_an_idle_time_are_discarded():
     load = NormalLoad()
     load.discount(100, 100, is_window_smallest=True)
     assert load.discount(50, 3_700, is_window_smallest=True) == 50
+
+
+@pytest.mark.parametrize(
+    ("has_clients", "pages", "base_ms", "shrinks"),
+    [(True, 4, 1, True), (False, 4, 1, False), (True, 1, 1, False), (True, 4, 100, False)],
+)
+def test_window_shrinks_before_a_client_has_queued_behind_it(has_clients, pages, base_ms, shrinks):
+    async def pressure():
+        delay = QueueingDelay()
+        delay.observe(1_000 + base_ms, 1_000, 0)
+        replica = Mock(has_clients=lambda: has_clients, client_pressure=lambda: 0.0, writes=Mock(delay=delay))
+        replica.raft = Mock(peer_progress=dict, peers_behind_ms=dict)
+        copier = Copier(1, replica, *[Mock()] * 4)
+        copier._window.size_bytes = pages * PAGE_BYTES_MAX
+        return copier._pressure((base_ms + 20) / 1000)
+
+    assert (run_virtual(pressure()) > 1) == shrinks

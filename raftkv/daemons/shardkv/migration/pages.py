@@ -223,11 +223,17 @@ class Copier:
         base_s = self._replica.writes.delay.base_ms / 1000
         return max((took_s - base_s) / max(PAGE_QUEUE_S, 2 * base_s), behind_ms / FOLLOWER_BEHIND_MS)
 
+    def _expected_pressure(self, took_s: float) -> float:
+        """A client's request would queue as long as this page. Few clients would report that too late."""
+        if self._window.size_bytes <= PAGE_BYTES_MAX or not self._replica.has_clients():
+            return 0.0
+        return self._replica.writes.delay.pressure_of(1000 * took_s)
+
     def _pressure(self, took_s: float) -> float:
         now = self._loop.time()
         at_sources = [pressure for pressure, at_s in self._source_pressures.values() if now < at_s + SOURCE_PRESSURE_S]
         of_clients = self._normal_load.discount(
-            max([self._replica.client_pressure(), *at_sources]),
+            max([self._replica.client_pressure(), self._expected_pressure(took_s), *at_sources]),
             now,
             is_window_smallest=self._window.size_bytes <= WINDOW_BYTES_MIN,
         )
