@@ -24,10 +24,9 @@ from raftkv.storage.store import Store
 
 WAITING_MAX: Final = 64
 """Further slices are refused as Busy, because their clients would time out and resend them."""
-REST_S: Final = 0.002
 REST_S_PER_PRESSURE: Final = 0.008
 REST_S_MAX: Final = 0.05
-"""With other clients, a full slice is followed by a pause of REST_S, plus REST_S_PER_PRESSURE for each unit by which
+"""With other clients, a full slice is followed by a pause of REST_S_PER_PRESSURE for each unit by which
 `client_pressure` exceeds 1. Waiting for a single slice causes about that much."""
 RESTS_S_MAX: Final = 0.5
 """The pauses of all waiting slices together. Beyond that, their clients could time out and resend them."""
@@ -95,5 +94,5 @@ class SliceQueue:
         replica = self._serving.replica
         if not replica.has_clients():
             return 0.0
-        rest_s = REST_S + REST_S_PER_PRESSURE * max(0.0, replica.client_pressure() - 1)
+        rest_s = REST_S_PER_PRESSURE * max(0.0, replica.client_pressure() - 1)
         return min(rest_s, REST_S_MAX, RESTS_S_MAX / max(1, len(self._waiting)))

@@ -10,13 +10,15 @@ import msgpack
 import pytest
 
 from raftkv.client.direct import WRITE_ATTEMPT_S
-from raftkv.daemons.shardkv.slice_queue import REST_S, WAITING_MAX, WINDOW_MAX, SliceQueue
+from raftkv.daemons.shardkv.slice_queue import WAITING_MAX, WINDOW_MAX, SliceQueue
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.protocol.errors import Busy, NotLeader
 from raftkv.protocol.limits import SLICE_KEYS_MAX
 from tests.machines.group.range_rig import KEYS, Filled, stop_at
 from tests.virtual import run_virtual
+
+STEP_S = 0.002
 
 
 class Leader:
@@ -34,7 +36,7 @@ class Leader:
     def submit(self, raw: bytes, deliver: Any, token: Any) -> None:
         self.logged.append((deliver, token))
 
-    async def answer(self, result: Any, wait_s: float = 2 * REST_S) -> None:
+    async def answer(self, result: Any, wait_s: float = 2 * STEP_S) -> None:
         deliver, token = self.logged.pop(0)
         deliver(token, result)
         await asyncio.sleep(wait_s)
@@ -54,15 +56,25 @@ def test_one_full_slice_or_several_small_ones_are_in_the_log() -> None:
     run_virtual(run())
 
 
-@pytest.mark.parametrize(("pressure", "rest_s"), [(0.0, 0.002), (1.0, 0.002), (3.0, 0.018), (100.0, 0.05)])
+@pytest.mark.parametrize(("pressure", "rest_s"), [(1.25, 0.002), (3.0, 0.016), (100.0, 0.05)])
 def test_pause_after_a_slice_grows_with_the_delay_of_other_clients(pressure: float, rest_s: float) -> None:
     async def run() -> None:
         leader = Leader(2)
         leader.client_pressure = lambda: pressure
-        await leader.answer([0], wait_s=rest_s - REST_S / 2)
+        await leader.answer([0], wait_s=rest_s - STEP_S / 2)
         assert not leader.logged
-        await asyncio.sleep(REST_S)
+        await asyncio.sleep(STEP_S)
         assert leader.logged
+
+    run_virtual(run())
+
+
+def test_no_pause_while_other_clients_wait_for_one_slice_at_most() -> None:
+    async def run() -> None:
+        leader = Leader(3)
+        leader.client_pressure = lambda: 1.0
+        await leader.answer([0], wait_s=STEP_S / 100)
+        assert len(leader.logged) == 1
 
     run_virtual(run())
 
@@ -85,7 +97,7 @@ def test_pauses_do_not_outlast_the_timeouts_of_waiting_slices() -> None:
 def test_window_is_wide_without_other_clients() -> None:
     async def run() -> None:
         leader = Leader(9, has_clients=False)
-        await leader.answer([0], wait_s=REST_S / 2)
+        await leader.answer([0], wait_s=STEP_S / 2)
         assert len(leader.logged) == WINDOW_MAX
 
     run_virtual(run())
