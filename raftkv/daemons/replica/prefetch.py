@@ -33,11 +33,13 @@ if TYPE_CHECKING:
 ROWS_MIN: Final = 64
 """While the engine is warm, fewer rows aren't prefetched."""
 SLICE_S: Final = 0.005
-THREADS_MAX: Final = 48
+THREADS_MAX: Final = 96
 """The threads for rows, and so the disk's queue depth."""
 CALL_ROWS_MIN: Final = 4
 CALL_ROWS_MAX: Final = 16
-"""A thread reads its rows one after another, but each call costs the loop a handover of the GIL."""
+CALL_S: Final = 0.003
+"""A thread reads its rows one after another, but each call costs the loop a handover of the GIL. So while threads are
+idle, a call gets CALL_ROWS_MIN rows, or fewer if the disk needs longer than CALL_S for those."""
 QUICK_AFTER_MISSES: Final = 2
 """While more rows of a plan are being fetched, the others are likely to miss, too, and the threads look them up."""
 FETCHING_BYTES_MAX: Final = 32 * 1024 * 1024
@@ -126,6 +128,8 @@ class Prefetcher:
         """When each fetch in flight began, oldest first."""
         self._is_scanning = False
         self._fetching_bytes = 0
+        self._read_s = 0.0
+        """A moving average of the loop's own waits for the disk. A thread's time would include waits for the GIL."""
         self._is_stalled = False
         self._is_scheduled = False
         self._is_stopped = False
@@ -181,6 +185,7 @@ class Prefetcher:
         self._is_stopped = True
 
     def _note_wait(self, took_s: float) -> None:
+        self._read_s += (took_s - self._read_s) / 8
         self.blocking_reads.observe(took_s)
         self.timeline.note_read_wait(took_s)
 
@@ -269,7 +274,8 @@ class Prefetcher:
             job.finish += 0 if job.owner is None else SLICE_COST
             heapreplace(self._for_rows, (job.finish, job.number, job))
             self._schedule()
-        count = max(CALL_ROWS_MIN, -(-len(misses) // max(1, threads)))
+        rows_min = CALL_ROWS_MIN if CALL_ROWS_MIN * self._read_s <= CALL_S else max(1, int(CALL_S / self._read_s))
+        count = max(rows_min, -(-len(misses) // max(1, threads)))
         for at in range(0, len(misses), count):
             self._fetch(misses[at : at + count], [])
         for each in ready:

@@ -219,6 +219,19 @@ def test_a_client_with_a_backlog_does_not_delay_the_others(monkeypatch):
         assert order[0] == 10 and order.index(11) <= 3
 
 
+@pytest.mark.parametrize(("read_s", "rows"), [(0.0001, 4), (0.001, 3), (0.004, 1)])
+def test_a_slow_disk_gets_more_reads_at_once(monkeypatch, read_s, rows):
+    with cold(monkeypatch) as world:
+        replica, calls = world.rig.leader().replica, []
+        for _ in range(30):
+            replica.prefetcher._note_wait(read_s)
+        fetch = replica.prefetcher._store.engine.fetch
+        monkeypatch.setattr(replica.store.engine, "fetch", lambda keys, *more: calls.append(keys) or fetch(keys, *more))
+        delivered = park(world, [("client", 12)])
+        world.rig.wait_until(lambda: delivered, "it is delivered")
+        assert [len(keys) for keys in calls] == [rows] * (12 // rows)
+
+
 def test_one_client_gets_half_of_the_room(monkeypatch):
     monkeypatch.setattr(prefetch, "PARKED_MAX", 10)
     with cold(monkeypatch) as world:
