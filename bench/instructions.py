@@ -24,7 +24,7 @@ from pathlib import Path
 
 BATCH = 32
 SAMPLES = 5
-WORKLOADS = ("put", "get", "redis set", "commit", "commit across groups")
+WORKLOADS = ("put", "get", "redis set", "commit", "commit across groups", "scan")
 CALLGRIND = ("valgrind", "--quiet", "--tool=callgrind", "--instr-atstart=no")
 VALUE = b"v" * 100
 WITHOUT_SCRUB = """
@@ -59,6 +59,10 @@ async def client(port: int) -> None:
                 await txn.put(first, VALUE)
                 await txn.put(second, VALUE)
 
+        async def scan(number: int) -> None:
+            limit = 1 + 3 * number
+            assert len([pair async for pair in kv.scan(b"scanned/%02d" % number, limit=limit)]) == limit
+
         def redis_set() -> None:
             redis.sendall(
                 b"".join(b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$100\r\n%b\r\n" % (len(k), k, VALUE) for k in here[:BATCH])
@@ -70,7 +74,9 @@ async def client(port: int) -> None:
             "get": lambda n: kv.get(here[n]),
             "commit": lambda n: transfer(here[n], here[BATCH + n]),
             "commit across groups": lambda n: transfer(here[n], there[n]),
+            "scan": scan,
         }
+        await kv.put_many({b"scanned/%04d" % number: VALUE for number in range(100 * BATCH)})
         await kv.put(here[0], VALUE)
         redis = socket.create_connection(("127.0.0.1", port + 11))
         while line := await asyncio.to_thread(sys.stdin.readline):

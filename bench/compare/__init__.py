@@ -1,7 +1,7 @@
 """Compare RaftKV with etcd, Redis and PySyncObj on one machine, under the same workloads.
 
     python -m bench.compare [--rounds 3] [--seconds 5] [--connections 1,64,256] [--systems raftkv,etcd,…]
-                            [--workloads put-get,txn,scan] [--txn-cells 1/0,64/10,…] [--scan-clients 1,64]
+                            [--workloads put-get,txn,local-txn,scan] [--txn-cells 1/0,64/10,…] [--scan-clients 1,64]
                             [-o FILE.json] [--chart FILE.png]
     python -m bench.compare --workloads native [--native-clients 64] [--keys 10000] [--value-bytes 100] [--secure]
                             [--shared]
@@ -24,9 +24,10 @@ the machine affects both sides, and the median ratio is compared with the target
 lies within the spread of the rounds: run more rounds.
 
 It requires `pip install -e '.[compare]'` and the Debian packages etcd-server, etcd-client, redis-server, redis-tools
-and nghttp2-client, with their services stopped. Any error aborts the comparison: redis-benchmark stops at an error
-reply, the servers' own counters must match the load, and keys are read back afterwards. CPU figures cover all server
-processes, including RaftKV's controllers.
+and nghttp2-client, with their services stopped. The baseline is etcd 3.5, as in Debian 13; on Debian 12, unpack that
+release's etcd-server with `dpkg -x`, and put its `etcd` first on PATH. Any error aborts the comparison:
+redis-benchmark stops at an error reply, the servers' own counters must match the load, and keys are read back
+afterwards. CPU figures cover all server processes, including RaftKV's controllers.
 
 Differences between the setups:
 
@@ -58,8 +59,7 @@ starts when the servers are idle. Requests choose among them uniformly, with a n
 Differences in this workload:
 
 * RaftKV's client is Python on one core; etcd's is Go and may use all cores.
-* etcd 3.4 serves gRPC over TLS through Go's HTTP/2 server, which is slower than the gRPC server that it uses without
-  TLS. Later releases can avoid that with `--listen-client-http-urls`; they have not been measured.
+* With TLS, etcd has a separate port for HTTP (`--listen-client-http-urls`), which makes its gRPC server faster.
 * 2 GB exceed RaftKV's block cache, but not the page cache of a machine with enough memory, so gets don't wait for the
   disk. etcd maps its file into memory, and keeps an index of all keys there.
 * etcd keeps old revisions and is never compacted here; its quota is raised to 8 GiB. RaftKV compacts its tables in the
@@ -73,13 +73,14 @@ comparison, except during the warm-up of `raftkv bench`. CPU seconds per 1,000 a
 * `txn` is `raftkv bench --scenario txn`: read and write one key, read and write another, commit. etcd runs it as
   serializable STM. In the cell 64/10, 64 clients take 10 % of their transactions' keys from four shared keys per group,
   and the rest from their private keys. Latency runs from the first attempt to the commit.
+* `local-txn` is the same with both keys in one of RaftKV's groups, in the cells without conflicts.
 * `scan` is `raftkv bench --scenario ycsb-e`: 95 % scans of 1 to 100 keys of a Zipfian prefix, 5 % inserts. etcd gets
   linearizable range requests with the same keys, limits and distribution. The figures cover both kinds of request.
 
-Differences in these two workloads:
+Differences in the workloads with transactions and scans:
 
 * RaftKV's client is Python on one core; etcd's is Go and may use all cores.
-* RaftKV commits across two Raft groups. etcd has one; its "groups" are the even and the odd keys.
+* In `txn`, RaftKV commits across two Raft groups. etcd has one; its "groups" are the even and the odd keys.
 * etcd's STM retries immediately, with the values that the failed commit returned. RaftKV uses its SDK's retry policy.
 * An etcd scan is one request and a consistent snapshot. RaftKV's client merges the pages of two groups, with five
   shards each, and a page is a snapshot of its group only.

@@ -34,7 +34,10 @@ from bench.compare.systems import Etcd, System
 from bench.compare.table import figures_tables, ratios_table
 from raftkv.protocol.runtime.cpus import usable_cpus
 
-WORKLOADS = ("put-get", "native", *native_systems.OPERATIONS, "txn", "scan", *sdk_systems.WATCH_OPERATIONS, "summary")
+WORKLOADS = (
+    "put-get", "native", *native_systems.OPERATIONS, *SdkSystem.operations, *sdk_systems.WATCH_OPERATIONS, "summary",
+)  # fmt: skip
+ETCD_BASELINE = "3.5."
 SUMMARY = (
     Cell("txn", 1, 0),
     Cell("txn", 64, 0),
@@ -215,6 +218,8 @@ def warn(report: dict[str, Any]) -> None:
     """Of what makes the figures worthless."""
     if report["load_average"] > 0.25 * report["processors"]:
         print(f"this machine is busy; its load average is {report['load_average']}", file=sys.stderr)
+    if not (etcd := report["versions"].get("etcd", ETCD_BASELINE)).startswith(ETCD_BASELINE):
+        print(f"the targets are set against etcd {ETCD_BASELINE}x, but PATH has etcd {etcd}", file=sys.stderr)
     if report["sync"]["append_ms"] < SYNC_MS_OF_A_DISK:
         print("fsync takes no time in the data directory; set --data-dir to a real disk", file=sys.stderr)
 
@@ -265,6 +270,7 @@ def cells_of(arguments: argparse.Namespace) -> list[Cell]:
         "summary": SUMMARY,
         "put-get": [Cell(operation, count) for operation in System.operations for count in arguments.connections],
         "txn": arguments.txn_cells,
+        "local-txn": [Cell("local-txn", cell.connections, 0) for cell in arguments.txn_cells if not cell.conflict],
         "scan": [Cell("scan", count) for count in arguments.scan_clients],
         "watch": arguments.watch_cells,
         "lock": [Cell("lock", count) for count in arguments.contenders],

@@ -45,6 +45,8 @@ ROWS = (
     Row("`put` with a settings file", "put, file", "ms", "bare Python", 4, 2),
     Row("`get` with TLS", "get, TLS", "ms", "bare Python", 5, 3),
     Row("`put` with TLS", "put, TLS", "ms", "bare Python"),
+    Row("`put` with a TTL", "put --ttl", "ms", "get", 3, 1.5),
+    Row("`ls`", "ls", "ms", "get", 3, 1.5),
     Row("`get` before", "get, before", "ms", "bare Python"),
     Row("`etcdctl get`", "etcdctl get", "ms", "bare Python"),
     Row("`etcdctl put`", "etcdctl put", "ms", "bare Python"),
@@ -85,6 +87,8 @@ def rounds(folder: Path, installed: Path, before: Path | None, seconds: float, p
             commands[f"{name}, file"] = [kv, name, *arguments], {"RAFTKV_CONFIG": str(settings)}
             commands[f"{name}, TLS"] = [kv, name, *arguments], with_tls
             commands[f"etcdctl {name}"] = [*etcdctl, name, *arguments], {"ETCDCTL_API": "3"}
+        commands["put --ttl"] = [kv, "put", "short-lived", "v", "--ttl", "5"], plain
+        commands["ls"] = [kv, "ls"], plain
         plan = {"controllers": ours.cluster.controller_addresses, "tls": None, "seconds": seconds, "pairs": pairs}
         loads = {
             "": (installed, {**plan, "redis": redis.ports[0]}),

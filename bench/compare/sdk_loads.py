@@ -28,7 +28,7 @@ from raftkv.bench.report import Report
 from raftkv.bench.scenarios import COMMON_KEYS, SCAN_DIGITS, SCAN_PAIRS_MAX, VALUE_POOL_BYTES
 from raftkv.protocol.errors import RaftKVError
 
-SCENARIO_OF = {"native-put": "put", "native-get": "get", "txn": "txn", "scan": "ycsb-e"}
+SCENARIO_OF = {"native-put": "put", "native-get": "get", "txn": "txn", "local-txn": "txn", "scan": "ycsb-e"}
 GROUPS = 2
 OWN_KEYS = 100
 """Keys of each client in each group; approximate for RaftKV, which hashes keys to groups."""
@@ -48,7 +48,7 @@ class Login(NamedTuple):
 
 
 def setup_of(cell: Cell, scan_keys: int) -> Setup:
-    keys = GROUPS * (COMMON_KEYS + OWN_KEYS * cell.connections) if cell.operation == "txn" else scan_keys
+    keys = scan_keys if cell.conflict is None else GROUPS * (COMMON_KEYS + OWN_KEYS * cell.connections)
     return cell.setup or Setup(keys, VALUE_BYTES)
 
 
@@ -76,7 +76,8 @@ def plan_of(controllers: tuple[str, ...], cell: Cell, setup: Setup, seconds: flo
     plan = Plan(
         scenario=SCENARIO_OF[cell.operation], controllers=controllers, timeout_s=TIMEOUT_S, clients=cell.connections,
         processes=1, duration_s=seconds, warmup_s=WARM_UP_S, keys=setup.keys, value_bytes=setup.value_bytes,
-        conflict=(cell.conflict or 0) / 100, groups=GROUPS, batch=2, rate=None, seed=new_seed(),
+        conflict=(cell.conflict or 0) / 100, groups=1 if cell.operation == "local-txn" else GROUPS, batch=2,
+        rate=None, seed=new_seed(),
     )  # fmt: skip
     if login is None:
         return plan
@@ -134,8 +135,8 @@ def compile_etcd_load(program: Path) -> None:
 
 def etcd_flags(address: str, cell: Cell, setup: Setup, seconds: float, login: Login | None) -> list[str]:
     options = {
-        "endpoint": address, "operation": cell.operation, "clients": cell.connections, "shared": setup.shared,
-        "conflict": (cell.conflict or 0) / 100, "keys": setup.keys, "common-keys": COMMON_KEYS,
+        "endpoint": address, "operation": cell.operation.removeprefix("local-"), "clients": cell.connections,
+        "shared": setup.shared, "conflict": (cell.conflict or 0) / 100, "keys": setup.keys, "common-keys": COMMON_KEYS,
         "scan-pairs": SCAN_PAIRS_MAX, "scan-digits": SCAN_DIGITS, "value-bytes": setup.value_bytes,
         "value-pool-bytes": VALUE_POOL_BYTES, "warm-up": f"{WARM_UP_S}s", "duration": f"{seconds}s",
         "seed": new_seed(), **(login._asdict() if login else {}),

@@ -24,7 +24,7 @@ WATCH_OPERATIONS = ("watch", "lock", "idle")
 class SdkSystem(System):
     """Loaded through its client library for a fixed time, instead of a fixed number of requests."""
 
-    operations: ClassVar[tuple[str, ...]] = ("txn", "scan")
+    operations: ClassVar[tuple[str, ...]] = ("txn", "local-txn", "scan")
 
     def fill(self) -> None:
         """Each load stores its own keys, so only wait for the leaders."""

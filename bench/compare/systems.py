@@ -347,6 +347,8 @@ class Etcd(System):
                 "--initial-advertise-peer-urls", peer, "--initial-cluster",
                 ",".join(f"{one}={url}" for one, url in peers.items()), *self.member_options,
             ]  # fmt: skip
+            if self.scheme == "https":  # or gRPC would go through Go's slower HTTP/2 server
+                command += ["--listen-client-http-urls", f"https://127.0.0.1:{free_port()}"]
             self.spawn(name, command)
 
     def probe(self) -> str:

@@ -92,7 +92,13 @@ COMPARISONS = (
         {"64/10": Aim(1, 0.5)}, high_is_good=False,
     ),
     Comparison("CPU per commit, RaftKV ÷ etcd", "txn", "cpu_s_per_1000", "raftkv", "etcd", {}, high_is_good=False),
-    Comparison("YCSB E requests/s, RaftKV ÷ etcd", "scan", "rate", "raftkv", "etcd", {}),
+    Comparison(
+        "commits/s in one group, RaftKV ÷ etcd", "local-txn", "rate", "raftkv", "etcd",
+        {"1/0": Aim(1.4, 2), "64/0": Aim(2.1, 3)},
+    ),
+    Comparison(
+        "YCSB E requests/s, RaftKV ÷ etcd", "scan", "rate", "raftkv", "etcd", {1: Aim(1, 1.5), 64: Aim(1, 1.5)},
+    ),
     Comparison("p99 of YCSB E, RaftKV ÷ etcd", "scan", "p99_ms", "raftkv", "etcd", {}, high_is_good=False),
     Comparison(
         "CPU per YCSB E request, RaftKV ÷ etcd", "scan", "cpu_s_per_1000", "raftkv", "etcd", {}, high_is_good=False,
@@ -179,7 +185,7 @@ def of_cell(samples: Sequence[Sample], system: str, operation: str, clients: Cli
 
 def figures_table(samples: Sequence[Sample], titles: Mapping[str, str]) -> Iterator[str]:
     """Each system in each cell: medians of the rounds."""
-    transactions = any(sample.operation == "txn" for sample in samples)
+    transactions = any(sample.operation.endswith("txn") for sample in samples)
     header = "| | | per second (least..greatest) | mean ms | p50 ms | p99 ms | CPU s per 1,000 | the load's |"
     yield header + (" failed attempts per commit |" if transactions else "")
     yield "|---|---|---|---|---|---|---|---|" + ("---|" if transactions else "")
@@ -194,7 +200,7 @@ def figures_table(samples: Sequence[Sample], titles: Mapping[str, str]) -> Itera
                 for name in ("mean_ms", "p50_ms", "p99_ms", "cpu_s_per_1000", "load_cpu_s_per_1000")
             )
             failed = statistics.median(sample.failed_attempts / sample.requests for sample in some)
-            last = f" {failed:.2f} |" if operation == "txn" else " – |" if transactions else ""
+            last = f" {failed:.2f} |" if operation.endswith("txn") else " – |" if transactions else ""
             yield (
                 f"| {operation}, {clients} | {title} | {rate.median:,.0f} ({rate.low:,.0f}..{rate.high:,.0f}) "
                 f"| {mean_ms:.2f} | {p50_ms:.2f} | {p99_ms:.2f} | {cpu_s:.3f} | {load_s:.3f} |{last}"

@@ -16,6 +16,11 @@ SCRIPTS = {
     "age leaders": (["--scale", "0.001", "--only", "configurations,elections"], r"^status, bytes +([\d,.]+)", 2),
     "age nodes": (["--scale", "0.001", "--only", "repairs"], r"^node memory, MB +([\d.]+) +([\d.]+)", 1),
     "backups": (["sums", "--backups", "2"], r"^\d groups, \d+ shards: sum (1000000), (\d+) accounts changed", 2),
+    "bulk": (
+        ["--keys", "2000", "--rounds", "1", "--seconds", "0.3"],
+        r"^(?:\w+ ÷ \w+: ([\d.]+) \[|beside [\w ]+: p99 ([\d.]+) ms)",
+        7,
+    ),
     "durable": (
         ["--seconds", "0.5", "--connections", "2"],
         r"^(?:put|get) +2 connections +([\d,]+)/s +mean +([\d.]+) ms +p99 +([\d.]+) ms",

@@ -10,7 +10,7 @@ import pytest
 
 from bench.compare.__main__ import cells_of, parsed, samples_of, systems_of, txn_cells
 from bench.compare.measurements import Cell, CompareError, Figures, Sample
-from bench.compare.sdk_loads import figures_of_tally, parse_etcd_load
+from bench.compare.sdk_loads import etcd_flags, figures_of_tally, parse_etcd_load, plan_of, setup_of
 from bench.compare.table import COMPARISONS, figures_table, ratios_table
 from raftkv.bench.plan import Tally
 
@@ -23,6 +23,14 @@ def test_the_cells_can_be_chosen() -> None:
     arguments = parsed(["--workloads", "txn,scan", "--txn-cells", "1/0,16/100", "--scan-clients", "4"])
     assert cells_of(arguments) == [Cell("txn", 1, 0), Cell("txn", 16, 100), Cell("scan", 4)]
     assert [system.__name__ for system in systems_of(arguments)] == ["RaftKVSdk", "EtcdSdk"]
+
+
+def test_transactions_in_one_group_have_the_cells_without_conflicts() -> None:
+    cells = cells_of(parsed(["--workloads", "local-txn"]))
+    assert cells == [Cell("local-txn", 1, 0), Cell("local-txn", 64, 0)]
+    plan = plan_of(("a:1",), cells[0], setup_of(cells[0], 0), 1, None)
+    assert (plan.scenario, plan.groups) == ("txn", 1)
+    assert "-operation=txn" in etcd_flags("a:1", cells[0], setup_of(cells[0], 0), 1, None)
 
 
 def test_every_default_transaction_cell_has_a_bar() -> None:
@@ -91,7 +99,7 @@ def test_cells_with_equal_clients_have_their_own_ratios_and_bars() -> None:
         "| commits/s, RaftKV ÷ etcd | 64/0 | 1.20 | 1.20..1.20 of 1 | ≥ 2 **missed**, goal 3 missed |",
         "| commits/s, RaftKV ÷ etcd | 64/10 | 1.20 | 1.20..1.20 of 1 | ≥ 1.1 met, goal 1.5 missed |",
         "| p99 of a transaction, RaftKV ÷ etcd | 64/10 | 0.50 | 0.50..0.50 of 1 | ≤ 1 met, goal 0.5 met |",
-        "| YCSB E requests/s, RaftKV ÷ etcd | 64 | 0.25 | 0.25..0.25 of 1 | – |",
+        "| YCSB E requests/s, RaftKV ÷ etcd | 64 | 0.25 | 0.25..0.25 of 1 | ≥ 1 **missed**, goal 1.5 missed |",
     } <= set(ratios_table(SAMPLES))
 
 
