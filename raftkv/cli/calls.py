@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import os
 import sys
-from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from raftkv.cli.command_table import Call, InTransaction
 from raftkv.cli.commands.data.key_hints import hint_at_absent_key
@@ -80,6 +80,8 @@ def _value(word: bytes) -> bytes:
         return word[1:]
     if not word.startswith(b"@"):
         return word
+    from pathlib import Path
+
     name = word[1:]
     try:
         path = os.fsdecode(name)  # no Unix shell expands a ~ after the @

@@ -9,9 +9,10 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from enum import Enum
 from typing import TYPE_CHECKING, Any
+
+from msgspec import Struct, field
 
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.forms import OK, Forms
@@ -25,8 +26,7 @@ if TYPE_CHECKING:
 PROGRAM_USAGE = "[-- COMMAND …]"
 
 
-@dataclass(frozen=True, slots=True)
-class Argument:
+class Argument(Struct, frozen=True):
     """One argument of a command: one word, or several if `many`.
 
     `is_value`: the word is a value, which may also come from a file (`@FILE`) or from standard input (`-`).
@@ -51,8 +51,7 @@ class Argument:
         return shown if self.required else f"[{shown}]"
 
 
-@dataclass(frozen=True, slots=True)
-class Option:
+class Option(Struct, frozen=True):
     """An option of a program or of one command.
 
     `parse` turns the text behind it into a value, or raises ValueError. An option without `parse` is a flag.
@@ -92,8 +91,7 @@ class Option:
         return f"{names} {self.metavar}" if self.parse else names
 
 
-@dataclass(frozen=True, slots=True)
-class Call:
+class Call(Struct, frozen=True):
     """A command as the user called it: with its arguments (`words`), and the values of its options by key."""
 
     command: Command
@@ -200,8 +198,7 @@ _ETCDCTL_OPTIONS = {
 """Advice on the options that etcdctl takes with any command, or with several."""
 
 
-@dataclass(frozen=True, slots=True)
-class Command:
+class Command(Struct, frozen=True):
     """One command: its names and help, its arguments and options, and the function that executes it (`run`)."""
 
     name: str
@@ -268,8 +265,7 @@ class Command:
             yield "PREFIX is one literal string: omit *, and quote spaces"
 
 
-@dataclass(frozen=True, slots=True)
-class CommandTable:
+class CommandTable(Struct, frozen=True):
     """All commands of one program, and the options of the program itself."""
 
     program: str  # raftkv-kv or raftkv-ctl
@@ -314,8 +310,7 @@ class CommandTable:
         return elsewhere if elsewhere in self.by_name else _nearest(text, self.by_name)
 
 
-@dataclass(frozen=True, slots=True)
-class Parsed:
+class Parsed(Struct, frozen=True):
     """A command line as `parse` understands it: the command, its arguments (`words`) and the options.
 
     `command` is None if there were no words, or only options.

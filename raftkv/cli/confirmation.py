@@ -7,8 +7,10 @@ the group's shards migrate to other groups and no data is lost.
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from raftkv.cli.command_table import Call, Handler, Option
 from raftkv.cli.exit_codes import UsageError
@@ -48,8 +50,7 @@ def preview_of(call: Call) -> Call | None:
     return replace(call, command=replace(call.command, run=_Preview(given[0]), writes=False)) if given else None
 
 
-@dataclass(slots=True)
-class _Preview:
+class _Preview(Struct):
     """Runs a preview handler, and keeps its result for `after_preview` instead of printing it."""
 
     handler: Handler

@@ -7,8 +7,9 @@ import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
+
+from msgspec.structs import replace
 
 from raftkv.cli.config_file import by_parameter, in_context
 from raftkv.cli.exit_codes import UsageError

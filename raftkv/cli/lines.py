@@ -7,6 +7,7 @@ The descriptor stays in blocking mode, because the parent process shares it.
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 
 CHUNK_BYTES = 64 * 1024
@@ -57,23 +58,28 @@ class LineBuffer:
         if self._skipping:
             end = self._buffer.find(b"\n") + 1
             self._skipping = end == 0
-            self._pass(end or len(self._buffer))
+            self.pass_over(end or len(self._buffer))
         end = self._buffer.find(b"\n", self._searched) + 1
         if end == 0:
             self._searched = len(self._buffer)
             if self._searched > LINE_BYTES_MAX:
                 start = bytes(self._buffer[:START_BYTES])
-                self._pass(len(self._buffer))
+                self.pass_over(len(self._buffer))
                 self._skipping = True
                 raise LineTooLong(start)
             if not self._ended or not self._buffer:
                 return None
             end = len(self._buffer)  # the last line may lack its end
         line = bytes(self._buffer[:end])
-        self._pass(end)
+        self.pass_over(end)
         return line
 
-    def _pass(self, size_bytes: int) -> None:
+    def complete(self) -> list[bytes]:
+        """Return the complete lines without passing them, unless they exceed the limit of one line together."""
+        end = 0 if self._skipping else self._buffer.rfind(b"\n", self._searched) + 1
+        return io.BytesIO(self._buffer[:end]).readlines() if end <= LINE_BYTES_MAX else []
+
+    def pass_over(self, size_bytes: int) -> None:
         del self._buffer[:size_bytes]
         self._searched = 0
         self.passed_bytes += size_bytes

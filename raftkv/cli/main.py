@@ -73,7 +73,7 @@ def _run(program: str, arguments: Sequence[str]) -> None:
     sys.exit(status)
 
 
-_YOUNG_OBJECTS_MAX = 5_000
+_YOUNG_OBJECTS_MAX = 50_000
 """With Python's default of 700, collections that find no garbage take a tenth of the time for imports."""
 _DAEMONS = (["node"], ["controller"], ["shardkv"], ["coordinator"])
 _NEED_SERVER_PACKAGES = (

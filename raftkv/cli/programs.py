@@ -9,7 +9,8 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import dropwhile, pairwise
 from typing import Any
@@ -27,12 +28,13 @@ from raftkv.cli.command_table import (
     parse,
     parse_count,
 )
+from raftkv.cli.commands.index import load_commands
 from raftkv.cli.confirmation import after_preview, ask, ask_once, can_ask, preview_of
 from raftkv.cli.credentials import CONTEXT_HELP, CREDENTIAL_OPTIONS, client_arguments, reads_stdin, select_access
 from raftkv.cli.exit_codes import TRACEBACK_VARIABLE, ExitCode, UsageError, describe_bug
 from raftkv.cli.oneshot import LeaveShell, run_one
 from raftkv.cli.output.forms import TEXT, one_line_of
-from raftkv.cli.output.printers import OutputClosed, Printer, note, settle_stdout
+from raftkv.cli.output.printers import OutputClosed, Printer, note, settle_stdout, write_all
 from raftkv.cli.output.results import Done, Result, Text
 from raftkv.cli.session import TIMEOUT_S_DEFAULT, SdkConnector, Session, Settings
 from raftkv.cli.tls_files import TLS_OPTIONS
@@ -128,13 +130,9 @@ _EXAMPLES = {
 }
 
 
-def command_table(program: str) -> CommandTable:
-    """Return the command table of `raftkv-kv` or `raftkv-ctl`."""
-    own: tuple[Command, ...]
-    if program == "raftkv-kv":
-        from raftkv.cli.commands.data.kv import COMMANDS as own
-    else:
-        from raftkv.cli.commands.admin.ctl import COMMANDS as own
+def command_table(program: str, mentioned: Collection[str] | None = None) -> CommandTable:
+    """Return the command table of `raftkv-kv` or `raftkv-ctl`. It may lack the commands that aren't `mentioned`."""
+    own = load_commands(program, mentioned)
 
     async def show_help(session: Session, call: Call) -> Result:
         from raftkv.cli.help import help_text
@@ -150,7 +148,7 @@ def command_table(program: str) -> CommandTable:
             "list commands, or show help on COMMAND",
             show_help,
             (Argument("COMMAND", required=False, completes="commands"),),
-            examples=("Help", f"Help {own[0].name}"),
+            examples=("Help", "Help Put" if program == "raftkv-kv" else "Help Init"),
             forms=TEXT,
             in_transaction=InTransaction.BESIDE,
         ),
@@ -185,6 +183,23 @@ def command_table(program: str) -> CommandTable:
         program, _ABOUT[program], (*own, *common), OPTIONS, _EXAMPLES[program], partial(_commands_of_the_other, program)
     )
     return table
+
+
+def table_for(program: str, words: Sequence[Word]) -> CommandTable:
+    """Return a table in which these arguments mean the same as in the whole one, with few commands if possible.
+
+    Hints for a mistake, and the check for an option that has taken another as its value, need all commands.
+    """
+    texts = [word.data.decode("utf-8", "replace") for word in words]
+    table = command_table(program, {text.lower() for text in texts})
+    with suppress(UsageError):
+        parsed = parse(table, words, environment={})
+        command = parsed.command
+        if command is not None and command.name != "Help" and not parsed.options.get("help"):
+            known = {name for option in (*table.options, *command.options) for name in option.names}
+            if all(text.partition("=")[0] in known for text in texts if text[:2] == "--" and text[2:]):
+                return table
+    return command_table(program)
 
 
 async def _ping(session: Session, call: Call) -> Result:
@@ -233,7 +248,8 @@ def main(program: str, arguments: Sequence[str], sent_with: Mapping[str, Any] | 
 
 def _resume(program: str, arguments: Sequence[str], sent_with: Mapping[str, Any]) -> int:
     """Finish a command whose first attempt was sent. Read no file again: an error there would hide the outcome."""
-    call = parse(command_table(program), [Word(os.fsencode(each)) for each in arguments], environment={}).call()
+    words = [Word(os.fsencode(argument)) for argument in arguments]
+    call = parse(table_for(program, words), words, environment={}).call()
     settings = Settings(
         program, sent_with["controllers"], sent_with["timeout"], sent_with["output"], selection=_selection(call.options)
     )
@@ -263,15 +279,15 @@ def _check_help(command: Command, arguments: Sequence[str]) -> None:
 
 
 def _run(program: str, arguments: Sequence[str], environment: Mapping[str, str]) -> int:
-    table = command_table(program)
     words = [Word(os.fsencode(argument)) for argument in arguments]
+    table = table_for(program, words)
     parsed = parse(table, words, environment={})
     if parsed.options.get("help"):
         if parsed.command is not None and parsed.words:
             _check_help(parsed.command, arguments)
         from raftkv.cli.help import help_text
 
-        sys.stdout.buffer.write(help_text(table, parsed.command).encode() + b"\n")
+        write_all(sys.stdout.buffer, help_text(table, parsed.command).encode() + b"\n")
         sys.stdout.buffer.flush()
         return ExitCode.DONE
     if parsed.options.get("version"):

@@ -10,8 +10,9 @@ import asyncio
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
+
+from msgspec import Struct
 
 from raftkv.cli.exit_codes import UsageError, one_line
 from raftkv.client.access import is_rereadable
@@ -89,8 +90,7 @@ class SdkConnector:
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class Settings:
+class Settings(Struct, frozen=True):
     """The settings of a program, from its command line, the environment and the configuration file."""
 
     program: str

@@ -141,12 +141,18 @@ def chunks(pairs: ByKey[bytes | str] | Pairs) -> Iterator[list[tuple[bytes, byte
 
 
 class _Batch(Generic[R]):
-    """Some records of one shard. `task` stores them once they are sent."""
+    """Some records of one shard. `task` stores them once they are sent.
 
-    __slots__ = ("records", "shard", "size_bytes", "task")
+    `position` and `offset_bytes` count the records of all shards before the first one, and `previous` is the last.
+    """
 
-    def __init__(self, shard: int) -> None:
+    __slots__ = ("offset_bytes", "position", "previous", "records", "shard", "size_bytes", "task")
+
+    def __init__(self, shard: int, position: int, offset_bytes: int, previous: R | None) -> None:
         self.shard = shard
+        self.position = position
+        self.offset_bytes = offset_bytes
+        self.previous = previous
         self.records: list[R] = []
         self.size_bytes = 0
         self.task: asyncio.Task[None] | None = None
@@ -161,37 +167,43 @@ class BatchWriter(Generic[R]):
         self._shards = shards
         self._filling: dict[int, _Batch[R]] = {}
         self._last_of_shard: dict[int, asyncio.Task[None]] = {}
-        self._waiting: deque[tuple[R, int, _Batch[R]]] = deque()  # in the order of `add`
-        self._waiting_bytes = 0
+        self._waiting: deque[_Batch[R]] = deque()  # in the order of their first records
+        self._latest: R | None = None
+        self._added = self._added_bytes = 0
+        self._added_max, self._added_bytes_max = IN_FLIGHT, IN_FLIGHT_BYTES
 
     @property
     def first_waiting(self) -> asyncio.Task[None] | None:
         """The task that stores the first record that isn't stored yet; None if it hasn't begun."""
-        if not self._waiting:
-            return None
-        _, _, batch = self._waiting[0]
-        return batch.task
+        return self._waiting[0].task if self._waiting else None
 
     @property
     def first_record(self) -> R:
         """The first record that isn't stored yet. After an error, it is in the batch that failed."""
-        record, _, _ = self._waiting[0]
-        return record
+        return self._waiting[0].records[0]
 
     async def add(self, record: R, key: bytes, size_bytes: int) -> None:
         """Take a record to be stored. Wait while too many are in flight. Raise the error of an earlier one."""
-        while len(self._waiting) >= IN_FLIGHT or self._waiting_bytes > IN_FLIGHT_BYTES:
+        while not self.try_add(record, key, size_bytes):
             await self._finish_first()
+
+    def try_add(self, record: R, key: bytes, size_bytes: int) -> bool:
+        """Like `add`, but return False instead of waiting. That saves a coroutine for each record."""
+        if self._added >= self._added_max or self._added_bytes > self._added_bytes_max:
+            return False
         shard = shard_of(key, self._shards)
         batch = self._filling.get(shard)
         if batch is None:
-            batch = self._filling[shard] = _Batch(shard)
+            batch = self._filling[shard] = _Batch(shard, self._added, self._added_bytes, self._latest)
+            self._waiting.append(batch)
         batch.records.append(record)
         batch.size_bytes += size_bytes
-        self._waiting.append((record, size_bytes, batch))
-        self._waiting_bytes += size_bytes
+        self._latest = record
+        self._added += 1
+        self._added_bytes += size_bytes
         if len(batch.records) == BATCH_PAIRS or batch.size_bytes >= BATCH_BYTES:
             self._send(batch)
+        return True
 
     def send(self) -> None:
         """Begin to store all records that were taken."""
@@ -206,21 +218,20 @@ class BatchWriter(Generic[R]):
 
     def settle(self) -> None:
         """Advance `last`. Raise the error of the first record that can't be stored."""
-        while self._waiting:
-            record, size_bytes, batch = self._waiting[0]
-            if batch.task is None or not batch.task.done():
-                return
-            batch.task.result()
-            self._waiting.popleft()
-            self._waiting_bytes -= size_bytes
-            self.last = record
+        waiting = self._waiting
+        while waiting and (task := waiting[0].task) is not None and task.done():
+            task.result()
+            waiting.popleft()
+            first = waiting[0] if waiting else _Batch(0, self._added, self._added_bytes, self._latest)
+            self.last = first.previous
+            self._added_max, self._added_bytes_max = first.position + IN_FLIGHT, first.offset_bytes + IN_FLIGHT_BYTES
 
     async def cancel(self) -> None:
         """Cancel the batches in flight, and advance `last`."""
         with suppress(Exception, asyncio.CancelledError):
             self.settle()
         tasks = list(self._last_of_shard.values())
-        tasks += [batch.task for _, _, batch in self._waiting if batch.task is not None]
+        tasks += [batch.task for batch in self._waiting if batch.task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -232,7 +243,7 @@ class BatchWriter(Generic[R]):
         self._last_of_shard[batch.shard] = batch.task
 
     async def _finish_first(self) -> None:
-        _, _, batch = self._waiting[0]
+        batch = self._waiting[0]
         if batch.task is None:  # with many shards no batch ever fills: one at a time, each would cost a round trip
             self.send()
         assert batch.task is not None

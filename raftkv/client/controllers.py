@@ -34,9 +34,8 @@ from raftkv.client.rpc.routing import LATEST
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.users import Rollout, UserChange, Users, commit, commit_secret, list_users, submit
 from raftkv.client.values import as_key
-from raftkv.machines.commands.base import NO_SESSION
+from raftkv.machines.commands.base import CONTROLLERS_SHARD, NO_SESSION
 from raftkv.machines.commands.controller import (
-    CONTROLLERS_SHARD,
     Allow,
     BeginLastLeave,
     CancelLastLeave,

@@ -53,7 +53,6 @@ from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import Append, AppendIf, Cas, Clear, Delete, KeyWrite, Overwrite, Put, PutExpiring
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.revisions import ABSENT_MARK
-from raftkv.machines.rows import prefix_end
 from raftkv.machines.slots import key_bytes, shard_of
 from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.error_texts import CLEARS_RETAINED
@@ -672,6 +671,8 @@ class RaftKV:
     async def _clear_in_slices(self, shard: int, prefix: bytes, spared: bytes) -> None:
         ranges = [key_range(prefix, end=spared or None)]
         if spared.rstrip(b"\xff"):
+            from raftkv.machines.rows import prefix_end
+
             ranges.append(key_range(prefix, start=prefix_end(spared)))
         for keys in ranges:
             scanner = self._scanner(keys, keys_only=True)
@@ -851,7 +852,8 @@ class RaftKV:
             answers += await gather_ordered((read_one(key) for key in some[len(answers) :]), KEYS_AT_ONCE)
             found.update(zip(some, answers, strict=True))
 
-        requests = split_by_group(keys, lambda key: shard_map.owners[shard_of(key, shard_map.shards)], KEYS_OF_REQUEST)
+        owners, shards = shard_map.owners, shard_map.shards
+        requests = split_by_group(keys, lambda key: owners[shard_of(key, shards)], KEYS_OF_REQUEST)
         await gather_ordered((ask(some) for _, some in requests), FIRST_PAGES_AT_ONCE)
         return found
 
@@ -860,8 +862,7 @@ class RaftKV:
     ) -> None:
         async def store(batch: list[tuple[bytes, bytes]]) -> None:
             async def put_all(txn: Transaction) -> int:
-                for key, value in batch:
-                    txn._write(key, expiring(value, ttl_s, None))
+                txn._write_all({key: value if ttl_s is None else expiring(value, ttl_s, None) for key, value in batch})
                 return len(txn._writes)
 
             await bulk.step(lambda: self.run_transaction(put_all))
@@ -897,6 +898,6 @@ def _values(body: object) -> list[Value | None]:
 
 
 def _flags(body: list[Any]) -> list[bool]:
-    if not all(type(exists) is bool for exists in body):
+    if not {*map(type, body)} <= {bool}:
         raise bad_reply("exists")
     return body

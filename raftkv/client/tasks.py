@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Generator, Iterable
+from collections.abc import AsyncIterator, Coroutine, Generator, Iterable
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 T = TypeVar("T")
+
+SENDING_ITERATIONS = 3
+"""A request is written in the third iteration: its task starts one task per group, whose frame is then flushed."""
 
 
 async def gather_ordered(coroutines: Iterable[Coroutine[Any, Any, T]], at_once: int) -> list[T]:
@@ -64,3 +67,30 @@ async def gather_ordered(coroutines: Iterable[Coroutine[Any, Any, T]], at_once: 
         task = None  # type: ignore[assignment]
         raise
     return [results[position] for position in range(len(results))]
+
+
+class ReadAhead(Generic[T]):
+    """Iterates over `items`, and fetches the next one while the caller computes. It must be closed."""
+
+    def __init__(self, items: AsyncIterator[T]) -> None:
+        self._items = items
+        self._next: asyncio.Future[T | None] | None = None
+
+    async def next(self) -> T | None:
+        """Return the next item, or None at the end. The requests for the following one have been sent by then."""
+        item = await (self._next or anext(self._items, None))
+        if item is not None:
+            self._next = asyncio.ensure_future(anext(self._items, None))
+            for _ in range(SENDING_ITERATIONS):
+                await asyncio.sleep(0)
+        return item
+
+    async def settle(self) -> None:
+        """Wait until no request is in flight. One would time out if the caller then blocked the loop for long."""
+        if self._next is not None and not self._next.done():
+            await asyncio.wait([self._next])
+
+    async def aclose(self) -> None:
+        if self._next is not None:
+            self._next.cancel()
+            await asyncio.gather(self._next, return_exceptions=True)

@@ -720,11 +720,10 @@ class Transaction:
     def _write_all(self, items: dict[bytes, WireItem], advice: str = "", *, dry_run: bool = False) -> None:
         """Like `_write`, but write none of the items unless there is room for all."""
         self._check_open()
-        new = [key for key in items if key not in self._writes]
-        keys = sum(key not in self._versions for key in new)
-        size_bytes = sum(map(len, new)) + sum(
-            len(value_of(item) or b"") - len(value_of(self._writes.get(key)) or b"") for key, item in items.items()
-        )
+        new = items.keys() - self._writes.keys()
+        keys = len(new.difference(self._versions))
+        size_bytes = sum(map(len, new)) + _value_bytes(items.values())
+        size_bytes -= _value_bytes([self._writes[key] for key in items.keys() & self._writes.keys()])
         self._check_room(keys, size_bytes, advice)
         if not dry_run:
             self._writes.update(items)
@@ -931,3 +930,7 @@ def _array(body: Any) -> list[object]:
     if type(body) is not list:
         raise bad_reply("a get")
     return body
+
+
+def _value_bytes(items: Iterable[WireItem]) -> int:
+    return sum([len(item if type(item) is bytes else value_of(item) or b"") for item in items])

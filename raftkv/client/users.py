@@ -18,8 +18,8 @@ from raftkv.client.rpc.pool import Pool
 from raftkv.client.rpc.retry import brief
 from raftkv.client.rpc.routing import LATEST
 from raftkv.client.tasks import gather_ordered
-from raftkv.machines.commands.base import NO_SESSION
-from raftkv.machines.commands.controller import CONTROLLERS_SHARD, ControlCommand, SetSecret, UserCommand
+from raftkv.machines.commands.base import CONTROLLERS_SHARD, NO_SESSION
+from raftkv.machines.commands.controller import ControlCommand, SetSecret, UserCommand
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.credentials import Password, hash_secret, new_secret
 from raftkv.protocol.errors import BadRequest, NoAnswer, NotAuthenticated, RaftKVError, Unavailable, Unconfirmed

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.options import DaemonOptions
 from raftkv.machines.addresses import Addresses
-from raftkv.machines.commands.controller import CONTROLLERS_SHARD, ControlCommand
+from raftkv.machines.commands.base import CONTROLLERS_SHARD
+from raftkv.machines.commands.controller import ControlCommand
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.requests.commands import ControlRequest
 from raftkv.storage.store import Store

@@ -12,7 +12,7 @@ Messages:
     raft_codec        encoding of Raft messages
     replies/          the records in replies
     member_messages   the kinds of membership changes
-    node_records      the rows of the node table
+    node_records      the rows of the node table; group_ids names its groups
     typed             decodes those records and rows
     users             users and permissions
     credentials       secrets, the cluster key, and their part of the handshake

@@ -32,11 +32,10 @@ from raftkv.protocol.limits import (
     REPLICA_MAX,
     STORE_NUMBER_MAX,
 )
-from raftkv.protocol.raft_codec import decode_membership
-from raftkv.raft.membership import Membership
 
 if TYPE_CHECKING:
     from raftkv.protocol.credentials import Credentials
+    from raftkv.raft.membership import Membership
 
 KIND_HELLO = 1
 KIND_HELLO_REPLY = 2
@@ -222,7 +221,7 @@ def decode_hello(array: list[Any]) -> Hello:
     _require(_in_range(number, -1, STORE_NUMBER_MAX), "handshake: bad member id", number)
     _require(type(address) is str and len(address) <= ADDRESS_CHARACTERS_MAX, "handshake: bad address", address)
     _require(type(boot) is bytes and len(boot) <= ID_BYTES, "handshake: bad boot id", boot)
-    membership = decode_membership(encoded) if encoded != b"" else None
+    membership = _decode_membership(encoded) if encoded != b"" else None
     _require(_is_id(meant), "handshake: bad store id", meant)
     breaks_leases = len(array) > HELLO_ITEMS and array[HELLO_ITEMS] is True
     return Hello(
@@ -230,6 +229,12 @@ def decode_hello(array: list[Any]) -> Hello:
         [(member, store) for member, store in stores], peers, level, highest, release, number, address, boot,
         membership, meant, breaks_leases,
     )  # fmt: skip
+
+
+def _decode_membership(encoded: object) -> Membership:
+    from raftkv.protocol.raft_codec import decode_membership  # only replicas need Raft's modules
+
+    return decode_membership(encoded)
 
 
 def encode_refused(error: RaftKVError) -> bytes:

@@ -10,10 +10,10 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from raftkv.protocol.addresses import format_address, split_address
-
-CONTROLLER: Final = "controller"
-COORDINATOR: Final = "coordinator"
-SHARDKV: Final = "shardkv"
+from raftkv.protocol.group_ids import CONTROLLER as CONTROLLER
+from raftkv.protocol.group_ids import COORDINATOR as COORDINATOR
+from raftkv.protocol.group_ids import SHARDKV as SHARDKV
+from raftkv.protocol.group_ids import GroupId as GroupId
 
 NODES_MAX: Final = 128
 NODE_ID_BYTES: Final = 8
@@ -61,35 +61,6 @@ class Node(NamedTuple):
 
     def __str__(self) -> str:
         return self.address
-
-
-class GroupId(NamedTuple):
-    """A Raft group. The controllers have gid 0."""
-
-    role: str
-    gid: int
-
-    @property
-    def label(self) -> str:
-        """The GROUP of an operator's GROUP/ID."""
-        if self.role == SHARDKV:
-            return str(self.gid)
-        return f"{self.role}-{self.gid}" if self.is_numbered else self.role
-
-    @property
-    def is_numbered(self) -> bool:
-        """Whether its names include its gid. Those of the first coordinator group don't."""
-        return self.role == SHARDKV or (self.role == COORDINATOR and self.gid > 1)
-
-    @property
-    def title(self) -> str:
-        """Its name in a sentence: "group 2", "the controllers", "the coordinators" or "coordinator group 2"."""
-        return str(self) if self.is_numbered else f"the {self.role}s"
-
-    def __str__(self) -> str:
-        if self.role == SHARDKV:
-            return f"group {self.gid}"
-        return f"{self.role} group {self.gid}" if self.is_numbered else f"the {self.role} group"
 
 
 CONTROLLERS: Final = GroupId(CONTROLLER, 0)

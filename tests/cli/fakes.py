@@ -17,6 +17,7 @@ from raftkv.client.ranges.names import Name, delimiters_of
 from raftkv.client.transactions import TxnPhase
 from raftkv.machines.counters import incremented
 from raftkv.machines.shard_map import ShardMap
+from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, BadRequest, CasMismatch, RaftKVError, Unavailable, VersionMismatch
 from raftkv.protocol.member_messages import MemberOp
 
@@ -158,6 +159,13 @@ class FakeKv:
 
     async def existing(self, keys: Iterable[bytes]) -> set[bytes]:
         return set(keys) & self.data.keys()
+
+    def with_timeout(self, timeout_s: float) -> FakeKv:
+        return self
+
+    async def scan_shard(self, shard, prefix, *, after, limit, keys_only):
+        keys = sorted(key for key in self.data if key.startswith(prefix) and key > after and shard_of(key, 4) == shard)
+        return [(key, self.data[key]) for key in keys[:limit]], keys[limit - 1] if len(keys) > limit else None
 
     async def retention(self, prefix: bytes = b"") -> list[Any]:
         return []

@@ -157,6 +157,17 @@ def test_a_one_shot_command_imports_nothing_heavy() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("command", ["put a b --ttl 5", "ls", "scan", "count", "ttl a", "delete a b"])
+def test_everyday_command_imports_no_other_commands_modules(command: str) -> None:
+    arguments = ["--controllers", NOBODY, "--timeout", "0.2", *command.split()]
+    code = f"import sys; from raftkv.cli.programs import main; main('raftkv-kv', {arguments}); print(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=HANG_S, check=True)
+    others = ("raftkv.cli.files", "raftkv.cli.commands.data.copying", "raftkv.raft.messages", "raftkv.machines.rows")
+    assert [name for name in done.stdout.split() if name.startswith(others)] == []
+    assert "raftkv.client.kv" in done.stdout.split()
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("program", ["raftkv", "raftkv-kv", "raftkv-ctl"])
 def test_the_version(program: str) -> None:
     done = run(program, "--version")

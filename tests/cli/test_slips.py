@@ -3,9 +3,9 @@
 import asyncio
 import shlex
 import sys
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.cli import confirmation, interrupts, programs, quick
 from raftkv.cli.command_table import parse

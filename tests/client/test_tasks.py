@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.tasks import gather_ordered
+from raftkv.client.tasks import ReadAhead, gather_ordered
 from tests.virtual import run_virtual
 
 
@@ -106,3 +106,38 @@ def test_nothing_is_left(how: str) -> None:
 
     run_virtual(run())
     assert sorted(ended)[:3] == [0, 1, 2]
+
+
+def test_read_ahead_fetches_one_item_early_and_fails_in_order() -> None:
+    fetched = []
+
+    async def items():
+        for number in (1, 2):
+            fetched.append(number)
+            yield number
+        raise OSError
+
+    async def run() -> None:
+        ahead = ReadAhead(items())
+        assert (await ahead.next(), fetched) == (1, [1, 2])
+        assert await ahead.next() == 2
+        await ahead.settle()
+        with pytest.raises(OSError):
+            await ahead.next()
+        await ahead.aclose()
+
+    run_virtual(run())
+
+
+def test_closing_read_ahead_cancels_its_request() -> None:
+    async def items():
+        yield 1
+        await asyncio.Event().wait()
+
+    async def run() -> None:
+        ahead = ReadAhead(items())
+        await ahead.next()
+        await ahead.aclose()
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+
+    run_virtual(run())

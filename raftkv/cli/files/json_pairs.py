@@ -19,6 +19,8 @@ from collections.abc import Callable, Generator, Iterator
 from enum import Enum
 from typing import Any
 
+from msgspec.json import encode as encode_json
+
 from raftkv.cli.files.json_collections import Continuity, is_collection, part_in
 from raftkv.cli.files.records import EXPIRES, NO_VALUE, Part, Record, Unreadable
 from raftkv.cli.files.stores import STORES
@@ -39,6 +41,11 @@ class Shape(Enum):
 
 def encode_jsonl(key: bytes, value: bytes, expires_ms: int | None = None) -> bytes:
     """Return a pair as a line of JSON."""
+    if expires_ms is None:
+        try:  # a tenth of the time of `dumps`
+            return b'{"key": %b, "value": %b}' % (encode_json(key.decode()), encode_json(value.decode()))
+        except UnicodeDecodeError:
+            pass
     pair: dict[str, Any] = {"key": json_bytes(key), "value": json_bytes(value)}
     if expires_ms is not None:
         pair[EXPIRES] = expires_ms

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from raftkv.cli.files.records import AN_ELEMENT, NO_VALUE, Record, Unsupported
+from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 RANGES_PER_NOTE = 20
 REMEMBERED_KEYS = 100_000
@@ -58,6 +59,21 @@ class Remarks:
         self._older_hashes: set[int] = set()
         self.tell = tell
         self._ranges: dict[str, list[list[int]]] = {}  # first and last line, by remark
+
+    def is_plain(self, record: Record) -> bool:
+        """Admit a string that needs no remark and is within the limits, as nearly all are. Leave others to `admit`."""
+        key, value, _, _, _, _, expires_ms, remark, part, refusal, _ = record
+        if value is None or remark or refusal or part is not None or expires_ms is not None:
+            return False
+        if len(key) > KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX or not b"!" <= key < b"\x7f":
+            return False
+        if self._checks_keys:
+            hashed, recent = hash(key), self._recent_hashes
+            if hashed in recent or hashed in self._older_hashes or len(recent) >= REMEMBERED_KEYS:
+                return False
+            recent.add(hashed)
+        self._reported_key = None
+        return True
 
     def admit(self, record: Record) -> bool:
         """Note a record's remark, and return whether the record is to be stored or refused."""

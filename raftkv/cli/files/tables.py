@@ -11,6 +11,8 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import accumulate
 from typing import NamedTuple
 
 from raftkv.cli.files.records import Record, Unreadable, excerpt
@@ -31,6 +33,7 @@ USUAL_NAMES = frozenset({
 """Names of columns. Two of these in the first row are hardly a pair."""
 TITLES_MAX = 10
 """A header may stand below so many rows, such as a title."""
+_DEFAULTS = tuple(Record._field_defaults.values())
 
 
 class Row(NamedTuple):
@@ -45,7 +48,7 @@ class Row(NamedTuple):
     @property
     def is_blank(self) -> bool:
         """Whether the row has nothing but separators and spaces."""
-        return not any(field.strip() for field in self.fields)
+        return not "".join(self.fields).strip()
 
 
 class Rows:
@@ -70,7 +73,29 @@ class Rows:
         return self._rows()
 
     def _rows(self) -> Iterator[Row]:
-        while (line := self._next_line()) is not None:
+        yield from self._by_line(until_closed=True)
+        if not self._open:
+            yield from self._at_once()
+        yield from self._by_line(until_closed=False)
+        if self._open and self._is_last:
+            raise Unreadable("a quote that opens here is never closed", self.line - len(self._open) + 1)
+
+    def _at_once(self) -> Iterator[Row]:
+        """Parse the complete lines with one reader. Leave a row that is open or malformed to `_by_line`."""
+        lines, before, start = self._lines.complete(), self.line, self._lines.passed_bytes
+        ends = list(accumulate(map(len, lines), initial=start))
+        texts = [line.decode("utf-8", "surrogateescape") for line in lines]
+        reader = csv.reader(texts, delimiter=self._separator, skipinitialspace=self._skips_spaces, strict=True)
+        end = start
+        with suppress(csv.Error):
+            for fields in reader:
+                first, begin, end = self.line + 1, end, ends[reader.line_num]
+                self.line = last = before + reader.line_num
+                yield tuple.__new__(Row, (fields, first, last, end - begin, end))
+        self._lines.pass_over(end - start)
+
+    def _by_line(self, *, until_closed: bool) -> Iterator[Row]:
+        while (self._open or not until_closed) and (line := self._next_line()) is not None:
             text = line.decode("utf-8", "surrogateescape")
             self._open.append(text)
             self._open_bytes += len(line)
@@ -87,8 +112,6 @@ class Rows:
             size_bytes, self._open_bytes = self._open_bytes, 0
             self._open.clear()
             yield Row(fields, first, self.line, size_bytes, self._lines.passed_bytes)
-        if self._open and self._is_last:
-            raise Unreadable("a quote that opens here is never closed", self.line - len(self._open) + 1)
 
     def _next_line(self) -> bytes | None:
         try:
@@ -150,7 +173,16 @@ class TableRecords:
 
     def _records(self, rows: Iterator[Row]) -> Iterator[Record]:
         layout = self._layout
+        key_at, value_at = layout.key, layout.value
+        width = -1 if layout.whole_record or max(key_at, value_at) >= layout.width else layout.width
+        first_line = max(self._from_line, layout.header_line + 1)
         for row in rows:
+            fields, line, last_line, size_bytes, end = row
+            if len(fields) == width and line == last_line >= first_line and fields[key_at].strip():  # nearly all rows
+                key = fields[key_at].encode("utf-8", "surrogateescape")
+                value = fields[value_at].encode("utf-8", "surrogateescape")
+                yield tuple.__new__(Record, (key, value, line, last_line, size_bytes, end, *_DEFAULTS))
+                continue
             if row.line < self._from_line or (row.is_blank and len(row.fields) < 2):
                 continue
             if row.is_blank or row.line <= layout.header_line:
@@ -165,7 +197,7 @@ class TableRecords:
                     row.line,
                 )
             key, value = (_bytes(row.fields[at].replace("\n", layout.line_end)) for at in (layout.key, layout.value))
-            size_bytes, remark = row.size_bytes, ""
+            remark = ""
             if layout.whole_record:
                 value = _json_object(row, layout)
                 size_bytes = len(key) + len(value)
@@ -362,6 +394,8 @@ def separator_of(text: bytes, *, is_whole: bool) -> str | None:
     """
     scores: dict[str, float] = {}
     for separator in SEPARATORS.values():
+        if separator.encode() not in text:
+            continue
         rows, _ = first_rows(text, separator, is_whole=is_whole)
         counts = Counter(len(row.fields) for row in rows if not row.is_blank)
         usual, number = counts.most_common(1)[0] if counts else (1, 0)

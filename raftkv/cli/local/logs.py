@@ -15,7 +15,7 @@ from raftkv.cli.local.cluster import require_state
 from raftkv.cli.local.faults import Faults
 from raftkv.cli.local.ready import STATUS_TIMEOUT_S, log_path
 from raftkv.cli.output.forms import printable
-from raftkv.cli.output.printers import has_lost_reader
+from raftkv.cli.output.printers import has_lost_reader, write_all
 
 POLL_S = 0.2
 _TIME = re.compile(rb'(?:\{"time": ")?(\d{4}-\d\d-\d\dT[\d:.]+)')
@@ -49,7 +49,8 @@ def print_logs(data_dir: Path, names: Sequence[str], tail: int | None, follow: b
         paths = {str(place_of(each)): log_path(data_dir, each) for each in named or require_state(data_dir).processes}
         logs, width = [_new_lines(path, name, latest, follow) for name, path in paths.items()], max(map(len, paths))
         for line in heapq.merge(*(log if tail is None else deque(log, min(tail, sys.maxsize)) for log in logs)):
-            out.write(b"%-*b | %b\n" % (width, line.replica.encode(), printable(line.text.rstrip(b"\n")).encode()))
+            text = printable(line.text.rstrip(b"\n")).encode()
+            write_all(out, b"%-*b | %b\n" % (width, line.replica.encode(), text))
         out.flush()
         if not follow:
             return

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any, Final, Self
 from unicodedata import category, east_asian_width
+
+from msgspec import Struct
 
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.results import (
@@ -41,8 +42,7 @@ OutputLines = Iterable[str | bytes]
 """Lines of output without their line ends. Bytes are written unchanged, whatever they hold."""
 
 
-@dataclass(frozen=True, slots=True)
-class Forms:
+class Forms(Struct, frozen=True):
     """How the result of a command is shown in each output format.
 
     A result that arrives in parts, such as the pairs of Scan, is shown part by part: the functions then take one part.

@@ -6,11 +6,12 @@ drive a script line by line. The output formats are in `forms.py`.
 
 from __future__ import annotations
 
+import errno
 import os
 import select
-import shutil
 import sys
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from functools import partial
 from typing import IO, Any, BinaryIO
 
@@ -53,7 +54,11 @@ class Printer:
         own format. Unless `may_block`, the event loop keeps running while a streamed result waits for its reader.
         """
         form = output or self.output
-        columns = shutil.get_terminal_size().columns if form == "table" and self._stream.isatty() else None
+        columns = None
+        if form == "table" and self._stream.isatty():
+            import shutil
+
+            columns = shutil.get_terminal_size().columns
         pending = bytearray()
         held: list[str | bytes] = []
         code, code_if_any = result.exit_code, ExitCode.DONE
@@ -73,14 +78,15 @@ class Printer:
 
         try:
             if isinstance(result, Values | Pairs | Lines):
-                async for part in _parts_of(result):
-                    if may_block:
-                        self._write(lines_of(part), forms.terminator)
-                    else:
-                        await self._write_when_ready(lines_of(part), forms.terminator, pending)
-                    code = code or code_if_any
-                    if isinstance(part, Outcome):
-                        code = max(code, part.exit_code)
+                async with _parts_of(result) as parts:
+                    async for part in parts:
+                        if may_block:
+                            self._write(lines_of(part), forms.terminator)
+                        else:
+                            await self._write_when_ready(lines_of(part), forms.terminator, pending)
+                        code = code or code_if_any
+                        if isinstance(part, Outcome):
+                            code = max(code, part.exit_code)
             elif isinstance(result, Feed):
                 await result.run(partial(self._emit, forms, form))
             elif isinstance(result, Missing) and self.nil and form != "json":
@@ -113,7 +119,7 @@ class Printer:
         if not data:
             return
         try:
-            self._stream.write(data)
+            write_all(self._stream, data)
         except OSError as error:
             raise _write_error(error) from None
 
@@ -140,8 +146,20 @@ class Printer:
         return Printer(output, stream, nil=self.nil)
 
 
-def _parts_of(result: Values | Pairs | Lines) -> AsyncIterator[Any]:
-    return result.values if isinstance(result, Values) else result.pairs if isinstance(result, Pairs) else result.lines
+def _parts_of(result: Values | Pairs | Lines) -> AbstractAsyncContextManager[AsyncIterator[Any]]:
+    """An abandoned generator would be closed at the loop's end, concurrently with those that it is closing itself."""
+    parts = result.values if isinstance(result, Values) else result.pairs if isinstance(result, Pairs) else result.lines
+    return aclosing(parts) if isinstance(parts, AsyncGenerator) else nullcontext(parts)
+
+
+def write_all(stream: BinaryIO, data: bytes) -> None:
+    """With PYTHONUNBUFFERED, standard output is a raw file, whose `write` returns early after a signal."""
+    written: int | None = stream.write(data)
+    while written is not None and written < len(data):
+        data = data[written:]
+        written = stream.write(data)
+    if written is None:
+        raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
 
 
 def _folded(lines: Iterable[bytes], columns: int) -> Iterator[bytes]:

@@ -1,16 +1,18 @@
 """The result types of commands: plain values that a printer formats.
 
-Results hold data, never formatted output. Failures are raised as exceptions.
+Results hold data, never formatted output. Failures are raised as exceptions. These classes, like the others that every
+command imports, are Structs: a dataclass takes ten times as long to define.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from msgspec import Struct, field
+
 from raftkv.cli.exit_codes import ExitCode, one_line
-from raftkv.protocol.node_records import GroupId
+from raftkv.protocol.group_ids import GroupId
 
 if TYPE_CHECKING:
     from raftkv.backup.comparing import Finding
@@ -19,10 +21,8 @@ if TYPE_CHECKING:
     from raftkv.protocol.replies.status import ClientStatus
 
 
-class Outcome:
+class Outcome(Struct, frozen=True):
     """The base class of results, which provides the exit code."""
-
-    __slots__ = ()
 
     @property
     def exit_code(self) -> ExitCode:
@@ -30,43 +30,36 @@ class Outcome:
         return ExitCode.DONE
 
 
-@dataclass(frozen=True, slots=True)
-class Done(Outcome):
+class Done(Outcome, frozen=True):
     """The command has succeeded. `fields` are the values that it reports, such as the new version of a key."""
 
     fields: Mapping[str, Any] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DoneSoFar(Done):
+class DoneSoFar(Done, frozen=True, kw_only=True):
     """A result that must be printed at once, because it would be lost otherwise. `rest` then finishes the command."""
 
     rest: Callable[[], Awaitable[None]]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Reassignment(Done):
+class Reassignment(Done, frozen=True, kw_only=True):
     """What Join, Leave and Move return for a terminal. `moves` is as in `Moves`."""
 
     moves: Sequence[tuple[int, int, int]]
     is_migrated: bool
 
 
-class Nothing(Outcome):
+class Nothing(Outcome, frozen=True):
     """The command has finished, and prints nothing in any format."""
 
-    __slots__ = ()
 
-
-@dataclass(frozen=True, slots=True)
-class Previewed(Outcome):
+class Previewed(Outcome, frozen=True):
     """What a preview returns to pass `options` to the call that follows it."""
 
     options: Mapping[str, Any]
 
 
-@dataclass(frozen=True, slots=True)
-class Found(Outcome):
+class Found(Outcome, frozen=True):
     """What Get returns for a key that exists: its value and version."""
 
     key: bytes
@@ -74,8 +67,7 @@ class Found(Outcome):
     version: int
 
 
-@dataclass(frozen=True, slots=True)
-class Missing(Outcome):
+class Missing(Outcome, frozen=True):
     """What Get returns for a key that doesn't exist."""
 
     key: bytes
@@ -85,8 +77,7 @@ class Missing(Outcome):
         return ExitCode.NOT_FOUND
 
 
-@dataclass(frozen=True, slots=True)
-class Values(Outcome):
+class Values(Outcome, frozen=True):
     """What Get returns for several keys, in their order, as the answers arrive.
 
     The printer returns the exit code of a missing key if there is one.
@@ -95,8 +86,7 @@ class Values(Outcome):
     values: AsyncIterator[Found | Missing]
 
 
-@dataclass(frozen=True, slots=True)
-class Existence(Outcome):
+class Existence(Outcome, frozen=True):
     """What Exists returns: how many of the keys that were `asked` for were `found`."""
 
     found: int
@@ -107,23 +97,20 @@ class Existence(Outcome):
         return ExitCode.DONE if self.found == self.asked else ExitCode.NOT_FOUND
 
 
-@dataclass(frozen=True, slots=True)
-class Lifetime(Outcome):
+class Lifetime(Outcome, frozen=True):
     """What Ttl returns for a key that exists: its remaining TTL. `ttl_s` is None if it never expires."""
 
     key: bytes
     ttl_s: float | None
 
 
-@dataclass(frozen=True, slots=True)
-class Pairs(Outcome):
+class Pairs(Outcome, frozen=True):
     """What Scan returns: keys and their values, in key order, as they arrive from the servers."""
 
     pairs: AsyncIterator[tuple[bytes, bytes]]
 
 
-@dataclass(frozen=True, slots=True)
-class Lines(Outcome):
+class Lines(Outcome, frozen=True):
     """A result that arrives in parts, such as the lines of Export. A part that is an `Outcome` sets the exit code.
 
     `code_if_any` is the exit code if there is at least one part. A result that `reads_snapshot` needs the event loop to
@@ -135,8 +122,7 @@ class Lines(Outcome):
     reads_snapshot: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Summary:
+class Summary(Struct, frozen=True):
     """What Show prints first. `length` is the number of elements, or of a string's bytes."""
 
     key: bytes
@@ -154,15 +140,13 @@ Emit = Callable[[Sequence[Any]], Awaitable[None]]
 """Prints and flushes parts of a `Feed`. Even without parts, it raises an error if the output has no reader any more."""
 
 
-@dataclass(frozen=True, slots=True)
-class Feed(Outcome):
+class Feed(Outcome, frozen=True):
     """What Watch returns: an endless stream of output, which is never buffered or paged. `run` produces it."""
 
     run: Callable[[Emit], Awaitable[None]]
 
 
-@dataclass(frozen=True, slots=True)
-class WatchEvent:
+class WatchEvent(Struct, frozen=True):
     """One event of Watch. Only changes have a `key`, and only a reset has a `reason`."""
 
     kind: str
@@ -177,15 +161,13 @@ class WatchEvent:
     operations: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class Configuration(Outcome):
+class Configuration(Outcome, frozen=True):
     """What Query returns: one configuration, which is a numbered version of the shard map."""
 
     shard_map: ShardMap
 
 
-@dataclass(frozen=True, slots=True)
-class ReplicaHealth:
+class ReplicaHealth(Struct, frozen=True):
     """One replica as `Status` saw it. Fields that the replica didn't report are None."""
 
     role: str
@@ -209,8 +191,7 @@ class ReplicaHealth:
         return GroupId(self.role, self.gid or self.coordinator_gid).label
 
 
-@dataclass(frozen=True, slots=True)
-class ShardHealth:
+class ShardHealth(Struct, frozen=True):
     """One shard as `Status` saw it: the gid of its owner (0 if it has none), and its state there.
 
     That group's leader reports the state, such as serving.
@@ -221,8 +202,7 @@ class ShardHealth:
     state: str
 
 
-@dataclass(frozen=True, slots=True)
-class MoveHealth:
+class MoveHealth(Struct, frozen=True):
     """The migration of a shard from group `source` to group `target`, as the leader of the target reports it.
 
     If the target hasn't begun the migration, it is inferred from the group that still holds the shard. The source is -1
@@ -242,8 +222,7 @@ class MoveHealth:
     estimated_bytes: int | None = None  # the shard's size, according to its source; None: unknown
 
 
-@dataclass(frozen=True, slots=True)
-class Moves(Outcome):
+class Moves(Outcome, frozen=True):
     """What Plan returns: the shards that a Join or Leave would move, in the order of their numbers.
 
     Each is a tuple of the shard, the gid that it would leave, and the gid that it would go to. Gid 0 stands for no
@@ -253,8 +232,7 @@ class Moves(Outcome):
     moves: Sequence[tuple[int, int, int]]
 
 
-@dataclass(frozen=True, slots=True)
-class ClusterHealth(Outcome):
+class ClusterHealth(Outcome, frozen=True):
     """What Status returns: the health of the whole cluster. It is healthy if `problems` is empty."""
 
     config_number: int | None
@@ -274,8 +252,7 @@ class ClusterHealth(Outcome):
         return ExitCode.UNHEALTHY if self.problems or (self.is_strict and self.warnings) else ExitCode.DONE
 
 
-@dataclass(frozen=True, slots=True)
-class Verification(Outcome):
+class Verification(Outcome, frozen=True):
     """What Verify returns."""
 
     replicas: Sequence[Finding]
@@ -289,8 +266,7 @@ class Verification(Outcome):
         return ExitCode.UNHEALTHY if self.problems else ExitCode.DONE
 
 
-@dataclass(frozen=True, slots=True)
-class ClusterReleases(Outcome):
+class ClusterReleases(Outcome, frozen=True):
     """What `Upgrade --dry-run` returns: the release of each daemon, and why an upgrade would be refused.
 
     `consequences` says in one line what it would change.
@@ -305,8 +281,7 @@ class ClusterReleases(Outcome):
         return ExitCode.REFUSED if self.refusals else ExitCode.DONE
 
 
-@dataclass(frozen=True, slots=True)
-class OpenTransaction:
+class OpenTransaction(Struct, frozen=True):
     """An unfinished cross-group transaction, as the coordinators' leader reports it.
 
     Its outcome may be decided already: see `state`.
@@ -320,8 +295,7 @@ class OpenTransaction:
     client: ClientStatus | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class HeldLocks:
+class HeldLocks(Struct, frozen=True):
     """The locks that a transaction holds in one shard, as the group's leader reports them."""
 
     txid: str
@@ -333,8 +307,7 @@ class HeldLocks:
     client: ClientStatus | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Transactions(Outcome):
+class Transactions(Outcome, frozen=True):
     """What Txns returns: the open transactions, and the locks that transactions hold.
 
     `unlisted` has a sentence on each group that reports only how many it has, `unanswered` the groups whose leader
@@ -351,8 +324,7 @@ class Transactions(Outcome):
         return ExitCode.UNHEALTHY if self.unanswered else ExitCode.DONE
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Survey(Outcome):
+class Survey(Outcome, frozen=True, kw_only=True):
     """The base class of results that combine the answers of many daemons. Each is defined with its command.
 
     The result is partial unless `unanswered` is empty. That has a phrase for each gap: `group 2 has no leader`.
@@ -369,8 +341,7 @@ class Survey(Outcome):
         return [f"PARTIAL: {one_line(gap)}" for gap in self.unanswered]
 
 
-@dataclass(frozen=True, slots=True)
-class GrantRow:
+class GrantRow(Struct, frozen=True):
     """Permissions on a prefix. If `database` is given, the prefix is within that database of the Redis port."""
 
     permissions: Sequence[str]
@@ -378,8 +349,7 @@ class GrantRow:
     database: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class UserRow:
+class UserRow(Struct, frozen=True):
     """One user: how many secrets it has, whether a client certificate logs it in, and its grants."""
 
     name: str
@@ -388,8 +358,7 @@ class UserRow:
     grants: Sequence[GrantRow]
 
 
-@dataclass(frozen=True, slots=True)
-class UserList(Outcome):
+class UserList(Outcome, frozen=True):
     """What Users returns: the authentication mode, the number of the user table, and the users."""
 
     mode: str
@@ -397,8 +366,7 @@ class UserList(Outcome):
     users: Sequence[UserRow]
 
 
-@dataclass(frozen=True, slots=True)
-class Text(Outcome):
+class Text(Outcome, frozen=True):
     """Human-readable text, such as help. It is the same in all output formats."""
 
     text: str

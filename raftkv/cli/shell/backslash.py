@@ -10,10 +10,11 @@ import os
 import stat
 import sys
 import time
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
+
+from msgspec.structs import replace
 
 from raftkv.cli.command_table import Argument, Call, Command, CommandTable, InTransaction, parse_count
 from raftkv.cli.commands.data.editing import EDIT, edit_value

@@ -20,6 +20,7 @@ from typing import Any, BinaryIO, TypeVar, cast
 from prompt_toolkit.utils import get_cwidth
 
 from raftkv.cli.exit_codes import LocalFailure
+from raftkv.cli.output.printers import write_all
 from raftkv.cli.output.results import Emit, Feed, Lines, Pairs, Result, Values
 
 T = TypeVar("T")
@@ -157,7 +158,7 @@ class Paged(IntoProcess):
         with suppress(BrokenPipeError):
             await self.drain()
         if self.process is None:
-            self.stream.write(b"".join(self._waiting))
+            write_all(self.stream, b"".join(self._waiting))
             self.stream.flush()
             self._waiting.clear()
         await super().finish()

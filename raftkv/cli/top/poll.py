@@ -13,6 +13,8 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, cast
 
+from msgspec import structs
+
 from raftkv.cli.commands.admin.status.command import cluster_health
 from raftkv.cli.commands.admin.status.replica_health import replicas_of
 from raftkv.cli.output.results import ClusterHealth, ReplicaHealth
@@ -153,7 +155,7 @@ class Watch:
                 addresses = [each.address for each in group]
                 replicas += replicas_of("coordinator", None, addresses, answers, problems, notices, coordinator_gid=gid)
         self._map, self._coordinators = recorder.map, coordinators or self._coordinators
-        health = replace(health, replicas=replicas, problems=problems, notices=notices)
+        health = structs.replace(health, replicas=replicas, problems=problems, notices=notices)
         now_s = asyncio.get_running_loop().time()
         nodes = await self._nodes(recorder.answers)
         return Sample(now_s, health, recorder.latencies_s, _load(recorder.answers), recorder.answers, nodes)

@@ -22,8 +22,7 @@ from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import Router
 from raftkv.client.rpc.sessions import Sessions
 from raftkv.client.settings import TIMEOUT_S_DEFAULT as TIMEOUT_S_DEFAULT
-from raftkv.machines.commands.base import SessionCommand
-from raftkv.machines.commands.controller import CONTROLLERS_SHARD
+from raftkv.machines.commands.base import CONTROLLERS_SHARD, SessionCommand
 from raftkv.machines.results import CODE, OK, RETURNED
 from raftkv.protocol.addresses import parse_addresses
 from raftkv.protocol.credentials import Credentials

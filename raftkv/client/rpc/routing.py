@@ -38,8 +38,8 @@ from raftkv.protocol.errors import (
     WrongGroup,
 )
 from raftkv.protocol.frames import first_fields
+from raftkv.protocol.group_ids import COORDINATOR, SHARDKV, GroupId
 from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL
-from raftkv.protocol.node_records import COORDINATOR, SHARDKV, GroupId
 from raftkv.protocol.requests.cluster import GetConfig, Locations
 from raftkv.protocol.typed import decode
 

@@ -17,8 +17,8 @@ from raftkv.client.rpc.retry import Call
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import RaftKVError, WrongGroup
+from raftkv.protocol.group_ids import GroupId
 from raftkv.protocol.limits import ID_BYTES
-from raftkv.protocol.node_records import GroupId
 from raftkv.protocol.requests.coordinators import CoordinateStatus
 from raftkv.protocol.requests.reads import NO_FLAGS, ReadOutcome, ReadShards
 

@@ -10,6 +10,9 @@ from raftkv.machines.results import Result
 from raftkv.protocol.fields import Id, Number, Operation, Positive
 from raftkv.protocol.frames import encode_body, pack
 
+CONTROLLERS_SHARD: Final = -1
+"""The `shard` in the header of a command for the controllers, which serve no shard."""
+
 
 class Command(Operation):
     """One command in a log entry."""

@@ -9,15 +9,13 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from raftkv.machines.commands.base import Command, SessionCommand
+from raftkv.machines.commands.base import CONTROLLERS_SHARD, Command, SessionCommand
 from raftkv.machines.commands.maintenance import FloorMs
 from raftkv.machines.commands.replicated import ModeNumber
 from raftkv.protocol.fields import Gid, Id, Number, Positive, ShardNumber
 from raftkv.protocol.limits import CREDENTIALS_MAX, GRANTS_MAX, SHARDS_MAX
 from raftkv.protocol.users import ADMIN, BACKUP, CERTIFICATE, Mode, name_problem, names_of
 
-CONTROLLERS_SHARD: Final = -1
-"""The `shard` in the header of a command for the controllers, which serve no shard."""
 MARK_BYTES_MAX: Final = 16_384
 
 

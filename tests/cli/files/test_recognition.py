@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -15,6 +17,12 @@ from tests.cli.files.reading import Found, read, recognised
 from tests.cli.strategies import ANY
 
 STORES = st.dictionaries(ANY, ANY, max_size=5)
+
+
+def test_jsonl_escapes_every_character_as_the_standard_library_does() -> None:
+    text = "".join(map(chr, [*range(0x3000), 0xD7FF, 0xE000, 0xFEFF, 0xFFFF, 0x10FFFF]))
+    expected = json.dumps({"key": "k", "value": text}, ensure_ascii=False)
+    assert encode_jsonl(b"k", text.encode()) == expected.encode()
 
 
 @pytest.mark.long

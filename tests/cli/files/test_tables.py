@@ -103,6 +103,13 @@ def test_columns_that_are_recognised(text: str, columns: tuple[int, int], header
 TABLE = "id,Name,e-mail\n1,Ada,a@b\n2,Bob,c@d\n"
 
 
+@pytest.mark.parametrize(("key", "value"), [("a", "c"), ("c", "a")])
+def test_a_named_column_that_the_rows_lack(key: str, value: str) -> None:
+    text = "a,b,c\n1,2\n3,4\n5,6\n"
+    with pytest.raises(Unreadable, match="the row has 2 fields"):
+        pairs(text, layout_of(rows_of(text), ",", key=key, value=value))
+
+
 def test_columns_by_name_and_number() -> None:
     rows = rows_of(TABLE)
     for names in (("id", "e-mail"), ("ID", "E-Mail "), ("1", "3")):

@@ -14,10 +14,10 @@ import asyncio
 import io
 from collections.abc import Callable
 from contextlib import redirect_stderr
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.cli.command_table import parse
 from raftkv.cli.exit_codes import UsageError

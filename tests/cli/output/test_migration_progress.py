@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from raftkv.cli.output.migration_progress import progress_of, shard_lines, summary_lines
 from raftkv.cli.output.results import MoveHealth

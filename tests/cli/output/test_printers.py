@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import json
 import os
 from collections.abc import AsyncIterator
@@ -13,6 +12,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.output.forms import (
@@ -29,7 +29,7 @@ from raftkv.cli.output.forms import (
     table,
 )
 from raftkv.cli.output.health_forms import HEALTH
-from raftkv.cli.output.printers import Printer, note
+from raftkv.cli.output.printers import OutputClosed, Printer, note
 from raftkv.cli.output.results import (
     ClusterHealth,
     Configuration,
@@ -246,7 +246,7 @@ def test_unhealthy_status_exits_with_5_and_lists_the_problems() -> None:
 
 
 def test_status_lists_migrations() -> None:
-    moving = dataclasses.replace(HEALTHY, moves=(MoveHealth(3, 2, 1, 7, "copy", 4096, 2.5, "group 2 has no leader"),))
+    moving = replace(HEALTHY, moves=(MoveHealth(3, 2, 1, 7, "copy", 4096, 2.5, "group 2 has no leader"),))
     lines = show(moving, "plain")[0].decode().splitlines()
     at = lines.index("SHARD  FROM  TO  PHASE  BYTES  SECONDS  WAITS FOR")
     assert lines[at + 1] == "3      2     1   copy   4096   2        group 2 has no leader"
@@ -266,7 +266,7 @@ def test_status_lists_migrations() -> None:
             "slowed_by": None,
         }
     ]
-    slowed = dataclasses.replace(moving, moves=(MoveHealth(3, 2, 1, 7, "copy", 4096, 2.5, None, "throttled"),))
+    slowed = replace(moving, moves=(MoveHealth(3, 2, 1, 7, "copy", 4096, 2.5, None, "throttled"),))
     assert show(slowed, "plain")[0].decode().splitlines()[at + 1].endswith("2        throttled")
     assert json.loads(show(slowed, "json")[0])["migrations"][0]["slowed_by"] == "throttled"
 
@@ -274,7 +274,7 @@ def test_status_lists_migrations() -> None:
 def test_status_shows_a_departed_group_that_still_holds_a_shard() -> None:
     left = ReplicaHealth("shardkv", 1, 0, "g:1", "leader", 3, 20, 20, 0, has_left=True)
     move = MoveHealth(0, 1, 3, 7, "waiting", 0, None, "group 3 does not answer")
-    shown = dataclasses.replace(HEALTHY, replicas=(left,), moves=(move,))
+    shown = replace(HEALTHY, replicas=(left,), moves=(move,))
     lines = show(shown, "plain")[0].decode().splitlines()
     assert lines[1] == "1 (left)  0   g:1      leader  3     20      20       0"
     at = lines.index("SHARD  FROM  TO  PHASE    BYTES  SECONDS  WAITS FOR")
@@ -314,5 +314,38 @@ def test_stalled_reader_does_not_block_the_loop(is_cancelled: bool) -> None:
                 return
             whole = b"".join(line + b"\n" for line in expected)
             assert await asyncio.gather(asyncio.to_thread(reader.read, len(whole)), showing) == [whole, ExitCode.DONE]
+
+    asyncio.run(main())
+
+
+def test_a_short_write_to_an_unbuffered_stream_is_continued() -> None:
+    class Interrupted(BytesIO):
+        def write(self, data):
+            return super().write(data[:3])
+
+    stream = Interrupted()
+    asyncio.run(Printer("plain", stream).show(Pairs(pairs_of((b"key", b"a long value"))), PAIRS))
+    assert stream.getvalue() == b"key\ta long value\n"
+
+
+def test_a_stream_is_closed_when_its_reader_has_gone() -> None:
+    closed = []
+
+    class Broken(BytesIO):
+        def write(self, data):
+            raise BrokenPipeError
+
+    async def lines():
+        try:
+            yield b"first"
+        finally:
+            await asyncio.sleep(0)
+            closed.append(True)
+
+    async def main() -> None:
+        result = Lines(lines())
+        with pytest.raises(OutputClosed):
+            await Printer("plain", Broken()).show(result, LINES)
+        assert closed
 
     asyncio.run(main())

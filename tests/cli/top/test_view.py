@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Any, cast
 
 import pytest
+from msgspec import structs
 from rich.console import Console
 
 from raftkv.cli.output.results import ClusterHealth, MoveHealth, ReplicaHealth, ShardHealth
@@ -102,26 +103,28 @@ def test_load_is_shown_as_bars_for_groups_and_the_busiest_shards() -> None:
             for load in [[(n, at_s * (90_000 // (n + 1)), at_s * 10) for n in range(gid - 1, 64, 2)]]
         }
         replicas = [*now.health.replicas, replica("shardkv", 2, 1, "unformed")]
-        return replace(now, health=replace(now.health, shards=shards, replicas=replicas), answers=answers)
+        return replace(now, health=structs.replace(now.health, shards=shards, replicas=replicas), answers=answers)
 
     agrees("top-load.txt", screen(at(8), at(10), View(), lines=36))
 
 
 def test_an_ipv6_address_is_not_markup() -> None:
     now = sample()
-    replicas = [replace(each, address="[fd00::1]:7000") for each in now.health.replicas]
-    assert "[fd00::1]:7000" in screen(None, replace(now, health=replace(now.health, replicas=replicas)), View())
+    replicas = [structs.replace(each, address="[fd00::1]:7000") for each in now.health.replicas]
+    assert "[fd00::1]:7000" in screen(None, replace(now, health=structs.replace(now.health, replicas=replicas)), View())
 
 
 def test_long_texts_give_way() -> None:
     now = unwell()
-    move = replace(now.health.moves[0], waits_for="group 2 has no leader that answers, and it is the third time today")
+    move = structs.replace(
+        now.health.moves[0], waits_for="group 2 has no leader that answers, and it is the third time today"
+    )
     replicas = [
-        replace(each, address=f"a-rather-long-name-{n}.raftkv.svc.cluster.local:7000")
+        structs.replace(each, address=f"a-rather-long-name-{n}.raftkv.svc.cluster.local:7000")
         for n, each in enumerate(now.health.replicas)
     ]
     shards = [ShardHealth(shard, 1 + shard % 2, "serving") for shard in range(60)]
-    now = replace(now, health=replace(now.health, moves=[move], replicas=replicas, shards=shards))
+    now = replace(now, health=structs.replace(now.health, moves=[move], replicas=replicas, shards=shards))
     agrees("top-long.txt", screen(None, now, View(), lines=34))
 
 
@@ -154,7 +157,7 @@ def test_the_legend_fits_one_screen_and_is_toggled() -> None:
 @pytest.mark.parametrize("detail", ["", " is down" * 12], ids=["short", "wrapped"])
 def test_problems_leave_room_for_the_tables(detail: str) -> None:
     now, view = sample(), View()
-    now = replace(now, health=replace(now.health, problems=[f"problem {n}{detail}" for n in range(10)]))
+    now = replace(now, health=structs.replace(now.health, problems=[f"problem {n}{detail}" for n in range(10)]))
     lines = screen(None, now, view).splitlines()
     assert "10 problems" in lines[0] and lines[6].startswith("GROUP")
     assert lines[4] == f"… {17 if detail else 7} more lines: press a to show all"
@@ -173,7 +176,9 @@ def test_the_head_says_how_old_it_is() -> None:
 @pytest.mark.parametrize("sort", SORTS)
 def test_it_sorts(sort: str) -> None:
     before, now = sample(8.0), sample(10.0, written=5000)
-    now = replace(now, health=replace(now.health, replicas=[*now.health.replicas, replica("shardkv", 2, 1, "down")]))
+    now = replace(
+        now, health=structs.replace(now.health, replicas=[*now.health.replicas, replica("shardkv", 2, 1, "down")])
+    )
 
     def first(reverse: bool) -> list[str]:
         return screen(before, now, View(sort=sort, reverse=reverse)).splitlines()[2].split()
@@ -312,7 +317,7 @@ def test_problems_transactions_and_events_stay_while_the_tables_scroll(columns, 
         ClusterEvent(number, "1", "member", f"event {number} " + "x" * 200, b"", False, None) for number in range(30)
     ]
     now = replace(unwell(), events=events, event_gaps=["group 2 did not respond"])
-    now = replace(now, health=replace(now.health, replicas=list(now.health.replicas) * 6))
+    now = replace(now, health=structs.replace(now.health, replicas=list(now.health.replicas) * 6))
     for first_line in (0, 5, 1000):
         shown = screen(None, now, View(first_line=first_line), columns, lines).splitlines()
         assert shown[1:3] == [f"UNHEALTHY: {problem}" for problem in now.health.problems]

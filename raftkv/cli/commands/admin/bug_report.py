@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 
-from raftkv.cli.command_table import Call, Command
+from raftkv.cli.command_table import Call
 from raftkv.cli.commands.admin.local_admin import store
 from raftkv.cli.commands.admin.redaction import redacted
+from raftkv.cli.commands.index import load_commands
 from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.local.state import load
 from raftkv.cli.output.printers import note
@@ -35,10 +36,10 @@ MARK = b"raftkv-ctl report"  # the comment of the zip file; no other file is ove
 CONTENTS = "it has host names, addresses, zones and server paths, but no keys, values, secrets or user names"
 
 
-async def write_report(session: Session, call: Call, commands: Mapping[str, Command]) -> Done:
+async def write_report(session: Session, call: Call) -> Done:
     _write(call, None)
     session.check_cluster = None  # a stopped local cluster gets a report, too
-    parts = await _collect(session, session.timeout_s(call.options), commands)
+    parts = await _collect(session, session.timeout_s(call.options))
     gaps = [name for name, part in parts.items() if part.get("unanswered")]
     client = {"release": PRESENT.name, "python": platform.python_version(), "system": platform.system()}
     about = {"contents": CONTENTS, "time": time.strftime("%FT%TZ", time.gmtime()), "client": client, "incomplete": gaps}
@@ -77,9 +78,10 @@ def _is_report(path: Path) -> bool:
     return False
 
 
-async def _collect(session: Session, timeout_s: float, commands: Mapping[str, Command]) -> dict[str, Json]:
+async def _collect(session: Session, timeout_s: float) -> dict[str, Json]:
     """Gather all parts concurrently. A command may wait for hung daemons several times, so each wait is only a step."""
     step_s, deadline_s = timeout_s / 8, asyncio.get_running_loop().time() + 0.85 * timeout_s
+    commands = {command.name.lower(): command for command in load_commands("raftkv-ctl")}
     client, daemons = session.controllers({"timeout": step_s}), dict[str, dict[str, Any]]()
 
     async def marked(work: Awaitable[Any]) -> Any:

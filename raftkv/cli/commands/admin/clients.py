@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.cli.command_table import Call, Command, Option, parse_count
@@ -35,8 +34,7 @@ class Client(NamedTuple):
     requests: int
 
 
-@dataclass(frozen=True, slots=True)
-class Clients(Survey):
+class Clients(Survey, frozen=True):
     """The listed `clients`, those with the most requests first, and the number of all `connections`."""
 
     clients: Sequence[Client]

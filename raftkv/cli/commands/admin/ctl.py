@@ -1,31 +1,23 @@
-"""The commands of `raftkv-ctl`: their handlers and command table entries."""
+"""The commands of `raftkv-ctl` for groups, replicas and the status. `commands/index.py` lists all commands."""
 
 from __future__ import annotations
 
-import dataclasses
 import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from msgspec import structs
+
 from raftkv.cli.command_table import Argument, Call, Command, Option
 from raftkv.cli.commands.admin.arguments import parse_gids, parse_groups, parse_number
-from raftkv.cli.commands.admin.backups.table import BACKUP, BACKUPS, RESTORE
-from raftkv.cli.commands.admin.clients import CLIENTS
-from raftkv.cli.commands.admin.events import EVENTS
-from raftkv.cli.commands.admin.hot import HOT
-from raftkv.cli.commands.admin.nodes.table import NODE_COMMANDS
-from raftkv.cli.commands.admin.retain import RETAIN, known_rules, note_lost_rules
-from raftkv.cli.commands.admin.shards.table import BALANCE, BY, DURATION, SHARDS
-from raftkv.cli.commands.admin.slow import SLOW
-from raftkv.cli.commands.admin.users_table import USER_COMMANDS
-from raftkv.cli.commands.admin.verify import VERIFY
+from raftkv.cli.commands.admin.retain import known_rules, note_lost_rules
+from raftkv.cli.commands.admin.shards.table import BY, DURATION
 from raftkv.cli.confirmation import can_ask
 from raftkv.cli.exit_codes import LocalFailure, UsageError
 from raftkv.cli.output.forms import CONFIGURATION, MOVES, REASSIGNMENT, TRANSACTIONS, ranges
 from raftkv.cli.output.health_forms import HEALTH, RELEASES
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Configuration, Done, Moves, Nothing, Reassignment, Result
-from raftkv.cli.top.entry import TOP
 from raftkv.cli.words import show_word
 
 if TYPE_CHECKING:
@@ -244,7 +236,7 @@ async def status(session: Session, call: Call) -> Result:
     settings, timeout_s = session.settings, session.timeout_s(call.options)
     health = await cluster_health(session.controllers(call.options), settings.controllers, timeout_s)
     expiring = client_certificate(settings.tls_cert, settings.tls_ca)
-    return dataclasses.replace(
+    return structs.replace(
         health,
         notices=[*expiring, *health.notices],
         warnings=[*expiring, *health.warnings],
@@ -300,7 +292,7 @@ async def txns(session: Session, call: Call) -> Result:
 async def report(session: Session, call: Call) -> Result:
     from raftkv.cli.commands.admin.bug_report import write_report
 
-    return await write_report(session, call, {command.name.lower(): command for command in COMMANDS})
+    return await write_report(session, call)
 
 
 _NO_WAIT = Option(
@@ -370,7 +362,6 @@ _MEMBERS = (
 _WAITS = "Waits until the migrated shards are served by their new owners. --timeout limits the time without progress."
 
 COMMANDS = (
-    *NODE_COMMANDS,
     Command(
         "Join",
         "add groups and rebalance the shards",
@@ -419,7 +410,6 @@ COMMANDS = (
         forms=REASSIGNMENT,
         topic="Groups and shards",
     ),
-    BALANCE,
     Command(
         "Wait",
         "wait until every shard is served by its owner",
@@ -518,9 +508,6 @@ COMMANDS = (
         aliases=("health",),
         topic="Monitoring",
     ),
-    TOP,
-    EVENTS,
-    SHARDS,
     Command(
         "Upgrade",
         "raise the cluster version (finalise an upgrade)",
@@ -548,11 +535,6 @@ COMMANDS = (
         writes=True,
         topic="Maintenance",
     ),
-    VERIFY,
-    RETAIN,
-    BACKUP,
-    BACKUPS,
-    RESTORE,
     Command(
         "Txns",
         "list open cross-group transactions, and locks",
@@ -568,9 +550,6 @@ COMMANDS = (
         forms=TRANSACTIONS,
         topic="Monitoring",
     ),
-    HOT,
-    SLOW,
-    CLIENTS,
     Command(
         "Report",
         "write a zip file to attach to a bug report",
@@ -582,5 +561,4 @@ COMMANDS = (
         examples=("Report report.zip", "Report report.zip --timeout 60"),
         topic="Monitoring",
     ),
-    *USER_COMMANDS,
 )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Mapping
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from raftkv.cli.command_table import Call, Command, Option
@@ -22,8 +21,7 @@ FOLLOW_S = 0.5
 KEY_COLUMNS_MAX = 100
 
 
-@dataclass(frozen=True, slots=True)
-class Gap(Outcome):
+class Gap(Outcome, frozen=True):
     """Marks a partial answer. `phrase` says whose events are missing."""
 
     phrase: str

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -37,8 +36,7 @@ class KeyLoad(NamedTuple):
         return self.reads + self.writes
 
 
-@dataclass(frozen=True, slots=True)
-class HotKeys(Survey):
+class HotKeys(Survey, frozen=True):
     """`reads`, `writes` and `conflicts` count the requests for all keys, also those that aren't listed."""
 
     duration_s: float

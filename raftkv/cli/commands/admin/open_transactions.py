@@ -6,8 +6,9 @@ A leader that reports only counts appears in `unlisted`.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import TYPE_CHECKING, cast
+
+from msgspec.structs import replace
 
 from raftkv.cli.output.results import HeldLocks, OpenTransaction, Transactions, count
 from raftkv.client.admin.status import STATUS_TIMEOUT_S, leaders_of, poll_status

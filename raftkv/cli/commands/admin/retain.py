@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.cli.command_table import Argument, Call, Command, Option
@@ -30,8 +29,7 @@ TIMEOUT_SHARE = 0.1
 """The share of a command's timeout that a read for a mere notice may take."""
 
 
-@dataclass(frozen=True, slots=True)
-class Rules(Survey):
+class Rules(Survey, frozen=True):
     """What Retain alone returns. `fixes` has the command for each rule about which the shards differ."""
 
     rules: Sequence[Retention]

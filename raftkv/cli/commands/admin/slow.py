@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.cli.command_table import Call, Command, Option, parse_count
@@ -68,8 +67,7 @@ class SlowDisk(NamedTuple):
     age_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class SlowRequests(Survey):
+class SlowRequests(Survey, frozen=True):
     """The latest `requests`, newest first, of all that the daemons have `kept`."""
 
     requests: Sequence[Request]

@@ -8,7 +8,7 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_bytes
-from raftkv.cli.commands.data.ranges import hint_at_glob
+from raftkv.cli.commands.data.key_hints import hint_at_glob
 from raftkv.cli.exit_codes import one_line
 from raftkv.cli.output.forms import Forms, Paragraph, as_typed, json_bytes, printable
 from raftkv.cli.output.printers import note

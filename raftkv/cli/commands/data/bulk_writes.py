@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from itertools import chain
+from os.path import commonprefix
 from typing import TYPE_CHECKING
 
 from raftkv.cli.files.records import Part, Record
@@ -13,15 +14,21 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import expiring
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.copying import operations_adding
-from raftkv.protocol.errors import BadRequest, Denied, TooLarge, show
-from raftkv.protocol.limits import NUMBER_MAX
+from raftkv.machines.slots import shard_of
+from raftkv.protocol.errors import BadRequest, Denied, RaftKVError, TooLarge, show
+from raftkv.protocol.limits import KEY_BYTES_MAX, NUMBER_MAX
 
 if TYPE_CHECKING:
     from raftkv.client.collections import Collections
     from raftkv.client.kv import RaftKV
     from raftkv.client.transactions import Transaction
+    from raftkv.protocol.parts import WireItem
 
 COLLECTIONS_IN_FLIGHT = 32
+PROBED_KEYS_MIN = 64
+PROBE_TIMEOUT_S = 1.0
+PROBE_FAILURES_MAX = 8
+"""After so many consecutive batches that overlap stored keys, the file probably isn't sorted, or replaces them."""
 
 
 class BulkWrites(BatchWriter[Record]):
@@ -34,6 +41,7 @@ class BulkWrites(BatchWriter[Record]):
         self._client = client
         self._skipped = lines
         self._empty_prefixes: tuple[bytes, ...] = ()
+        self._probe_failures = 0
         self._refused: dict[int, Record] = {}
         """Maps the `id` of a failed batch's first record to the record that was refused."""
         self._was_new: dict[bytes, bool] = {}
@@ -64,19 +72,21 @@ class BulkWrites(BatchWriter[Record]):
             raise
 
     async def _store_records(self, records: list[Record]) -> None:
-        keys = [record.key for record in records if not record.is_continuation]
-        unknown = [key for key in keys if not key.startswith(self._empty_prefixes)]
-        existing = await self._client.existing(unknown) if unknown else set()
+        keys = [record.key for record in records if record.part is None or not record.is_continuation]
+        unknown = [key for key in keys if not key.startswith(self._empty_prefixes)] if self._empty_prefixes else keys
+        existing = await self._client.existing(unknown) if unknown and not await self._are_new(unknown) else set()
         strings = [record for record in records if record.part is None]
         parts: dict[bytes, list[Record]] = {}
-        for record in records:
+        for record in records if len(strings) < len(records) else ():
             if record.part is None:
                 parts.pop(record.key, None)  # the string comes later in the file, but is stored first
             else:
                 parts.setdefault(record.key, []).append(record)
 
         async def put_all(txn: Transaction) -> None:
-            txn._write_all({each.key: expiring(each.value or b"", _ttl_s(each), None) for each in strings})
+            txn._write_all(
+                {each.key: each.value or b"" if each.expires_ms is None else _expiring(each) for each in strings}
+            )
 
         async def build(key_records: list[Record]) -> None:
             for record in key_records:
@@ -99,6 +109,26 @@ class BulkWrites(BatchWriter[Record]):
                 self.new, self.replaced = self.new - was_new, self.replaced - (not was_new)
             elif record.part is not None and not record.part.offset and record.part.end < record.part.length:
                 self._was_new[record.key] = record.key not in existing
+
+    async def _are_new(self, keys: list[bytes]) -> bool:
+        """Whether the shard has no key between the first and the last of these. For a sorted file, one seek tells."""
+        if len(keys) < PROBED_KEYS_MIN or self._probe_failures >= PROBE_FAILURES_MAX:
+            return False
+        low, high = min(keys), max(keys)
+        if low[-1:] in (b"", b"\0"):
+            return False
+        prefix = commonprefix([low, high])  # noqa: RUF071 - keys aren't paths
+        before = (low[:-1] + bytes([low[-1] - 1, 0xFF]))[:KEY_BYTES_MAX]
+        try:
+            pairs, resume = await self._client.with_timeout(PROBE_TIMEOUT_S).scan_shard(
+                shard_of(low, self._shards), prefix, after=before, limit=1, keys_only=True
+            )
+        except RaftKVError:  # it may concern other keys of the range: a lock, or a narrower grant
+            self._probe_failures = PROBE_FAILURES_MAX
+            return False
+        are_new = all(key > high for key, _ in pairs) and (resume is None or resume > high)
+        self._probe_failures = 0 if are_new else self._probe_failures + 1
+        return are_new
 
     async def _store_part(self, record: Record, part: Part) -> None:
         """Add the elements. The first part atomically replaces the key, so a repeated import duplicates nothing."""
@@ -123,3 +153,7 @@ class BulkWrites(BatchWriter[Record]):
 
 def _ttl_s(record: Record) -> float | None:
     return None if record.expires_ms is None else max(0.001, record.expires_ms / 1000 - time.time())
+
+
+def _expiring(record: Record) -> WireItem:
+    return expiring(record.value or b"", _ttl_s(record), None)

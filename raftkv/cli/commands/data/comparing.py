@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, aclosing, closing
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_bytes
-from raftkv.cli.commands.data.ranges import hint_at_glob
+from raftkv.cli.commands.data.key_hints import hint_at_glob
 from raftkv.cli.commands.data.sources import FILE_OPTIONS
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.output.differences import DIFFERENCES, DIFFERENT_KEYS, Difference, summary_of

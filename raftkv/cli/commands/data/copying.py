@@ -8,8 +8,8 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option
-from raftkv.cli.commands.data.key_hints import hint_at_absent_key
-from raftkv.cli.commands.data.ranges import hint_at_glob, partial_failure
+from raftkv.cli.commands.data.key_hints import hint_at_absent_key, hint_at_glob
+from raftkv.cli.commands.data.ranges import partial_failure
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError
 from raftkv.cli.output.forms import OK, Forms, json_bytes, printable

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import stat
 import sys
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, TextIO
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_choice
+from raftkv.cli.commands.data.options import SNAPSHOT
 from raftkv.cli.commands.progress import progress
 from raftkv.cli.exit_codes import ExitCode, LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.files.dialects import TEXT_HEADER, encode_text, encode_tsv
@@ -30,7 +32,7 @@ from raftkv.cli.output.forms import LINES, OK
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Lines, Result, count
 from raftkv.cli.words import escape_exactly, show_word, unescape
-from raftkv.client.tasks import gather_ordered
+from raftkv.client.tasks import ReadAhead, gather_ordered
 from raftkv.client.values import Collection, Value
 from raftkv.protocol.errors import Conflict, RaftKVError
 
@@ -38,6 +40,7 @@ if TYPE_CHECKING:
     from raftkv.cli.session import Session
     from raftkv.client.collections import Collections
     from raftkv.client.kv import RaftKV
+    from raftkv.client.ranges.groups import Pair
 
 ENCODERS = {"tsv": encode_tsv, "text": encode_text, "jsonl": encode_jsonl, "env": encode_env}
 DIRECTORY = "a directory"
@@ -47,7 +50,6 @@ _RELATIVE = ("env", DIRECTORY)
 Encode = Callable[[bytes, bytes, int | None], bytes]
 _DEFAULT_FORMATS = {"plain": "tsv", "json": "jsonl", "table": "tsv"}
 """The format of exported lines for each output format. An Export without --format uses it."""
-PROGRESS_EVERY = 64
 KEYS_IN_FLIGHT = 16
 """The collections among this many consecutive keys are read concurrently."""
 ATTEMPTS_MAX = 5
@@ -97,33 +99,48 @@ async def _exported(
     last: bytes | None = call.options.get("after")
     number = size_bytes = expiring = skipped = 0
     skips = bool(call.options.get("skip_collections"))
+    size_bytes_max = DOCUMENT_BYTES_MAX if form == "env" else math.inf
     if form == "text":
         yield TEXT_HEADER
     with progress(str(call), None, counted=False, wanted=form == DIRECTORY or _is_file(sys.stdout)) as show:
         try:
             client = session.collections(call.options, kv)
-            async for key, found, spool in _read(client, prefix, last, form, skips):
-                if spool is not None:
-                    for line in spool:
+            async with aclosing(client.scan(prefix, after=last)) as pages, aclosing(ReadAhead(pages)) as ahead:
+                async for pairs, spool in _read(client, ahead, spools=form == "jsonl" and not skips):
+                    lines: list[bytes] = []
+                    done, failure = last, None
+                    if form == DIRECTORY:  # `encode` writes the files
+                        await ahead.settle()
+                    try:
+                        for key, found in pairs:
+                            if type(found) is not Collection:
+                                expires_ms = None if type(found) is Value else expiry_in_files(found)
+                                line = encode(key.removeprefix(omitted), found.value, expires_ms)
+                                size_bytes += len(line) + 1
+                                if size_bytes > size_bytes_max:
+                                    raise Unwritable(f"env files are limited to {DOCUMENT_BYTES_MAX >> 20} MiB")
+                                lines.append(line)
+                                expiring += expires_ms is not None
+                            elif skips:
+                                skipped += 1
+                            elif spool is None:
+                                raise LocalFailure(
+                                    f"{call}: key {show_word(key)} holds a {found.type_name}, which {form} can't "
+                                    f"store, so {outcome}; use --format jsonl, or --skip-collections to export only "
+                                    "strings"
+                                )
+                            done = key
+                    except (Unwritable, LocalFailure) as error:
+                        failure = error
+                    await ahead.settle()
+                    if lines:
+                        yield b"\n".join(lines)
+                    for line in spool or ():
+                        size_bytes += len(line)
                         yield line[:-1]
-                    size_bytes += spool.tell()
-                elif type(found) is not Collection:
-                    expires_ms = expiry_in_files(found)
-                    line = encode(key.removeprefix(omitted), found.value, expires_ms)
-                    size_bytes += len(line) + 1
-                    if form == "env" and size_bytes > DOCUMENT_BYTES_MAX:
-                        raise Unwritable(f"env files are limited to {DOCUMENT_BYTES_MAX >> 20} MiB")
-                    yield line
-                    expiring += expires_ms is not None
-                elif skips:
-                    skipped += 1
-                else:
-                    raise LocalFailure(
-                        f"{call}: key {show_word(key)} holds a {found.type_name}, which {form} can't store, so "
-                        f"{outcome}; use --format jsonl, or --skip-collections to export only strings"
-                    )
-                last, number = key, number + 1
-                if number % PROGRESS_EVERY == 0:
+                    if failure is not None:
+                        raise failure
+                    last, number = done, number + len(pairs)
                     show(size_bytes, f"{count(number, 'pair')}, {size_bytes / 1e6:.1f} MB")
         except Unwritable as error:
             lacks_slash = key.startswith(prefix + b"/") and prefix[-1:] not in (b"", b"/")
@@ -155,24 +172,26 @@ async def _exported(
 
 
 async def _read(
-    client: Collections, prefix: bytes, after: bytes | None, form: str, skips: bool
-) -> AsyncIterator[tuple[bytes, Value, IO[bytes] | None]]:
-    """Yield each key and its value, and for a collection that is to be exported, a file with its lines."""
-    from tempfile import SpooledTemporaryFile
+    client: Collections, pages: ReadAhead[list[Pair]], *, spools: bool
+) -> AsyncIterator[tuple[list[Pair], IO[bytes] | None]]:
+    """Yield consecutive pairs. If it `spools`, each collection comes alone, with a file that has its lines."""
+    while (page := await pages.next()) is not None:
+        if not spools or not any(type(found) is Collection for _, found in page):
+            yield page, None
+            continue
+        from tempfile import SpooledTemporaryFile
 
-    async with aclosing(client.scan(prefix, after=after)) as batches:
-        async for batch in batches:
-            for at in range(0, len(batch), KEYS_IN_FLIGHT):
-                pairs = dict(batch[at : at + KEYS_IN_FLIGHT])
-                wanted = [key for key in pairs if form == "jsonl" and not skips and type(pairs[key]) is Collection]
-                with ExitStack() as stack:
-                    spools = {key: stack.enter_context(SpooledTemporaryFile(SPOOLED_BYTES_MAX)) for key in wanted}
-                    reads = (_spool(client, key, pairs[key], spools[key]) for key in wanted)
-                    failures = dict(zip(wanted, await gather_ordered(reads, KEYS_IN_FLIGHT), strict=True))
-                    for key, found in pairs.items():
-                        if failures.get(key):
-                            raise Conflict([key])
-                        yield key, found, spools.get(key)
+        for at in range(0, len(page), KEYS_IN_FLIGHT):
+            pairs = dict(page[at : at + KEYS_IN_FLIGHT])
+            wanted = [key for key in pairs if type(pairs[key]) is Collection]
+            with ExitStack() as stack:
+                files = {key: stack.enter_context(SpooledTemporaryFile(SPOOLED_BYTES_MAX)) for key in wanted}
+                reads = (_spool(client, key, pairs[key], files[key]) for key in wanted)
+                failures = dict(zip(wanted, await gather_ordered(reads, KEYS_IN_FLIGHT), strict=True))
+                for key, found in pairs.items():
+                    if failures.get(key):
+                        raise Conflict([key])
+                    yield [(key, found)], files.get(key)
 
 
 async def _spool(client: Collections, key: bytes, found: Value | None, spool: IO[bytes]) -> bool:
@@ -239,8 +258,6 @@ def _parse_directory(text: str) -> Path:
         raise ValueError("expected the path of a new or empty directory")
     return Path(text)
 
-
-SNAPSHOT = Option(("--snapshot",), "read from a consistent snapshot", variable=False)
 
 EXPORT = Command(
     "Export",

@@ -71,12 +71,13 @@ class Import:
                 for record in to_store(records, self.remarks, self._call, self._call.options.get("prefix", b"")):
                     if (record.part or record.database_bytes) and not self._is_upgraded:
                         self._is_upgraded = await self.writes.collections.are_supported()
-                    if (record.part or record.database_bytes) and not self._is_upgraded:
-                        raise Unsupported(NEEDS_UPGRADE, record.line)
+                        if not self._is_upgraded:
+                            raise Unsupported(NEEDS_UPGRADE, record.line)
                     if record.value is None:
                         self.remarks.tell(f"{record.place}: deleting it, since its first part replaced any old value")
                     self.has_begun = True
-                    await self.writes.add(record, record.key, record.size_bytes)
+                    if not self.writes.try_add(record, record.key, record.size_bytes):
+                        await self.writes.add(record, record.key, record.size_bytes)
                 self.writes.settle()
                 if self.writes.last is not None:
                     _report(self._show, self._file, self.writes.last, self.pairs)

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import re
+from typing import TYPE_CHECKING
 
 from raftkv.cli.output.forms import printable
 from raftkv.cli.output.printers import note
 from raftkv.cli.words import show_word
+
+if TYPE_CHECKING:
+    from raftkv.cli.session import Session
 
 _ESCAPE = re.compile(rb"\\x(?:[0189a-f][0-9a-f]|7f)")
 """The escapes in Scan's plain output. `quick.py` must leave every key that may get a hint to the general path."""
@@ -30,3 +34,24 @@ def hint_at_escapes(program: str, key: bytes) -> None:
     if _ESCAPE.search(key):
         advice = "`scan --keys --null` prints exact keys, for `xargs -0`"
         note(f"{program}: no key matches {printable(key)}, which looks escaped but is taken literally; {advice}")
+
+
+def hint_if_absent(session: Session, key: bytes, existed: bool) -> bool:
+    if not existed:
+        hint_at_absent_key(session.settings.program, key)
+    return existed
+
+
+def hint_at_glob(session: Session, prefix: bytes, *, suggest: bool = True) -> None:
+    """Explain on standard error why `prefix` matched no key, if it looks like a glob pattern or escaped.
+
+    Delete must not `suggest` the part before the wildcard: it may match more keys than the pattern was meant to.
+    """
+    hint_at_escapes(session.settings.program, prefix)
+    wildcard = re.search(rb"[*?\[]", prefix)
+    if wildcard is None:
+        return
+    stem = prefix[: wildcard.start()]
+    advice = f"; try {show_word(stem)}" if stem else "; omit it to match all keys"
+    hint = f"{show_word(prefix)} is a literal prefix, not a glob pattern{advice if suggest else ''}"
+    note(f"{session.settings.program}: {hint}")

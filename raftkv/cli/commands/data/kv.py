@@ -1,30 +1,16 @@
-"""The commands of `raftkv-kv`: the handlers for individual keys, and the list of all command table entries."""
+"""Get, Put and the other commands of `raftkv-kv` that read or write individual keys."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
-from functools import partial
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count
-from raftkv.cli.commands.data.browsing import LS, WHERE
-from raftkv.cli.commands.data.comparing import DIFF
-from raftkv.cli.commands.data.copying import COPY_COMMANDS
-from raftkv.cli.commands.data.editing import EDIT
-from raftkv.cli.commands.data.expiry import EXPIRY_COMMANDS, expiry_of, in_one_transaction
-from raftkv.cli.commands.data.exporting import EXPORT, SNAPSHOT
-from raftkv.cli.commands.data.importing import IMPORT
-from raftkv.cli.commands.data.key_hints import hint_at_absent_key
-from raftkv.cli.commands.data.locks_table import LOCK_COMMANDS
-from raftkv.cli.commands.data.ranges import PREFIX_OPTIONS, RANGE_COMMANDS, delete_prefix
-from raftkv.cli.commands.data.show import SHOW
-from raftkv.cli.commands.data.transaction import TRANSACTION_COMMANDS
-from raftkv.cli.commands.data.tree import TREE
-from raftkv.cli.commands.data.undo.deletions import with_undo_hint_for_keys
-from raftkv.cli.commands.data.undo.table import UNDO_COMMANDS
-from raftkv.cli.commands.data.watch_table import WATCH
+from raftkv.cli.commands.data.expiry import expiry_of, in_one_transaction
+from raftkv.cli.commands.data.key_hints import hint_if_absent
+from raftkv.cli.commands.data.options import IF_VERSION, KEYS_IN_FLIGHT, SNAPSHOT, check_if_version
 from raftkv.cli.exit_codes import LocalFailure, UsageError
-from raftkv.cli.output.forms import DELETION, EXISTENCE, VALUE, VALUES, one_line_of
+from raftkv.cli.output.forms import EXISTENCE, VALUE, VALUES, one_line_of
 from raftkv.cli.output.results import Done, Existence, Found, Missing, Result, Values
 from raftkv.cli.words import show_word
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN
@@ -35,9 +21,6 @@ if TYPE_CHECKING:
     from raftkv.client.kv import RaftKV
     from raftkv.client.transactions import Transaction
 
-KEYS_IN_FLIGHT = 64
-"""The maximum number of concurrent requests of one command, and of values that it buffers."""
-
 
 async def put(session: Session, call: Call) -> Result:
     """Store a value."""
@@ -47,7 +30,7 @@ async def put(session: Session, call: Call) -> Result:
     if keeps_ttl and ttl_s is not None:
         raise UsageError("Put takes --ttl or --keep-ttl, not both")
     txn = session.open_transaction(call.options)
-    await _check_if_version(session, call, txn)
+    await check_if_version(session, call, txn)
     if keeps_ttl and (if_version is None or txn is not None):
 
         async def replace(txn: Transaction) -> Result:
@@ -63,27 +46,6 @@ async def put(session: Session, call: Call) -> Result:
         expiry = expiry_of(await session.look_up(call.options, key))
         return Done({"version": await client.put(key, value, if_version=if_version, **expiry)})
     return Done({"version": await client.put(key, value, if_version=if_version, ttl_s=ttl_s)})
-
-
-async def _check_if_version(session: Session, call: Call, txn: Transaction | None) -> None:
-    """Check the condition of a write in a transaction. The key is read, so Commit checks that it still holds."""
-    if txn is None or "if_version" not in call.options:
-        return
-    from raftkv.protocol.errors import VersionMismatch
-
-    found = await session.look_up(call.options, call.words[0])
-    if found is not None and not found.version:
-        raise LocalFailure(
-            f"{call}: version mismatch: this transaction has already written the key; nothing was written"
-        )
-    if (version := 0 if found is None else found.version) != call.options["if_version"]:
-        raise VersionMismatch(version)
-
-
-def _hint_if_absent(session: Session, key: bytes, existed: bool) -> bool:
-    if not existed:
-        hint_at_absent_key(session.settings.program, key)
-    return existed
 
 
 async def get(session: Session, call: Call) -> Result:
@@ -115,7 +77,7 @@ async def _values(session: Session, call: Call) -> AsyncIterator[Found | Missing
         reader = session.open_transaction(call.options) or kv
         for keys in _batches(call.words):
             for value in await gather_ordered((_value(reader, key) for key in keys), KEYS_IN_FLIGHT):
-                _hint_if_absent(session, value.key, isinstance(value, Found))
+                hint_if_absent(session, value.key, isinstance(value, Found))
                 yield value
 
 
@@ -128,7 +90,7 @@ async def exists(session: Session, call: Call) -> Result:
     from raftkv.client.tasks import gather_ordered
 
     async def key_exists(key: bytes) -> bool:
-        return _hint_if_absent(session, key, await session.look_up(call.options, key) is not None)
+        return hint_if_absent(session, key, await session.look_up(call.options, key) is not None)
 
     return Existence(
         sum(await gather_ordered((key_exists(key) for key in call.words), KEYS_IN_FLIGHT)), len(call.words)
@@ -143,41 +105,6 @@ async def append(session: Session, call: Call) -> Result:
         await txn.append(key, suffix)
         return Done()
     return Done({"version": await session.kv(call.options).append(key, suffix)})
-
-
-async def delete(session: Session, call: Call) -> Result:
-    """Remove keys."""
-    if "prefix" in call.options or "all" in call.options:
-        return await delete_prefix(session, call)
-    if "from" in call.options or "to" in call.options:
-        raise UsageError("Delete takes --from and --to only with --prefix, which may be empty")
-    if not call.words:
-        raise UsageError(f"Delete needs more arguments: usage: {call.command.usage}")
-    if_version = call.options.get("if_version")
-    if if_version is not None and len(call.words) > 1:
-        raise UsageError("Delete --if-version takes one key; for several, use one Delete each in a transaction")
-    txn = session.open_transaction(call.options)
-    await _check_if_version(session, call, txn)
-    if txn is not None:
-        for key in call.words:
-            await txn.delete(key)
-        return Done()
-    client = session.kv(call.options)
-    deleted: list[bytes] = []
-
-    async def delete_one(key: bytes) -> None:
-        if _hint_if_absent(session, key, await client.delete(key, if_version=if_version)):
-            deleted.append(key)
-
-    if len(call.words) == 1:
-        await delete_one(call.words[0])
-        return with_undo_hint_for_keys(session, call, Done({"existed": bool(deleted)}), deleted)
-    from raftkv.client.tasks import gather_ordered
-    from raftkv.client.values import as_keys
-
-    keys = as_keys(call.words)  # a key that is too large must be refused before any other is deleted
-    await gather_ordered((delete_one(key) for key in keys), KEYS_IN_FLIGHT)
-    return with_undo_hint_for_keys(session, call, Done({"deleted": len(deleted)}), sorted(deleted))
 
 
 async def cas(session: Session, call: Call) -> Result:
@@ -222,13 +149,6 @@ _VALUE_HELP = (
     'command line; in scripts and the shell, "-" in quotes is a literal dash.\n'
     "In scripts and the shell, quote spaces and special bytes: \"a b\\n\\x00\" or 'a b'."
 )
-_IF_VERSION = Option(
-    ("--if-version",),
-    "conditional write: only if the key has version N (0: only if it is absent)",
-    partial(parse_count, least=0),
-    "N",
-    variable=False,
-)
 _KEEP_TTL = Option(("--keep-ttl",), "keep the key's existing TTL", variable=False)
 
 COMMANDS = (
@@ -238,7 +158,7 @@ COMMANDS = (
         put,
         (_KEY, Argument("VALUE", is_value=True)),
         (
-            _IF_VERSION,
+            IF_VERSION,
             Option(
                 ("--ttl",),
                 "set a TTL: expire the key after TIME, such as 30, 30s, 10m, 1h or 7d",
@@ -287,7 +207,6 @@ COMMANDS = (
         in_transaction=InTransaction.PART,
         topic="Keys",
     ),
-    SHOW,
     Command(
         "Exists",
         "print how many of the KEYs exist",
@@ -338,25 +257,6 @@ COMMANDS = (
         topic="Keys",
     ),
     Command(
-        "Delete",
-        "delete KEYs, or all keys with a --prefix",
-        delete,
-        (Argument("KEY", required=False, many=True, completes="keys", is_destructive=True),),
-        (*PREFIX_OPTIONS, _IF_VERSION),
-        "Prints the number of deleted keys on a terminal, and OK in a pipe or inside a transaction.\n"
-        "A missing key is not an error. Outside a transaction, deleting several keys is not atomic.\n"
-        "In scripts and the shell, quote a key that starts with #, >, &> or digits and > (2>), and the keys | and ||.\n"
-        "Other unquoted shell syntax, such as a; or &&, and an empty --prefix without bounds cause a warning.\n"
-        "The shell asks first, and a protected cluster refuses them.",
-        ("Delete greeting", "Delete user:1 user:2", "Delete lock --if-version 7", "Delete --prefix session:"),
-        writes=True,
-        pipelines=True,
-        in_transaction=InTransaction.PART,
-        forms=DELETION,
-        aliases=("del",),
-        topic="Keys",
-    ),
-    Command(
         "Cas",
         "compare-and-swap: set KEY to NEW if it is EXPECTED",
         cas,
@@ -369,18 +269,4 @@ COMMANDS = (
         in_transaction=InTransaction.PART,
         topic="Keys",
     ),
-    EDIT,
-    WHERE,
-    LS,
-    *RANGE_COMMANDS,
-    WATCH,
-    TREE,
-    *COPY_COMMANDS,
-    DIFF,
-    *UNDO_COMMANDS,
-    *EXPIRY_COMMANDS,
-    IMPORT,
-    EXPORT,
-    *TRANSACTION_COMMANDS,
-    *LOCK_COMMANDS,
 )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Self
 
 from raftkv.cli.output.folding import fill
@@ -22,8 +21,7 @@ NAME_COLUMNS_MAX = 72
 _HEADER = ("NAME", "KIND", "HOST", "PID", "PROGRAM", "USER", "AGE", "WAITERS")
 
 
-@dataclass(frozen=True, slots=True)
-class LockList(Survey):
+class LockList(Survey, frozen=True):
     """The locks by name. `unsearched` are the groups that haven't examined all their expiring keys."""
 
     locks: Sequence[HeldLock]

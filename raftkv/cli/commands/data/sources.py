@@ -157,7 +157,13 @@ def _open(session: Session, command: str, name: bytes) -> int:
 def to_store(records: Iterator[Record], remarks: Remarks, call: Call, prefix: bytes) -> Iterator[Record]:
     """Yield the records that are not skipped, with `prefix` in place of the --strip-prefix. Raises Unreadable."""
     stripped = call.options.get("strip_prefix", b"")
-    for record in filter(remarks.admit, records):
+    for record in records:
+        if remarks.is_plain(record):
+            if not prefix and not stripped:
+                yield record
+                continue
+        elif not remarks.admit(record):
+            continue
         if prefix or stripped:
             at = record.database_bytes
             if not record.key.startswith(stripped, at):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count
 from raftkv.cli.commands.data.browsing import DELIMITER, note_if_in_transaction
-from raftkv.cli.commands.data.ranges import hint_at_glob
+from raftkv.cli.commands.data.key_hints import hint_at_glob
 from raftkv.cli.output.forms import Forms, json_bytes, printable
 from raftkv.cli.output.results import Lines, Result
 from raftkv.client.ranges.names import Name, delimiters_of

@@ -11,7 +11,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from raftkv.cli.commands.data.ranges import hint_at_glob
+from raftkv.cli.commands.data.key_hints import hint_at_glob
 from raftkv.cli.commands.data.watch_program import run_program
 from raftkv.cli.commands.data.watch_state import StateFile
 from raftkv.cli.exit_codes import LocalFailure, describe, exit_code_of

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
-from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.cli.commands.admin.join_check import imbalance_of
 from raftkv.cli.commands.admin.status.redundancy import NO_GROUP_JOINED, Voter, redundancy_warnings

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import random
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from raftkv.cli.commands.data.bulk_writes import BulkWrites
 from raftkv.cli.files.records import Record
 from raftkv.client import batches
+from raftkv.client.kv import RaftKV
+from raftkv.protocol.errors import Denied
+from tests.cli.commands.data.cluster_rig import cli  # noqa: F401
 from tests.cli.fakes import FakeCollections, FakeKv
 
 
@@ -60,3 +66,24 @@ def test_new_keys_and_replaced_values_are_counted() -> None:
         assert (writes.new, writes.replaced) == (2, 2)
 
     asyncio.run(run())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("case", ["sorted", "shuffled", "repeated", "denied"])
+def test_new_keys_are_counted_exactly_and_sorted_ones_without_lookups(cli, monkeypatch, case) -> None:  # noqa: F811
+    keys, looked_up, existing = [f"{{t}}/{number:04d}" for number in range(2_000)], [], RaftKV.existing
+    stored = [keys[0], keys[511], keys[1000]]  # the first, the last and an inner key of a batch
+    for key in stored:
+        cli(f"put {key} old")
+    if case == "shuffled":
+        random.Random(1).shuffle(keys)
+    if case == "repeated":
+        keys += keys[1500:1800]
+    if case == "denied":
+        monkeypatch.setattr(RaftKV, "scan_shard", Mock(side_effect=Denied("no")))
+    monkeypatch.setattr(RaftKV, "existing", lambda kv, some: looked_up.extend(some) or existing(kv, some))
+    Path("pairs.csv").write_text("key,value\n" + "".join(f"{key},new\n" for key in keys))
+    _, _, errors = cli("import pairs.csv")
+    assert f"1997 new, {len(keys) - 1997} replaced" in errors
+    if case == "sorted":
+        assert len(looked_up) == 3 * batches.BATCH_PAIRS

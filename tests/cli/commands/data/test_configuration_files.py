@@ -6,11 +6,11 @@ import asyncio
 import gzip
 import os
 import subprocess
-from dataclasses import replace
 from itertools import product
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from raftkv.cli.command_table import Call
 from raftkv.cli.commands.data import exporting, sources

@@ -10,6 +10,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftkv.cli.exit_codes import ExitCode
+from raftkv.cli.files.directories import DirectoryWriter
 from raftkv.cli.words import quote_word
 from raftkv.protocol.errors import Timeout
 from tests.cli.commands.data.transfer_rig import filled, one, run, stored
@@ -140,7 +141,7 @@ def test_an_interrupted_export_says_how_to_resume(capsys: pytest.CaptureFixture[
     shell = filled({b"k%d" % n: b"v" for n in range(5)})
 
     async def interrupted() -> None:
-        shell.fakes.kv_client.gates = {b"k3": asyncio.Event()}
+        shell.fakes.kv_client.gates = {b"k4": asyncio.Event()}  # k3 has been read, but isn't printed yet
         running = asyncio.get_running_loop().create_task(one(shell, "export"))
         while shell.out.getvalue().count(b"\n") < 3:
             await asyncio.sleep(0.001)
@@ -154,3 +155,19 @@ def test_an_interrupted_export_says_how_to_resume(capsys: pytest.CaptureFixture[
         "raftkv-kv: Export: interrupted; to resume, run the same command with --after k2 and append its output (>>)\n"
     )
     assert capsys.readouterr().err == expected
+
+
+def test_no_request_is_in_flight_while_files_are_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    shell, add, was_answered = filled({b"a": b"1", b"b": b"2"}), DirectoryWriter.add, []
+
+    async def export() -> ExitCode:
+        gate = shell.fakes.kv_client.gates[b"b"] = asyncio.Event()
+        monkeypatch.setattr(DirectoryWriter, "add", lambda *file: was_answered.append(gate.is_set()) or add(*file))
+        exporting = asyncio.create_task(one(shell, "export", "--directory", "out"))
+        for _ in range(100):
+            await asyncio.sleep(0)
+        gate.set()
+        return await exporting
+
+    assert asyncio.run(export()) is ExitCode.DONE
+    assert was_answered == [True, True]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
 
 from raftkv.cli.exit_codes import one_line
@@ -18,8 +17,7 @@ DECISIONS_SHOWN = 5
 COLUMNS = ("NODE", "ID", "ZONE", "STATE", "RELEASE", "FREE", "REPLICAS", "LEADERS", "MEMBERS")
 
 
-@dataclass(frozen=True, slots=True)
-class NodeReport(Survey):
+class NodeReport(Survey, frozen=True):
     overview: Overview
 
     def lines(self, is_terminal: bool = False) -> list[str]:

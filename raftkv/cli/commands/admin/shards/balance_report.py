@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from raftkv.cli.commands.admin.shards.balance_plan import Move, totals_of
@@ -13,8 +12,7 @@ from raftkv.cli.output.results import Survey, count, size_text
 from raftkv.machines.shard_map import ShardMap
 
 
-@dataclass(frozen=True, slots=True)
-class BalanceReport(Survey):
+class BalanceReport(Survey, frozen=True):
     """The `moves` from configuration `config`. `weights` are each shard's bytes or requests per second, as `by` says.
 
     `reason` says why there are no moves. `made_num` is the configuration after them, or None for a preview.

@@ -6,8 +6,9 @@ Each move is an ordinary MOVE, so the shard map is valid whenever the command st
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from raftkv.cli.commands.admin.shards.balance_plan import GAIN_MIN, TOLERATED, Move, plan_moves
 from raftkv.cli.commands.admin.shards.balance_report import BalanceReport

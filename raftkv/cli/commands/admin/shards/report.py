@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raftkv.cli.commands.admin.shards.balance_plan import GOAL
@@ -30,8 +29,7 @@ class ShardRow(NamedTuple):
     size: ShardSize | None
 
 
-@dataclass(frozen=True, slots=True)
-class ShardReport(Survey):
+class ShardReport(Survey, frozen=True):
     """`largest` is None without --sizes."""
 
     config_num: int

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from raftkv.cli.commands.admin.nodes.report import refusals, troubles
 from raftkv.cli.commands.admin.status.notices import (

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
 
 from raftkv.cli.commands.admin.members import mistake_text
 from raftkv.cli.output.results import ReplicaHealth

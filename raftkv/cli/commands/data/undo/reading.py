@@ -6,7 +6,7 @@ import sys
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
-from raftkv.cli.commands.data.ranges import hint_at_glob
+from raftkv.cli.commands.data.key_hints import hint_at_glob
 from raftkv.cli.commands.data.undo.advice import not_retained
 from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.output.printers import note

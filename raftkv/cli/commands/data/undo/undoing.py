@@ -14,7 +14,8 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from raftkv.cli.commands.data.ranges import hint_at_glob, partial_failure
+from raftkv.cli.commands.data.key_hints import hint_at_glob
+from raftkv.cli.commands.data.ranges import partial_failure
 from raftkv.cli.commands.data.undo.advice import not_retained, refused
 from raftkv.cli.commands.data.undo.deletions import undo_command
 from raftkv.cli.commands.pasting import suggest
