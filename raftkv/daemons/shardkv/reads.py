@@ -131,8 +131,15 @@ class ReadRequests:
 
     def _after_barrier(self, reading: Reading, error: RaftKVError | None) -> None:
         _, _, request, _ = reading
-        is_ready = type(request) is Get and not self._store.waits.is_cold
-        _proceed(reading, error, self._answer if is_ready else self._prefetch)
+        if type(request) is not Get:
+            _proceed(reading, error, self._wait_for_turn)
+        else:
+            _proceed(reading, error, self._prefetch if self._store.waits.is_cold else self._answer)
+
+    def _wait_for_turn(self, reading: Reading) -> None:
+        """The turn precedes the prefetch, because fetched rows would be evicted while they wait."""
+        client, _, _, _ = reading
+        self._turns.add(client, (self._prefetch, reading))
 
     def _prefetch(self, reading: Reading) -> None:
         if self._store.waits.is_cold:
@@ -140,17 +147,10 @@ class ReadRequests:
             plan = self._machine.planner.for_request(request)
             self._prefetcher.add(plan, client, _size_bytes(request), self._after_prefetch, reading)
         else:
-            self._answer_in_turn(reading)
+            self._answer(reading)
 
     def _after_prefetch(self, reading: Reading, error: RaftKVError | None) -> None:
-        _proceed(reading, error, self._answer_in_turn)
-
-    def _answer_in_turn(self, reading: Reading) -> None:
-        client, _, request, _ = reading
-        if type(request) is Get:
-            self._answer(reading)
-        else:
-            self._turns.add(client, (self._answer, reading))
+        _proceed(reading, error, self._answer)
 
     def _answer(self, reading: Reading) -> None:
         """Reply from the applied state. Any state after the barrier is fresh enough, so this call may be delayed."""
@@ -185,16 +185,15 @@ class ReadRequests:
 
     def _handle_pinned(self, client: ClientConnection, request_id: int, request: PinnedRead) -> None:
         reading = (client, request_id, request.read, 0.0)
-
-        def answer(reading: Reading) -> None:
-            self._turns.add(client, (partial(self._answer_pinned, request.token), reading))
-
+        answer = partial(self._answer_pinned, request.token)
         if not self._store.waits.is_cold:
-            client.when_writable(answer, reading)
+            self._turns.add(client, (answer, reading))
             return
         plan = self._pins.state_of(request.token).machine.planner.for_request(request.read)
         plan.need = BLOCK
-        self._prefetcher.add(plan, client, _size_bytes(request.read), partial(_proceed, then=answer), reading)
+        deliver = partial(_proceed, then=answer)
+        prefetch = partial(self._prefetcher.add, plan, client, _size_bytes(request.read), deliver)
+        self._turns.add(client, (prefetch, reading))
 
     def _answer_pinned(self, token: bytes, reading: Reading) -> None:
         """Reply from a snapshot's state, which needs no barrier and has no locks."""

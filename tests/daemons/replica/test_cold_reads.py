@@ -12,6 +12,7 @@ from raftkv.client.admin.inspection import inspect
 from raftkv.client.collections import Collections
 from raftkv.daemons.inspection import sizes
 from raftkv.daemons.replica import prefetch
+from raftkv.daemons.shardkv.turns import Turns
 from raftkv.machines.collections import operations as op
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Busy
@@ -156,6 +157,17 @@ def test_no_replica_reads_the_disk_on_its_loop(path, groups, monkeypatch):
         assert world.clerk.do(work(world.clerk.kv), 60) == expected
         world.rig.sleep(0.5)
         assert world.fetches > 0 and world.blocked == []
+
+
+@pytest.mark.parametrize("path", ["get_many", "count", "snapshot"])
+def test_fetched_rows_do_not_wait_for_a_turn(path, monkeypatch):
+    """They would be evicted meanwhile, and then be read on the loop."""
+    work, expected = PATHS[path]
+    with cold(monkeypatch) as world:
+        add, fetches_before = Turns.add, []
+        monkeypatch.setattr(Turns, "add", lambda *args: fetches_before.append(world.fetches) or add(*args))
+        assert world.clerk.do(work(world.clerk.kv), 60) == expected
+        assert fetches_before[-1] < world.fetches
 
 
 def test_the_source_of_a_migration_prefetches_its_pages(monkeypatch):
