@@ -33,8 +33,11 @@ if TYPE_CHECKING:
 ROWS_MIN: Final = 64
 """While the engine is warm, fewer rows aren't prefetched."""
 SLICE_S: Final = 0.005
+THREADS_MIN: Final = 48
 THREADS_MAX: Final = 96
-"""The threads for rows, and so the disk's queue depth."""
+ROWS_PER_S: Final = 40_000
+"""The threads for rows, and so the disk's queue depth. A slow disk gets as many as this rate needs. More rows would
+saturate the loop, and delay the reads of cached keys."""
 CALL_ROWS_MIN: Final = 4
 CALL_ROWS_MAX: Final = 16
 CALL_S: Final = 0.003
@@ -262,7 +265,8 @@ class Prefetcher:
         if self._is_stopped:
             return
         end_s = self._loop.time() + SLICE_S
-        threads = THREADS_MAX - (len(self._began_s) - self._is_scanning)
+        depth = min(THREADS_MAX, max(THREADS_MIN, int(ROWS_PER_S * self._read_s)))
+        threads = depth - (len(self._began_s) - self._is_scanning)
         room = threads * CALL_ROWS_MAX
         misses: list[tuple[_Job, bytes]] = []
         ready: list[_Job] = []

@@ -244,6 +244,17 @@ def test_a_slow_disk_gets_more_reads_at_once(monkeypatch, read_s, rows):
         assert [len(keys) for keys in calls] == [rows] * (12 // rows)
 
 
+@pytest.mark.parametrize(("read_s", "threads"), [(0.001, 48), (0.004, 96)])
+def test_only_a_slow_disk_gets_all_threads(monkeypatch, read_s, threads):
+    with cold(monkeypatch, read_s=1) as world:
+        prefetcher = world.rig.leader().replica.prefetcher
+        for _ in range(30):
+            prefetcher._note_wait(read_s)
+        park(world, [("client", 100)] * 20)
+        world.rig.sleep(0.2)
+        assert len(prefetcher._began_s) == threads
+
+
 def test_one_client_gets_half_of_the_room(monkeypatch):
     monkeypatch.setattr(prefetch, "PARKED_MAX", 10)
     with cold(monkeypatch) as world:
