@@ -44,6 +44,8 @@ NO_CONTROLLERS = (
 class Connector(Protocol):
     """Creates a session's clients. Tests substitute a fake."""
 
+    has_user: bool
+
     def kv(self, controllers: Sequence[str], timeout_s: float) -> RaftKV: ...
     def collections(self, kv: Any) -> Collections: ...
     def controllers(self, controllers: Sequence[str], timeout_s: float) -> Controllers: ...
@@ -57,6 +59,7 @@ class SdkConnector:
     def __init__(self, ssl: ssl.SSLContext | None = None, **credentials: Any) -> None:
         """`credentials` are the clients' arguments `user` and `password`, or `cluster_key`."""
         self._arguments = {"ssl": ssl, **credentials}
+        self.has_user = "user" in credentials
 
     def kv(self, controllers: Sequence[str], timeout_s: float) -> RaftKV:
         """Return a client of the key-value store."""
@@ -171,6 +174,11 @@ class Session:
     def timeout_s(self, options: Mapping[str, Any]) -> float:
         """Return the timeout of a call: the one in its `options`, or else that of the program."""
         return float(options.get("timeout", self.settings.timeout_s))
+
+    @property
+    def may_be_restricted(self) -> bool:
+        """Whether the session logs in as a user, whose grants may cover only some keys."""
+        return self._connector.has_user or bool(self.settings.tls_cert)
 
     def kv(self, options: Mapping[str, Any]) -> RaftKV:
         """Return the key-value client for a call with these `options`.

@@ -397,6 +397,7 @@ class Fakes:
     kv_client: FakeKv = field(default_factory=FakeKv)
     controllers_client: FakeControllers = field(default_factory=FakeControllers)
     timeouts_s: list[float] = field(default_factory=list)
+    has_user: bool = False
 
     def replace_secret(self, user: str, secret: str) -> bool:
         return user == "me"

@@ -38,6 +38,8 @@ class BulkWrites(BatchWriter[Record]):
         super().__init__(self._store_batch, shards)
         self.new = self.replaced = 0
         self.collections = collections
+        self.may_scan = True
+        """Whether to scan ranges to save lookups. A scan beyond a user's grants would be audited as a refusal."""
         self._client = client
         self._skipped = lines
         self._empty_prefixes: tuple[bytes, ...] = ()
@@ -60,7 +62,7 @@ class BulkWrites(BatchWriter[Record]):
     async def expect_distinct_keys(self, prefix: bytes) -> None:
         """If no key has the prefix yet, count such keys as new without a lookup, which is a quarter of the work."""
         with suppress(Denied):
-            if not [pair async for pair in self._client.scan(prefix, keys_only=True, limit=1)]:
+            if self.may_scan and not [pair async for pair in self._client.scan(prefix, keys_only=True, limit=1)]:
                 self._empty_prefixes = (prefix,)
 
     async def _store_batch(self, records: list[Record]) -> None:
@@ -112,7 +114,7 @@ class BulkWrites(BatchWriter[Record]):
 
     async def _are_new(self, keys: list[bytes]) -> bool:
         """Whether the shard has no key between the first and the last of these. For a sorted file, one seek tells."""
-        if len(keys) < PROBED_KEYS_MIN or self._probe_failures >= PROBE_FAILURES_MAX:
+        if not self.may_scan or len(keys) < PROBED_KEYS_MIN or self._probe_failures >= PROBE_FAILURES_MAX:
             return False
         low, high = min(keys), max(keys)
         if low[-1:] in (b"", b"\0"):
@@ -123,7 +125,7 @@ class BulkWrites(BatchWriter[Record]):
             pairs, resume = await self._client.with_timeout(PROBE_TIMEOUT_S).scan_shard(
                 shard_of(low, self._shards), prefix, after=before, limit=1, keys_only=True
             )
-        except RaftKVError:  # it may concern other keys of the range: a lock, or a narrower grant
+        except RaftKVError:  # it may concern other keys of the range: a lock, for example
             self._probe_failures = PROBE_FAILURES_MAX
             return False
         are_new = all(key > high for key, _ in pairs) and (resume is None or resume > high)

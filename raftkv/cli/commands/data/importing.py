@@ -127,6 +127,7 @@ async def import_file(session: Session, call: Call) -> Result:
     async with opened(session, call, call.words[0]) as (file, remarks):
         with progress(str(call), file.size_bytes, counted=False) as show:
             writes = BulkWrites(client, session.collections(call.options), await client.shard_count(), from_line - 1)
+            writes.may_scan = not session.may_be_restricted
             if file.has_distinct_keys:
                 await writes.expect_distinct_keys(call.options.get("prefix", b""))
             run = Import(file, writes, remarks, call, show)

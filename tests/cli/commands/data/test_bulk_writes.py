@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -15,6 +16,7 @@ from raftkv.client import batches
 from raftkv.client.kv import RaftKV
 from raftkv.protocol.errors import Denied
 from tests.cli.commands.data.cluster_rig import cli  # noqa: F401
+from tests.cli.commands.secured import Simulated
 from tests.cli.fakes import FakeCollections, FakeKv
 
 
@@ -87,3 +89,16 @@ def test_new_keys_are_counted_exactly_and_sorted_ones_without_lookups(cli, monke
     assert f"1997 new, {len(keys) - 1997} replaced" in errors
     if case == "sorted":
         assert len(looked_up) == 3 * batches.BATCH_PAIRS
+
+
+@pytest.mark.long
+def test_a_permitted_import_is_not_audited_as_a_refusal(tmp_path) -> None:
+    path = tmp_path / "pairs.csv"
+    path.write_text("key,value\n" + "".join(f"{'ab'[number % 2]}/{number},v\n" for number in range(2_000)))
+    with closing(Simulated()) as cluster:
+        login = cluster.user("app", "read,write a/", "read,write b/")
+        cluster.user("root", "admin")
+        cluster.ok("auth on")
+        refusals = cluster.refusals
+        ran = cluster.kv(f"import {path}", login)
+        assert ran.code == 0 and "2000 new" in ran.err and cluster.refusals == refusals, ran
