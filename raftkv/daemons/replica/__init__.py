@@ -9,6 +9,7 @@
     timeline      times log writes and quorum rounds, to explain slow requests
     waiting       callbacks that deliver the result of a command or read
     applying      applies committed entries to the state machine and the engine
+    turns         lets connections take turns with reads of many keys
     prefetch      loads the rows of requests and entries into the caches, with threads if they need the disk
     pulse         sends heartbeats while long work blocks the event loop
     proposals     coroutines with which a role proposes its own commands and awaits their results

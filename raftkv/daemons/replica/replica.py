@@ -35,6 +35,7 @@ from raftkv.daemons.replica.reads import ReadQueue
 from raftkv.daemons.replica.runtime import Listener, PeerGroup
 from raftkv.daemons.replica.snapshots import SnapshotTransfers
 from raftkv.daemons.replica.timeline import Timeline
+from raftkv.daemons.replica.turns import Turns
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.daemons.tasks import Tasks
@@ -128,6 +129,7 @@ class Replica:
         self.timeline = Timeline(lambda: not self.idle)
         self.writes = WriteQueue(raft, self.now_ms, self.not_leader, self.timeline)
         self.reads = ReadQueue(raft, self.now_ms, self.not_leader, self.timeline)
+        self.turns = Turns(self.timeline)
         self.prefetcher = Prefetcher(store, self.timeline)
         self.applier = Applier(
             name,
@@ -178,7 +180,7 @@ class Replica:
     @property
     def idle(self) -> bool:
         """Whether no command or read is pending, so that the daemon can stop."""
-        return self.writes.is_empty and self.reads.is_empty and not self.prefetcher.parked
+        return self.writes.is_empty and self.reads.is_empty and self.turns.is_empty and not self.prefetcher.parked
 
     def stop(self) -> None:
         """Stop permanently. Logged commands fail with OutcomeUnknown, all other requests with ShuttingDown."""

@@ -8,7 +8,6 @@
     disk_demands    classifies commands for that
     slice_queue     paces the slices of prefix deletions
     reads           answers reads after a read barrier
-    turns           lets connections take turns with reads of many keys
     lookups         answers scans and other reads from the applied state
     pins            keeps states of the group for snapshot reads
     migration/      migrates shards to and from this group

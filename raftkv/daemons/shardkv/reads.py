@@ -18,7 +18,6 @@ from raftkv.daemons.shardkv.lock_waits import LockWaits
 from raftkv.daemons.shardkv.lookups import LOOKUPS, read_pinned
 from raftkv.daemons.shardkv.pins import Pins
 from raftkv.daemons.shardkv.serving import Serving
-from raftkv.daemons.shardkv.turns import Turns
 from raftkv.machines.group.keyspace import as_string
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.records import Found
@@ -84,7 +83,6 @@ class ReadRequests:
         self._decisions = decisions
         self._waits = waits
         self._pins = pins
-        self._turns = Turns(_take_turn)
         self.advisory = AdvisoryLocks(machine, decisions, self._grant_advisory)
         self.handlers: Handlers = {
             ReadRequest: self._handle,
@@ -138,8 +136,11 @@ class ReadRequests:
 
     def _wait_for_turn(self, reading: Reading) -> None:
         """The turn precedes the prefetch, because fetched rows would be evicted while they wait."""
+        self._in_turn(reading, self._prefetch)
+
+    def _in_turn(self, reading: Reading, then: Callable[[Reading], None]) -> None:
         client, _, _, _ = reading
-        self._turns.add(client, (self._prefetch, reading))
+        self._serving.replica.turns.add(client, partial(_proceed, reading, None, then))
 
     def _prefetch(self, reading: Reading) -> None:
         if self._store.waits.is_cold:
@@ -187,13 +188,12 @@ class ReadRequests:
         reading = (client, request_id, request.read, 0.0)
         answer = partial(self._answer_pinned, request.token)
         if not self._store.waits.is_cold:
-            self._turns.add(client, (answer, reading))
+            self._in_turn(reading, answer)
             return
         plan = self._pins.state_of(request.token).machine.planner.for_request(request.read)
         plan.need = BLOCK
         deliver = partial(_proceed, then=answer)
-        prefetch = partial(self._prefetcher.add, plan, client, _size_bytes(request.read), deliver)
-        self._turns.add(client, (prefetch, reading))
+        self._in_turn(reading, partial(self._prefetcher.add, plan, client, _size_bytes(request.read), deliver))
 
     def _answer_pinned(self, token: bytes, reading: Reading) -> None:
         """Reply from a snapshot's state, which needs no barrier and has no locks."""
@@ -319,11 +319,6 @@ def _proceed(reading: Reading, error: RaftKVError | None, then: Callable[[Readin
         client.refuse(request_id, Unavailable(STALE_FORWARDER))
     else:
         client.when_writable(then, reading)
-
-
-def _take_turn(turn: tuple[Callable[[Reading], None], Reading]) -> None:
-    answer, reading = turn
-    _proceed(reading, None, answer)
 
 
 def _size_bytes(request: ReadRequest) -> int:

@@ -12,7 +12,7 @@ from raftkv.client.admin.inspection import inspect
 from raftkv.client.collections import Collections
 from raftkv.daemons.inspection import sizes
 from raftkv.daemons.replica import prefetch
-from raftkv.daemons.shardkv.turns import Turns
+from raftkv.daemons.replica.turns import Turns
 from raftkv.machines.collections import operations as op
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Busy
