@@ -6,7 +6,8 @@ files       the time of `import` of a CSV file and of `put_many`, and of `export
             commands' times include their start. Values have 100 bytes, and each write creates its keys.
 neighbours  the p99 latency of a client that sends 100 puts and 100 gets a second on a fixed schedule, beside each job.
             The jobs' clients have the lowest priority. The control is one busy process for each replica of a group,
-            which shows what merely sharing the cores costs.
+            which shows what merely sharing the cores costs. A figure is the median of the rounds, because the daemons'
+            first scrubs disturb one of them.
 
 The cluster has two groups of three replicas. To measure the compiled package in FOLDER, run
 `PYTHONPATH=FOLDER:. python -Pm bench.bulk`.
@@ -128,9 +129,7 @@ def neighbours(cluster: Cluster, folder: Path, options: argparse.Namespace) -> N
     def control() -> None:
         with ExitStack() as stack:
             for _ in cluster.groups[1]:
-                busy = stack.enter_context(
-                    subprocess.Popen(["sh", "-c", "while :; do :; done"], start_new_session=True)
-                )
+                busy = stack.enter_context(subprocess.Popen(["sh", "-c", "while :; do :; done"]))
                 stack.callback(busy.kill)
             time.sleep(options.seconds)
 
@@ -162,7 +161,10 @@ def neighbours(cluster: Cluster, folder: Path, options: argparse.Namespace) -> N
                 job()
                 windows[name].append((began_s, time.monotonic()))
     assert not timelines[0].errors.total(), timelines[0].errors
-    p99_ms = {name: Latency.of(timelines[0].due(*each)).p99_ms for name, each in windows.items()}
+    p99_ms = {
+        name: statistics.median(Latency.of(timelines[0].due(window)).p99_ms for window in each)
+        for name, each in windows.items()
+    }
     for name, each_ms in p99_ms.items():
         print(f"beside {name}: p99 {each_ms:.1f} ms, {each_ms / p99_ms['control']:.2f} × the control's")
 
