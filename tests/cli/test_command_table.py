@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from raftkv.cli.command_table import (
@@ -146,7 +148,10 @@ def test_ctrl_peers_is_an_alias() -> None:
 
 
 @pytest.mark.parametrize("table", [KV, CTL])
-def test_examples_in_the_help_are_commands(table: CommandTable) -> None:
+def test_examples_in_the_help_are_commands(table: CommandTable, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A time without its date is refused while it is in the future, so the start of a year is the strictest clock.
+    new_year = time.mktime((2027, 1, 1, 0, 0, 0, 0, 0, -1))
+    monkeypatch.setattr(time, "time", lambda: new_year)
     examples = [example for command in table.commands for example in command.examples]
     assert len(examples) > 5
     for example in examples:

@@ -107,7 +107,7 @@ UNDO_COMMANDS = (
             "Undo app/url",
             "Undo app/url --to-version 12",
             "Undo --prefix app/ --since 10m --dry-run",
-            "Undo --prefix app/ --since 09:30 --until 09:35 --skip",
+            "Undo --prefix app/ --since 2h --until 90m --skip",
         ),
         writes=True,
         forms=Forms(plain=OK.plain, json=OK.json, terminal=_totals),
