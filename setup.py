@@ -63,7 +63,8 @@ MODULES = (
     "sim/nodes/machine", "sim/process",
 )  # fmt: skip
 """Includes every module that subclasses a compiled class, because an interpreted class can't."""
-MANUAL = ("*.md", "docs/**/*.md", "deploy/systemd/*", "compose/alerts.yml")  # as in raftkv/cli/manual/pages.py
+MANUAL = ("*.md", "docs/**/*.md", "deploy/systemd/*", "compose/alerts.yml", "examples/*.*")
+"""As in raftkv/cli/manual/pages.py."""
 NEVER_ON_THE_WAY = "raftkv/raft/invariants.py"
 REQUIRED_TO_COMPILE = ["mypy>=2.5,<2.6", "msgspec>=0.23,<0.24"]
 """With the same bounds as in pyproject.toml. Each minor release of mypy changes what type-checks and what code is

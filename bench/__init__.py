@@ -1,4 +1,4 @@
-"""Benchmarks for developers. Each script starts its own cluster on loopback; docs/performance.md has results.
+"""Benchmarks for developers. Each script starts its own cluster on loopback; docs/reference/performance.md has results.
 
 They use the load generator and the histogram of `raftkv.bench`, through these modules:
 

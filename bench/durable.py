@@ -4,8 +4,8 @@
 
 Starts a cluster on loopback and runs a closed loop (one request in flight per connection, 100-byte values, uniform
 keys). Prints throughput, latency, and the three replicas' CPU time per operation next to its budget (see
-docs/performance.md). `--profile` samples the leader with py-spy and prints the profile. Absolute figures depend on the
-machine; compare only ratios within one run.
+docs/reference/performance.md). `--profile` samples the leader with py-spy and prints the profile. Absolute figures
+depend on the machine; compare only ratios within one run.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@
 For each key count it starts a cluster on loopback, fills it (random 100-byte values, keys in scattered order, 100 keys
 per transaction, two processes) and waits until the engines finish compacting. Like `bench.durable`, it then measures
 put and get in a closed loop over uniformly drawn keys, from a separate load process. CPU/op covers all three replicas
-and is printed next to its budget (see docs/performance.md).
+and is printed next to its budget (see docs/reference/performance.md).
 
 Each replica's memory is printed after the fill and after the load: resident (VmRSS), anonymous (RssAnon) and peak
 (VmHWM). The limit is 300 MB for a million keys.

@@ -1,4 +1,4 @@
-"""Send a request at each size limit of docs/limits.md, and measure how long it delays another client of the group.
+"""Send a request at each documented size limit, and measure how long it delays another client of the group.
 
     python -m bench.limits [--only NAME,…] [--large-values N] [--election-timeout 5s]
 

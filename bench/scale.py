@@ -44,7 +44,7 @@ DISK_FACTOR = 6
 """Three replicas, and as much again: a migrated shard takes space at its source until it has been compacted."""
 DISK_RESERVE_BYTES = 2 * 10**9
 MEMORY_MIB_MAX = 1024
-"""What docs/sizing.md allows for a daemon."""
+"""What docs/operating/sizing.md allows for a daemon."""
 PROCESSES = 2
 """How many load and check the keys. One computes values while the other waits for the cluster."""
 TIMEOUT_S = 300

@@ -3,7 +3,7 @@
 #   docker-compose -f compose/compose.yaml -f compose/observability.yaml up -d
 #
 # The RaftKV dashboard is at http://127.0.0.1:3000, and metrics and alerts are at http://127.0.0.1:9090. This file enables
-# the daemons' metrics endpoint, on port 9000 of the private network; docs/metrics.md lists the metrics.
+# the daemons' metrics endpoint, on port 9000 of the private network; docs/reference/metrics.md lists the metrics.
 # RAFTKV_GRAFANA_PORT and RAFTKV_PROMETHEUS_PORT set the host ports.
 
 x-observability-daemon: &daemon

@@ -1,4 +1,4 @@
-// Move an amount from alice to bob exactly once, with plain fetch, even if gateways fail. See docs/http.md.
+// Move an amount from alice to bob exactly once, with plain fetch, even if gateways fail. See docs/using/http.md.
 //
 //     node http_transfer.js ID AMOUNT http://HOST:PORT...
 //

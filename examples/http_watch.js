@@ -1,5 +1,5 @@
 // Print the keys with a prefix and then each change, with plain fetch. If a gateway fails, the watch resumes at the
-// next one and misses nothing. See docs/http.md.
+// next one and misses nothing. See docs/using/http.md.
 //
 //     node http_watch.js PREFIX http://HOST:PORT...
 //

@@ -1,4 +1,4 @@
-// Move an amount from alice to bob exactly once, with Redigo, even if daemons fail. See docs/languages.md.
+// Move an amount from alice to bob exactly once, with Redigo, even if daemons fail. See docs/using/languages.md.
 //
 //	transfer ID AMOUNT redis://HOST:PORT...
 //

@@ -1,4 +1,4 @@
-// Move an amount from alice to bob exactly once, with node-redis, even if daemons fail. See docs/languages.md.
+// Move an amount from alice to bob exactly once, with node-redis, even if daemons fail. See docs/using/languages.md.
 //
 //     node transfer.js ID AMOUNT redis://HOST:PORT...
 //

@@ -27,7 +27,7 @@ class Block:
 
 
 def read(page: str) -> str:
-    """The text of a page, such as `docs/shell.md`."""
+    """The text of a page, such as `docs/using/shell.md`."""
     return (ROOT / page).read_text(encoding="utf-8")
 
 

@@ -1,4 +1,4 @@
-# Apply this directory with `kubectl apply -k`. See docs/older-releases.md for the steps.
+# Apply this directory with `kubectl apply -k`. See docs/reference/older-releases.md for the steps.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: raftkv

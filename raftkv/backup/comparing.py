@@ -56,7 +56,7 @@ class Finding(NamedTuple):
 
 Digest = frozenset[Section]
 _REPLACE = "replace this replica"
-_REBUILD = "rebuild this replica, as docs/nodes.md describes"
+_REBUILD = "rebuild this replica, as `raftkv manual nodes` describes"
 
 
 async def verify(client: BackupClient, show: Callable[[Group, int], None] = lambda *_: None) -> list[Finding]:

@@ -36,5 +36,6 @@ Helpers: lines (line reader), open_quote (multi-line script commands), config_fi
 configuration file), tls_files (TLS options), written_path, credentials (user and key options, password prompt) and
 server_packages (why a command can't run without rocksdict, xxhash and lupa).
 `client/settings.py` reads the configuration file and locates the cluster. The modules reference and limits generate
-docs/commands.md and docs/limits.md; reference uses catalogue, which lists all commands and options as data.
+docs/reference/commands.md and docs/reference/limits.md; reference uses catalogue, which lists all commands and options
+as data.
 """

@@ -1,4 +1,4 @@
-"""Generates the command reference from the catalogue: `python -m raftkv.cli.reference > docs/commands.md`.
+"""Generates the command reference from the catalogue: `python -m raftkv.cli.reference > docs/reference/commands.md`.
 
 A test fails if the page is out of date.
 """
@@ -15,8 +15,8 @@ from raftkv.cli.shell.backslash import SHELL_HELP
 _HEAD = """\
 # Command reference
 
-This page is generated from the programs' help by `python -m raftkv.cli.reference > docs/commands.md`; don't edit it.
-For an introduction, see the [README](../README.md).
+This page is generated from the programs' help by `python -m raftkv.cli.reference > docs/reference/commands.md`; don't
+edit it. For an introduction, see the [README](../../README.md).
 
 An option can be set on the command line or with the environment variable listed beside it. Most options can also be set
 in the configuration file. The command line overrides the environment, and the environment overrides the file.
@@ -24,7 +24,7 @@ in the configuration file. The command line overrides the environment, and the e
 
 
 def page() -> str:
-    """Return the text of docs/commands.md."""
+    """Return the text of docs/reference/commands.md."""
     return "\n".join(
         [_HEAD, *_contents(), *(line for program in programs() for line in _program(program)), *_shells(), *_codes()]
     )

@@ -43,7 +43,7 @@ def last_words(who: str, error: StorageError | SafetyViolation) -> str:
         return Contradicted(
             f"{who}: the group contradicts this replica's log ({error}); another replica's disk probably lost data or "
             "was rolled back; keep this data directory, which may hold the only copy of acknowledged writes, and see "
-            "docs/integrity.md"
+            "`raftkv manual integrity`"
         )
     text = f"{who}: {error}"
     if not error.is_for_good:

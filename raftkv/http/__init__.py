@@ -1,4 +1,4 @@
-"""The HTTP gateway, `raftkv http`: a stateless process that serves docs/http.md through the public SDK.
+"""The HTTP gateway, `raftkv http`: a stateless process that serves docs/using/http.md through the public SDK.
 
     server        the listener, its certificate, and the shutdown
     connection    the limits of one connection, added to uvicorn's protocol

@@ -1,4 +1,4 @@
-"""The limits of one gateway. docs/limits.md lists them, so this module imports nothing."""
+"""The limits of one gateway. docs/reference/limits.md lists them, so this module imports nothing."""
 
 HEAD_BYTES_MAX = 64 * 1024
 """A request's line and headers. The longest key takes 24 KiB when it is percent-encoded."""

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 C = TypeVar("C", bound=SessionCommand)
 W = TypeVar("W")
 
-# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
+# These bounds are part of the state machine, so a change needs a new version (docs/internals/cluster-versions.md).
 SESSION_REPLIES_MAX: Final = 256
 """How many unacknowledged replies one session may have. There is a limit because each write rewrites the whole row."""
 SESSION_REPLY_BYTES_MAX: Final = 16 * 1024

@@ -1,4 +1,4 @@
-"""The parser for the durations in all options, variables and settings. docs/scripts.md lists the spellings.
+"""The parser for the durations in all options, variables and settings. docs/using/scripts.md lists the spellings.
 
 The fast path of one-shot commands uses it, so it imports nothing, not even `re`.
 """

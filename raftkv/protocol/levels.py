@@ -32,7 +32,7 @@ class Release(NamedTuple):
 
 
 PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"))
-"""The release of this program. Its cluster versions are frozen once it is released (docs/upgrading.md)."""
+"""The release of this program. Its cluster versions are frozen at its release (docs/internals/cluster-versions.md)."""
 
 GROUND: Final[Level] = PRESENT.level(0)
 """Level 0: that of a group whose log has no LEVEL entry, and the only one that a daemon of release 0.1.0 knows."""

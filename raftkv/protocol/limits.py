@@ -15,7 +15,7 @@ PROTOCOL_VERSION = 1
 KEY_BYTES_MAX: Final = 8 * 1024
 VALUE_BYTES_MAX: Final = 1024 * 1024
 """The longest key, and the longest value. The state machine refuses longer ones when it applies an entry. So both
-limits must be the same in all replicas, and other limits need a new level (docs/upgrading.md)."""
+limits must be the same in all replicas, and other limits need a new level (docs/internals/cluster-versions.md)."""
 
 TXN_BYTES_MAX = 8 * 1024 * 1024
 """The keys and values of one transaction. It is sent in one frame, and each group has its part in one log entry."""

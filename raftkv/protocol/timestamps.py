@@ -1,4 +1,4 @@
-"""The parser for the points in time that commands take. docs/scripts.md lists the spellings.
+"""The parser for the points in time that commands take. docs/using/scripts.md lists the spellings.
 
 It never guesses: a text that may mean two instants is refused, and the message says how to write it.
 """

@@ -26,5 +26,5 @@ returns a Commit.
                     supporting values and data structures
     invariants.py   invariant checks after every step, for tests and the simulator
 
-docs/divergence.md explains the differences from the Raft paper and thesis.
+docs/internals/divergence.md explains the differences from the Raft paper and thesis.
 """

@@ -298,7 +298,7 @@ def test_empty_group_cannot_take_over_from_one_that_is_down(joined):
             for addresses in (["empty:7000"], [*OWN[:2], "empty:7000"], WRONG_HOSTS):
                 with pytest.raises(GroupExists, match="these aren't the addresses of its members"):
                     rig.join_at(addresses)
-            assert "docs/recovery.md" in str(rig.health().notices)
+            assert "`raftkv manual recovery`" in str(rig.health().notices)
             rig.start_group()
             rig.check_keys()
         finally:

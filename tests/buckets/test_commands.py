@@ -65,7 +65,7 @@ def test_a_bucket_and_a_directory_hold_the_same_backups(s3_server, source, url, 
 
 
 def test_a_copy_is_whole_after_each_rclone_command_of_the_manual(s3_server, source, url, tmp_path):
-    page = (Path(__file__).parents[2] / "docs" / "backup.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/operating/backup.md").read_text()
     page = page.replace("remote:backups/kv", url).replace(" /backups/kv", f" {tmp_path / 'own'}")
     commands = [shlex.split(line, comments=True)[1:] for line in page.splitlines() if line.startswith("rclone ")]
     for number in (1, 2):

@@ -60,7 +60,8 @@ def client_of(tmp_path, monkeypatch, trap):
 
 
 def test_a_locked_bucket_with_the_policy_of_the_manual(client_of, tmp_path, monkeypatch):
-    (policy,) = re.findall(r'```json\n(\{\s*"Version".*?)```', (ROOT / "docs" / "backup.md").read_text(), re.DOTALL)
+    page = (ROOT / "docs/operating/backup.md").read_text()
+    (policy,) = re.findall(r'```json\n(\{\s*"Version".*?)```', page, re.DOTALL)
     role = {"RoleArn": "arn:minio:iam:::role/unused", "RoleSessionName": "backup", "Policy": policy}
     keys = client_of("sts").assume_role(**role)["Credentials"]  # they have only the permissions of the policy
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", keys["AccessKeyId"])

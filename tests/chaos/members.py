@@ -1,4 +1,4 @@
-"""Members change under load, as an operator changes them: by the commands of docs/groups.md.
+"""Members change under load, as an operator changes them: by the commands of docs/operating/groups.md.
 
 Every replica loses its directory once and is replaced. A group, then the controllers, move to other addresses. The
 directories of whole groups are away for a while. Leaders are killed plainly too: no client may wait much longer for a

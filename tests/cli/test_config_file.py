@@ -245,13 +245,13 @@ def test_the_parser_is_imported_only_if_there_is_a_file(tmp_path: Path) -> None:
 
 
 def test_the_manual_names_every_key() -> None:
-    (example,) = blocks("docs/shell.md", "toml")
+    (example,) = blocks("docs/using/shell.md", "toml")
     for key in (*CLIENT_KEYS, DAEMON):  # the keys of that table are the options of a node
         assert re.search(rf"\b{key}\b", example.text), key
 
 
 def test_the_manuals_example_is_valid(tmp_path: Path) -> None:
-    (example,) = blocks("docs/shell.md", "toml")
+    (example,) = blocks("docs/using/shell.md", "toml")
     assert list(loaded(tmp_path, example.text).contexts) == ["staging"]
 
 

@@ -1,4 +1,4 @@
-"""`raftkv demo` and docs/tutorial.md, on real processes."""
+"""`raftkv demo` and docs/starting/tutorial.md, on real processes."""
 
 import os
 import re
@@ -157,7 +157,7 @@ def test_a_signal_during_the_start_leaves_nothing(temporary, number):
 @pytest.mark.release
 def test_the_tutorial_prints_what_it_shows(tmp_path):
     """One shell runs all commands. Where a reader has five seconds, the test waits for the state instead."""
-    shown = [step for block in blocks("docs/tutorial.md", "console") for step in steps(block)]
+    shown = [step for block in blocks("docs/starting/tutorial.md", "console") for step in steps(block)]
     script = "".join(f"{command}\necho @@@\n" for command, _ in shown)
     script = script.replace("sleep 2;", "until raftkv-ctl txns --timeout 1 2>&1 | grep -q alice; do sleep 0.1; done;")
     environment = clean_environment(

@@ -11,6 +11,7 @@ from raftkv.cli.catalogue import OptionRow, programs
 from raftkv.cli.command_table import parse
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.main import _root
+from raftkv.cli.manual.pages import PATHS
 from raftkv.cli.programs import command_table
 from raftkv.cli.words import Word
 from raftkv.client.admin.nodes import REPLICAS_DEFAULT, SHARDS_DEFAULT
@@ -19,7 +20,7 @@ from raftkv.machines.nodes.observer import SHUNNED_S_MAX
 from raftkv.protocol.node_records import NODE_PORTS, REPAIR_AFTER_MS_DEFAULT, Policy
 from tests.manual import ROOT, blocks, commands_in, read
 
-PAGES = sorted(path.relative_to(ROOT).as_posix() for path in [*ROOT.glob("*.md"), *ROOT.glob("docs/*.md")])
+PAGES = [path for path in PATHS.values() if path.endswith(".md") and not path.startswith("docs/decisions/")]
 ARCHITECTURE = read("docs/ARCHITECTURE.md")
 TESTDATA = ROOT / "tests" / "cli" / "testdata"
 INCOMPLETE = ["raftkv-kv", "put", "a"]
@@ -40,8 +41,8 @@ def test_every_command_is_one(page: str) -> None:
 
 def test_the_commands_of_the_pages_are_found() -> None:
     """Or the test before would pass for want of them."""
-    assert sum(len(list(commands_in(page))) for page in PAGES if page != "docs/commands.md") > 200
-    assert ["raftkv", "health", "--listen", "10.0.0.1:7100"] in list(commands_in("docs/operations.md"))
+    assert sum(len(list(commands_in(page))) for page in PAGES if page != "docs/reference/commands.md") > 200
+    assert ["raftkv", "health", "--listen", "10.0.0.1:7100"] in list(commands_in("docs/operating/hand-started.md"))
 
 
 def _row_of(words: list[str]) -> tuple[list[str], list[OptionRow]]:
@@ -78,11 +79,10 @@ def _parse(words: list[str]) -> None:
 
 
 def test_every_exit_code_is_explained() -> None:
-    section = read("docs/scripts.md").split("\n## Exit codes\n")[1].split("\n## ")[0]
+    section = read("docs/using/scripts.md").split("\n## Exit codes\n")[1].split("\n## ")[0]
     assert {int(code) for code in re.findall(r"^\| (\d+) \|", section, re.MULTILINE)} == set(ExitCode)
-    ended = {
-        int(code) for block in blocks("docs/scripts.md", "console") for code in re.findall(r"^(\d)$", block.text, re.M)
-    }
+    shown = "".join(block.text for block in blocks("docs/using/scripts.md", "console"))
+    ended = {int(code) for code in re.findall(r"^(\d)$", shown, re.MULTILINE)}
     assert ended >= {0, 1, 2, 4, 6, 7}
 
 
@@ -90,13 +90,13 @@ def test_every_alert_has_something_to_do() -> None:
     _, *rules = read("compose/alerts.yml").split("- alert: ")
     assert [rule for rule in rules if ' action: "' not in rule] == []
     alerts = [rule.split()[0] for rule in rules]
-    section = read("docs/monitoring.md").split("\n## Metrics and alerts\n")[1].split("\n## ")[0]
+    section = read("docs/operating/monitoring.md").split("\n## Metrics and alerts\n")[1].split("\n## ")[0]
     assert re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE) == alerts
 
 
-@pytest.mark.parametrize(("page", "heading"), [("docs/troubleshooting.md", "Errors"), ("docs/nodes.md", "Repair")])
+@pytest.mark.parametrize(("page", "heading"), [("troubleshooting", "Errors"), ("nodes", "Repair")])
 def test_quoted_messages_are_in_the_source(page: str, heading: str) -> None:
-    section = read(page).split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = read(PATHS[page]).split(f"\n## {heading}\n")[1].split("\n## ")[0]
     symptoms = " ".join(row.split(" | ")[0] for row in section.splitlines() if row.startswith("| "))
     quoted = [text for text in re.findall(r"`([^`]+)`", symptoms) if "…" in text]
     assert len(quoted) > 5
@@ -106,7 +106,7 @@ def test_quoted_messages_are_in_the_source(page: str, heading: str) -> None:
 
 
 def test_numbers_on_the_nodes_page_match_the_source() -> None:
-    text = " ".join(read("docs/nodes.md").split())
+    text = " ".join(read("docs/operating/nodes.md").split())
     statements = (
         f"`--replicas` ({REPLICAS_DEFAULT})",
         f"(sizing.md#shards) ({SHARDS_DEFAULT})",
@@ -124,7 +124,7 @@ def test_numbers_on_the_nodes_page_match_the_source() -> None:
 
 def test_the_screens_are_those_of_the_tests() -> None:
     """tests/cli/testdata/ has what real terminals have shown."""
-    *shells, top = [block.text for block in blocks("docs/shell.md", "text", "Screens")]
+    *shells, top = [block.text for block in blocks("docs/using/shell.md", "text", "Screens")]
     recorded = [_on_local(path.read_text(encoding="utf-8")) for path in sorted(TESTDATA.glob("*.screen"))]
     assert len(shells) == 3
     for shown in shells:
@@ -169,7 +169,7 @@ def test_ci_runs_all_checks() -> None:
         "test-all",
         "test-docker",
     }
-    assert all(f"\n| `make {target}` |" in read("docs/testing.md") for target in targets)
+    assert all(f"\n| `make {target}` |" in read("docs/internals/testing.md") for target in targets)
     assert "`make test-all`" in read("README.md")
 
 

@@ -17,8 +17,8 @@ LIMITS = [limit for limits in SECTIONS.values() for limit in limits]
 
 
 def test_the_page_is_what_is_generated() -> None:
-    command = "python -m raftkv.cli.limits > docs/limits.md"
-    assert (ROOT / "docs" / "limits.md").read_text(encoding="utf-8") == page(), f"run `{command}`"
+    command = "python -m raftkv.cli.limits > docs/reference/limits.md"
+    assert (ROOT / "docs/reference/limits.md").read_text(encoding="utf-8") == page(), f"run `{command}`"
 
 
 @cache

@@ -16,6 +16,7 @@ from pathlib import Path
 import pexpect
 import pytest
 
+from raftkv.cli.manual.pages import PATHS
 from tests.cli.clusters import BIN, clean_environment, until_it_works
 from tests.cli.terminal import Terminal
 from tests.manual import agrees, blocks, steps
@@ -87,12 +88,12 @@ def home(tmp_path: Path) -> Iterator[Home]:
         "locks",
         "undo",
         "redis",
-        "operations groups",
+        "local groups",
     ],
 )
 def test_the_commands_print_what_the_pages_show(home: Home, pages: str) -> None:
     """Each case starts with an empty cluster. The pages of the containers are in tests/docker/test_tutorial.py."""
-    chosen = [step for page in pages.split() for block in blocks(f"docs/{page}.md", "console") for step in steps(block)]
+    chosen = [step for page in pages.split() for block in blocks(PATHS[page], "console") for step in steps(block)]
     assert len(chosen) >= 4
     if "local up" not in chosen[0][0]:
         home.run(f"raftkv local up {' '.join(SMALL)}")
@@ -122,7 +123,7 @@ def two_clusters(shared_cluster: Cluster, raftkv_cluster, tmp_path: Path) -> Ite
 
 
 def test_the_recipes_print_what_the_page_shows(two_clusters: Home) -> None:
-    chosen = [step for block in blocks("docs/recipes.md", "console") for step in steps(block)]
+    chosen = [step for block in blocks("docs/using/recipes.md", "console") for step in steps(block)]
     assert len(chosen) >= 15
     for command, shown in chosen:
         printed = two_clusters.run(command)
@@ -131,7 +132,7 @@ def test_the_recipes_print_what_the_page_shows(two_clusters: Home) -> None:
 
 @pytest.mark.skipif(not shutil.which("jq"), reason="needs jq")
 def test_the_recipe_for_sh_loses_no_concurrent_update(two_clusters: Home) -> None:
-    (script,) = blocks("docs/recipes.md", "sh")
+    (script,) = blocks("docs/using/recipes.md", "sh")
     (two_clusters.folder / "update").write_text(script.text)
     assert two_clusters.run("sh update > /dev/null 2>&1; echo $?") == "4\n"
     two_clusters.run("""raftkv-kv put limits '{"workers": 1}'""")
@@ -175,7 +176,7 @@ def _answer(shell: Terminal, line: str, prompt: str) -> str:
     return "".join(f"{shown}\n" for shown in lines[typed + 1 : -1])
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/python.md", "docs/watch.md", "docs/locks.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/using/python.md", "docs/using/watch.md", "docs/using/locks.md"])
 def test_the_programs_print_what_their_comments_say(shared_cluster: Cluster, page: str, monkeypatch) -> None:
     monkeypatch.setenv("RAFTKV_CONTROLLERS", shared_cluster.addresses)
     monkeypatch.setenv("RAFTKV_CONFIG", "")
@@ -195,7 +196,7 @@ def test_three_machines(tmp_path: Path) -> None:
     """The commands of three machines, on three addresses of the loopback network."""
     if not Path("/proc/sys/net/ipv4").exists():
         pytest.skip("only Linux has all of 127.0.0.0/8")
-    _, daemons, client = [block.text for block in blocks("docs/operations.md", "sh", "Start on several machines")]
+    _, daemons, client = [block.text for block in blocks(PATHS["hand-started"], "sh", "Start on several machines")]
     network = f"127.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250 + 1}."
     environment = clean_environment(PATH=f"{BIN}{os.pathsep}{os.environ['PATH']}")
     lines = daemons.replace("\\\n", " ").replace("10.0.0.", network).splitlines()

@@ -41,7 +41,7 @@ def test_every_cited_page_and_section_opens(printed) -> None:
     texts = [re.sub(r'"\s+f?"', "", file.read_text(encoding="utf-8")) for file in files if file.is_file()]
     citation = r"(?<=raftkv manual )\w[\w/#@.-]*|\b(?:docs/[\w/-]+\.md|deploy/systemd/\w[\w@.-]*)(?:#[\w-]+)?"
     cited = {page for text in texts for page in re.findall(citation, text)}
-    assert {"recovery", "docs/integrity.md", "collections#backlogs", "deploy/systemd/secure.conf"} <= cited
+    assert {"recovery", "integrity", "collections#backlogs", "deploy/systemd/secure.conf"} <= cited
     for page in cited:
         assert printed(page), page
 
@@ -60,7 +60,9 @@ def test_every_link_between_pages_opens(printed) -> None:
 @pytest.mark.parametrize(
     ("path", "spellings"),
     [
-        ("docs/recovery.md", "recovery recovery.md docs/recovery.md ./docs/Recovery.MD ../recovery.md recovery.md."),
+        ("docs/operating/recovery.md", "recovery recovery.md ./docs/operating/Recovery.MD ../recovery.md recovery.md."),
+        ("docs/README.md", "contents docs docs/README.md"),
+        ("examples/transfer.go", "examples/transfer.go transfer.go"),
         ("docs/decisions/0026-salvage.md", "decisions/0026-salvage 0026-salvage.md"),
         ("docs/decisions/README.md", "decisions decisions/ decisions/README.md"),
         ("README.md", "README readme ../README.md"),
@@ -72,6 +74,18 @@ def test_every_link_between_pages_opens(printed) -> None:
 def test_a_pipe_gets_the_exact_file(printed, path: str, spellings: str) -> None:
     for spelling in spellings.split():
         assert printed(spelling) == read(path), spelling
+
+
+def test_the_page_names_of_earlier_releases_open(printed) -> None:
+    cited = "commands deploy divergence histories integrity kubernetes limits locks metrics monitoring nodes"
+    cited += " older-releases operations python recovery releases sizing tutorial upgrading watch"
+    for name in cited.split():
+        assert printed(f"docs/{name}.md") == printed(name) == read(pages.PATHS[pages.FORMER_NAMES.get(name, name)])
+
+
+def test_the_contents_list_every_page() -> None:
+    files = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
+    assert {file.relative_to(ROOT).as_posix() for file in files} <= set(pages.PATHS.values())
 
 
 def test_the_list_names_pages_and_files_that_open(printed) -> None:
@@ -86,7 +100,7 @@ def test_a_section_includes_its_subsections(printed) -> None:
     text = printed("deploy.md#With-TLS-and-authentication")
     assert text.startswith("## With TLS and authentication\n") and "\n### " in text and "\n## " not in text
     shown = json.loads(printed("deploy#with-tls-and-authentication", "-o", "json"))
-    assert shown == {"page": "deploy", "text": text}
+    assert shown == {"page": "certificates", "text": text}
 
 
 @pytest.mark.parametrize(
@@ -120,7 +134,7 @@ def test_search_without_a_match_exits_1() -> None:
 
 def test_rendered_links_name_the_command_that_opens_them(printed) -> None:
     text = " ".join(printed("nodes#set-up", "-o", "table").split())
-    assert "the secure setup (raftkv manual deploy#secure-setup-with-systemd)" in text
+    assert "the secure setup (raftkv manual certificates#secure-setup-with-systemd)" in text
     assert "(raftkv manual nodes#more-replicas)" in text
 
 
@@ -132,7 +146,8 @@ def test_rendering_keeps_commands_whole_and_cuts_nothing_off(printed, page: str)
 
 
 def test_a_terminal_gets_the_command_for_a_page_that_status_cites() -> None:
-    assert without_jargon("or see docs/recovery.md") == "or see `raftkv manual recovery`"
+    page = "recovery"  # as older daemons cite it
+    assert without_jargon(f"or see docs/{page}.md") == "or see `raftkv manual recovery`"
 
 
 def test_ctrl_c_is_left_to_the_pager() -> None:

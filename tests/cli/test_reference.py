@@ -16,8 +16,8 @@ ROWS = {row.path: row for program in programs() for row in program.all()}
 
 
 def test_the_page_is_what_is_generated() -> None:
-    command = "python -m raftkv.cli.reference > docs/commands.md"
-    assert (ROOT / "docs" / "commands.md").read_text(encoding="utf-8") == page(), f"run `{command}`"
+    command = "python -m raftkv.cli.reference > docs/reference/commands.md"
+    assert (ROOT / "docs/reference/commands.md").read_text(encoding="utf-8") == page(), f"run `{command}`"
 
 
 def test_every_command_is_on_the_page() -> None:

@@ -1,4 +1,4 @@
-"""docs/python.md lists exactly the public names."""
+"""docs/using/python.md lists exactly the public names."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import raftkv
 
-PAGE = (Path(__file__).parents[2] / "docs" / "python.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/using/python.md").read_text(encoding="utf-8")
 TABLE = PAGE.partition("## Public API")[2]
 NAMED = {name for names in re.findall(r"^\| (`.*?) \|", TABLE, re.MULTILINE) for name in re.findall(r"`(\w+)`", names)}
 

@@ -51,7 +51,7 @@ def test_blocking_and_asyncio_classes_are_in_step(name):
 
 
 def test_the_manual_names_the_methods_that_only_the_asyncio_client_has():
-    page = (Path(__file__).parents[2] / "docs" / "python.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/using/python.md").read_text()
     listed = page.partition("low-level")[2].partition(".\n")[0]
     assert sorted(re.findall(r"`(\w+)`", listed)) == ASYNCIO_ONLY["RaftKV"].split()
 

@@ -22,7 +22,7 @@ JOBS, BACKLOG, INDEX = (WATCHED + name for name in ("jobs", "backlog", "index"))
 FENCE = "app/fence"
 REVOKED_KEY = "revoked/key"
 REQUEUE_S = 10
-"""An element returns to its list if its delivery is not confirmed within this time (docs/collections.md)."""
+"""An element returns to its list if its delivery is not confirmed within this time (docs/using/collections.md)."""
 
 
 class Cache:

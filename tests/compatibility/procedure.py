@@ -1,4 +1,4 @@
-"""An operator who follows docs/releases.md, and the load on the cluster meanwhile, for the upgrade procedure tests.
+"""An operator who follows docs/operating/upgrades.md, and the load on the cluster meanwhile.
 
 `pytest -s` shows the longest request of each client in each step.
 """

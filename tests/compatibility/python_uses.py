@@ -35,7 +35,7 @@ PUBLIC: dict[str, tuple[str, ...]] = {
     "raftkv.protocol.errors": (),
     "raftkv.protocol.tls": ("client_context", "BadTls"),
 }
-"""The names of each module that are for users; () stands for all of its classes. docs/python.md says the same."""
+"""The names of each module that are for users; () stands for all of its classes. docs/using/python.md says the same."""
 
 ONLY_GIVEN = (
     "Transaction",

@@ -173,7 +173,7 @@ def test_redis_clients_are_forwarded_between_releases(version: str, tmp_path: Pa
 
 
 class Rollout:
-    """An operator who follows docs/releases.md on a cluster of nodes under load."""
+    """An operator who follows docs/operating/upgrades.md on a cluster of nodes under load."""
 
     def __init__(self, cluster: MixedNodes, load: Load) -> None:
         self.cluster = cluster

@@ -36,7 +36,7 @@ OLD = "0.2.0"
 
 
 def upgrade(operator):
-    """docs/releases.md, "Upgrades"."""
+    """docs/operating/upgrades.md, "Upgrades"."""
     cluster = operator.cluster
     operator.wait_until_healthy(OLD)
     with operator.step("rolling upgrade"):
@@ -52,7 +52,7 @@ def upgrade(operator):
         operator.restart([leader])
     with operator.step("raftkv-ctl upgrade"):
         assert {daemon.status()["level"] for daemon in cluster.processes} == {1}
-        [screen] = manual.blocks("docs/releases.md", "text", "Upgrades")
+        [screen] = manual.blocks("docs/operating/upgrades.md", "text", "Upgrades")
         for command, shown in manual.steps(screen):
             last = " ".join(shown.rpartition("…")[2].split())  # the manual shows a terminal, and this is a pipe
             expected = last.replace(f"from cluster version {PRESENT.highest - 1} ", "from level 1 ")
@@ -63,7 +63,7 @@ def upgrade(operator):
 
 
 def secure(operator, pki):
-    """docs/security.md, "Secure a running cluster"."""
+    """docs/operating/security.md, "Secure a running cluster"."""
     operator.type(f"raftkv secure {pki} --hosts {HOST} --clients legacy")
     operator.restart_all(pki, "--tls-mode", "accept")
     with operator.step("users, auth trial"):
@@ -87,7 +87,7 @@ def secure(operator, pki):
 
 
 def rotate(operator, pki, pki2):
-    """docs/security.md, "Rotation"."""
+    """docs/operating/security.md, "Rotation"."""
     load = operator.load
     with operator.step("new secret"):
         load.settings[NEW]["password"] = operator.type("raftkv-ctl secret app --keep-old")

@@ -1,8 +1,8 @@
 """Users of the store, as a program inside the container `kv`: `… -m tests.docker.load_driver NAME TRANSACTORS`.
 
 They are those of the chaos, with keys of their own for each NAME, and go on until standard input ends. Then everything
-is read once more, and standard output gets the history (docs/histories.md), whose header has `waits`, a list of
-[call, answer] in nanoseconds, `problems`, and the `errors` of requests. Meanwhile standard error gets lines with the
+is read once more, and standard output gets the history (docs/internals/histories.md), whose header has `waits`, a list
+of [call, answer] in nanoseconds, `problems`, and the `errors` of requests. Meanwhile standard error gets lines with the
 number of answers so far. The environment may set a login, and the timeout of all requests.
 """
 

@@ -35,7 +35,7 @@ def test_the_image_is_small_and_has_neither_root_nor_a_compiler() -> None:
 
 
 def test_the_image_has_the_manual() -> None:
-    assert stack.out("docker", "exec", "kv", "raftkv", "manual", "recovery") == read("docs/recovery.md")
+    assert stack.out("docker", "exec", "kv", "raftkv", "manual", "recovery") == read("docs/operating/recovery.md")
     listed = stack.out("docker", "exec", "kv", "raftkv", "manual").splitlines()
     assert [line.split("\t")[0] for line in listed] == list(PATHS)
 

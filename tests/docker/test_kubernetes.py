@@ -21,7 +21,7 @@ from tests.manual import script_with
 
 SMALL = ("group-1", "controller")
 """The groups that run here. The first can't do anything before the second is there."""
-PAGE = ("docs/older-releases.md", "The manifests in `deploy/kubernetes`")
+PAGE = ("docs/reference/older-releases.md", "The manifests in `deploy/kubernetes`")
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""The files for Prometheus and Grafana, as far as they can be looked at without an engine; docs/metrics.md too."""
+"""The files for Prometheus and Grafana, as far as they can be checked without an engine, and the metrics page."""
 
 from __future__ import annotations
 
@@ -94,8 +94,8 @@ def test_the_dashboard_is_one_that_grafana_can_load() -> None:
 
 
 def test_the_page_about_metrics_has_the_table() -> None:
-    """If this fails, put what `metrics_table.as_markdown()` gives into docs/metrics.md."""
-    page = (ROOT / "docs" / "metrics.md").read_text(encoding="utf-8")
+    """If this fails, put what `metrics_table.as_markdown()` gives into docs/reference/metrics.md."""
+    page = (ROOT / "docs/reference/metrics.md").read_text(encoding="utf-8")
     assert as_markdown() in page
     rows = re.findall(r"^\| `([a-z]\w+)` \|", page, re.MULTILINE)
     assert sorted(rows) == sorted(BY_NAME)

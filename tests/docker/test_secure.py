@@ -71,7 +71,7 @@ def test_the_certificates_of_tls_yaml(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_the_kubernetes_certificate_is_valid_for_every_address(tmp_path: Path) -> None:
-    script = script_with("create secret", "docs/older-releases.md", "The manifests in `deploy/kubernetes`")
+    script = script_with("create secret", "docs/reference/older-releases.md", "The manifests in `deploy/kubernetes`")
     run_script(script, tmp_path)
     folder = tmp_path / re.findall(r"--from-file=(\S+)", script)[0]
     peers = {peer.partition("=")[2] for pod in pods(*GROUPS) for peer in pod.variables["RAFTKV_PEERS"].split(",")}

@@ -1,4 +1,4 @@
-"""The walk with containers in docs/containers.md, carried out as it stands there, and cleaned up as it says."""
+"""The walk with containers in docs/operating/containers.md, run and cleaned up as the page says."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def bystander(nothing: None) -> Iterator[str]:
 
 @pytest.mark.release
 def test_the_tutorial(bystander: str) -> None:
-    (walk,) = blocks("docs/containers.md", "console", "Containers")
+    (walk,) = blocks("docs/operating/containers.md", "console", "Containers")
     assert len(steps(walk)) >= 12
     for command, shown in steps(walk):
         command = command.replace("docker-compose", " ".join(stack.COMPOSE))

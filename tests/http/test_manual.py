@@ -1,4 +1,4 @@
-"""The commands of docs/http.md, and its examples in JavaScript."""
+"""The commands of docs/using/http.md, and its examples in JavaScript."""
 
 import os
 import shutil
@@ -12,7 +12,7 @@ from tests.manual import ROOT, agrees, blocks, script_with, steps
 from tests.ports import free_port
 from tests.waiting import HANG_S
 
-PAGE = "docs/http.md"
+PAGE = "docs/using/http.md"
 LOCK = script_with("fence", PAGE, "Locks")
 
 

@@ -23,7 +23,7 @@ def test_document_is_valid():
 
 
 def test_manual_has_every_route_parameter_and_code():
-    page, paths = read("docs/http.md"), openapi.document()["paths"]
+    page, paths = read("docs/using/http.md"), openapi.document()["paths"]
     parameters = {
         each["name"] for path in paths.values() for one in path.values() for each in one.get("parameters", ())
     }

@@ -8,7 +8,7 @@ import pytest
 from tests.manual import ROOT
 
 CHART = ROOT / "deploy" / "helm" / "raftkv"
-PAGE = "docs/kubernetes.md"
+PAGE = "docs/operating/kubernetes.md"
 
 
 def helm():

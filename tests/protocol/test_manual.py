@@ -1,4 +1,4 @@
-"""The frames, numbers, test vectors and example bytes in docs/protocol.md match the code."""
+"""The frames, numbers, test vectors and example bytes in docs/reference/protocol.md match the code."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from raftkv.protocol.requests.reads import FOLLOWER_OK, Get
 from tests.manual import blocks, read
 from tests.wire import PUT, NodesOp, ReadOp
 
-PAGE = "docs/protocol.md"
+PAGE = "docs/reference/protocol.md"
 TEXT = " ".join(read(PAGE).split())
 CLUSTER_ID = b"c" * limits.ID_BYTES
 

@@ -27,6 +27,6 @@
     authentication    power loss right after a revocation, groups that leave and rejoin with a stale user table,
                       replaced replicas that keep running, clients that pose as daemons
 
-docs/testing.md lists the checks. Where several tasks share a transaction or a snapshot, some order of their calls must
-also explain the results and the stored keys, and a reported outcome must be final.
+docs/internals/testing.md lists the checks. Where several tasks share a transaction or a snapshot, some order of their
+calls must also explain the results and the stored keys, and a reported outcome must be final.
 """

@@ -177,7 +177,7 @@ class Trial:
         self.lagging.kill()
         self.write(1, 100)
         if self.kind in ("active_segment", "last_batch") and self.how in ("zero", "delete"):
-            # Until the mark covers a write, its complete disappearance is undetectable (docs/integrity.md).
+            # Until the mark covers a write, its complete disappearance is undetectable (docs/operating/integrity.md).
             index = self.victim.status()["last_index"]
             wait_until(lambda: read_mark(OsDisk(), f"{self.victim.data_dir}/wal").last_index >= index)
         self.victim.kill()

@@ -1,4 +1,4 @@
-"""Disaster drills on real daemons. They run the commands of docs/recovery.md, with only the paths substituted.
+"""Disaster drills on real daemons. They run the commands of docs/operating/recovery.md, with other paths.
 
 Run with `-s` to see what the operator sees, and the figures of each drill.
 """
@@ -34,7 +34,7 @@ from tests.waiting import HANG_S, wait_until
 
 pytestmark = pytest.mark.long
 
-PAGE = "docs/recovery.md"
+PAGE = "docs/operating/recovery.md"
 SHARDS = 10
 """Group 1 starts with shards 0-4, and group 2 with shards 5-9."""
 MOVING = (0, 9)

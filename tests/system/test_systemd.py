@@ -232,7 +232,7 @@ def test_three_secure_nodes_follow_the_steps_that_raftkv_secure_prints(tmp_path:
 @pytest.mark.release
 def test_three_secure_machines_as_the_page_sets_them_up(tmp_path: Path) -> None:
     need_loopback()
-    network, page = f"{NETWORK}1", ("docs/deploy.md", "With TLS and authentication")
+    network, page = f"{NETWORK}1", ("docs/operating/certificates.md", "With TLS and authentication")
     environment = clean_environment(PATH=f"{BIN}{os.pathsep}{os.environ['PATH']}")
 
     def typed(line: str) -> str:
@@ -262,7 +262,7 @@ def test_three_secure_machines_as_the_page_sets_them_up(tmp_path: Path) -> None:
 def services(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[tuple[int, str], Service]]:
     """The services that the page starts on three machines, by machine and name."""
     need_loopback()
-    install = script_with("enable --now", "docs/deploy.md", "With systemd")
+    install = script_with("enable --now", "docs/operating/hand-started.md", "With systemd")
     names = re.findall(r"raftkv@(\w+)", install.split("enable --now")[1])
     assert sorted(names) == ["controller", "coordinator", "group1"]
     started: dict[tuple[int, str], Service] = {}
@@ -279,7 +279,7 @@ def services(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[tuple[in
 
 def shell_for(script: str) -> tuple[str, dict[str, str]]:
     """A script with the page's variables in front, and the environment for it, as on one of the machines."""
-    export = script_with("raftkv-ctl join", "docs/deploy.md", "With systemd").splitlines()[0]
+    export = script_with("raftkv-ctl join", "docs/operating/hand-started.md", "With systemd").splitlines()[0]
     assert export.startswith("export ")
     environment = clean_environment(PATH=f"{BIN}{os.pathsep}{os.environ['PATH']}")
     return f"{export}\n{script}".replace("10.0.0.", NETWORK), environment
@@ -294,7 +294,7 @@ def type_in(script: str) -> str:
 def test_three_machines_as_the_page_sets_them_up(services: dict[tuple[int, str], Service]) -> None:
     for service in services.values():
         assert service.hear()["READY"] == "1"
-    _, *commands = script_with("raftkv-ctl join", "docs/deploy.md", "With systemd").splitlines()
+    _, *commands = script_with("raftkv-ctl join", "docs/operating/hand-started.md", "With systemd").splitlines()
     assert [type_in(command) for command in commands] == ["OK", "healthy", "OK"]
 
 
@@ -315,7 +315,8 @@ def test_a_lost_disk(services: dict[tuple[int, str], Service]) -> None:
 @pytest.mark.release
 def test_a_rolling_upgrade_of_one_machine(services: dict[tuple[int, str], Service]) -> None:
     systemctl = 'systemctl() { echo "systemctl $*"; read -r; }\n'
-    upgrade = script_with("systemctl stop", "docs/deploy.md", "With systemd").replace("/opt/raftkv/bin/pip", "echo pip")
+    upgrade = script_with("systemctl stop", "docs/operating/hand-started.md", "With systemd")
+    upgrade = upgrade.replace("/opt/raftkv/bin/pip", "echo pip")
     script, environment = shell_for(systemctl + upgrade)
     restarted, previous = [], ""
     with subprocess.Popen(

@@ -1,4 +1,4 @@
-# The values of the RaftKV chart. docs/kubernetes.md in the repository is its manual.
+# The values of the RaftKV chart. docs/operating/kubernetes.md in the repository is its manual.
 # "Permanent" values can't change while the release's volumes exist.
 
 image:

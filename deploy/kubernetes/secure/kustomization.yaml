@@ -1,4 +1,4 @@
-# TLS and authentication for all pods, from the Secret raftkv-secure. See docs/older-releases.md for the steps.
+# TLS and authentication for all pods, from the Secret raftkv-secure. See docs/reference/older-releases.md for the steps.
 # The Secret's files belong to root and to the pod's fsGroup, so mode 0440 (288) lets only the container's user in.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component

@@ -1,4 +1,4 @@
-"""`raftkv demo`: three failures and an undo on a disposable cluster. docs/tutorial.md has the same tour to type.
+"""`raftkv demo`: three failures and an undo on a disposable cluster. The tutorial has the same tour to type.
 
 command  the click command
 stories  the steps, and the checks of their claims

@@ -51,8 +51,7 @@ async def tell(sandbox: Sandbox, stage: Stage) -> None:
             await stage.wait_for_key(f"for story {number} of {len(stories.titled())}")
             stage.say("title", f"{number}. {title}")
             await story()
-        page = "docs/tutorial.md" if type(stage) is Stage else "`raftkv manual tutorial`"  # piped output is stable
-        stage.say("title", f"All four stories ended as told. {page} has them to type.")
+        stage.say("title", "All four stories ended as told. To type them yourself, see `raftkv manual tutorial`.")
         await stage.wait_for_key("to remove the cluster")
 
 

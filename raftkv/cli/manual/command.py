@@ -33,11 +33,12 @@ class _PageName(click.Choice[str]):
 @click.option("-s", "--search", metavar="TEXT", help="List the lines that contain TEXT, in any case; exit 1 if none.")
 @click.option("-o", "--output", type=_OUTPUTS, help="json prints one object; table, the default on terminals, renders.")
 def manual(page: str, search: str | None, output: str | None) -> None:
-    """Read or search the manual, or print a systemd unit or the alert rules.
+    """Read or search the manual, or print a systemd unit, the alert rules or an example.
 
     \b
       raftkv manual                              list the pages and files
-      raftkv manual recovery                     or docs/recovery.md
+      raftkv manual contents                     the pages by reader, and common jobs
+      raftkv manual recovery                     one page
       raftkv manual nodes#set-up                 one section
       raftkv manual --search 'no majority'       in all pages, or in PAGE
       raftkv manual alerts.yml > alerts.yml      an exact copy

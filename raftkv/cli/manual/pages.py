@@ -1,5 +1,6 @@
 """The manual's pages and sections. A name is only compared with the list of files, and never used as a path."""
 
+import posixpath
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator
@@ -11,12 +12,30 @@ from raftkv.cli.exit_codes import UsageError
 
 ROOT = _packaged if (_packaged := Path(__file__).with_name("files")).is_dir() else Path(__file__).parents[3]
 """A wheel has copies of the files, at their paths in the repository. An editable installation reads the checkout."""
-PATHS = {
-    re.sub(r"^(docs|deploy|compose)/|\.md$", "", path): path
-    for pattern in ("*.md", "docs/*.md", "deploy/systemd/*", "compose/alerts.yml", "docs/decisions/*.md")
-    for path in sorted(file.relative_to(ROOT).as_posix() for file in ROOT.glob(pattern))
+CONTENTS = "docs/README.md"
+FILES = ("deploy/systemd/*", "compose/alerts.yml", "examples/*.*", "docs/decisions/0*.md")
+"""What the manual has beside the pages. setup.py, MANIFEST.in, the Dockerfile and .dockerignore list them too."""
+FORMER_NAMES = {
+    "deploy": "certificates",
+    "operations": "hand-started",
+    "releases": "upgrades",
+    "upgrading": "cluster-versions",
 }
-"""The path of each page or file, by name. setup.py, MANIFEST.in, the Dockerfile and .dockerignore list them too."""
+"""The messages and manuals of earlier releases cite these."""
+
+
+def _paths() -> Iterator[tuple[str, str]]:
+    if (ROOT / CONTENTS).exists():  # not in a build that was given only the source
+        yield "contents", CONTENTS
+        for name, link in re.findall(r"(?m)^\| \[(.+?)\]\((.+?)\)", (ROOT / CONTENTS).read_text(encoding="utf-8")):
+            yield name, posixpath.normpath(f"docs/{link}")
+    for pattern in FILES:
+        for path in sorted(file.relative_to(ROOT).as_posix() for file in ROOT.glob(pattern)):
+            yield re.sub(r"^(docs|deploy|compose)/|\.md$", "", path), path
+
+
+PATHS = dict(_paths())
+"""The path of each page or file, by name. The pages are those in the tables of the contents, in that order."""
 
 
 class Section(NamedTuple):
@@ -27,12 +46,16 @@ class Section(NamedTuple):
 
 
 def find(typed: str) -> str:
-    """Return the name of the page whose path ends with the lower-case `typed`, with or without `.md`."""
+    """Return the page that has the lower-case `typed` as its name, as a former name, or as the end of its path."""
     wanted = re.sub(r"^(\.*/)+|(\.md)?[/.,;]*$", "", typed)
-    for name, path in PATHS.items():
-        if f"/{path.lower().removesuffix('.md')}".endswith((f"/{wanted}", f"/{wanted}/readme")):
-            return name
-    hint = _suggestion(wanted.removeprefix("docs/"), PATHS)
+    stem = wanted.removeprefix("docs/")  # earlier releases had all pages in that folder
+    paths = {name: f"/{path.lower().removesuffix('.md')}" for name, path in PATHS.items()}
+    found = [name for name, path in paths.items() if path in (f"/{wanted}", f"/{wanted}/readme")]
+    found += [name for name in PATHS if name.lower() == FORMER_NAMES.get(stem, stem)]
+    found += [name for name, path in paths.items() if path.endswith((f"/{wanted}", f"/{wanted}/readme"))]
+    if found:
+        return found[0]
+    hint = _suggestion(stem, PATHS)
     raise UsageError(f"the manual has no page {typed!r}; {hint}`raftkv manual` lists them, and --search finds text")
 
 

@@ -1,4 +1,4 @@
-"""Kept keys, named locks and leader election, built from conditional writes, expiry and watches (docs/locks.md).
+"""Kept keys, named locks and leader election, built from conditional writes, expiry and watches (docs/using/locks.md).
 
 observers  reduces a watch of one key to its values, or to the leaders of an election
 kept_key   `KeptKey`: an expiring key that is renewed in the background

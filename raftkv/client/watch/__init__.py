@@ -1,4 +1,4 @@
-"""Watches: streams of the changes of a key or prefix (docs/watch.md).
+"""Watches: streams of the changes of a key or prefix (docs/using/watch.md).
 
 cursors   where a watcher is in each group's history, and the tokens that encode that
 events    what a watch yields

@@ -35,7 +35,7 @@ _TIMED: Final = frozenset([int(verb) for verb in (Verb.WRITE, Verb.READ, Verb.TX
 
 
 class Phases(NamedTuple):
-    """Where a request's time went, in seconds. docs/monitoring.md defines the phases."""
+    """Where a request's time went, in seconds. docs/operating/monitoring.md defines the phases."""
 
     queue: float
     lock: float

@@ -1,6 +1,6 @@
 """The table of all metrics: name, type, labels, daemon roles and HELP text.
 
-Both /metrics and docs/metrics.md are generated from it.
+Both /metrics and docs/reference/metrics.md are generated from it.
 """
 
 from __future__ import annotations
@@ -229,7 +229,7 @@ PROCESS_METRICS = (
 
 
 def as_markdown() -> str:
-    """The table of docs/metrics.md."""
+    """The table of docs/reference/metrics.md."""
     lines = ["| metric | type | labels | daemons | description |", "|---|---|---|---|---|"]
     for metric in (*METRICS, *PROCESS_METRICS):
         roles = "all" if metric.roles == ALL else ", ".join(metric.roles)

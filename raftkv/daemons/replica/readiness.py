@@ -76,7 +76,8 @@ def _why_hung(replica: Replica) -> str | None:
 def _why_damaged(replica: Replica) -> str | None:
     damage = replica.store.integrity.damage
     if damage is not None:  # the reason is only in the log, because this text needs no login
-        return f"{damage.file} in its data directory is damaged; the replica must be replaced (see docs/integrity.md)"
+        advice = "the replica must be replaced (see `raftkv manual integrity`)"
+        return f"{damage.file} in its data directory is damaged; {advice}"
     if not replica.store.wal.is_doubtful:
         return None
     if replica.raft.leader is None:

@@ -14,7 +14,7 @@ import msgpack
 from raftkv.protocol.errors import TooLarge
 from raftkv.protocol.runtime.long_work import note_work
 
-# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
+# These bounds are part of the state machine, so a change needs a new version (docs/internals/cluster-versions.md).
 WORK_BYTES_MAX: Final = 32 * 1024 * 1024
 PAGE_WORK_BYTES: Final = 4 * 1024
 ELEMENT_WORK_BYTES: Final = 256

@@ -18,7 +18,7 @@ from raftkv.machines.counters import incremented
 from raftkv.protocol.errors import BadCounter
 from raftkv.protocol.runtime.long_work import note_work
 
-# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
+# These bounds are part of the state machine, so a change needs a new version (docs/internals/cluster-versions.md).
 SMALL_MEMBERS_MAX: Final = 128
 SMALL_BYTES_MAX: Final = 4 * 1024
 

@@ -15,7 +15,7 @@ from typing import Final, final
 from raftkv.machines.collections.pages import CHILD_BYTES, ENTRY_BYTES, Node, Pages, empty_node
 from raftkv.protocol.runtime.long_work import note_work
 
-# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
+# These bounds are part of the state machine, so a change needs a new version (docs/internals/cluster-versions.md).
 PAGE_BYTES_MAX: Final = 1_024
 """A larger node is split, unless it is a leaf with one entry, or has fewer than four children."""
 HEIGHT_MAX: Final = 64

@@ -14,7 +14,7 @@ from typing import Final
 from raftkv.machines.collections.pages import WORK_BYTES_MAX, Budget, Pages
 from raftkv.machines.collections.tree import Tree
 
-# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
+# These bounds are part of the state machine, so a change needs a new version (docs/internals/cluster-versions.md).
 IN_PLACE_MAX: Final = 8
 """Up to this many entries are removed without comparing the costs."""
 REBUILD_WORK_BYTES: Final = 1024 * 1024

@@ -12,7 +12,7 @@
 A command is encoded as the msgpack array of its number and its fields. Logs store that array, so a number is never
 changed or reused, and a class never gains, loses or reorders a field. The bounds of a field decide what replicas
 accept, so they are frozen as well. Any change needs a new command with an unreleased cluster version
-(docs/upgrading.md).
+(docs/internals/cluster-versions.md).
 
 `machines/codec.py` decodes commands, and `machines/rules.py` has the checks that field types can't express. mypyc must
 not compile this package.

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftkv.machines.group.locks import ShardLocks
     from raftkv.storage.engine import Overlay
 
-# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
+# These bounds are part of the state machine, so a change needs a new version (docs/internals/cluster-versions.md).
 FEW_KEYS_MAX: Final = 1_000
 FEW_BYTES_MAX: Final = 1024 * 1024
 """Keys within both limits are deleted individually, because each range delete slows the engine down."""

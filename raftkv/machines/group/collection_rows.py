@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from raftkv.machines.group.shards import Shard, Shards
     from raftkv.storage.engine import Overlay, RowSource
 
-# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
+# These bounds are part of the state machine, so a change needs a new version (docs/internals/cluster-versions.md).
 REAPED_PAGES_MAX: Final = 256
 REAPED_BYTES_MAX: Final = 4 * 1024 * 1024
 """The maximum number and total size of the pages that one `Reap` deletes."""

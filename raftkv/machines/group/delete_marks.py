@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftkv.machines.group.shards import Shard
     from raftkv.storage.engine import Overlay, RowSource
 
-# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
+# These bounds are part of the state machine, so a change needs a new version (docs/internals/cluster-versions.md).
 BUCKETS_MAX: Final = 32_768
 """The buckets of all shards together. They take at most 6 MB."""
 MARKS_MAX: Final = 12

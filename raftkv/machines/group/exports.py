@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from raftkv.machines.group.keyspace import Keyspace
     from raftkv.storage.engine import Overlay, RowSource, StorageEngine
 
-# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
+# These bounds are part of the state machine, so a change needs a new version (docs/internals/cluster-versions.md).
 CHANGE_LIST_ROWS_MAX: Final = 1_000_000
 CHANGE_LIST_BYTES_MAX: Final = 128 * 1024 * 1024
 """The maximum number and total size of the keys in a change list. Beyond either limit the list is dropped, and the

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftkv.machines.group.shards import Shard, Shards
     from raftkv.storage.engine import Overlay, StorageEngine
 
-# These bounds are part of the state machine: other values need a new cluster version (docs/upgrading.md).
+# These bounds are part of the state machine, so a change needs a new version (docs/internals/cluster-versions.md).
 RECEIPT_MS: Final = 10_000
 REPLY_MS: Final = 60_000
 """How long a reply that is too large for its session is kept for retries. A gateway retries for a few seconds."""

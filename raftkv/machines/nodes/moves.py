@@ -225,7 +225,7 @@ def _meet(facts: Facts, targets: Targets, need: Need) -> Step:
         if facts.is_paused:
             return Wait(f"{problem}, but repair is paused")
     if group.leader.replica.damage is not None:
-        return Wait(f"{problem}, but the leader is damaged; if no replica is intact, see docs/integrity.md")
+        return Wait(f"{problem}, but the leader is damaged; if no replica is intact, see `raftkv manual integrity`")
     excluded = None if need.may_stay else source
     if target := next((node for node in _ranked(targets, need, is_idle=True) if node is not excluded), None):
         if need.urgency is Urgency.GROWTH and isinstance(chosen := _next_odd_size(targets, need), str):

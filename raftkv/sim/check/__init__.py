@@ -1,7 +1,7 @@
 """History checkers: could a correct store have returned the responses that the clients received?
 
     file             the `raftkv check` command: runs the checks that apply to a file
-    history          operations, and the file format (docs/histories.md)
+    history          operations, and the file format (docs/internals/histories.md)
     verdict, report  a checker's result, and the explanation of a violation
     linearizability  checks a key-value history, one key at a time:
                      one_key checks a single key, using the modules below;

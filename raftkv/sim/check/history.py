@@ -1,7 +1,7 @@
 """Histories: client operations with their call and return times, and their JSON Lines encoding.
 
 All recorders and checkers use these classes. The classes reject malformed operations, but don't check whether a correct
-store could have returned the results. docs/histories.md describes the format.
+store could have returned the results. docs/internals/histories.md describes the format.
 
     history = History({"seed": 7})
     history.add(Operation.get("c1", b"k", Output.read(b"v", 3), call_ns=10, return_ns=20))

@@ -20,8 +20,8 @@ class Result(StrEnum):
 class Anomaly:
     """One thing that can't have happened in a correct store.
 
-    `name` is stable; docs/histories.md lists all. `text` is one line that says what is wrong, and `operations` are
-    those that contradict each other. `detail` may have more lines, such as a timeline or a cycle.
+    `name` is stable; docs/internals/histories.md lists all. `text` is one line that says what is wrong, and
+    `operations` are those that contradict each other. `detail` may have more lines, such as a timeline or a cycle.
     """
 
     name: str

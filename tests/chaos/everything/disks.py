@@ -1,4 +1,4 @@
-"""Process faults that permanently damage a file of one replica. Each must end as docs/integrity.md says.
+"""Process faults that permanently damage a file of one replica. Each must end as docs/operating/integrity.md says.
 
 A fault lasts until the replica has recovered or was replaced, so at most one replica is damaged at a time.
 

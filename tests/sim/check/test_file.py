@@ -193,7 +193,7 @@ def test_a_client_can_not_break_the_lines() -> None:
 
 
 def blocks(language: str) -> list[str]:
-    text = (Path(__file__).parents[3] / "docs" / "histories.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[3] / "docs/internals/histories.md").read_text(encoding="utf-8")
     return [block.partition("\n")[2] for block in text.split("```")[1::2] if block.startswith(language + "\n")]
 
 
@@ -210,6 +210,6 @@ def test_the_documented_code_runs() -> None:
 
 
 def test_every_anomaly_is_documented() -> None:
-    text = (Path(__file__).parents[3] / "docs" / "histories.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[3] / "docs/internals/histories.md").read_text(encoding="utf-8")
     for name in {name for name, _ in [*ANOMALIES.values(), *TRANSACTION_ANOMALIES.values()]} | {"not-linearizable"}:
         assert f"`{name.removesuffix('-realtime')}" in text, name

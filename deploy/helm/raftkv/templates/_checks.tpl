@@ -89,7 +89,7 @@ raftkv/tls.enabled: {{ .Values.tls.enabled | quote }}
 {{- range $key, $value := include "raftkv.permanent" $ | fromYaml }}
 {{- $was := dig "metadata" "annotations" $key $value $record }}
 {{- if ne $was $value }}
-{{- fail (printf "%s can't change from %q to %q, because it is permanent for the data in this release's volumes. Keep the old value, or restore a backup into a new release. To discard the data instead, see \"Uninstall\" in docs/kubernetes.md" (trimPrefix "raftkv/" $key) $was $value) }}
+{{- fail (printf "%s can't change from %q to %q, because it is permanent for the data in this release's volumes. Keep the old value, or restore a backup into a new release. To discard the data instead, see \"Uninstall\" in docs/operating/kubernetes.md" (trimPrefix "raftkv/" $key) $was $value) }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -97,7 +97,7 @@ raftkv/tls.enabled: {{ .Values.tls.enabled | quote }}
 {{- $size := .spec.resources.requests.storage }}
 {{- $class := .spec.storageClassName | default "" }}
 {{- if ne (dig "metadata" "annotations" "raftkv/storage" "" .) (include "raftkv.storage" $) }}
-{{- fail (printf "Kubernetes can't change a StatefulSet's storage, which has size %s and className %q; see \"Larger volumes\" in docs/kubernetes.md" $size $class) }}
+{{- fail (printf "Kubernetes can't change a StatefulSet's storage, which has size %s and className %q; see \"Larger volumes\" in docs/operating/kubernetes.md" $size $class) }}
 {{- end }}
 {{- end }}
 {{- end }}

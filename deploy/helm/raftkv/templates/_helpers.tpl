@@ -82,7 +82,7 @@ annotations: {{ merge $annotations (($values.allPods).annotations | default dict
 {{- mulf $number $unit | int64 }}
 {{- end }}
 
-{{/* docs/sizing.md allows 1 GiB for a daemon, of which 128 MiB are its block cache and 32 MiB its watch history. */}}
+{{/* docs/operating/sizing.md allows 1 GiB for a daemon, of which 128 MiB are its block cache and 32 MiB its watch history. */}}
 {{- define "raftkv.daemonBytes" -}}
 {{- $settings := .Values.settings | default dict }}
 {{- add 905969664 (max 134217728 (int64 $settings.cache_bytes)) (max 33554432 (int64 $settings.watch_history_bytes)) }}

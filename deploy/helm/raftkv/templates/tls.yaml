@@ -11,7 +11,7 @@
 {{- $issued := dig "metadata" "annotations" "raftkv/names" (join "," $names) $existing | splitList "," }}
 {{- range empty .Values.tls.certificateSecret | ternary $names list }}
 {{- if not (has . $issued) }}
-{{- fail (printf "the certificate in the Secret %s is not valid for %s. For a new cluster, delete that Secret; otherwise see \"Certificates\" in docs/kubernetes.md" $secret .) }}
+{{- fail (printf "the certificate in the Secret %s is not valid for %s. For a new cluster, delete that Secret; otherwise see \"Certificates\" in docs/operating/kubernetes.md" $secret .) }}
 {{- end }}
 {{- end }}
 {{- else if .Release.IsInstall }}

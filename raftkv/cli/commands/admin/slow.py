@@ -29,7 +29,7 @@ _CAUSES = {
     "other": "executing, or waiting for the CPU or for other groups",
 }
 """The phases of a request."""
-_READS = "waiting for the disk, mostly to read data that isn't cached; see docs/sizing.md"
+_READS = "waiting for the disk, mostly to read data that isn't cached; see `raftkv manual sizing`"
 
 
 class Request(NamedTuple):

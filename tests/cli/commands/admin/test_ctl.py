@@ -164,7 +164,8 @@ def test_coordinators_are_checked() -> None:
         "the coordinators: the replica at t:1 is down",
         "the coordinators: no leader",
     ]
-    assert "the coordinators: no majority; restart the replicas, or see docs/recovery.md" in health(fake).notices
+    notice = "the coordinators: no majority; restart the replicas, or see `raftkv manual recovery`"
+    assert notice in health(fake).notices
 
 
 EMPTY = {"state": "unformed", "admission": "it waits to be admitted"}
@@ -192,7 +193,7 @@ def test_a_group_without_a_majority_points_to_disaster_recovery(
         if changes is not None:
             fake.statuses[f"g{gid}:{replica + 1}"] = {**answer(gid, replica, "follower"), **changes}
     pointers = [notice for notice in health(fake).notices if "recovery" in notice]
-    assert pointers == [f"{name}: no majority; restart the replicas, or see docs/recovery.md"] * is_lost
+    assert pointers == [f"{name}: no majority; restart the replicas, or see `raftkv manual recovery`"] * is_lost
 
 
 def test_group_without_a_leader_is_reported() -> None:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftkv.protocol.errors import RaftKVError
     from raftkv.protocol.replies.status import StatusReply
 
-NO_MAJORITY = "no majority; restart {}, or see docs/recovery.md"
+NO_MAJORITY = "no majority; restart {}, or see `raftkv manual recovery`"
 SILENT_S_MAX = 2.0
 """`Status` reports a replica that its leader hasn't heard from for this long. The normal interval is about 0.1 s."""
 BEHIND_S_MAX = 10.0
