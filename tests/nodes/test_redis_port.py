@@ -103,3 +103,18 @@ def test_clients_wait_for_a_restart_but_not_for_a_daemon_that_leaves(sockets, ha
         assert not port.is_forwarding
 
     run_virtual(scenario())
+
+
+@pytest.mark.parametrize("is_decommissioned", [True, False])
+def test_only_a_decommissioned_node_closes_its_address_when_it_loses_its_daemon(sockets, is_decommissioned):
+    async def scenario():
+        port = await started([], AsyncMock(return_value=""))
+        port.is_decommissioned = is_decommissioned
+        await asyncio.sleep(2 * GRACE_S)
+        assert port.is_forwarding
+        port.proxy.aim.return_value = None
+        await asyncio.sleep(2 * INTERVAL_S)
+        closed = sockets[0].close, redis_port.serve.return_value.close, port.proxy.disconnect
+        assert [each.called for each in closed] == [is_decommissioned] * 3
+
+    run_virtual(scenario())

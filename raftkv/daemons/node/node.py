@@ -408,6 +408,8 @@ class NodeDaemon:
         now_s = self._loop.time()
         if self._is_removed:
             self._warn("state", "it is decommissioned; stop it, or start it with an empty --data-dir to add it again")
+            if self._redis is not None:
+                self._redis.is_decommissioned = True
         for child in self._released:
             child.stop(now_s)
         self._released = [child for child in self._released if child.process is not None]

@@ -35,7 +35,7 @@ class RedisPort:
     """`children()` returns all of the node's replicas.
 
     `problem` says why clients aren't served, and is empty while they are. It `is_lasting` unless the node is just
-    waiting for its own daemons.
+    waiting for its own daemons. A node that `is_decommissioned` forwards only as long as its present daemon serves.
     """
 
     def __init__(self, address: str, proxy: RedisProxy, children: Callable[[], Sequence[Child]], tasks: Tasks) -> None:
@@ -51,6 +51,7 @@ class RedisPort:
         self._servers: list[asyncio.Server] = []
         self._waiting = f"nothing serves Redis clients at {address} yet"
         self.problem = self._waiting
+        self.is_decommissioned = False
 
     @property
     def is_lasting(self) -> bool:
@@ -123,6 +124,9 @@ class RedisPort:
                 if reason != "":
                     begins_s = self._loop.time() + delay_s
                     self.problem = self._waiting if has_voter or reason is None else self._without_daemon(reason)
+                    if self.is_decommissioned:  # it will find no other daemon, and clients would retry LOADING here
+                        self._close()
+                        return
                 elif not self._servers and has_voter and self._loop.time() < begins_s:
                     self.problem = self._waiting
                 else:
