@@ -23,6 +23,8 @@ ROUND_GAP_S: Final = 1.0
 MARGIN_MS_MAX: Final = 60_000
 """Records outlast their retention time by as long again, but at most by this. An undo to the start of the retention
 time looks back from there for other parts of its transactions."""
+MARGIN_MS_MIN: Final = 2_000
+"""Idle controllers log the time only every second or two, so a record's cluster time can be this much too early."""
 SLACK_SHARE: Final = 12
 """A trim begins when the oldest record is overdue by this fraction of the margin, so that it deletes several."""
 TRIMS_AT_ONCE: Final = 4
@@ -77,7 +79,7 @@ async def trim_journals(machine: KvMachine, replica: Replica, view: ControllerVi
         due: list[Trim] = []
         for number in sorted(shards.journals.retaining):
             for rule in shards.serving[number].rules:
-                margin_ms = min(rule.keep_ms, MARGIN_MS_MAX)
+                margin_ms = min(max(rule.keep_ms, MARGIN_MS_MIN), MARGIN_MS_MAX)
                 cluster_ms = view.term.map_time_ms - margin_ms
                 if rule.size_bytes and rule.oldest_ms + rule.keep_ms + margin_ms // SLACK_SHARE < cluster_ms:
                     due.append(Trim(number, rule.prefix, cluster_ms))
