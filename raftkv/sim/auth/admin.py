@@ -30,10 +30,11 @@ HOST = "useradmin"
 WORKER = "worker"
 """The user of the checked workloads. It never loses a permission on WORKER_PREFIXES."""
 WORKER_PREFIXES = ("a", "k", "l", "b", "r")
-MORE_PREFIXES = ("e", "h", "m", "n", "s", "w/", "z", "{job")
+MORE_PREFIXES = ("capped", "e", "h", "m", "n", "s", "w/", "z", "{job")
 """Those of expiring keys, counters, watched keys and collections."""
-RANGE_PREFIXES = ("p/", "t", "u/")
+RANGE_PREFIXES = ("p/", "t", "v/")
 """Those of `prefix_workload.py` and `range_workload.py`, beside the rooms."""
+UNDO_PREFIXES = ("u/", "outside/")
 PERMISSIONS = ("read", "write", "monitor")
 DENIED = (("write",), ("read", "write"), ("monitor",), PERMISSIONS)
 RETRY_S = 0.1
@@ -82,6 +83,8 @@ class Admin:
             permissions += [("read", ""), ("script", ""), *(("write", prefix) for prefix in MORE_PREFIXES)]
         if cluster.scenario.prefixes.users or cluster.scenario.transactions.range_users:
             permissions += [("write", prefix) for prefix in RANGE_PREFIXES]
+        if cluster.undo:
+            permissions += [("write", prefix) for prefix in UNDO_PREFIXES]
         grants = [_until_done(partial(client.allow, WORKER, *permission)) for permission in permissions]
         num = max(change.table for change in await asyncio.gather(*grants))
         cluster.workload.login = Password(WORKER, worker.secret)

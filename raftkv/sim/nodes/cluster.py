@@ -139,6 +139,8 @@ class NodeCluster(Cluster):
             if child.group.role == SHARDKV:
                 self._shards.check(child)
             self._ends.check(child)
+        if daemon.replica is not None and self.undo is not None:
+            self.undo.oracle.after_turn(child)
 
     def exited(self, child: ChildProcess, text: str) -> None:
         """It is a violation if no fault explains why a daemon has ended itself."""

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from raftkv.sim.cluster import Cluster
 
 ROOT, BANK, OTHERS, EXPIRING = b"u/", b"u/bank/", b"u/other/", b"u/other/ttl"
+OUTSIDE = b"outside/"
 ROUNDING_S = 2e-6
 _PROBES = {
     "undo: look-back found a part": "parts WHERE applied_era = 0 AND txn IN (SELECT txn FROM changes)",
@@ -137,7 +138,8 @@ class Auditor:
 
     async def old_version(self) -> None:
         oracle, retains = self._oracle, self._oracle.retains
-        replaced = [each.record for changes in oracle.of_key.values() for each in changes[-4:] if each.record.old_value]
+        histories = (changes for key, changes in oracle.of_key.items() if key.startswith((ROOT, OUTSIDE)))
+        replaced = [each.record for changes in histories for each in changes[-4:] if each.record.old_value]
         if not replaced:
             return
         _, key, revision, _, version, value = self._rng.choice(replaced)

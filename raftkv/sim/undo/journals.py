@@ -20,6 +20,7 @@ from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.group.journal_rows import POSITION, header_of, pair_of, txn_of
 from raftkv.machines.group.shards import Shard
 from raftkv.machines.rows import KIND_JOURNAL
+from raftkv.protocol.replies.journals import WAS_STRING
 from raftkv.sim.loop import UNIX_EPOCH_S
 from raftkv.sim.process import DaemonProcess, ObservedKvMachine, rows_under
 from raftkv.sim.watch.oracle import Oracle, Row, Selection
@@ -129,10 +130,13 @@ class JournalOracle:
                 write.began_s, write.ended_s = min(write.began_s, logged_s), self.now_s
             for key, change in commits[number][-1].changes.items() if has_changed else ():
                 previous = next(reversed(self.of_key[key]), None)
-                record = _record(change.kind, key, shard.revision, previous, machine.shards.clock_ms(shard))
+                kind = "collection" if change.value is None and change.kind == "put" else change.kind
+                record = _record(kind, key, shard.revision, previous, machine.shards.clock_ms(shard))
                 applied = Applied(record, commits[number][-1].pairs.get(key), previous, write, logged_ms)
-                for changes in (self.of_key[key], self._of_shard[number], write.changes):
-                    changes.append(applied)
+                self.of_key[key].append(applied)
+                if write.txid or not record.kind == record.replaced == "collection":  # such a change has no record
+                    self._of_shard[number].append(applied)
+                    write.changes.append(applied)
             if number not in had and any(rule.size_bytes for rule in shard.rules):
                 self._cluster.probes.hit("journal migrated")
             self._follow_floors(shard, command)
@@ -169,8 +173,9 @@ class JournalOracle:
             for row_key in [row_key for row_key in rows if rule.base + rule.cursor <= row_key < rule.end]:
                 header = header_of(row := rows.pop(row_key))
                 (revision, _), (key, value) = POSITION.unpack_from(row_key, len(rule.base)), pair_of(row, header)
+                old_value = value if header.was == WAS_STRING else None
                 found.append(
-                    Record(KINDS[header.event], key, revision, REPLACED[header.was], header.version, value or None)
+                    Record(KINDS[header.event], key, revision, REPLACED[header.was], header.version, old_value)
                 )
                 if revision == shard.revision and not txn_of(row, header).voted_us:
                     self._cluster.probes.hit("vote before a rule's confirmation")
@@ -194,4 +199,6 @@ def _record(kind: str, key: bytes, revision: int, previous: Applied | None, cloc
         return Record(kind, key, revision, "absent", 0, None)
     if 0 < old.expires_ms <= clock_ms:
         return Record(kind, key, revision, "expired", old.version, None)
+    if old.kind:
+        return Record(kind, key, revision, "collection", old.version, None)
     return Record(kind, key, revision, "string", old.version, old.value)

@@ -9,9 +9,9 @@ The invariant UndoIsWritten: an undo that succeeded has changed each key from it
 from __future__ import annotations
 
 import asyncio
-import random
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
+from random import Random
 from typing import TYPE_CHECKING
 
 from raftkv.client.kv import RaftKV
@@ -23,7 +23,7 @@ from raftkv.machines.commands.keys import DeleteSlice, Retain
 from raftkv.protocol.errors import NotRetained, SnapshotLost, UndoConflict, UndoRefused, VersionMismatch
 from raftkv.protocol.limits import RETENTION_MS_MIN
 from raftkv.sim.scenario import draw
-from raftkv.sim.undo.audits import BANK, EXPIRING, OTHERS, ROOT, Auditor
+from raftkv.sim.undo.audits import BANK, EXPIRING, OTHERS, OUTSIDE, ROOT, Auditor
 from raftkv.sim.undo.journals import JournalOracle
 from raftkv.sim.workloads.actions import repeat
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from raftkv.sim.cluster import Cluster
 
 OTHER_KEYS = [*(b"%s%d" % (OTHERS, number) for number in range(8)), EXPIRING + b"0", EXPIRING + b"1"]
-OUTSIDE_KEYS = [b"outside/%d" % number for number in range(6)]
+OUTSIDE_KEYS = [b"%s%d" % (OUTSIDE, number) for number in range(6)]
 SLOW_TRANSFER_S = (0.5, 8.0)
 SKEWS_S = (0.02, 0.2, 1.0)
 
@@ -57,9 +57,15 @@ class UndoWorkload:
         cluster, plan = self._cluster, self._cluster.scenario.undo
         process = cluster.workload.processes[number]
         rngs = [cluster.world.rng(f"undo/{process.host}.{process.incarnation}.{user}") for user in range(plan.users)]
-        users = [_User(cluster, self.oracle, self._written, kv, rng) for rng in rngs]
-        users[0].unretained = [BANK, OTHERS]
-        await asyncio.gather(*(repeat(cluster, user.act, user.rng, plan.think_s) for user in users))
+        async with AsyncExitStack() as stack:
+            admin = kv
+            if cluster.auth is not None:  # the workloads' user may not change rules
+                admin = RaftKV(cluster.present_controllers(), rng=rngs[0], cluster_key=cluster.key)
+                stack.push_async_callback(admin.close)
+            users = [_User(cluster, self.oracle, self._written, kv, admin, rng) for rng in rngs]
+            others = plan.also_retained.encode().split()[number :: cluster.scenario.workload.clients]
+            users[0].unretained = [*others, BANK, OTHERS]
+            await asyncio.gather(*(repeat(cluster, user.act, user.rng, plan.think_s) for user in users))
 
     def check_final_data(self) -> None:
         for write in self.oracle.transactions.values():
@@ -76,7 +82,7 @@ class _User(Auditor):
     """One sequential user. The scenario's `mix` names its methods."""
 
     def __init__(
-        self, cluster: Cluster, oracle: JournalOracle, written: list[Step], kv: RaftKV, rng: random.Random
+        self, cluster: Cluster, oracle: JournalOracle, written: list[Step], kv: RaftKV, admin: RaftKV, rng: Random
     ) -> None:
         super().__init__(cluster, oracle, kv, rng)
         self.rng = rng
@@ -84,6 +90,7 @@ class _User(Auditor):
         """The prefixes that this user has yet to retain."""
         self._plan = cluster.scenario.undo
         self._written = written
+        self._admin = admin
         self._has_begun = False
 
     async def act(self) -> None:
@@ -91,7 +98,7 @@ class _User(Auditor):
             await self._kv.put(OUTSIDE_KEYS[0], b"")
             self._has_begun = True
         if self.unretained:
-            await self._kv.retain(self.unretained[-1], draw(self._rng, self._plan.keep_s))
+            await self._admin.retain(self.unretained[-1], draw(self._rng, self._plan.keep_s))
             self.unretained.pop()
             return
         [action] = self._rng.choices(list(self._plan.mix), list(self._plan.mix.values()))
@@ -105,9 +112,9 @@ class _User(Auditor):
     async def remove_rule(self) -> None:
         prefix = self._rng.choice((BANK, OTHERS, ROOT))
         self.unretained += [] if prefix == ROOT else [prefix]
-        await self._kv.retain(prefix, None)
+        await self._admin.retain(prefix, None)
         if self._rng.random() < 0.5:  # an interrupted `retain` leaves the rule in only some groups
-            cluster = self._kv._cluster
+            cluster = self._admin._cluster
             call = partial(cluster.call, "retain", prefix, is_write=True)
             owners = (await cluster.router.shard_map(call())).owners
             omitted = self._rng.choice(owners)

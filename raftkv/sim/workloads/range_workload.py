@@ -4,7 +4,7 @@
   phantoms.
 * One token moves between the keys of `t/`, among collections and keys that expire. A reader must find at most one, and
   exactly one once it has been created.
-* At most two seats (`u/`) are booked at a time. They expire.
+* At most two seats (`v/`) are booked at a time. They expire.
 """
 
 from __future__ import annotations
@@ -111,10 +111,10 @@ class RangeUser(TxnUser):
                 await Collections(self._kv).operate(key + b"c", [[LIST_PUSH, 0, b""]])
 
     async def _book(self, txn: Transaction, opened: Open) -> None:
-        if await txn.count(b"u/") < SEATS:
-            await txn.put(b"u/%d" % self._rng.randrange(100), b"", ttl_s=draw(self._rng, TTL_S))
+        if await txn.count(b"v/") < SEATS:
+            await txn.put(b"v/%d" % self._rng.randrange(100), b"", ttl_s=draw(self._rng, TTL_S))
         elif self._rng.random() < 0.3:
-            await txn.delete_prefix(b"u/")
+            await txn.delete_prefix(b"v/")
 
     # ---- readers
 
@@ -124,7 +124,7 @@ class RangeUser(TxnUser):
         if kind < 0.5:
             await self._scan_room(reader, opened)
             return {}
-        pairs = [pair async for pair in reader.scan(b"t/" if kind < 0.8 else b"u/")]
+        pairs = [pair async for pair in reader.scan(b"t/" if kind < 0.8 else b"v/")]
         found = {key: value.value for key, value in pairs}
         if kind < 0.8 and await reader.get(TOKEN_EXISTS) is not None:
             found[TOKEN_EXISTS] = b""
@@ -174,7 +174,7 @@ def check_ranges(transactions: TxnRecorder, found: Mapping[bytes, bytes]) -> Ste
     tokens = [key for key, value in found.items() if key.startswith(b"t/") and value == TOKEN]
     if len(tokens) != (TOKEN_EXISTS in found):
         transactions.violate(f"OneTokenMoves: the token is at {tokens}")
-    seats = [key for key in found if key.startswith(b"u/")]
+    seats = [key for key in found if key.startswith(b"v/")]
     if len(seats) > SEATS:
         transactions.violate(f"SeatsAreNeverOverbooked: {seats}")
     lists = [(key, elements_of(value)) for key, value in sorted(found.items()) if ROOMS.holds(key)]

@@ -57,6 +57,6 @@ class Ranges:
         transactions = self._transactions
         opened = transactions.begin(transactions.recorder.name("final"), "snapshot")
         async with kv.snapshot() as snap:
-            found = {key: each.value for prefix in (b"s/", b"t", b"u/") async for key, each in snap.scan(prefix)}
+            found = {key: each.value for prefix in (b"s/", b"t", b"v/") async for key, each in snap.scan(prefix)}
         opened.steps.append(check_ranges(transactions, found))
         transactions.end(opened, Status.OK)
