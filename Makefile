@@ -154,7 +154,7 @@ wheel: $(VENV)/.installed
 
 # Stamp files: reinstall when the dependency list or the setup script changes.
 $(VENV)/.installed: pyproject.toml scripts/set-up-venv
-	@PYTHON='$(PYTHON)' scripts/set-up-venv $(VENV) '.[http]'
+	@PYTHON='$(PYTHON)' scripts/set-up-venv $(VENV) '.[http,redis]'
 	@touch $@
 
 # The tests import only a small part of these packages, so Python compiles modules on first use, if it may cache them.

@@ -39,7 +39,7 @@ PROCESSES_MAX = 64
 CLIENTS_MAX = 10_000
 KEYS_MAX = 10_000_000
 RATE_MAX = 1_000_000
-NO_CHART = "a chart needs matplotlib: pip install 'raftkv[chart]'"
+NO_CHART = "a chart needs matplotlib; install `raftkv[chart]` (see `raftkv manual install`)"
 
 _SCENARIO_LINES = "\n".join(f"  {name:13} {scenario.about}" for name, scenario in SCENARIOS.items())
 
@@ -133,7 +133,7 @@ def _option(*names: str, **details: Any) -> Callable[[F], F]:
     "chart_path",
     type=WrittenPath(dir_okay=False, path_type=Path),
     metavar="FILE.png",
-    help="Save a chart of throughput and latency over time. Requires pip install 'raftkv[chart]', which also "
+    help="Save a chart of throughput and latency over time. Requires `raftkv[chart]`, which also "
     "enables an automatic chart on terminals.",
 )
 @click.option("--cleanup", is_flag=True, help="Delete all keys that begin with bench: afterwards.")

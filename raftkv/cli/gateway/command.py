@@ -59,7 +59,8 @@ those from callers. This command needs `raftkv[http]`; see `raftkv manual http`.
 @log_options
 def http(**options: Any) -> None:
     if missing := [name for name in PACKAGES if find_spec(name) is None]:
-        raise LocalFailure(f"`http` needs {', '.join(missing)}, which this installation lacks; install `raftkv[http]`")
+        advice = "install `raftkv[http]` (see `raftkv manual install`)"
+        raise LocalFailure(f"`http` needs {', '.join(missing)}, which this installation lacks; {advice}")
     import uvloop
 
     from raftkv.http.logins import Cluster

@@ -84,7 +84,7 @@ async def _coordinators(client: Controllers, names: Sequence[str]) -> list[int]:
 
 async def _report(session: Session, call: Call, forecast: Forecast) -> None:
     endangered = await find_endangered(session.controllers(call.options), forecast)
-    lines = [*lines_of(forecast), *warning_lines(endangered, forecast)]
+    lines = [*lines_of(forecast, is_salvaged="salvaged" in call.options), *warning_lines(endangered, forecast)]
     if "salvaged" in call.options and forecast.shards:
         from raftkv.cli.commands.admin.salvaged_votes import preview
 
@@ -97,7 +97,7 @@ async def _report(session: Session, call: Call, forecast: Forecast) -> None:
         note(f"{session.settings.program}: {line}")
 
 
-def lines_of(forecast: Forecast) -> list[str]:
+def lines_of(forecast: Forecast, *, is_salvaged: bool = False) -> list[str]:
     """Describe a forecast for the operator."""
     gids = forecast.gids
     groups = f"{'group' if len(gids) == 1 else 'groups'} {', '.join(map(str, gids))}"
@@ -114,10 +114,8 @@ def lines_of(forecast: Forecast) -> list[str]:
         lines.append(f"former groups not responding: {silent}; their copies of these shards are also lost")
     if forecast.shards:
         restore = f"raftkv-ctl Restore BACKUP --shards {ranges(forecast.shards)}"
-        lines.append(
-            f"to refill the empty shards afterwards, run `{restore}`; `raftkv salvage` makes a backup from a remaining "
-            "data directory; see `raftkv manual recovery`"
-        )
+        source = "" if is_salvaged else "`raftkv salvage` makes a backup from a remaining data directory; "
+        lines.append(f"to refill the empty shards afterwards, run `{restore}`; {source}see `raftkv manual recovery`")
     return lines or [f"no data is lost with {groups}: other groups hold all shards"]
 
 

@@ -87,7 +87,8 @@ async def opened(session: Session, call: Call, name: bytes) -> AsyncIterator[tup
 def _redis(session: Session, call: Call, url: bytes, tell: Callable[[str], None]) -> RedisSource:
     _refuse_file_options(call, "Redis' keys are copied unchanged")
     if find_spec("redis") is None:
-        raise LocalFailure(f"{_subject(call)}: this needs the package redis; install `raftkv[redis]`")
+        advice = "install `raftkv[redis]` (see `raftkv manual install`)"
+        raise LocalFailure(f"{_subject(call)}: this needs the package redis; {advice}")
     from raftkv.cli.commands.data.from_redis.source import RedisSource
 
     return RedisSource(os.fsdecode(url), session.timeout_s(call.options), tell)

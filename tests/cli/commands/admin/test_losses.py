@@ -114,6 +114,7 @@ def test_each_kind_of_loss_is_described() -> None:
         "former groups not responding: 9; their copies of these shards are also lost",
         REFILL.format("0-1"),
     ]
+    assert "raftkv salvage" not in lines_of(forecast, is_salvaged=True)[-1]
     assert len(lines_of(forecast._replace(shards=(), silent=()))) == 2, "a backup may be older than the kept copies"
     assert lines_of(Forecast("shardkv", (2,), 3)) == ["no data is lost with group 2: other groups hold all shards"]
     assert lines_of(DOUBTFUL)[0] == "at most 2 transactions in doubt, which `raftkv-ctl Txns` shows as prepared"

@@ -60,7 +60,7 @@ async def bucket_argument(session: Session, call: Call, *, may_name_manifest: bo
             "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_ENDPOINT_URL in the environment"
         )
     if find_spec("obstore") is None:
-        raise BackupError("s3:// needs the package obstore, which this installation lacks; install `raftkv[s3]`")
+        raise BackupError("s3:// needs the package obstore; install `raftkv[s3]` (see `raftkv manual install`)")
     from raftkv.backup.bucket import Bucket
     from raftkv.backup.s3 import Objects
 
