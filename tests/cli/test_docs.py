@@ -64,6 +64,8 @@ def _parse(words: list[str]) -> None:
     """As the program would; raise what it would say."""
     program, *rest = words
     if program == "raftkv":
+        if len(rest) == 1 and any(rest[0] in option.opts for option in _root().params):  # such as --version
+            return
         command: click.Command = _root()
         context = click.Context(command)
         while isinstance(command, click.Group) and rest:
