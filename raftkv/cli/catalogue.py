@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, cast
 import click
 
 from raftkv.cli.command_table import Argument, Command, Option
-from raftkv.cli.help import about_lines
+from raftkv.cli.help import about_lines, program_lines
 from raftkv.cli.main import _COMMANDS, _root
 from raftkv.cli.programs import command_table
 from raftkv.cli.shell.backslash import Interpreter, is_own, with_backslash_commands
@@ -94,8 +94,7 @@ def _table_program(program: str) -> CommandRow:
     table = command_table(program)
     common = tuple(option for option in table.options if not option.program_only)
     commands = tuple(_table_command(program, command, (*command.options, *common)) for command in table.commands)
-    text = "\n".join([f"{program} [OPTIONS] [COMMAND ARG…]", "", "Examples:", *(f"  {e}" for e in table.examples)])
-    text += "\n\n" + "\n".join(f"  {line}" for line in table.about.splitlines())
+    text = "\n".join(program_lines(table))
     return CommandRow(program, table.about.splitlines()[0], text, _table_options(table.options), commands)
 
 

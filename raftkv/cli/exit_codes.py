@@ -16,7 +16,7 @@ TRACEBACK_VARIABLE = "RAFTKV_TRACEBACK"
 
 
 class ExitCode(IntEnum):
-    """The exit statuses of all commands, and what they mean."""
+    """The exit statuses of all commands. docs/using/scripts.md explains them to users."""
 
     DONE = 0
     REFUSED = 1  # the server said no: CAS mismatch, bad gid, Locked, Busy, TooLarge, …
@@ -32,29 +32,6 @@ class ExitCode(IntEnum):
     CANNOT_EXECUTE = 126  # the command after --, as in a Unix shell
     COMMAND_NOT_FOUND = 127
     INTERRUPTED = 130
-
-
-EXIT_CODE_HELP = {
-    ExitCode.DONE: "success",
-    ExitCode.REFUSED: "request rejected (CAS mismatch, permission denied, unknown gid, too large, busy, …)",
-    ExitCode.USAGE: "usage error: unknown command, wrong arguments, bad option",
-    ExitCode.UNAVAILABLE: (
-        "unavailable: no server or no leader responded within --timeout, or a replica did not confirm a revocation"
-    ),
-    ExitCode.NOT_FOUND: "key not found",
-    ExitCode.UNHEALTHY: "unhealthy (Status, Verify)",
-    ExitCode.OUTCOME_UNKNOWN: (
-        "outcome unknown, or request expired after an hour: the write may have been applied; "
-        "or it was applied, but its result could not be printed"
-    ),
-    ExitCode.CONFLICT: "transaction aborted by a conflict, or a collection changed while it was read: safe to retry",
-    ExitCode.LOCK_LOST: "the lock, leadership or kept key was lost (Lock, Elect, Keep)",
-    ExitCode.DIFFERENT: "the two sides differ (Diff)",
-    ExitCode.REFUSED_FOR_GOOD: "a daemon was permanently rejected, for example by its group; a restart will not help",
-    ExitCode.CANNOT_EXECUTE: "the command after -- can't be executed",
-    ExitCode.COMMAND_NOT_FOUND: "the command after -- was not found",
-    ExitCode.INTERRUPTED: "interrupted",
-}
 
 
 class UsageError(Exception):

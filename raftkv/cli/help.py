@@ -22,15 +22,14 @@ SYNOPSIS_COLUMNS_MAX = 28
 
 
 def help_text(table: CommandTable, command: Command | None = None) -> str:
-    """Return the help on `command`, or on the whole program if that is None. Examples come before explanations."""
+    """Return the help on `command`, or on the whole program if that is None."""
     if command is not None:
         usage, *about = about_lines(command, reflow=True)
         options = (*command.options, *(option for option in table.options if not option.program_only))
         return "\n".join([*_wrap(usage, "", "    "), *_paragraphs(about), "", *_options(options)])
-    head = [f"{table.program} [OPTIONS] [COMMAND ARG…]", "", *_reflow(table.about).splitlines(), "", "Examples:"]
-    head += [f"  {example}" for example in table.examples]
+    head = _paragraphs(program_lines(table, reflow=True))
     foot = f"`{table.program} help COMMAND` shows the options and examples of a command."
-    return "\n".join([*_paragraphs(head), "", overview(table.commands, foot), "", *_options(table.options)])
+    return "\n".join([*head, "", overview(table.commands, foot), "", *_options(table.options)])
 
 
 def overview(commands: Sequence[Command], foot: str) -> str:
@@ -43,18 +42,24 @@ def overview(commands: Sequence[Command], foot: str) -> str:
     return "\n".join([*lines, "", *_paragraphs(foot.splitlines())])
 
 
+def program_lines(table: CommandTable, *, reflow: bool = False) -> list[str]:
+    """Return the usage, description and examples of a program. The lines aren't wrapped."""
+    about = _reflow(table.about) if reflow else table.about
+    return [f"{table.program} [OPTIONS] [COMMAND ARG…]", "", *about.splitlines(), *_examples(table.examples)]
+
+
 def about_lines(command: Command, *, reflow: bool = False) -> list[str]:
-    """Return the usage, examples and explanations of a command, but not its options. The lines aren't wrapped."""
-    lines = [command.usage, ""]
-    if command.examples:
-        lines += ["Examples:", *(f"  {example}" for example in command.examples), ""]
-    lines.append(f"  {command.summary}")
+    """Return the usage, summary, examples and details of a command, in that order. The lines aren't wrapped."""
+    lines = [command.usage, "", command.summary, *_examples(command.examples)]
     if command.details:
-        details = _reflow(command.details) if reflow else command.details
-        lines += ["", *(f"  {line}" for line in details.splitlines())]
+        lines += ["", *(_reflow(command.details) if reflow else command.details).splitlines()]
     if command.danger:
-        lines += ["", f"  Danger: {command.danger}"]
+        lines += ["", f"Danger: {command.danger}"]
     return lines
+
+
+def _examples(examples: Sequence[str]) -> list[str]:
+    return ["", "Examples:", *(f"  {example}" for example in examples)] if examples else []
 
 
 def _options(options: Sequence[Option]) -> Iterator[str]:

@@ -8,69 +8,93 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 
-from raftkv.cli.catalogue import CommandRow, OptionRow, programs, shell_rows
-from raftkv.cli.exit_codes import EXIT_CODE_HELP
+from raftkv.cli.catalogue import TABLE_PROGRAMS, CommandRow, OptionRow, programs, shell_rows
 from raftkv.cli.shell.backslash import SHELL_HELP
 
 _HEAD = """\
 # Command reference
 
-This page is generated from the programs' help by `python -m raftkv.cli.reference > docs/reference/commands.md`; don't
-edit it. For an introduction, see the [README](../../README.md).
+This page lists every command and option of the three programs. To see the same help for one command, add `--help` to
+it. The page on scripts lists the [exit codes](../using/scripts.md#exit-codes).
 
 An option can be set on the command line or with the environment variable listed beside it. Most options can also be set
 in the configuration file. The command line overrides the environment, and the environment overrides the file.
+
+Every command of `raftkv-kv` and `raftkv-ctl` takes the [global options](#global-options) in addition to its own. Of
+those, only `-o` and `--timeout` are allowed on a line of a script or in the interactive shell.
+
+Don't edit this page: `python -m raftkv.cli.reference > docs/reference/commands.md` generates it.
 """
+
+_FAMILIES = {
+    "Global options": TABLE_PROGRAMS,
+    "Daemon options": ("raftkv node", "raftkv controller", "raftkv shardkv", "raftkv coordinator"),
+    "Connection options": ("raftkv http", "raftkv health", "raftkv bench", "raftkv top"),
+    "Local cluster options": tuple(row.path for row in programs()[-1].all() if row.path.startswith("raftkv local ")),
+}
+"""Related commands, by the title of the section that lists the options that two or more of them have."""
 
 
 def page() -> str:
     """Return the text of docs/reference/commands.md."""
-    return "\n".join(
-        [_HEAD, *_contents(), *(line for program in programs() for line in _program(program)), *_shells(), *_codes()]
-    )
+    commands = (line for program in programs() for line in _program(program))
+    return "\n".join([_HEAD, *_contents(), *commands, *_families(), *_shells()])
 
 
 def _contents() -> Iterator[str]:
     for program in programs():
-        commands = [row for row in program.all() if row is not program and _has_section(program, row)]
-        links = ",\n  ".join(f"[{row.path.removeprefix(program.path + ' ')}](#{_anchor(row)})" for row in commands)
-        yield f"- [{program.path}](#{_anchor(program)}): {links}"
-    yield "- [Interactive shell](#interactive-shell)"
-    yield "- [Exit codes](#exit-codes)"
+        links = ",\n  ".join(_link(row.path, row.path.partition(" ")[2]) for row in _sections(program)[1:])
+        yield f"- {_link(program.path)}: {links}"
+    yield from (f"- {_link(title)}" for title in (*_FAMILIES, "Interactive shell"))
     yield ""
 
 
-def _has_section(program: CommandRow, row: CommandRow) -> bool:
-    """Return whether the page describes a command in the part on `program`.
-
-    `raftkv kv put` isn't described below `raftkv`, because it is the same as `raftkv-kv put`.
-    """
-    return row.path.split()[0] == program.path
+def _sections(program: CommandRow) -> list[CommandRow]:
+    """Return `program` and its commands, without those such as `raftkv kv put` that belong to another program."""
+    return [row for row in program.all() if row.path.split()[0] == program.path]
 
 
 def _program(program: CommandRow) -> Iterator[str]:
-    for row in program.all():
-        if not _has_section(program, row):
-            continue
-        yield f"{'##' if row is program else '###'} {row.path}"
-        yield ""
-        yield from ("```", row.text, "```", "")
+    for row in _sections(program):
+        yield from (f"{'##' if row is program else '###'} {row.path}", "", "```", row.text, "```", "")
         if row.path in ("raftkv kv", "raftkv ctl"):
             continue
-        common = program.options if row is not program else ()
-        own = [option for option in row.options if option not in common]
-        yield from _options(own, shared=bool(common) and program.path != "raftkv")
+        family = next((title for title, paths in _FAMILIES.items() if row.path in paths), "")
+        elsewhere = [*_shared(family), *(() if row is program else program.options)]
+        yield from _table([option for option in _options(row) if option not in elsewhere])
+        if family:
+            yield from (f"See also the {_link(family, family.lower())}.", "")
 
 
-def _options(options: list[OptionRow], *, shared: bool) -> Iterator[str]:
+def _options(row: CommandRow) -> list[OptionRow]:
+    return [option for option in row.options if "--help" not in option.names]
+
+
+def _shared(family: str) -> dict[OptionRow, tuple[str, ...]]:
+    """Return the options that several commands of a family have, each with the paths of those commands."""
+    owners: dict[OptionRow, tuple[str, ...]] = {}
+    for row in (row for program in programs() for row in _sections(program) if row.path in _FAMILIES.get(family, ())):
+        for option in _options(row):
+            owners[option] = (*owners.get(option, ()), row.path)
+    return {option: paths for option, paths in owners.items() if len(paths) > 1}
+
+
+def _families() -> Iterator[str]:
+    for family in _FAMILIES:
+        yield from (f"## {family}", "")
+        shared = _shared(family)
+        for paths in sorted(dict.fromkeys(shared.values()), key=len, reverse=True):
+            *others, last = (f"`{path}`" for path in paths)
+            yield from (f"Options of {', '.join(others)} and {last}:", "")
+            yield from _table([option for option in shared if shared[option] == paths])
+
+
+def _table(options: list[OptionRow]) -> Iterator[str]:
     if options:
         yield from ("| Option | Environment variable | Default | Description |", "|---|---|---|---|")
         for option in options:
             variable = f"`{option.variable}`" if option.variable else ""
             yield f"| `{_cell(option.usage)}` | {variable} | {_cell(option.default)} | {_cell(option.help)} |"
-        yield ""
-    if shared:
-        yield "The program's global options also apply (in a script or the shell, only `-o` and `--timeout`)."
         yield ""
 
 
@@ -87,15 +111,8 @@ def _shells() -> Iterator[str]:
     yield from ("```", SHELL_HELP, "```", "")
 
 
-def _codes() -> Iterator[str]:
-    yield from ("## Exit codes", "", "| Code | Meaning |", "|---|---|")
-    for code, text in EXIT_CODE_HELP.items():
-        yield f"| {int(code)} | {text} |"
-    yield ""
-
-
-def _anchor(row: CommandRow) -> str:
-    return row.path.replace(" ", "-")
+def _link(title: str, text: str = "") -> str:
+    return f"[{text or title}](#{title.lower().replace(' ', '-')})"
 
 
 def _cell(text: str) -> str:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from raftkv.cli.exit_codes import (
-    EXIT_CODE_HELP,
     ExitCode,
     LocalFailure,
     UsageError,
@@ -15,6 +16,7 @@ from raftkv.cli.exit_codes import (
 )
 from raftkv.protocol import errors
 from raftkv.protocol.error_details import Details, Tried
+from tests.manual import read
 
 CASES: list[tuple[BaseException, int]] = [
     (UsageError("x"), 2),
@@ -118,7 +120,8 @@ def test_words_in_a_key_are_no_advice() -> None:
 
 
 def test_all_codes_are_documented() -> None:
-    assert set(EXIT_CODE_HELP) == set(ExitCode)
+    section = read("docs/using/scripts.md").split("## Exit codes\n")[1].split("\n## ")[0]
+    assert [int(code) for code in re.findall(r"^\| (\d+) \|", section, re.MULTILINE)] == list(ExitCode)
 
 
 def test_control_characters_never_reach_the_terminal() -> None:

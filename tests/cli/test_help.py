@@ -59,6 +59,13 @@ def test_examples_can_be_copied(table: CommandTable) -> None:
         assert [example for example in (command or table).examples if f"  {example}" not in lines] == []
 
 
+@both_programs
+def test_the_summary_comes_before_the_examples(table: CommandTable) -> None:
+    for command in (None, *table.commands):
+        before, _ = help_text(table, command).split("\nExamples:\n")
+        assert unwrapped(command.summary if command else table.about) in unwrapped(before)
+
+
 def test_options_of_a_command_are_in_its_own_help_and_stay_whole() -> None:
     assert "--from-line" not in help_text(KV)
     command = KV.by_name["import"]

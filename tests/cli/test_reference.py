@@ -23,8 +23,25 @@ def test_the_page_is_what_is_generated() -> None:
 def test_every_command_is_on_the_page() -> None:
     titles = set(re.findall(r"^##+ (raftkv.*)$", page(), re.MULTILINE))
     assert titles == set(ROWS)
-    links = re.findall(r"\]\(#([a-z-]+)\)", page())
-    assert sorted(links) == sorted([*(title.replace(" ", "-") for title in titles), "interactive-shell", "exit-codes"])
+    contents = page().split("\n- ", 1)[1].split("\n## ")[0]
+    headings = re.findall(r"^##+ (.*)$", page(), re.MULTILINE)
+    links = re.findall(r"\]\(#([a-z-]+)\)", contents)
+    assert sorted(links) == sorted(heading.lower().replace(" ", "-") for heading in headings)
+
+
+def test_every_option_is_in_its_commands_section_or_in_a_shared_table_that_names_the_command() -> None:
+    sections = dict(re.findall(r"^##+ (.*?)\n(.*?)(?=^##|\Z)", page(), re.MULTILINE | re.DOTALL))
+    shared = re.findall(r"^Options of (.*?):\n\n(.*?)\n\n", page(), re.MULTILINE | re.DOTALL)
+    for path in ROWS.keys() - {"raftkv kv", "raftkv ctl"}:
+        owners = (f"`{path}`", f"`{path.split()[0]}`")
+        text = sections[path] + "".join(table for names, table in shared if any(owner in names for owner in owners))
+        for option in ROWS[path].options:
+            assert "--help" in option.names or "| `" + option.usage.replace("|", "\\|") + "` |" in text, (path, option)
+
+
+def test_daemon_options_are_listed_once() -> None:
+    assert page().count("| `--election-timeout ") == 1
+    assert page().count("[daemon options](#daemon-options)") == 4
 
 
 def test_the_shells_own_commands_are_on_the_page() -> None:
@@ -35,13 +52,12 @@ def test_the_shells_own_commands_are_on_the_page() -> None:
 
 
 @pytest.mark.parametrize("row", ROWS.values(), ids=ROWS.keys())
-def test_help_begins_with_examples_and_names_every_option(row: CommandRow) -> None:
+def test_help_begins_with_a_summary_and_examples_and_describes_every_option(row: CommandRow) -> None:
     assert row.summary
     if row.path not in ("raftkv kv", "raftkv ctl"):
-        first = "\n".join(row.text.splitlines()[:6])
-        assert re.search(
-            rf"^ *(raftkv |{row.path}|{row.name}\b)", first.split("\n", 1)[1], re.MULTILINE | re.IGNORECASE
-        )
+        _usage, summary, examples, *_ = row.text.split("\n\n")
+        assert not re.match(r" |Examples:|raftkv", summary)
+        assert re.search(rf"^ *(raftkv |{row.path}|{row.name}\b)", examples, re.MULTILINE | re.IGNORECASE)
     for option in row.options:
         assert option.help, option.names
 
