@@ -72,8 +72,8 @@ _KNOWN_DEFECTS = """\
 ## Known defects
 
 - **Declaring a group lost can abort a committed transaction.** If no disk of the group survives,
-  [`raftkv-ctl leave GID --lost`](../operating/groups.md#lost-groups) may abort a cross-group transaction whose client was
-  told that it had committed. The command lists the transactions at risk before you confirm.
+  [`raftkv-ctl leave GID --lost`](../operating/groups.md#lost-groups) may abort a cross-group transaction whose client
+  was told that it had committed. The command lists the transactions at risk before you confirm.
 - **Lost controllers can't be rebuilt in place.** No data is lost, but you have to
   [move it to a new cluster](../operating/recovery.md#the-controllers).
 - **A large backlog can stop the scheduler of RQ or huey.** The scheduler's command exceeds a limit, so no scheduled job
