@@ -41,7 +41,7 @@ def test_every_cited_page_and_section_opens(printed) -> None:
     texts = [re.sub(r'"\s+f?"', "", file.read_text(encoding="utf-8")) for file in files if file.is_file()]
     citation = r"(?<=raftkv manual )\w[\w/#@.-]*|\b(?:docs/[\w/-]+\.md|deploy/systemd/\w[\w@.-]*)(?:#[\w-]+)?"
     cited = {page for text in texts for page in re.findall(citation, text)}
-    assert {"recovery", "integrity", "collections#backlogs", "deploy/systemd/secure.conf"} <= cited
+    assert {"recovery", "integrity", "collections#backlogs", "systemd/secure-reload.conf"} <= cited
     for page in cited:
         assert printed(page), page
 

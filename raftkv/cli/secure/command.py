@@ -25,7 +25,8 @@ Next steps:
   1. Copy each new folder in {dir}/hosts to its host, as {installed}. Copy {dir}/ca.key to no host.
   2. Start `raftkv node`, or each hand-started daemon, as a user who can read the folder, and with its settings:
        set -a; . {installed}/daemon.env; set +a
-     With systemd, install deploy/systemd/secure-reload.conf instead, and let the group raftkv read the folder."""
+     With systemd, install the drop-in that `raftkv manual systemd/secure-reload.conf` prints instead, and let the
+     group raftkv read the folder."""
 _NEW_CLUSTER_STEPS = """\
   3. Create the cluster and an administrator, with the cluster key:
        . {admin_env}
@@ -44,7 +45,7 @@ For each new folder in {dir}/clients:
 _RENEWAL_STEPS = """\
 Next steps:
   1. Copy each folder in {dir} over the files of its host or client.
-  2. Delete {old}. The CA and the cluster key are unchanged, and {dir} has them.
+  2. Use {admin_env} from now on, and delete {old}. The CA and the cluster key are unchanged, and {dir} has them.
 {reloading}"""
 _ROTATION_STEPS = """\
 Next steps: in each round, copy the folders over the files of their hosts and clients. Finish a round everywhere, and
@@ -56,7 +57,7 @@ Then delete {old}, {dir}/step-1 and {dir}/step-2.
 {reloading}"""
 _RELOADING = """\
 Daemons and clients reload the files, and daemons log that. Restart, one at a time, only those that can't: releases up
-to 0.5.0, services with deploy/systemd/secure.conf, and Redis clients that read their files once."""
+to 0.5.0, services with the drop-in secure.conf, and Redis clients that read their files once."""
 
 
 class _Days(click.IntRange):
