@@ -1,11 +1,11 @@
-"""Random, overlapping faults on five nodes with TLS and authentication, under a checked load.
+"""Random, overlapping faults on five nodes with TLS, authentication and retention, under a checked load.
 
     CHAOS_MINUTES=30 RAFTKV_SEED=1 pytest -s -m soak tests/nodes/test_chaos.py
 
 An episode starts up to three faults, keeps them for a random time, and ends them. That time may exceed the repair
 delay, so faults also meet replacements and migrations. A disk is lost or damaged only at full redundancy, because no
-group survives the loss of its majority. After an episode, no request of the same clients may fail. The run continues
-past its minutes until every fault has occurred.
+group survives the loss of its majority. After an episode, no request of the same clients may fail, and a deletion
+from before its faults must be undone. The run continues past its minutes until every fault has occurred.
 """
 
 import os
@@ -19,16 +19,18 @@ from functools import partial
 
 import pytest
 
+import raftkv
 from tests.nodes.cluster import NodeCluster, supervised
-from tests.nodes.drill import OPTIONS, REPAIR_AFTER_S, Drill
+from tests.nodes.drill import REPAIR_AFTER_S, STORAGE_OPTIONS, Drill
 from tests.nodes.network import private_network
-from tests.waiting import wait_until
+from tests.waiting import HANG_S, wait_until
 
 MINUTES = float(os.environ.get("CHAOS_MINUTES", "5"))
 SEED = int(os.environ.get("RAFTKV_SEED", "1"))
 FAULTS = ("power loss", "partition", "frozen machine", "killed node", "stopped node", "frozen daemon", "killed daemon")
 OPENINGS = ("scale", "lost disk", "damaged table", "power loss of all")
 """What may precede the faults of an episode. Its consequences are still in progress when they begin."""
+UNDONE = "undone/"
 
 
 class Nemesis:
@@ -141,20 +143,36 @@ def signalled(pids, number):
         send(signal.SIGCONT)
 
 
+@contextmanager
+def undone_deletion(cluster):
+    """Delete some keys before the block, and undo that after it."""
+    pairs = {f"{UNDONE}{number}".encode(): os.urandom(8) for number in range(40)}
+    with raftkv.connect(cluster.join, timeout_s=HANG_S, **cluster.login) as kv:
+        kv.put_many(pairs)
+        since = time.time()
+        assert kv.delete_prefix(UNDONE) == len(pairs)
+        yield
+        kv.undo_prefix(UNDONE, since=since)
+        assert {key: found.value for key, found in kv.scan(UNDONE)} == pairs
+
+
 @pytest.mark.cluster
 @pytest.mark.soak
 @pytest.mark.timeout(60 * MINUTES + 1800)
 def test_nodes_with_tls_lose_no_write_and_heal_after_random_faults(tmp_path):
     with private_network(5) as network:
-        cluster = NodeCluster(tmp_path, [f"{host}:7000" for host in network.hosts], OPTIONS)
+        cluster = NodeCluster(tmp_path, [f"{host}:7000" for host in network.hosts], STORAGE_OPTIONS)
         with supervised(cluster):
             drill = Drill(network, cluster)
             drill.create()
             drill.power_on(*cluster.nodes[3:])
+            cluster.ctl("retain", "", "1m")  # the load's journals are trimmed during the faults
+            cluster.ctl("retain", UNDONE, "1h")
             nemesis, end_s = Nemesis(drill, random.Random(SEED)), time.monotonic() + 60 * MINUTES
             with drill.load.running():
                 while time.monotonic() < end_s or len(nemesis.counts) < len(FAULTS + OPENINGS):
-                    nemesis.episode()
+                    with undone_deletion(cluster):
+                        nemesis.episode()
                 cluster.wait_balanced()
             print(dict(nemesis.counts), cluster.ctl("nodes"), sep="\n")
             cluster.ctl("verify")
