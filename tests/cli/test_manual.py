@@ -17,12 +17,13 @@ import pexpect
 import pytest
 
 from raftkv.cli.manual.pages import PATHS
+from raftkv.protocol.timeouts import REDIS_S_MAX
 from tests.cli.clusters import BIN, clean_environment, until_it_works
 from tests.cli.terminal import Terminal
 from tests.manual import agrees, blocks, steps
 from tests.system.cluster import Cluster
 from tests.system.resp import TOO_LATE
-from tests.waiting import HANG_S, attempts
+from tests.waiting import HANG_S, attempts, wait_until
 
 SMALL = ("--groups", "2", "--replicas", "1", "--coordinators", "1", "--redis")
 TOOLS = ("jq", "redis-cli")
@@ -138,6 +139,57 @@ def test_the_recipe_for_sh_loses_no_concurrent_update(two_clusters: Home) -> Non
     two_clusters.run("""raftkv-kv put limits '{"workers": 1}'""")
     codes = two_clusters.run("for _ in 1 2 3; do (sh update > /dev/null 2>&1; echo $?) & done; wait")
     assert (codes, two_clusters.run("raftkv-kv get limits | cat")) == ("0\n" * 3, '{"workers":4}\n')
+
+
+@pytest.fixture
+def job_queue(home: Home) -> Home:
+    """A home with the cluster and the REDIS_URL that collections.md sets up."""
+    if not shutil.which("jq"):
+        pytest.skip("needs jq")
+    (setup,) = blocks(PATHS["collections"], "sh", "Run Celery")
+    home.environment |= {
+        "RAFTKV_REPLICAS": "1",
+        "RAFTKV_COORDINATORS": "1",
+        "RAFTKV_UP_TIMEOUT": str(HANG_S),
+        "RAFTKV_REDIS_TIMEOUT": f"{REDIS_S_MAX:g}",
+    }
+    printed = home.run(f"set -e\n{setup.text}echo $REDIS_URL | cat")
+    home.environment["REDIS_URL"] = printed.splitlines()[-1]
+    assert re.fullmatch(r"redis://127\.0\.0\.1:\d+", home.environment["REDIS_URL"]), printed
+    return home
+
+
+def _save_program(home: Home, heading: str, name: str) -> list[tuple[str, str]]:
+    """Save the program in a section of collections.md, and return the section's commands with their output."""
+    (program,) = blocks(PATHS["collections"], "python", heading)
+    (home.folder / name).write_text(program.text)
+    return [step for block in blocks(PATHS["collections"], "console", heading) for step in steps(block)]
+
+
+@pytest.mark.long
+def test_celery_runs_the_job_on_the_collections_page(job_queue: Home) -> None:
+    (worker, banner), (producer, result) = _save_program(job_queue, "Run Celery", "tasks.py")
+    log = job_queue.folder / "worker.log"
+    options = {"cwd": job_queue.folder, "env": job_queue.environment, "start_new_session": True}
+    with (
+        log.open("wb") as output,
+        subprocess.Popen(["bash", "-c", f"exec {worker}"], stdout=output, stderr=output, **options) as process,
+    ):
+        try:
+            wait_until(lambda: process.poll() is not None or agrees(f"{banner}…\n", log.read_text()), log.read_text)
+            assert process.poll() is None, log.read_text()
+            assert job_queue.run(producer) == result, log.read_text()
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.mark.long
+def test_rq_runs_the_job_on_the_collections_page(job_queue: Home) -> None:
+    producer, worker = _save_program(job_queue, "Run RQ", "jobs.py")
+    for command, shown in (producer, worker):
+        printed = job_queue.run(command)
+        assert agrees(shown, printed), f"$ {command}\n{printed}instead of\n{shown}"
 
 
 def _redis_port(home: Home) -> str:
