@@ -41,4 +41,4 @@ def suggest(session: Session, text: str, *commands: str) -> None:
     note(f"{session.settings.program}: {text}")
     with suppress(OSError, ValueError):
         for command in commands if sys.stderr is not None else ():
-            print(f"  {command}", file=sys.stderr, flush=True)
+            print(f"  {command}\n", end="", file=sys.stderr, flush=True)

@@ -201,7 +201,7 @@ def note(text: str) -> None:
             from raftkv.cli.output.folding import folded
 
             line = folded(line, sys.stderr)
-        print(line, file=sys.stderr, flush=True)
+        print(f"{line}\n", end="", file=sys.stderr, flush=True)  # one write, also with PYTHONUNBUFFERED
     except (OSError, ValueError):
         pass
 
