@@ -301,7 +301,8 @@ def delete_replica(stage: Stage) -> Script:
 @script
 def low_disk(stage: Stage) -> Script:
     """There is too little space for a new copy, or even for one in progress."""
-    if machine := stage.pick(stage.machines):
+    machine = stage.pick(stage.machines)
+    if machine and machine.volume.free_bytes == FREE_BYTES:  # `shrink_disks` relies on the sizes that it sets
         volume = machine.volume
         volume.free_bytes = stage.rng.choice((100 << 20, 200 << 20))
         stage.cluster.say(f"{machine} has {volume.free_bytes >> 20} MiB free")
