@@ -97,9 +97,9 @@ def test_the_list_names_pages_and_files_that_open(printed) -> None:
 
 
 def test_a_section_includes_its_subsections(printed) -> None:
-    text = printed("deploy.md#With-TLS-and-authentication")
+    text = printed("certificates.md#With-TLS-and-authentication")
     assert text.startswith("## With TLS and authentication\n") and "\n### " in text and "\n## " not in text
-    shown = json.loads(printed("deploy#with-tls-and-authentication", "-o", "json"))
+    shown = json.loads(printed("certificates#with-tls-and-authentication", "-o", "json"))
     assert shown == {"page": "certificates", "text": text}
 
 

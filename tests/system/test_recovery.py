@@ -95,7 +95,7 @@ class Operator:
 
         def status() -> str:
             ran = self.cluster.ctl("status", "--timeout", "1")
-            return said if PAGE in (said := ran.err + ran.out.decode()) else ""
+            return said if "`raftkv manual recovery`" in (said := ran.err + ran.out.decode()) else ""
 
         print(f"$ raftkv-ctl status\n{wait_until(status)}")
 

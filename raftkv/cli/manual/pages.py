@@ -15,13 +15,8 @@ ROOT = _packaged if (_packaged := Path(__file__).with_name("files")).is_dir() el
 CONTENTS = "docs/README.md"
 FILES = ("deploy/systemd/*", "compose/alerts.yml", "examples/*.*", "docs/decisions/0*.md")
 """What the manual has beside the pages. setup.py, MANIFEST.in, the Dockerfile and .dockerignore list them too."""
-FORMER_NAMES = {
-    "deploy": "certificates",
-    "operations": "hand-started",
-    "releases": "upgrades",
-    "upgrading": "cluster-versions",
-}
-"""The messages and manuals of earlier releases cite these."""
+FORMER_NAMES = {"deploy": "hand-started", "operations": "hand-started", "releases": "upgrades", "upgrading": "upgrades"}
+"""The messages, files and manuals of earlier releases cite these."""
 
 
 def _paths() -> Iterator[tuple[str, str]]:
