@@ -126,7 +126,23 @@ async def _collect(session: Session, timeout_s: float) -> dict[str, Json]:
     runs["sizes"] = run("shards", sizes=True)
     visits = map(marked, [visit_map(), visit_local(), *map(visit, session.settings.controllers)])
     parts = dict(zip(runs, await asyncio.gather(*map(marked, runs.values()), *visits), strict=False))
+    former = _former_addresses([each["status"] for each in daemons.values() if "role" in each["status"]])
     silent = [at for at, answers in daemons.items() if any("unanswered" in each for each in answers.values())]
+    silent = [at for at in silent if at not in former]
     releases = [{"addr": at, "release": each["status"].get("version")} for at, each in daemons.items()]
     rows = [{"addr": at, **each} for at, each in daemons.items()]
     return {"releases": {"daemons": releases}, **parts, "daemons": {"daemons": rows, "unanswered": silent}}
+
+
+def _former_addresses(statuses: list[dict[str, Any]]) -> set[str]:
+    """Return the addresses that the controllers still list for a group, although its own replicas no longer do."""
+    answered = {(status["role"], status["gid"]) for status in statuses}
+    listed = {
+        address
+        for status in statuses
+        for role, field in (("shardkv", "groups"), ("coordinator", "coordinators"))
+        for gid, addresses in status.get(field, ())
+        if (role, gid) in answered
+        for address in addresses
+    }
+    return listed - {address for status in statuses for address in status["members"].values()}

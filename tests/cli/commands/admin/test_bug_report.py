@@ -120,6 +120,18 @@ def test_planted_keys_values_and_secrets_are_absent(cluster, tmp_path, monkeypat
     assert explicit["txid"] in json.dumps(report["daemons"])
 
 
+@pytest.mark.parametrize(("gid", "incomplete"), [(1, []), (9, ["daemons"])])
+def test_a_silent_address_counts_unless_its_group_has_replaced_it(cluster, tmp_path, monkeypatch, gid, incomplete):
+    read_status = bug_report.read_status
+
+    async def with_a_silent_address(client, address):
+        status = await read_status(client, address)
+        return status | {"groups": [*status["groups"], (gid, ["g1r0:1"])]} if "groups" in status else status
+
+    monkeypatch.setattr(bug_report, "read_status", with_a_silent_address)
+    assert timed_report(cluster, tmp_path / "r.zip")["report"]["incomplete"] == incomplete
+
+
 ERRORS = [
     Conflict([PLANTED]),
     CasMismatch(PLANTED * 20, 1),
