@@ -17,7 +17,7 @@ from raftkv.machines.group.locks import Prepared
 from raftkv.machines.records import item_from_wire
 from raftkv.sim.commands import Requeued
 
-_ADDITIONS: Final = {op.HASH_INCR: "hincrby", op.SET_ADD: "sadd", op.STREAM_ADD: "xadd"}
+_ADDITIONS: Final = {op.HASH_PUT: "hset", op.HASH_INCR: "hincrby", op.SET_ADD: "sadd", op.STREAM_ADD: "xadd"}
 """No simulated client removes elements of these types."""
 
 
