@@ -9,7 +9,7 @@ a clock, and keeps nothing in memory that `load` can't rebuild from the engine.
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
@@ -67,7 +67,7 @@ class Machine(Protocol):
         """Whether the machine is being bulk loaded and serves no clients, so that only write throughput matters."""
 
 
-class SessionedMachine(Leveled, ABC):
+class SessionedMachine(Leveled):
     """The base of the machines whose clients have sessions: those of the shard groups and of the controllers.
 
     A valid command goes to its handler in `_system` if it has one, and otherwise to `_answer`.

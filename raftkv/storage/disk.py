@@ -26,7 +26,7 @@ import stat
 import sys
 import threading
 import zlib
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -60,7 +60,7 @@ Done = Callable[[Any, Exception | None], None]
 """The type of the function that gets a job's outcome: (result, None) or (None, error)."""
 
 
-class DiskFile(ABC):
+class DiskFile:
     """An open file. All methods block and raise OSError."""
 
     path: str
@@ -101,7 +101,7 @@ class Job(NamedTuple):
     arguments: tuple[Any, ...]
 
 
-class Disk(ABC):
+class Disk:
     """A file system, whose operations can also run in the background, while the event loop goes on.
 
     Background jobs run in two lanes, one for the log and one for bulk work, each in order. Paths are strings with `/`,
@@ -226,10 +226,10 @@ class Disk(ABC):
         file.path = path
         return file
 
-    def set_urgent(self, is_urgent: bool) -> None:  # noqa: B027 - only a real disk takes time
+    def set_urgent(self, is_urgent: bool) -> None:
         """Set whether zero-filling runs without pauses. Submitting any bulk job sets it."""
 
-    def _rest(self) -> None:  # noqa: B027
+    def _rest(self) -> None:
         """Pause between two pieces of a file, unless it is urgent."""
 
     def _remove_failed(self, path: str) -> None:

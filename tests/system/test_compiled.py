@@ -48,6 +48,7 @@ def raftkv(*arguments: str, packages: Path | None = None, cwd: Path | None = Non
         ("expiry", 4),
         ("members", 600009),
         ("everything-nodes", 1),
+        ("undo", 1),
     ],
 )
 def test_a_seed_has_the_same_history(compiled: Path, tmp_path: Path, scenario: str, seed: int) -> None:
@@ -69,6 +70,29 @@ def test_a_seed_has_the_same_history(compiled: Path, tmp_path: Path, scenario: s
 
     expected = trace(None)
     assert len(expected) == 32 and trace(compiled) == expected
+
+
+SHARING_A_CACHE = """
+import abc, importlib, sys
+from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.kv import KvMachine
+from raftkv.salvage.uncertainty import UncertainMachine
+
+print(issubclass(UncertainMachine, ShardMapMachine), issubclass(UncertainMachine, KvMachine))
+for name in sys.argv[1:]:
+    for each in vars(importlib.import_module(name)).values():
+        if isinstance(each, type) and each.__module__ == name and abc.ABC in each.__mro__:
+            print(each)
+"""
+
+
+def test_isinstance_does_not_depend_on_earlier_checks(compiled: Path, tmp_path: Path) -> None:
+    """Compiled subclasses of ABC share one cache of its answers."""
+    files = (file.relative_to(compiled) for file in compiled.glob("raftkv/**/*.so"))
+    modules = [str(file).partition(".")[0].replace("/", ".") for file in files]
+    assert "raftkv.storage.disk" in modules
+    command, environment = [sys.executable, "-c", SHARING_A_CACHE, *modules], os.environ | {"PYTHONPATH": str(compiled)}
+    assert subprocess.check_output(command, env=environment, cwd=tmp_path, text=True) == "False True\n"
 
 
 @pytest.fixture
