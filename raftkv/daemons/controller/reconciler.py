@@ -141,7 +141,9 @@ class Reconciler:
     def check_level(self, level: Level) -> None:
         """Raise BadRequest if a node runs a release that doesn't support this cluster version."""
         for report in () if self._observer is None else self._observer.reports:
-            if report.highest < level.number and report.node.state is not NodeState.REMOVED:
+            # A node that is stopped right after its decommissioning never reports that state itself.
+            node = self._machine.nodes.table.nodes.get(report.node.id, report.node)
+            if report.highest < level.number and node.state is not NodeState.REMOVED:
                 raise BadRequest(too_old(f"node {report.node}", report.release, level))
 
     # ---- the loop
