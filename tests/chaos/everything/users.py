@@ -102,8 +102,9 @@ async def _remove_prober(admin):
 
 
 def refusals_of_worker(log):
-    """The worker changes nothing that is audited, so each of its audit records is a refusal or a failed login."""
-    return [line for line in log.splitlines() if f'"user": "{WORKER}"' in line]
+    """Return the worker's audit records, except those of its successful changes, such as prefix deletions."""
+    records = [line for line in log.splitlines() if f'"user": "{WORKER}"' in line]
+    return [line for line in records if not ('"event": "change"' in line and '"result": "ok"' in line)]
 
 
 class Prober:
