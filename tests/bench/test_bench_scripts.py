@@ -77,7 +77,7 @@ SCRIPTS = {
     "scale": (["--keys", "2000"], r"^\w+ +[\d.]+ s +([\d.]+) s/GB", 7),
     "undo": (
         ["--seconds", "0.2", "--keys", "30000", "--only", "rates,undo"],
-        r"^(?:put: (\d+)/s|SET: (\d+)/s|undo: ([\d.]+) s|resumed: (\d+))",
+        r"^(?:put: (\d+)/s|SET: (\d+)/s|undo: ([\d.]+) s|resumed: \d+)",  # 0 if the undo outran the kill
         4,
     ),
     "stall": (["2"], r"^ +(2) MB: moved in .* longest gap between writes +(\d+) ms", 1),
