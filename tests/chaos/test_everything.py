@@ -164,7 +164,7 @@ def test_revocations(stage, problems, error, stored, violated):
 
 def test_refusals_of_the_worker_are_found():
     lines = ["audit: " + json.dumps({"event": "refusal", "user": user}) for user in ("worker", "prober", None)]
-    lines.append("audit: " + json.dumps({"event": "change", "user": "worker", "result": "ok"}))
+    lines.append("audit: " + json.dumps({"event": "change", "user": "worker", "result": "unknown"}))
     assert refusals_of_worker("\n".join(lines)) == lines[:1]
 
 

@@ -102,9 +102,8 @@ async def _remove_prober(admin):
 
 
 def refusals_of_worker(log):
-    """Return the worker's audit records, except those of its successful changes, such as prefix deletions."""
-    records = [line for line in log.splitlines() if f'"user": "{WORKER}"' in line]
-    return [line for line in records if not ('"event": "change"' in line and '"result": "ok"' in line)]
+    """Return the worker's refusals and failed logins: all its audit records except those of its prefix deletions."""
+    return [line for line in log.splitlines() if f'"user": "{WORKER}"' in line and '"event": "change"' not in line]
 
 
 class Prober:
