@@ -60,13 +60,16 @@ def _run(program: str, arguments: Sequence[str]) -> None:
     import gc
 
     gc.set_threshold(_YOUNG_OBJECTS_MAX)
-    if program == "raftkv":
-        status = _run_click(arguments)
-    else:
-        from raftkv.cli.programs import main
+    try:
+        if program == "raftkv":
+            status = _run_click(arguments)
+        else:
+            from raftkv.cli.programs import main
 
-        status = main(program, arguments, sent_with)
-    interrupts.ignore()
+            status = main(program, arguments, sent_with)
+        interrupts.ignore()
+    except KeyboardInterrupt:  # after the command, which has reported its outcome
+        os._exit(interrupts.INTERRUPTED)
     if "obstore" in sys.modules:  # its threads can abort an interpreter that shuts down; the output is flushed already
         os._exit(status)
     gc.freeze()  # the interpreter's shutdown would otherwise examine all modules' objects, several times

@@ -136,6 +136,32 @@ def test_several_in_a_row_while_nobody_answers(arguments: tuple[str, ...]) -> No
     assert err.count(b"\n") == 1
 
 
+SIGNALLED_AT_A_CALL = """
+import signal, sys
+from raftkv.cli import main
+where = sys.argv.pop(1)
+def interrupt(frame, event, argument):
+    if event == "call" and frame.f_code.co_name == where:
+        sys.setprofile(None)
+        signal.raise_signal(signal.SIGINT)
+sys.setprofile(interrupt)
+main.raftkv()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("function", ["settle_stdout", "ignore"])
+def test_an_interrupt_after_the_command_has_ended(function: str) -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", SIGNALLED_AT_A_CALL, function, "kv", "--timeout", "0.01", "scan"],
+        env=clean_environment(RAFTKV_CONTROLLERS=NOBODY),
+        capture_output=True,
+        timeout=HANG_S,
+        check=False,
+    )
+    assert (done.returncode, done.stderr.count(b"\n")) == (130, 1), done.stderr
+
+
 def test_a_program_that_was_told_to_ignore_it_ignores_it() -> None:
     code = (
         "import os, signal\nfrom raftkv.cli import interrupts\nsignal.signal(signal.SIGINT, signal.SIG_IGN)\n"
