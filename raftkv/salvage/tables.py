@@ -179,32 +179,33 @@ async def merge(paths: Sequence[Path], directory: Path) -> Holes:
     than the row, or obsolete, so the row is kept.
     """
     found: list[tuple[bytes, bytes, Iterator[_Version]]] = []
-    deletes: list[Row] = []
-    holes, highest = Holes(), 0
-    for path in sorted(paths, key=lambda path: by_number(path.name)):
+    deletes: list[_Version] = []
+    holes = Holes()
+    for file, path in enumerate(sorted(paths, key=lambda path: by_number(path.name))):
         reader, keys = TableReader(path, path.stat().st_size), []
-        own_deletes, versions = reader.range_deletes(), _versions(reader, highest)
-        deletes += own_deletes or ()
-        highest = max([highest, *(row.sequence for row in own_deletes or ())])
+        own_deletes = reader.range_deletes()
+        deletes += [_Version(row, file) for row in own_deletes or ()]
         for block in reader.blocks():
             if block is None or own_deletes is None:
                 holes.add(*EVERYTHING)
             keys += [block[0].key, block[-1].key] if block else []
-            highest = max([highest, *(row.sequence for row in block or ())])
             await asyncio.sleep(0)
-        found += [(keys[0], keys[-1], versions)] if keys else []
-    covering = _RangeDeletes(deletes)
+        found += [(keys[0], keys[-1], _versions(reader, file))] if keys else []
+    newer = _RangeDeletes([row for row, _ in deletes])
+    not_earlier = _RangeDeletes([row._replace(sequence=file + 1) for row, file in deletes])
     link(directory, [], directory)
     with closing(RocksEngine(str(directory), cache_bytes=FILL_BYTES)) as engine:
         merged = heapq.merge(*_runs(found), key=lambda each: each.row.key)
         for count, (key, group) in enumerate(groupby(merged, lambda each: each.row.key)):
-            rows = list(group)
-            newest = max(rows, key=lambda each: (each.row.sequence, each.sequence_max)).row
-            if key >= DATA_PREFIX and (newest.value is None or covering.covers(newest)):
-                row, sequence = max(rows, key=lambda each: (each.sequence_max, not each.row.sequence))
-                newest = row._replace(sequence=sequence)
-            if newest.value is not None and not covering.covers(newest):
-                await write_through_stalls(engine, {key: newest.value}, timeout_s=STALL_S_MAX)
+            versions = list(group)
+            newest = max(versions, key=lambda each: (each.row.sequence, each.file)).row
+            value = None if newer.covers(newest) else newest.value
+            if value is None and key >= DATA_PREFIX:
+                last, file = max(versions, key=lambda each: each.file)
+                if not last.sequence and not not_earlier.covers(last._replace(sequence=file)):
+                    value = last.value
+            if value is not None:
+                await write_through_stalls(engine, {key: value}, timeout_s=STALL_S_MAX)
             if count % ROWS_AT_ONCE == 0:
                 await asyncio.sleep(0)
         await engine.flush()
@@ -212,14 +213,14 @@ async def merge(paths: Sequence[Path], directory: Path) -> Holes:
 
 
 class _Version(NamedTuple):
-    """If the row's sequence number was reset, `sequence_max` is the highest one in the earlier files."""
+    """`file` is the table's position in the order of creation."""
 
     row: Row
-    sequence_max: int
+    file: int
 
 
-def _versions(reader: TableReader, highest: int) -> Iterator[_Version]:
-    return (_Version(row, row.sequence or highest) for rows in reader.blocks() for row in rows or ())
+def _versions(reader: TableReader, file: int) -> Iterator[_Version]:
+    return (_Version(row, file) for rows in reader.blocks() for row in rows or ())
 
 
 def _runs(tables: list[tuple[bytes, bytes, Iterator[_Version]]]) -> Iterator[Iterator[_Version]]:

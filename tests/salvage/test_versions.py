@@ -124,9 +124,21 @@ def test_lost_range_deletes_expose_no_deleted_row(engine: Engine, kept: float) -
         engine.repaired(table, data[: int(kept * len(data) if kept > 0 else kept)])
 
 
+def rows_of_unknown_age(paths: list[Path]) -> dict[bytes, bytes]:
+    """The rows with a reset sequence number whose key is deleted, if at all, only in earlier files (decision 0026)."""
+    found = {}
+    for path in paths:
+        reader = TableReader(path, path.stat().st_size)
+        found |= {row.key: row for rows in reader.blocks() for row in rows}
+        for deleted in reader.range_deletes():
+            found = {key: row for key, row in found.items() if not deleted.key <= key < deleted.value}
+    return {key: row.value for key, row in found.items() if not row.sequence}
+
+
 def test_merge_without_a_manifest_takes_the_newest_rows(engine: Engine, tmp_path: Path) -> None:
-    assert not asyncio.run(merge(sorted(engine.path.glob("*.sst")), tmp_path))
-    assert rows_in(tmp_path) == engine.rows
+    paths = sorted(engine.path.glob("*.sst"))
+    assert not asyncio.run(merge(paths, tmp_path))
+    assert rows_in(tmp_path) == rows_of_unknown_age(paths) | engine.rows
 
 
 def test_checks_accept_intact_tables_and_find_damage_in_old_versions(engine: Engine, tmp_path: Path) -> None:
