@@ -145,6 +145,7 @@ LIKELY_SEEDS = {
     "retention rule isn't confirmed": 12,
     "votes before the floor count as later": 2,
     "journal records age during an outage": 12,
+    "groups serve before the restore is complete": 2,
 }
 """Seeds that are tried first, which saves minutes. When a change gives them other histories, the rest is searched."""
 
