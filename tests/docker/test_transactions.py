@@ -111,7 +111,7 @@ def wait_locked(*, gids: set[int]) -> None:
 @pytest.mark.parametrize("per_group", [1, 3], ids=["leaders", "all"])
 def test_any_container_crashes_and_comes_back_from_its_volume(tmp_path: Path, per_group: int) -> None:
     """Money is handed on, a ring changes its order and lists grow all the while, in transactions."""
-    with Load(tmp_path, "crashed", transactors=3) as load:
+    with Load(tmp_path, f"crashed-{per_group}-", transactors=3) as load:
         for name in stack.in_turn(per_group):
             with load.fault("kill", name):
                 stack.out("docker", "kill", name)
