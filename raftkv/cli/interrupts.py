@@ -103,11 +103,15 @@ def run(work: Coroutine[Any, Any, T], on_interrupt: Callable[[Any], object] | No
     Raises KeyboardInterrupt if `work` was cancelled after a SIGINT. Another SIGINT ends the program at once, also when
     the loop is stuck, if it comes more than GRACE_S after the first. An earlier one does nothing, so that the
     interrupted command can still say what became of it.
+
+    This holds even if SIGINT was ignored, so that a script can stop its background jobs with `kill -INT`.
     """
+    before = signal.getsignal(signal.SIGINT)
+    deferral = before if isinstance(before, Deferral) else Deferral()
+    signal.signal(signal.SIGINT, deferral)  # an exception in a half-started event loop could lose the task
     import asyncio
 
     first_s: float | None = None
-    before = signal.getsignal(signal.SIGINT)
 
     async def interruptible() -> T:
         loop = asyncio.get_running_loop()
@@ -123,7 +127,7 @@ def run(work: Coroutine[Any, Any, T], on_interrupt: Callable[[Any], object] | No
 
         # Not the loop's own handler: that leaves one that raises KeyboardInterrupt anywhere.
         signal.signal(signal.SIGINT, interrupted)
-        if isinstance(before, Deferral) and before.is_pending:
+        if deferral.is_pending:
             interrupted(signal.SIGINT, None)
         try:
             return await task
@@ -162,6 +166,9 @@ def _end(number: int, frame: FrameType | None) -> None:
 
 def _raise(number: int, frame: FrameType | None) -> None:
     end_at_once()
+    import warnings
+
+    warnings.filterwarnings("ignore", "coroutine .* was never awaited")  # it was about to be passed to `run`
     sys.unraisablehook = _on_unraisable
     raise KeyboardInterrupt
 

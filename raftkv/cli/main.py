@@ -46,11 +46,12 @@ def _run(program: str, arguments: Sequence[str]) -> None:
     """Run the program and exit with its status."""
     try:
         from raftkv.cli import interrupts
+
+        if "RAFTKV_SUPERVISION" in os.environ:  # Ctrl-C is for the node, which would take an early end for a crash
+            interrupts.ignore()
+        interrupts.end_at_once()
     except KeyboardInterrupt:
         os._exit(130)
-    if "RAFTKV_SUPERVISION" in os.environ:  # Ctrl-C is for the node, which would take a daemon's early end for a crash
-        interrupts.ignore()
-    interrupts.end_at_once()
     interrupts.expect_to_be_stopped(is_daemon=program == "raftkv" and arguments[:1] in (*_DAEMONS, ["http"]))
     sent_with = None
     if program == "raftkv-kv":

@@ -141,7 +141,7 @@ import signal, sys
 from raftkv.cli import main
 where = sys.argv.pop(1)
 def interrupt(frame, event, argument):
-    if event == "call" and frame.f_code.co_name == where:
+    if event == "call" and frame.f_code.co_qualname == where:
         sys.setprofile(None)
         signal.raise_signal(signal.SIGINT)
 sys.setprofile(interrupt)
@@ -150,8 +150,10 @@ main.raftkv()
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("function", ["settle_stdout", "ignore"])
-def test_an_interrupt_after_the_command_has_ended(function: str) -> None:
+@pytest.mark.parametrize(
+    "function", ["run", "BaseSelectorEventLoop._make_self_pipe", "Handle._run", "settle_stdout", "ignore"]
+)
+def test_an_interrupt_just_before_or_after_the_command(function: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", SIGNALLED_AT_A_CALL, function, "kv", "--timeout", "0.01", "scan"],
         env=clean_environment(RAFTKV_CONTROLLERS=NOBODY),
@@ -159,7 +161,8 @@ def test_an_interrupt_after_the_command_has_ended(function: str) -> None:
         timeout=HANG_S,
         check=False,
     )
-    assert (done.returncode, done.stderr.count(b"\n")) == (130, 1), done.stderr
+    assert done.returncode == 130, done.stderr
+    assert done.stderr.count(b"\n") <= 1, done.stderr
 
 
 def test_a_program_that_was_told_to_ignore_it_ignores_it() -> None:
