@@ -151,11 +151,18 @@ main.raftkv()
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "function", ["run", "BaseSelectorEventLoop._make_self_pipe", "Handle._run", "settle_stdout", "ignore"]
+    ("function", "timeout_s"),
+    [
+        ("run", HANG_S),
+        ("BaseSelectorEventLoop._make_self_pipe", HANG_S),
+        ("Handle._run", HANG_S),
+        ("settle_stdout", 0.01),
+        ("ignore", 0.01),
+    ],
 )
-def test_an_interrupt_just_before_or_after_the_command(function: str) -> None:
+def test_an_interrupt_just_before_or_after_the_command(function: str, timeout_s: float) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", SIGNALLED_AT_A_CALL, function, "kv", "--timeout", "0.01", "scan"],
+        [sys.executable, "-c", SIGNALLED_AT_A_CALL, function, "kv", "--timeout", str(timeout_s), "scan"],
         env=clean_environment(RAFTKV_CONTROLLERS=NOBODY),
         capture_output=True,
         timeout=HANG_S,
