@@ -76,8 +76,8 @@ def test_a_locked_bucket_with_the_policy_of_the_manual(client_of, tmp_path, monk
 
     with running(Cluster(tmp_path / "kv", groups=1, replicas=1, controllers=1)) as cluster, cluster.client() as kv:
         result("backup", URL)
-        for key, value in pairs.items():
-            kv.put(key, value)
+        # Atomically, because a flush between two puts would leave tables that are too small for a multipart upload.
+        kv.run_transaction(lambda txn: [txn.put(key, value) for key, value in pairs.items()])
         assert result("backup", URL, "--keep", 1)["removed"] == 1
         for key in pairs:
             kv.delete(key)
