@@ -64,20 +64,36 @@ def test_a_bucket_and_a_directory_hold_the_same_backups(s3_server, source, url, 
         assert "the backups of another cluster" in ctl(target, "backup", url).err
 
 
-def test_a_copy_is_whole_after_each_rclone_command_of_the_manual(s3_server, source, url, tmp_path):
+def run_rclone_script(s3_server, cluster, directory, url, keep):
+    """Run the manual's script, check the remote backups after each command, and return their manifests."""
     page = (Path(__file__).parents[2] / "docs/operating/backup.md").read_text()
-    page = page.replace("remote:backups/kv", url).replace(" /backups/kv", f" {tmp_path / 'own'}")
-    commands = [shlex.split(line, comments=True)[1:] for line in page.splitlines() if line.startswith("rclone ")]
+    (script,) = [block for block in page.split("```") if "\nrclone " in block]
+    script = script.replace("remote:backups/kv", url).replace(" /backups/kv", f" {directory}")
+    for line in script.replace("--keep 7", f"--keep {keep}").splitlines():
+        match shlex.split(line, comments=True):
+            case ["raftkv-ctl", *words]:
+                result(cluster, *words)
+            case ["rclone", *words]:
+                s3_server.rclone(*words)
+                manifests = asyncio.run(assert_whole(s3_server, url))
+    return manifests
+
+
+def test_a_copy_is_whole_after_each_rclone_command_of_the_manual(s3_server, source, url, tmp_path):
     for number in (1, 2):
         with source.client() as kv:
             kv.put(b"round", b"%d" % number)
-        result(source, "backup", tmp_path / "own", "--keep", 1)
-        for command in commands:
-            s3_server.rclone(*command)
-            manifests = asyncio.run(assert_whole(s3_server, url))
+        manifests = run_rclone_script(s3_server, source, tmp_path / "own", url, keep=1)
     assert s3_server.names(url) == {"backup-000002.json", *manifests["backup-000002.json"].files}
     s3_server.rclone("copy", url, tmp_path / "back")
     result(source, "restore", tmp_path / "back", "--check")
+
+
+def test_the_rclone_script_keeps_the_remote_backups_if_the_directory_is_lost(s3_server, source, url, tmp_path):
+    before = run_rclone_script(s3_server, source, tmp_path / "lost", url, keep=2)
+    after = run_rclone_script(s3_server, source, tmp_path / "new", url, keep=2)
+    assert set(after) == {"backup-000001.json", "backup-000002.json"}
+    assert after["backup-000001.json"] == before["backup-000001.json"]
 
 
 @pytest.mark.release
