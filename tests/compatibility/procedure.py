@@ -15,12 +15,13 @@ from collections import Counter
 from contextlib import ExitStack, contextmanager
 
 import raftkv
+from raftkv.protocol.errors import ConnectFailed
 from raftkv.sim.check.file import check_history
 from raftkv.sim.check.history import History, Kind, Operation
 from tests.cli.clusters import run
 from tests.compatibility import application
 from tests.compatibility.old_release import ROOT, old_environment, release_of
-from tests.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, attempts, wait_until
 
 NEW = "present"
 """The working tree. Its version number may still be that of the newest release."""
@@ -43,6 +44,16 @@ def version_number(version):
 
 def check_release(pid, version):
     assert (release_of(pid) or NEW) == version
+
+
+def status_of(admin, address):
+    """Return the status of a running daemon. The SDK dials it once, for a second, which a starved process can miss."""
+    for _ in attempts(f"the connection to {address}"):
+        try:
+            return admin.status_of(address)
+        except ConnectFailed as error:
+            if not re.fullmatch("no (connection|handshake reply) within 1 s", error.problem):
+                raise
 
 
 def settings_in(file):

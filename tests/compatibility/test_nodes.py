@@ -16,7 +16,7 @@ from raftkv.protocol.levels import PERMITS_LEVEL, PRESENT
 from tests.compatibility import application_0_4_0, application_0_5_0
 from tests.compatibility.nodes import MixedNodes, initialized, table_of
 from tests.compatibility.old_release import LEVELS, mixed_with_releases_since, old_source
-from tests.compatibility.procedure import DATA, DAY_S, NEW, Load
+from tests.compatibility.procedure import DATA, DAY_S, NEW, Load, status_of
 from tests.compatibility.releases import check_clients_of_all_releases, releases_since
 from tests.nodes.cluster import Node, summary_of
 from tests.system.collection_data import READS, SIZES, write_collections
@@ -75,7 +75,7 @@ def stored(cluster: MixedNodes) -> dict[str, Any]:
 def statuses(cluster: MixedNodes) -> list[raftkv.Status]:
     addresses = [replica.address for node in cluster.overview().nodes for replica in node.replicas]
     with raftkv.SyncControllers(cluster.join, timeout_s=HANG_S, **cluster.login) as admin:
-        return [admin.status_of(address) for address in addresses]
+        return [status_of(admin, address) for address in addresses]
 
 
 def cluster_versions(cluster: MixedNodes) -> set[int]:

@@ -36,6 +36,7 @@ from tests.compatibility.procedure import (
     logs_of,
     release,
     settings_in,
+    status_of,
     version_number,
 )
 from tests.system.cluster import Cluster, running
@@ -110,7 +111,7 @@ class SecureOperator(Operator):
         with raftkv.SyncControllers(
             cluster.controller_addresses, timeout_s=HANG_S, ssl=cluster.ssl, cluster_key=key
         ) as admin:
-            reports = [admin.status_of(daemon.address) for daemon in cluster.processes]
+            reports = [status_of(admin, daemon.address) for daemon in cluster.processes]
         return {(report["version"], report["level"]) for report in reports}
 
 
