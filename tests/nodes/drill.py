@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from raftkv.cli.commands.admin.nodes.report import leaders, members
 from raftkv.client.kv import RaftKV
@@ -15,7 +15,7 @@ from tests.nodes.cluster import Node, NodeCluster, replicas, shown, summary_of
 from tests.nodes.load import Load
 from tests.nodes.network import Network
 from tests.system.damage import damage
-from tests.waiting import HANG_S, wait_until
+from tests.waiting import HANG_S, attempts, wait_until
 
 REPAIR_AFTER_S = 6
 STORAGE_OPTIONS = ("--snapshot-entries", "200", "--scrub-interval", "15")
@@ -130,9 +130,15 @@ class Drill:
             if (each.group.label, each.state) == ("1", "leader")
         ]
         [directory] = (path for path in node.data_dir.glob("shardkv-1-*") if path.suffix != ".damaged")
-        table = max(wait_until(lambda: list(directory.glob("engine/*/*.sst"))), key=lambda path: path.stat().st_size)
-        damage(table, "flip", table.stat().st_size // 2)
-        cluster.wait_for(lambda _: directory.with_suffix(".damaged").exists())
+        for _ in attempts("finding the damage before the next compaction"):
+            tables = wait_until(lambda: list(directory.glob("engine/*/*.sst")))
+            with suppress(FileNotFoundError):  # a compaction has just deleted one
+                table = max(tables, key=lambda path: path.stat().st_size)
+                damage(table, "flip", table.stat().st_size // 2)
+                cluster.wait_for(lambda _, table=table: not table.exists())
+            if directory.with_suffix(".damaged").exists():
+                break
+            cluster.ctl("verify")  # a compaction that finds the intact block in the cache removes the damage
         assert "because it is damaged" in "".join(each.log() for each in cluster.nodes)
         cluster.wait_for(lambda overview: f"keeps {directory.name}.damaged" in shown(overview))
 
