@@ -130,17 +130,26 @@ class Drill:
             if (each.group.label, each.state) == ("1", "leader")
         ]
         [directory] = (path for path in node.data_dir.glob("shardkv-1-*") if path.suffix != ".damaged")
+        kept = directory.with_suffix(".damaged")
         for _ in attempts("finding the damage before the next compaction"):
-            tables = wait_until(lambda: list(directory.glob("engine/*/*.sst")))
-            with suppress(FileNotFoundError):  # a compaction has just deleted one
-                table = max(tables, key=lambda path: path.stat().st_size)
-                damage(table, "flip", table.stat().st_size // 2)
-                cluster.wait_for(lambda _, table=table: not table.exists())
-            if directory.with_suffix(".damaged").exists():
+            wait_until(lambda: kept.exists() or list(directory.glob("engine/*/*.sst")))
+            with suppress(FileNotFoundError):  # a compaction has just deleted a table
+                if tables := list(directory.glob("engine/*/*.sst")):
+                    table = max(tables, key=lambda path: path.stat().st_size)
+                    damage(table, "flip", table.stat().st_size // 2)
+                    cluster.wait_for(lambda _, table=table: not table.exists())
+            # A compaction that finds the intact block in the cache removes the damage, before or after it is reported.
+            wait_until(lambda: kept.exists() or self._is_verified())
+            if kept.exists():
                 break
-            cluster.ctl("verify")  # a compaction that finds the intact block in the cache removes the damage
         assert "because it is damaged" in "".join(each.log() for each in cluster.nodes)
-        cluster.wait_for(lambda overview: f"keeps {directory.name}.damaged" in shown(overview))
+        cluster.wait_for(lambda overview: f"keeps {kept.name}" in shown(overview))
+
+    def _is_verified(self) -> bool:
+        """Whether all replicas could be compared. None may differ from its group."""
+        ran = self.cluster.run("raftkv-ctl", "verify")
+        assert b"differs" not in ran.out.lower(), ran
+        return ran.code == 0
 
     def decommission(self, node: Node) -> None:
         self.cluster.ctl("decommission", node.address)
