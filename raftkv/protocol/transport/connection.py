@@ -417,6 +417,7 @@ class Server:
         self.holdings = holdings
         self._connections_max = connections_max
         self._server: asyncio.Server | None = None
+        self._is_closed = False
         self.connections: dict[Connection, None] = {}
 
     @classmethod
@@ -459,16 +460,21 @@ class Server:
 
     def close(self) -> None:
         """Stop listening, flush and close every connection."""
+        self._is_closed = True
         self.stop_listening()
         for connection in list(self.connections):
             connection.close()
 
     def abort(self) -> None:
+        self._is_closed = True
         self.stop_listening()
         for connection in list(self.connections):
             connection.abort()
 
     def _made(self, connection: Connection) -> None:
+        if self._is_closed:  # the event loop reports a connection some iterations after it has accepted it
+            connection.abort()
+            return
         if len(self.connections) >= self._connections_max:
             connection.refuse(Busy(f"connection limit of {self._connections_max} reached"))
             return

@@ -378,3 +378,23 @@ def test_four_hundred_connections_are_served_concurrently(loop: str) -> None:
         await until(lambda: all(end.lost for end in ends))
 
     run(loop, main)
+
+
+@both_loops
+@pytest.mark.parametrize("iterations", range(6))
+@pytest.mark.parametrize("end", [Server.close, Server.abort])
+def test_a_closed_server_keeps_no_connection_that_it_was_accepting(loop, end, iterations):
+    """A node's front closes when a controller takes over its address. A client that stayed would never get there."""
+
+    async def main():
+        accepting = Accepting()
+        server = await accepting.start()
+        with socket.create_connection(("127.0.0.1", server.port)):
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            end(server)
+            for _ in range(10):
+                await asyncio.sleep(0)
+            assert all(each.closing for each in accepting.connections) and not server.connections
+
+    run(loop, main)
