@@ -59,11 +59,11 @@ class Server:
     def rclone_copy(self, source, destination):
         self.rclone("copy", source, destination, "--exclude", "bucket.lock")
 
-    def rclone(self, *arguments):
+    def rclone(self, *arguments, umask=-1):
         arguments = [str(each).replace("s3://", ":s3,provider=SeaweedFS,env_auth:") for each in arguments]
         options = ["--config", "", "--s3-endpoint", self.environment["AWS_ENDPOINT_URL"], "--s3-no-check-bucket"]
         environment = {**self.environment, "AWS_EC2_METADATA_DISABLED": "true", "PATH": os.environ["PATH"]}
-        subprocess.run([TOOLS / "rclone", *arguments, *options], env=environment, check=True)
+        subprocess.run([TOOLS / "rclone", *arguments, *options], env=environment, check=True, umask=umask)
 
 
 def new_url():

@@ -69,12 +69,15 @@ def run_rclone_script(s3_server, cluster, directory, url, keep):
     page = (Path(__file__).parents[2] / "docs/operating/backup.md").read_text()
     (script,) = [block for block in page.split("```") if "\nrclone " in block]
     script = script.replace("remote:backups/kv", url).replace(" /backups/kv", f" {directory}")
+    umask = -1
     for line in script.replace("--keep 7", f"--keep {keep}").splitlines():
         match shlex.split(line, comments=True):
+            case ["umask", mask]:
+                umask = int(mask, 8)
             case ["raftkv-ctl", *words]:
                 result(cluster, *words)
             case ["rclone", *words]:
-                s3_server.rclone(*words)
+                s3_server.rclone(*words, umask=umask)
                 manifests = asyncio.run(assert_whole(s3_server, url))
     return manifests
 
@@ -94,6 +97,7 @@ def test_the_rclone_script_keeps_the_remote_backups_if_the_directory_is_lost(s3_
     after = run_rclone_script(s3_server, source, tmp_path / "new", url, keep=2)
     assert set(after) == {"backup-000001.json", "backup-000002.json"}
     assert after["backup-000001.json"] == before["backup-000001.json"]
+    assert (tmp_path / "new").stat().st_mode == (tmp_path / "lost").stat().st_mode
 
 
 @pytest.mark.release
