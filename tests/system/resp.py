@@ -22,6 +22,12 @@ TOO_LATE = re.compile(
     "(timed out in the queue|past its client's deadline|processes .* in use|process is still starting)"
 )
 """The reply to a script that missed the gateway's deadline, as any may on a busy machine."""
+OVERRAN = re.compile("ERR Script killed, and nothing was written: it ran for .* and missed its deadline")
+"""The reply if the script itself used up that time, as one over large collections may on a busy machine."""
+
+
+def missed_deadline(error: str) -> bool:
+    return bool(TOO_LATE.match(error) or OVERRAN.match(error))
 
 
 class Resp:
@@ -47,7 +53,7 @@ class Resp:
         """Return the reply to one command. Retry a script that timed out without effect, as client libraries do."""
         for _ in attempts(words[0]):
             reply = self.ask_once(*words)
-            is_late = isinstance(reply, hiredis.ReplyError) and TOO_LATE.match(str(reply))
+            is_late = isinstance(reply, hiredis.ReplyError) and missed_deadline(str(reply))
             if not (is_late and "eval" in str(words[0]).lower()):
                 return reply
 

@@ -27,7 +27,7 @@ from tests.system.redis_commands import (
     Commands,
     LargeCommands,
 )
-from tests.system.resp import TOO_LATE, Resp, packed, redis_server
+from tests.system.resp import Resp, missed_deadline, packed, redis_server
 from tests.waiting import HANG_S, attempts
 
 pytestmark = [
@@ -627,7 +627,7 @@ def compare_random(real_port: int, port: int, protocol: int, commands: Commands,
                     resp.send(b"".join(packed(*words) for words in pipeline))
                 replies = [(typed_reply(from_ours), typed_reply(from_real)) for _ in pipeline]
                 for words, (mine, theirs) in zip(pipeline, replies, strict=True):
-                    if mine[0] == b"-" and TOO_LATE.match(mine[1].decode("latin-1")):
+                    if mine[0] == b"-" and missed_deadline(mine[1].decode("latin-1")):
                         return 0
                     assert comparable(words[0], mine, queued) == comparable(words[0], theirs, queued), (words, queued)
                     queued = [*queued, words[0]] if theirs == (b"+", b"QUEUED") else queued * (words[0] != "multi")
