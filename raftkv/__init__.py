@@ -9,7 +9,7 @@
 This package exports all public names. They are imported lazily, because every command imports the package.
 """
 
-__version__ = "0.6.0"
+__version__ = "0.7.0"
 
 _NAMES = {
     "client.attempts": "Attempts",

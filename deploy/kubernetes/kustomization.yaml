@@ -3,7 +3,7 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: raftkv
 images:
-  - {name: raftkv, newName: registry.example.com/raftkv, newTag: "0.6.0"}
+  - {name: raftkv, newName: registry.example.com/raftkv, newTag: "0.7.0"}
 resources:
   - controller.yaml
   - coordinator.yaml

@@ -37,7 +37,7 @@ GET = 1
 FOLLOWER_OK = 1
 NOT_LEADER, UNAVAILABLE = 1, 10
 CODE = 0  # its position in a command's result
-HIGHEST_LEVEL = 5
+HIGHEST_LEVEL = 6
 HELLO_HIGHEST = 12  # its position in a hello
 HELLO_REQUEST_LEVEL = 3
 """A daemon that supports this cluster version answers a request inside the hello (`messages.request_in`)."""

@@ -31,11 +31,14 @@ class Release(NamedTuple):
         return Level(number, self.first[number])
 
 
-PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"))
+PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"))
 """The release of this program. Its cluster versions are frozen at its release (docs/internals/cluster-versions.md)."""
 
 GROUND: Final[Level] = PRESENT.level(0)
 """Level 0: that of a group whose log has no LEVEL entry, and the only one that a daemon of release 0.1.0 knows."""
+
+FLOOR: Final[Level] = PRESENT.level(5)
+"""The lowest cluster version at which a group serves. Daemons and clients refuse a daemon that doesn't support it."""
 
 MEMBERS_LEVEL: Final = 1
 """From this level on the log of a group says where its members live, and the group can admit new stores."""

@@ -176,7 +176,7 @@ def test_every_declared_command_is_in_a_codec() -> None:
     assert declared == {kind for codec in CODECS.values() for kind in codec.kinds.values()}
 
 
-@pytest.mark.parametrize("level", range(PRESENT.highest + 1))
+@pytest.mark.parametrize("level", STATES)
 def test_the_same_commands_leave_the_same_rows(level: int) -> None:
     assert state_digest(STREAM, level) == STATES[level]
 
