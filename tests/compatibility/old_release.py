@@ -1,8 +1,9 @@
-"""Earlier releases out of git's history, by default 0.1.0, for tests that run their programs beside today's.
+"""Earlier releases out of git's history, by default the baseline, whose programs and daemons run beside today's.
 
 `subprocess.run(old_command("kv", "get", "k"), env=old_environment())` runs the old client. Any other `python -m raftkv`
 in that environment is the old program too: the daemons that it starts, and those of `tests/system/cluster.py`, whose
-`Process.start` takes an environment.
+`Process.start` takes an environment. Releases before the baseline serve to record their data, and to show that their
+daemons are refused.
 
 Until the next release is begun, the working tree has the same version number as the newest release here. Tests
 therefore identify a process with `release_of`, not by the version that it reports.
@@ -25,23 +26,19 @@ import pytest
 import raftkv
 from tests.compatibility.archives import unpack_all
 
-VERSION = "0.1.0"
-COMMITS = {"0.1.0": "7e34237", "0.2.0": "da6b9bd", "0.3.0": "20f8883", "0.4.0": "08b6eef3", "0.5.0": "79c84931"}
-LEVELS = {"0.1.0": 0, "0.2.0": 1, "0.3.0": 2, "0.4.0": 3, "0.5.0": 4}
+VERSION = "0.6.0"
+"""The baseline."""
+COMMITS = {
+    "0.1.0": "7e34237",
+    "0.2.0": "da6b9bd",
+    "0.3.0": "20f8883",
+    "0.4.0": "08b6eef3",
+    "0.5.0": "79c84931",
+    "0.6.0": "c16f87a8",
+}
+LEVELS = {version: level for level, version in enumerate(COMMITS)}
 """The highest cluster version of each release."""
-NEWEST = list(COMMITS)[-1]
 ROOT = Path(__file__).parents[2]
-
-
-def marks_of_mixing(version: str) -> list[pytest.MarkDecorator]:
-    """Return the marks of a test of a rolling upgrade from `version`. CI upgrades only from the newest release."""
-    return [] if version == NEWEST else [pytest.mark.release]
-
-
-def mixed_with_releases_since(first: str) -> pytest.MarkDecorator:
-    """Parametrize a test of a rolling upgrade by `version`."""
-    versions = [version for version in COMMITS if LEVELS[version] >= LEVELS[first]]
-    return pytest.mark.parametrize("version", [pytest.param(each, marks=marks_of_mixing(each)) for each in versions])
 
 
 @cache
@@ -83,11 +80,11 @@ def old_command(*arguments: str) -> list[str]:
     return [sys.executable, "-m", "raftkv", *arguments]
 
 
-def become_the_old_release(module: str) -> None:
+def become_the_old_release(module: str, version: str = VERSION) -> None:
     """Run `python -m MODULE` again in the old environment, unless this process is in it already."""
-    if Path(raftkv.__file__).is_relative_to(old_source()):
+    if Path(raftkv.__file__).is_relative_to(old_source(version)):
         return
-    environment = old_environment()
+    environment = old_environment(version)
     environment["PYTHONPATH"] += os.pathsep + str(ROOT)
     os.execve(sys.executable, [sys.executable, "-m", module, *sys.argv[1:]], environment)
 

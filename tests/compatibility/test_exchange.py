@@ -11,14 +11,14 @@ from tests.chaos.clean_run import run_clean
 from tests.chaos.faults import MAP
 from tests.chaos.releases import old_release
 from tests.chaos.run import Plan
-from tests.compatibility.old_release import COMMITS, LEVELS, marks_of_mixing
+from tests.compatibility.old_release import COMMITS, LEVELS
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
 
 def short_case(version):
     ends, map_changes = ("back upgrade", ["move"]) if LEVELS[version] >= LEVELS["0.4.0"] else ("", [])
-    return pytest.param(version, ends, 1, map_changes, marks=marks_of_mixing(version))
+    return pytest.param(version, ends, 1, map_changes)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.levels import PERMITS_LEVEL, PRESENT
 from tests.compatibility import application_0_4_0, application_0_5_0
 from tests.compatibility.nodes import MixedNodes, initialized, table_of
-from tests.compatibility.old_release import LEVELS, mixed_with_releases_since, old_source
+from tests.compatibility.old_release import LEVELS, VERSION, old_source
 from tests.compatibility.procedure import DATA, DAY_S, NEW, Load, status_of
 from tests.compatibility.releases import check_clients_of_all_releases, releases_since
 from tests.nodes.cluster import Node, summary_of
@@ -149,7 +149,7 @@ def check_refuses_upgraded_data(cluster: MixedNodes, node: Node, version: str) -
     cluster.start([node], NEW)
 
 
-@mixed_with_releases_since("0.5.0")
+@pytest.mark.parametrize("version", [VERSION])
 def test_redis_clients_are_forwarded_between_releases(version: str, tmp_path: Path) -> None:
     with initialized(tmp_path, version, count=2, groups=1) as cluster:
         overview = cluster.overview()
@@ -215,7 +215,7 @@ class Rollout:
         self.cluster.type(version, "raftkv-ctl", script.encode())
 
 
-@mixed_with_releases_since("0.4.0")
+@pytest.mark.parametrize("version", [VERSION])
 def test_rolling_upgrade_and_rollback_of_nodes(version: str, tmp_path: Path) -> None:
     """In each direction, the first node to switch leads the others while the number of groups changes."""
     with initialized(tmp_path, version, *SNAPSHOTS, "--election-timeout", "1", count=3, groups=1) as cluster:

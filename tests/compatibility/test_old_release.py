@@ -19,7 +19,7 @@ def output(command: list[str], version: str = old_release.VERSION) -> str:
 
 @pytest.mark.long
 def test_it_says_its_version() -> None:
-    assert output(old_command("--version")) == "raftkv, version 0.1.0\n"
+    assert output(old_command("--version")) == f"raftkv, version {old_release.VERSION}\n"
 
 
 @pytest.mark.long

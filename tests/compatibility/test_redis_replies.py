@@ -6,7 +6,7 @@ import hiredis
 import pytest
 
 from raftkv.protocol.levels import COLLECTIONS_LEVEL
-from tests.compatibility.old_release import LEVELS, NEWEST, old_environment, release_of
+from tests.compatibility.old_release import LEVELS, VERSION, old_environment, release_of
 from tests.compatibility.releases import each_release, switch, typed
 from tests.system.cluster import Cluster, running
 from tests.system.redis_commands import SAMPLES, CollectionCommands, Commands
@@ -59,7 +59,7 @@ def check_replies(old, new, version, count):
 
 
 def test_replies_are_the_same_as_those_of_the_newest_release(tmp_path):
-    version = NEWEST
+    version = VERSION
     with (
         running(small_cluster(tmp_path / "old"), environment=old_environment(version)) as old,
         running(small_cluster(tmp_path / "new")) as new,

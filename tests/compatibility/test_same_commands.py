@@ -17,7 +17,7 @@ from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GRO
 from raftkv.machines.results import BAD_REQUEST, BUSY
 from raftkv.machines.rules import refuse
 from tests.compatibility.mutated_commands import SAMPLES, mutated, states, verdict
-from tests.compatibility.old_release import LEVELS, NEWEST, ROOT, mixed_with_releases_since, old_environment
+from tests.compatibility.old_release import LEVELS, ROOT, VERSION, old_environment
 
 CODECS = {"group": GROUP_COMMANDS, "controller": CONTROLLER_COMMANDS, "coordinator": COORDINATOR_COMMANDS}
 
@@ -29,16 +29,16 @@ def numbers_of(role, version):
 @pytest.mark.parametrize("role", CODECS)
 def test_every_released_command_has_a_valid_sample_that_encodes_to_the_same_bytes(role):
     codec = CODECS[role]
-    assert {number for number, *_ in SAMPLES[role]} == numbers_of(role, NEWEST)
+    assert {number for number, *_ in SAMPLES[role]} == numbers_of(role, VERSION)
     for encoded in map(msgpack.packb, SAMPLES[role]):
         command = codec.decode(encoded)
-        assert refuse(command, *states(role, LEVELS[NEWEST])[0]) is None, command
+        assert refuse(command, *states(role, LEVELS[VERSION])[0]) is None, command
         assert command.encode() == msgpack.packb(command.to_array()) == encoded
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("role", CODECS)
-@mixed_with_releases_since("0.4.0")
+@pytest.mark.parametrize("version", [VERSION])
 def test_mutated_commands_get_the_same_verdicts(version, role):
     environment, numbers = old_environment(version), numbers_of(role, version)
     environment["PYTHONPATH"] += os.pathsep + str(ROOT)

@@ -22,7 +22,7 @@ import raftkv
 from raftkv.protocol.levels import PRESENT
 from tests.cli.clusters import clean_environment
 from tests.compatibility.nodes import MixedNodes, initialized
-from tests.compatibility.old_release import LEVELS, NEWEST, ROOT, old_source
+from tests.compatibility.old_release import LEVELS, ROOT, VERSION, old_source
 from tests.compatibility.procedure import DAY_S, NEW, release
 from tests.compatibility.releases import releases_since
 from tests.compatibility.transcripts import CLIENTS, COLLECTIONS, in_all_forms, is_same
@@ -157,12 +157,12 @@ def differences(expected: Any, found: Any, path: str = "") -> Iterator[str]:
 @releases_since("0.4.0")
 def test_scripts_and_programs_work_with_either_client_and_either_daemons(version: str, tmp_path: Path) -> None:
     """Today's client meets old daemons only during an upgrade, so the next test covers that for older releases."""
-    during_upgrade = [(version, NEW)] if version == NEWEST else []
+    during_upgrade = [(version, NEW)] if version == VERSION else []
     check_transcripts(tmp_path, version, [(NEW, NEW), (NEW, version), *during_upgrade])
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("version", [each for each in SCRIPTS[1:] if each != NEWEST])
+@pytest.mark.parametrize("version", [each for each in SCRIPTS[1:] if each != VERSION])
 def test_scripts_and_programs_work_with_this_client_and_older_daemons(version: str, tmp_path: Path) -> None:
     check_transcripts(tmp_path, version, [(version, NEW)])
 
