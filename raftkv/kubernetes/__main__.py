@@ -19,8 +19,9 @@ from raftkv.cli.exit_codes import LocalFailure
 from raftkv.kubernetes import labeler, pod
 from raftkv.kubernetes.api import Kubernetes
 from raftkv.kubernetes.nodes import Nodes
-from raftkv.kubernetes.release import Release, Values
+from raftkv.kubernetes.release import UPGRADE_FIRST, Release, Values
 from raftkv.protocol.durations import parse_duration
+from raftkv.protocol.levels import FLOOR
 
 log = logging.getLogger("raftkv.kubernetes")
 
@@ -52,10 +53,12 @@ def programs() -> None:
 @required("--storage")
 @required("--dns-cache", "dns_cache_s", type=parse_duration, metavar="SECONDS")
 @click.option("--permanent", type=json.loads, metavar="JSON")
-@click.option("--selector", default="")
+@click.option("--selector")
 @click.option("--secret", "secrets", type=(Path, str), multiple=True, metavar="FILE SOURCE")
 def hook(event: str, domain: str, secrets: tuple[tuple[Path, str], ...], **values: Any) -> None:
     """Bring the cluster to these values."""
+    if values["permanent"] is None or values["selector"] is None:
+        raise LocalFailure(f"the chart is older than {FLOOR.release}; {UPGRADE_FIRST}")
     release = Release(Values(**values), Kubernetes(), Nodes(domain))
     release.wait_for_files(dict(secrets))
     HOOKS[event](release)
@@ -81,13 +84,13 @@ def zone(machine: str, settings: Path) -> None:
 @required("--domain")
 @required("--service")
 @required("--timeout", type=parse_duration, metavar="SECONDS")
-@click.option("--dns-cache", type=parse_duration, default="0", metavar="SECONDS")
+@required("--dns-cache", type=parse_duration, metavar="SECONDS")
 def stop(name: str, domain: str, service: str, timeout: float, dns_cache: float) -> None:
     """Wait until this pod's node may stop."""
     with suppress(OSError):  # the kubelet discards a preStop's output, so it goes into the container's log
         os.dup2(os.open("/proc/1/fd/2", os.O_WRONLY), sys.stderr.fileno())
     api = None
-    with suppress(OSError):  # the pod has no token, as with the 0.5.0 chart
+    with suppress(OSError):  # a policy may keep tokens out of pods, and the drain must still run
         api = Kubernetes(attempts=1, timeout_s=BRIEF_S)
     pod.wait_to_stop(Nodes(domain), api, name, service, timeout, dns_cache)
 

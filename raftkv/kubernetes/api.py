@@ -41,6 +41,7 @@ class Pod(NamedTuple):
     """`uid` is empty if the pod doesn't exist. It `is_started` while its node runs; else `problem` says why not.
 
     `age_s` is about the time since it got its IP address, which a restart of its container keeps; infinite before that.
+    `chart_release` is the release of RaftKV whose chart has created it.
     """
 
     name: str
@@ -53,6 +54,7 @@ class Pod(NamedTuple):
     ip: str = ""
     age_s: float = math.inf
     is_labelled: bool = False
+    chart_release: str = ""
 
 
 class Claim(NamedTuple):
@@ -118,10 +120,6 @@ class Kubernetes:
     def delete_claim(self, name: str, uid: str) -> None:
         """Kubernetes keeps the volume until no pod uses it."""
         self._request("DELETE", self._path("persistentvolumeclaims", name), {"preconditions": {"uid": uid}})
-
-    def has_job(self, name: str) -> bool:
-        found = self._request("GET", self._path("jobs", name, "apis/batch/v1"))
-        return found is not None and "deletionTimestamp" not in found["metadata"]
 
     def delete_job(self, name: str) -> None:
         self._request("DELETE", self._path("jobs", name, "apis/batch/v1"), {"propagationPolicy": "Background"})
@@ -203,4 +201,5 @@ def parse_pod(found: Any) -> Pod:
         status.get("podIP", ""),
         time.time() - datetime.fromisoformat(started).timestamp() if started else math.inf,
         metadata["labels"].get(SERVING_LABEL) == "true",
+        metadata["labels"].get("app.kubernetes.io/version", ""),
     )

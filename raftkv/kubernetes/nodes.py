@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from raftkv.cli.exit_codes import ExitCode, LocalFailure
 from raftkv.kubernetes.api import Pod
+from raftkv.protocol.levels import FLOOR, PRESENT
 
 log = logging.getLogger(__name__)
 
@@ -39,14 +40,26 @@ class Nodes:
 
     def ctl(self, *arguments: object) -> Any:
         """Return a command's JSON output. Raise NotYet if it timed out, and LocalFailure if it was refused."""
-        command = [sys.executable, "-m", "raftkv", "ctl", "--output", "json", *map(str, arguments)]
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        done = _run_ctl(*arguments)
         if done.returncode == ExitCode.DONE:
             return json.loads(done.stdout)
         reason = done.stderr.strip() or f"raftkv-ctl exited with status {done.returncode}"
         if done.returncode in (ExitCode.UNAVAILABLE, ExitCode.OUTCOME_UNKNOWN) or done.returncode < 0:
             raise NotYet(reason)
         raise LocalFailure(reason)
+
+    def cluster_version(self) -> int | None:
+        """Return the controllers' cluster version; None if none of them responds."""
+        report = _run_ctl("upgrade", "--dry-run").stdout  # its exit status only says whether an upgrade could start
+        daemons = json.loads(report or "{}").get("daemons", ())
+        levels = (each["level"] for each in daemons if each["replica"].startswith("controller/") and each["release"])
+        return max(levels, default=None)
+
+    def is_too_old(self, pod: Pod) -> bool:
+        """Whether the pod's chart or image predates the floor. Such a node has no /servingz."""
+        if pod.chart_release in PRESENT.first[: FLOOR.number]:
+            return True
+        return pod.is_started and _probe(pod, "/servingz").status == HTTPStatus.NOT_FOUND
 
     def why_unready(self, pod: Pod) -> str:
         return "; ".join(_probe(pod, "/readyz").text.replace("[-]node failed: ", "").splitlines())
@@ -58,15 +71,20 @@ class Nodes:
 
 
 def is_serving(pod: Pod) -> bool:
-    """Follow /servingz. Fall back to readiness if the node predates that, or doesn't respond to this process."""
+    """Follow /servingz. Fall back to readiness if the node doesn't respond to this process."""
     status = _probe(pod, "/servingz").status if pod.ip else None
-    return status == HTTPStatus.OK or (status != HTTPStatus.SERVICE_UNAVAILABLE and pod.is_ready)
+    return pod.is_ready if status is None else status == HTTPStatus.OK
 
 
 def check_dns_caches(pods: Iterable[Pod], dns_cache_s: float) -> None:
     """Raise NotYet while clients or other nodes may be unable to resolve a new pod's name."""
     if dns_cache_s and (new := [pod.name for pod in pods if pod.age_s < dns_cache_s + PUBLISH_S]):
         raise NotYet(f"DNS caches may still have outdated records for {', '.join(new)}")
+
+
+def _run_ctl(*arguments: object) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "raftkv", "ctl", "--output", "json", *map(str, arguments)]
+    return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
 
 
 class _Reply(NamedTuple):

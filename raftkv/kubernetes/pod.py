@@ -30,8 +30,8 @@ def wait_to_stop(
 ) -> None:
     """Return once the node may stop, or the release is being deleted. Raise LocalFailure after `timeout_s`.
 
-    The pods of the 0.5.0 chart have no `api`. If it fails, the pod relies on the drain alone. The wait for DNS caches
-    takes at most half of the time, because the drain matters more.
+    If `api` is missing or fails, the pod relies on the drain alone. The wait for DNS caches takes at most half of the
+    time, because the drain matters more.
     """
     deadline_s, waits = time.monotonic() + timeout_s, Waits()
     while not (_is_namespace_deleted(api) or _is_deleted(service)):

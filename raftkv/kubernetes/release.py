@@ -20,6 +20,7 @@ from raftkv.cli.exit_codes import LocalFailure
 from raftkv.kubernetes import labeler
 from raftkv.kubernetes.api import ARGO_OPTIONS, Kubernetes, Pod, StatefulSet
 from raftkv.kubernetes.nodes import Nodes, NotYet, Waits, check_dns_caches
+from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.replies.nodes import DECOMMISSIONED, DECOMMISSIONED_EMPTY, NOT_INITIALIZED
 
 log = logging.getLogger(__name__)
@@ -31,6 +32,10 @@ SETTLE_S: Final = 60.0
 """How long after the expiry of DNS caches the nodes may still report that they can't reach a new pod."""
 JOBS: Final = ("hook", "pre-upgrade", "pre-rollback")
 """What follows the release's name in those of the Jobs. The first runs all the post- hooks."""
+UPGRADE_FIRST: Final = (
+    f"upgrade to the chart and image of {FLOOR.release}, and run its `raftkv-ctl upgrade` first; "
+    "see `raftkv manual upgrades`"
+)
 
 T = TypeVar("T")
 
@@ -38,8 +43,7 @@ T = TypeVar("T")
 class Values(NamedTuple):
     """What the release asks for. `name` is that of its StatefulSet.
 
-    `permanent` has the annotations that the claims must have, and `selector` selects those claims. The 0.5.0 chart
-    passes neither: it has only one Job, no labeler and no ConfigMap.
+    `permanent` has the annotations that the claims must have, and `selector` selects those claims.
     """
 
     name: str
@@ -49,8 +53,8 @@ class Values(NamedTuple):
     shards: int
     storage: str
     dns_cache_s: float
-    permanent: Mapping[str, str] | None = None
-    selector: str = ""
+    permanent: Mapping[str, str]
+    selector: str
 
 
 class Release:
@@ -62,8 +66,6 @@ class Release:
         self._nodes = nodes
         self._uid = ""
         self._waits = Waits()
-        self._successor = ""
-        """The Job whose appearance means that a later operation has begun."""
         self._seen_s: dict[str, float] = {}
         """When each pod, by its UID, was first seen with an age."""
         self._decommissioned_s: dict[str, float] = {}
@@ -82,32 +84,33 @@ class Release:
             self._until(self._all_started)
             shape = "--replicas", values.replicas, "--shards", values.shards
             self._ctl("init", "--if-needed", *shape, "--timeout", 60)
-            if values.permanent:
-                self._api.add_to_config_map(f"{values.name}-state", {"initialized": "true"})
+            self._api.add_to_config_map(f"{values.name}-state", {"initialized": "true"})
         self.post_upgrade()
 
     def pre_upgrade(self, *, is_rollback: bool = False) -> None:
         """Empty the pods that are about to be removed. Otherwise the cluster may be down, and need the new values."""
         values = self._values
         stateful_set = self._api.stateful_set(values.name)
+        count = values.nodes if stateful_set is None else stateful_set.replicas
+        pods = [self._api.pod(f"{values.name}-{each}") for each in range(count)]
+        # First, because the Role of such a pod's chart forbids the requests below.
+        if old := next(filter(self._nodes.is_too_old, pods), None):
+            raise LocalFailure(f"the chart or image of {old.name} is older than {FLOOR.release}; {UPGRADE_FIRST}")
         if stateful_set is not None and stateful_set.recorded.get("raftkv/storage") != values.storage:
             raise LocalFailure(
                 "that revision has other storage values, which Kubernetes can't change; see Larger volumes in "
                 "`raftkv manual kubernetes`"
             )
-        if values.permanent:
-            self._replace_jobs("pre-rollback" if is_rollback else "pre-upgrade")
-            self._check_permanent(values.permanent, stateful_set)
-            count = values.nodes if stateful_set is None else stateful_set.replicas
-            pods = [self._api.pod(f"{values.name}-{each}") for each in range(count)]
-            for pod in pods:  # the Services may be about to select by the label
-                labeler.label(self._api, pod)
-            if stateful_set is None and not any(pod.uid for pod in pods):
-                self._check_claims_fit()
-                return
-            problems = [self._why_unready(pod) for pod in pods if pod.is_started]
-            if problems and all(NOT_INITIALIZED in problem for problem in problems):
-                return  # an install is being corrected, and no node has anything to move
+        self._replace_jobs("pre-rollback" if is_rollback else "pre-upgrade")
+        self._check_permanent(stateful_set)
+        if stateful_set is None and not any(pod.uid for pod in pods):
+            self._check_claims_fit()
+            return
+        problems = [self._why_unready(pod) for pod in pods if pod.is_started]
+        if problems and all(NOT_INITIALIZED in problem for problem in problems):
+            return  # an install is being corrected, and no node has anything to move
+        if problems:
+            self._check_cluster_version()
         with suppress(NotYet):
             overview = self._overview()
             if values.nodes < overview["replicas"]:
@@ -141,11 +144,19 @@ class Release:
 
     def _is_new(self) -> bool:
         """After the loss of all volumes, only an install may create an empty cluster."""
-        return not self._values.permanent or "initialized" not in self._api.config_map(f"{self._values.name}-state")
+        return "initialized" not in self._api.config_map(f"{self._values.name}-state")
 
-    def _check_permanent(self, permanent: Mapping[str, str], stateful_set: StatefulSet | None) -> None:
+    def _check_cluster_version(self) -> None:
+        """Below the floor, an updated pod would never become ready."""
+        version = self._nodes.cluster_version()
+        if version is not None and version < FLOOR.number:
+            raise LocalFailure(
+                f"the cluster is at cluster version {version}, and this release needs {FLOOR.number}; {UPGRADE_FIRST}"
+            )
+
+    def _check_permanent(self, stateful_set: StatefulSet | None) -> None:
         for existing in filter(None, (stateful_set, *self._api.claims(self._values.selector))):
-            for key, value in permanent.items():
+            for key, value in self._values.permanent.items():
                 if (was := existing.recorded.get(key, value)) != value:
                     raise LocalFailure(
                         f'{key.removeprefix("raftkv/")} can\'t change from "{was}" to "{value}", because it is '
@@ -239,8 +250,7 @@ class Release:
                     f"{self._values.shards}` in {pods[0].name}, and repeat the upgrade"
                 )
             raise NotYet("; ".join(reasons))
-        if self._values.permanent:
-            labeler.check(pods)
+        labeler.check(pods)
         if outdated:
             check_dns_caches(pods, self._values.dns_cache_s)
             self._restart(outdated[-1])
@@ -272,7 +282,7 @@ class Release:
 
     def _protect_claims(self) -> None:
         """The claim template can't change, so the chart can't do this."""
-        for claim in self._api.claims(self._values.selector) if self._values.selector else ():
+        for claim in self._api.claims(self._values.selector):
             if claim.name.startswith(f"data-{self._values.name}-") and ARGO_OPTIONS not in claim.recorded:
                 self._api.protect_claim(claim.name)
 
@@ -322,13 +332,10 @@ class Release:
         for job in JOBS:
             if job != own:
                 self._api.delete_job(f"{self._values.name}-{job}")
-        self._successor = f"{self._values.name}-{JOBS[0]}"
 
     def _until(self, step: Callable[[], T]) -> T:
         while True:
             self._stateful_set()
-            if self._successor and self._api.has_job(self._successor):  # a rollback to the 0.5.0 chart
-                raise LocalFailure(f"the Job {self._successor} has replaced this one")
             try:
                 return step()
             except NotYet as reason:

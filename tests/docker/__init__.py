@@ -1,4 +1,4 @@
-"""The image, `compose/` and `deploy/kubernetes`.
+"""The image and `compose/`.
 
 `make test-docker` is skipped without Docker and docker-compose, unless RAFTKV_DOCKER=required. `make test-release` adds
 container faults.

@@ -1,23 +1,17 @@
-"""The secure variants of the compose and Kubernetes files. Only the last test needs a container engine."""
+"""The secure variants of the compose files. Only the last test needs a container engine."""
 
 from __future__ import annotations
 
-import re
-import shutil
-import subprocess
 from pathlib import Path
 from typing import Any
 
-import kubernetes_validate
 import pytest
 import yaml
 
 from raftkv.cli.secure.directory import INSTALLED, daemon_settings
-from tests.cli.secure.handshakes import handshake, settings_in
+from tests.cli.secure.handshakes import handshake
 from tests.docker import stack
-from tests.docker.manifests import GROUPS, VERSIONS, run_script
-from tests.docker.pods import FOLDER, job_pod, pods
-from tests.manual import script_with
+from tests.docker.scripts import run_script
 
 FILES = ("compose.yaml", "secure.yaml", "scale.yaml", "scale-secure.yaml")
 SECURE = [word for name in FILES for word in ("-f", f"compose/{name}")]
@@ -67,44 +61,6 @@ def test_the_certificates_of_tls_yaml(tmp_path: Path) -> None:
     for name in (*DAEMONS, "127.0.0.1"):
         for client in ("client", "daemon"):
             handshake(tmp_path / client, tmp_path / "daemon", name, "tls.crt tls.key ca.crt")
-
-
-@pytest.mark.long
-def test_the_kubernetes_certificate_is_valid_for_every_address(tmp_path: Path) -> None:
-    script = script_with("create secret", "docs/reference/older-releases.md", "The manifests in `deploy/kubernetes`")
-    run_script(script, tmp_path)
-    folder = tmp_path / re.findall(r"--from-file=(\S+)", script)[0]
-    peers = {peer.partition("=")[2] for pod in pods(*GROUPS) for peer in pod.variables["RAFTKV_PEERS"].split(",")}
-    job = job_pod("backup")["containers"][0]["env"][0]["value"]
-    for address in (*peers, job, "raftkv-controller.raftkv.svc:8000"):
-        handshake(folder, folder, address.removesuffix(":8000"))
-
-
-@pytest.mark.long
-@pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl isn't installed")
-def test_the_component_secures_every_pod(tmp_path: Path) -> None:
-    path = shutil.copytree(FOLDER, tmp_path / "k") / "kustomization.yaml"
-    text = path.read_text(encoding="utf-8").replace("# components:", "  - backup.yaml\n  - restore.yaml\ncomponents:")
-    path.write_text(text, encoding="utf-8")
-    objects = list(yaml.safe_load_all(subprocess.check_output(["kubectl", "kustomize", path.parent])))
-    (settings,) = (each for each in objects if each["kind"] == "ConfigMap")
-    assert settings["metadata"]["namespace"] == "raftkv"
-    workloads = [each for each in objects if each["kind"] in ("StatefulSet", "CronJob")]
-    assert len(workloads) == len(GROUPS) + 2
-    for workload in workloads:
-        workload["spec"].get("updateStrategy", {}).pop("rollingUpdate", None)
-        kubernetes_validate.validate(workload, VERSIONS[0], strict=True)
-        pod = workload["spec"].get("jobTemplate", workload)["spec"]["template"]["spec"]
-        (container,) = pod["containers"]
-        assert container["envFrom"] == [{"configMapRef": {"name": settings["metadata"]["name"]}}]
-        assert container["volumeMounts"][-1] == {"name": "secure", "mountPath": str(INSTALLED), "readOnly": True}
-        assert pod["volumes"][-1] == {"name": "secure", "secret": {"secretName": "raftkv-secure", "defaultMode": 0o440}}
-        assert pod["securityContext"]["fsGroup"] == pod["securityContext"]["runAsGroup"]
-
-
-def test_the_component_has_the_settings_of_raftkv_secure() -> None:
-    component = yaml.safe_load((FOLDER / "secure" / "kustomization.yaml").read_text(encoding="utf-8"))
-    assert settings_in("\n".join(component["configMapGenerator"][0]["literals"])) == daemon_settings(INSTALLED)
 
 
 @pytest.mark.docker

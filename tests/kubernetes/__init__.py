@@ -8,5 +8,5 @@ Helm.
 Kubernetes with one kubelet in its own network namespace, which needs root, cgroup v1, Docker and Debian's package
 lists. The drill deletes volumes, so it ignores KUBECONFIG. To use a fresh namespace of another cluster, set
 RAFTKV_TEST_KUBECONFIG to its file, and RAFTKV_TEST_IMAGE to a REPOSITORY:TAG that it can pull. The upgrade also needs
-RAFTKV_TEST_OLD_IMAGE, an image of release 0.5.0.
+RAFTKV_TEST_OLD_IMAGE, an image of release 0.6.0.
 """

@@ -33,7 +33,7 @@ SMALL = {"requests": {"cpu": "100m", "memory": "64Mi"}}
 INSTALL, UPGRADE = script_with("helm install", PAGE, ""), script_with("helm upgrade", PAGE, "")
 THREE = {f"raftkv-{ordinal}" for ordinal in range(3)}
 DRILL = [pytest.mark.release, pytest.mark.docker, pytest.mark.timeout(3 * HANG_S)]
-OLD = "0.5.0"
+OLD = "0.6.0"
 """The first release with a chart."""
 
 

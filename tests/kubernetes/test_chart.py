@@ -25,10 +25,8 @@ from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.limits import SHARDS_MAX
 from raftkv.protocol.node_records import NODES_MAX
 from tests.cli.secure.handshakes import handshake
-from tests.compatibility.old_release import archive
-from tests.docker.manifests import VERSIONS, run_script
+from tests.docker.scripts import run_script
 from tests.kubernetes import argo
-from tests.kubernetes.cluster import OLD
 from tests.kubernetes.tools import CHART, PAGE, helm
 from tests.manual import blocks, script_with
 
@@ -44,7 +42,8 @@ EVERYTHING = (
     "allPods.annotations.mesh=off"
 )
 POD = "raftkv-4.raftkv-nodes.raftkv.svc.cluster.local"
-VALUES = "deploy/helm/raftkv/values.yaml"
+VERSIONS = ("1.28", "1.37")
+"""The oldest version of Kubernetes that the chart supports, and the latest that there are schemas of."""
 SCHEMA = json.loads((CHART / "values.schema.json").read_text())["properties"]
 
 
@@ -193,26 +192,15 @@ def test_render_with_the_users_secrets_is_repeatable():
     assert len({template(f"{EVERYTHING},tls.existingSecret=mine").stdout for _ in range(2)}) == 1
 
 
-def test_image_of_release_0_5_gets_what_its_own_chart_gave_it(tmp_path):
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive(OLD, "deploy/helm"), check=True)
-    values = "image.tag=0.5.0,tls.enabled=true,redis.enabled=true,zones.enabled=true"
-    old = run_helm("template", "raftkv", tmp_path / "deploy/helm/raftkv", "-n", "raftkv", "--set", values).stdout
-
-    def essence(resources):
-        for each in filter(None, resources):
-            if each["kind"] == "Service":
-                yield each["spec"]["selector"], bool(each["spec"].get("publishNotReadyAddresses"))
-            if each["kind"] in ("Job", "StatefulSet", "Deployment"):
-                yield each["metadata"]["name"], *map(container_of(each).get, ("command", "args", "lifecycle"))
-
-    assert list(essence(rendered(values))) == list(essence(yaml.safe_load_all(old)))
-    assert of_kind("Deployment", "image.tag=0.50.1")
-
-
-def test_values_that_later_charts_have_added_may_be_missing(tmp_path):
-    """`helm upgrade --reuse-values` keeps the old chart's defaults."""
+def test_optional_values_may_be_missing(tmp_path):
+    """`helm upgrade --reuse-values` keeps the defaults of the chart that was installed first."""
     chart = shutil.copytree(CHART, tmp_path / "chart")
-    subprocess.run(["tar", "-x", "--strip-components=3", "-C", chart], input=archive(OLD, VALUES), check=True)
+    defaults = yaml.safe_load((CHART / "values.yaml").read_text())
+    for name in ("auditLog", "http", "assignedUserIds", "allPods"):
+        del defaults[name]
+    del defaults["tls"]["certificateSecret"], defaults["tls"]["caSecret"]
+    del defaults["redis"]["sessionAffinity"], defaults["backup"]["existingClaim"]
+    (chart / "values.yaml").write_text(yaml.safe_dump(defaults))
     values = "tls.enabled=true,tls.existingSecret=mine,redis.enabled=true,backup.url=s3://b/kv"
     done = run_helm("template", "raftkv", chart, "-n", "raftkv", "--set", values)
     assert done.stdout == template(values).stdout, done.stderr

@@ -1,4 +1,4 @@
-"""An upgrade from the first released chart, on a real Kubernetes. Each test continues the previous one."""
+"""An upgrade from the previous release's chart, on a real Kubernetes. Each test continues the previous one."""
 
 import json
 import os
@@ -62,12 +62,12 @@ def test_roll_back_an_unfinished_upgrade(cluster):
         cluster.follow("helm rollback")
     assert releases(cluster) == [OLD] * 3
     assert cluster.served("raftkv") == THREE
-    cluster.wait_until(lambda: not cluster.get("pods,jobs", "'app.kubernetes.io/component in (hook,labeler)'"))
+    cluster.wait_until(lambda: not cluster.get("pods,jobs", "app.kubernetes.io/component=hook"))
 
 
 def test_upgrade_with_the_released_values(cluster, users):
     """`--reuse-values` keeps the old chart's defaults, so that all later values are missing."""
-    with service_never_empty(cluster), users.load("upgrade from the 0.5.0 chart"):
+    with service_never_empty(cluster), users.load(f"upgrade from the {OLD} chart"):
         cluster.run(f"{UPGRADE.strip()} --reuse-values")
     assert OLD not in releases(cluster)
     assert cluster.served("raftkv") == cluster.served("raftkv-redis") == THREE

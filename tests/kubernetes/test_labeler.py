@@ -40,8 +40,6 @@ def node(monkeypatch):
     [
         (200, False, True),  # one of its groups has no leader
         (503, True, False),  # it is drained
-        (404, True, True),  # release 0.5.0
-        (404, False, False),
         (None, True, True),  # only this process can't reach it
         (None, False, False),  # it has crashed, or its machine is lost
     ],
@@ -52,6 +50,22 @@ def test_label_follows_the_probe_or_else_the_readiness(node, status, is_ready, s
     for is_labelled in (False, True):
         labeler.label(api, Pod("kv-0", "u", is_ready=is_ready, ip="127.0.0.1", is_labelled=is_labelled))
     assert patches == [(not serves, serves)]
+
+
+@pytest.mark.parametrize(
+    ("chart", "status", "is_old"),
+    [
+        ("0.5.0", None, True),
+        ("0.6.0", 404, True),
+        ("0.6.0", 200, False),
+        ("0.6.0", 503, False),
+        ("0.10.0", None, False),
+    ],
+)
+def test_old_pod_is_recognised_by_its_chart_or_its_probe(node, chart, status, is_old):
+    node.status = status
+    pod = Pod("kv-0", "u", is_started=True, ip="127.0.0.1", chart_release=chart)
+    assert nodes.Nodes("kv-nodes").is_too_old(pod) == is_old
 
 
 def test_failed_requests_stop_neither_the_other_pods_nor_the_next_round(monkeypatch):

@@ -1,10 +1,12 @@
 """The hooks' decisions, against a model of Kubernetes and of the nodes in which time is virtual."""
 
+import json
 import math
 import socket
 import time
 from dataclasses import dataclass
 from itertools import count
+from subprocess import CompletedProcess
 
 import pytest
 
@@ -12,13 +14,16 @@ from raftkv.cli.exit_codes import LocalFailure
 from raftkv.client.settings import read_file
 from raftkv.kubernetes import labeler, release
 from raftkv.kubernetes import pod as in_pod
+from raftkv.kubernetes.__main__ import programs
 from raftkv.kubernetes.api import Claim, Pod, StatefulSet, parse_pod
 from raftkv.kubernetes.nodes import PUBLISH_S, Nodes, NotYet
 from raftkv.kubernetes.release import Release, Values
+from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.replies.nodes import DECOMMISSIONED, DECOMMISSIONED_EMPTY, NOT_INITIALIZED
 
 START_S = 6
 PERMANENT = {"raftkv/shards": "32", "raftkv/name": "kv"}
+UPGRADE_FIRST = "upgrade to the chart and image of 0.6.0, and run its `raftkv-ctl upgrade` first"
 CRASHES = "crashes"
 """A revision whose nodes don't start."""
 
@@ -39,6 +44,7 @@ class Machine:
     keeps_files: bool = False
     is_labelled: bool = True
     is_stopping: bool = False
+    is_too_old: bool = False
 
 
 class World(Nodes):
@@ -47,7 +53,7 @@ class World(Nodes):
     def __init__(self, monkeypatch, nodes=3):
         super().__init__("kv-nodes")
         self.now_s, self.revision, self.uid, self.storage = 0.0, "old", "first", "small"
-        self.groups, self.replicas, self.is_down = 1, 3, False
+        self.groups, self.replicas, self.version, self.is_down = 1, 3, FLOOR.number, False
         self._uids = map(str, count())
         self.machines = {f"kv-{ordinal}": Machine(next(self._uids)) for ordinal in range(nodes)}
         self.actions, self.restarts_s, self.needed = [], [], set()
@@ -58,9 +64,7 @@ class World(Nodes):
         monkeypatch.setattr(labeler, "is_serving", lambda pod: pod.is_ready)
 
     def hooks(self, nodes=3, groups=1, replicas=3, permanent=PERMANENT, name="kv"):
-        return Release(
-            Values(name, nodes, groups, replicas, 32, "small", 30, permanent, permanent and "ours"), self, self
-        )
+        return Release(Values(name, nodes, groups, replicas, 32, "small", 30, permanent, "ours"), self, self)
 
     def monotonic(self):
         return self.now_s
@@ -88,9 +92,6 @@ class World(Nodes):
 
     def is_namespace_deleted(self):
         return self.is_being_deleted
-
-    def has_job(self, name):
-        return name in self.jobs
 
     def delete_job(self, name):
         self.jobs.discard(name)
@@ -122,6 +123,12 @@ class World(Nodes):
     def delete_claim(self, name, uid):
         self.actions.append(f"delete {name}")
 
+    def cluster_version(self):
+        return None if self.is_down else self.version
+
+    def is_too_old(self, pod):
+        return pod.name in self.machines and self.machines[pod.name].is_too_old
+
     def why_unready(self, pod):
         return self.machines[pod.name].problem
 
@@ -141,7 +148,7 @@ class World(Nodes):
             rows = [(self.address(name), name, each.state) for name, each in present.items()]
             rows.append(("kv-7.elsewhere:7000", "foreign", "up"))
             nodes = [
-                {"address": address, "id": name, "state": state, "release": "0.5.0"} for address, name, state in rows
+                {"address": address, "id": name, "state": state, "release": "0.6.0"} for address, name, state in rows
             ]
             return {"nodes": nodes, "scale": self.groups, "replicas": self.replicas}
         if (command, *arguments) != ("scale", self.groups):
@@ -287,12 +294,43 @@ def test_first_sync_checks_the_claims_of_an_earlier_install(five):
         five.hooks(5, permanent={"raftkv/shards": "64"}).pre_upgrade()
 
 
-def test_pods_of_the_old_chart_are_labelled_before_the_services_change(world):
-    for each in world.machines.values():
-        each.is_labelled = False
-    world.machines["kv-1"].problem = "it has no leader"
-    world.hooks().pre_upgrade()
-    assert [each.is_labelled for each in world.machines.values()] == [True, False, True]
+def test_old_pod_is_refused_before_any_request_that_its_role_forbids(world):
+    world.machines["kv-1"].is_too_old, world.is_down = True, True
+    world.delete_job = world.claims = world.config_map = None
+    with pytest.raises(LocalFailure, match=f"the chart or image of kv-1 is older than 0.6.0; {UPGRADE_FIRST}"):
+        world.hooks().pre_upgrade()
+
+
+def test_old_chart_is_refused():
+    values = "--name=kv --domain=kv-nodes --nodes=3 --groups=1 --replicas=3 --shards=32 --storage=1/ --dns-cache=30"
+    with pytest.raises(LocalFailure, match=f"the chart is older than 0.6.0; {UPGRADE_FIRST}"):
+        programs.main(["hook", "pre-upgrade", *values.split()])
+
+
+def test_cluster_below_the_floor_is_refused_before_it_shrinks(five):
+    five.version = 4
+    with pytest.raises(LocalFailure, match=f"at cluster version 4, and this release needs 5; {UPGRADE_FIRST}"):
+        five.hooks(3).pre_upgrade()
+    assert five.actions == []
+
+
+@pytest.mark.parametrize(
+    ("levels", "version"),
+    [
+        ({"controller/0": 4, "controller/1": None, "1/0": 4}, 4),
+        ({"controller/0": 5, "controller/1": 0, "1/0": 0}, 5),  # new replicas are catching up
+        ({"controller/?": None}, None),
+        ({}, None),
+    ],
+)
+def test_cluster_version_is_that_of_the_responding_controllers(monkeypatch, levels, version):
+    daemons = [
+        {"replica": name, "level": level, "release": None if level is None else "0.6.0"}
+        for name, level in levels.items()
+    ]
+    done = CompletedProcess([], 1, json.dumps({"daemons": daemons}) if daemons else "")
+    monkeypatch.setattr("subprocess.run", lambda *_, **__: done)
+    assert Nodes("kv-nodes").cluster_version() == version
 
 
 @pytest.mark.parametrize(("is_rollback", "own"), [(False, "kv-pre-upgrade"), (True, "kv-pre-rollback")])
@@ -300,20 +338,6 @@ def test_next_operation_ends_the_earlier_jobs(world, is_rollback, own):
     world.jobs = {f"kv-{job}" for job in release.JOBS}
     world.hooks().pre_upgrade(is_rollback=is_rollback)
     assert world.jobs == {own}
-
-
-def test_shrink_ends_when_the_old_chart_starts_its_job(five):
-    five.is_down, five.sleep = True, lambda _: five.jobs.add("kv-hook")
-    with pytest.raises(LocalFailure, match="kv-hook has replaced this one"):
-        five.hooks(3).pre_upgrade()
-
-
-def test_hooks_of_the_old_chart_make_only_the_requests_that_its_role_allows(five):
-    five.label_pod = five.has_job = five.delete_job = five.config_map = five.add_to_config_map = None
-    five.claims = five.protect_claim = None
-    five.hooks(5, permanent=None).post_install()
-    five.hooks(3, permanent=None).pre_upgrade()
-    assert five.actions[1:] == ["decommission kv-3 kv-4", "delete data-kv-3", "delete data-kv-4"]
 
 
 def test_hook_says_which_secret_it_is_waiting_for(world, tmp_path, caplog):
@@ -474,10 +498,11 @@ def test_zone_becomes_a_setting(world, tmp_path):
 
 
 def test_pod_status_is_parsed():
-    metadata = {"name": "kv-0", "uid": "u", "labels": {"controller-revision-hash": "r"}}
+    labels = {"controller-revision-hash": "r", "app.kubernetes.io/version": "0.6.0"}
+    metadata = {"name": "kv-0", "uid": "u", "labels": labels}
     unschedulable = {"type": "PodScheduled", "status": "False", "reason": "Unschedulable", "message": "0/2 nodes"}
     pending = parse_pod({"metadata": metadata, "status": {"conditions": [unschedulable]}})
-    assert pending == Pod("kv-0", "u", "r", problem="Unschedulable: 0/2 nodes")
+    assert pending == Pod("kv-0", "u", "r", problem="Unschedulable: 0/2 nodes", chart_release="0.6.0")
     running = {
         "conditions": [{"type": "Ready", "status": "True"}],
         "containerStatuses": [{"name": "raftkv", "started": True, "state": {"running": {}}}],

@@ -34,11 +34,6 @@
 {{ .Values.tls.existingSecret | default (printf "%s-tls" (include "raftkv.fullname" .)) }}
 {{- end }}
 
-{{/* Not empty if the tag names release 0.5, whose image has no labeler and needs all hooks to be in one Job. */}}
-{{- define "raftkv.isOldImage" -}}
-{{ regexFind "^v?0\\.5($|[^0-9])" .Values.image.tag }}
-{{- end }}
-
 {{/* These three take (list $ COMPONENT). */}}
 {{- define "raftkv.selectorLabels" -}}
 app.kubernetes.io/name: {{ include "raftkv.name" (first .) | quote }}

@@ -3,18 +3,11 @@ raftkv/kubernetes/ has the Jobs' program. Helm doesn't wait for the pods of an O
 deadlock with post-install. Argo CD does wait, so there NAME-hook runs in the same wave as the StatefulSet.
 */}}
 {{- $name := include "raftkv.fullname" . }}
-{{- $isOldImage := include "raftkv.isOldImage" . }}
 {{- $post := .Release.IsInstall | ternary "post-install" "post-upgrade" }}
 {{- $jobs := list
   (dict "name" "pre-upgrade" "event" "pre-upgrade" "wave" "-1")
   (dict "name" "pre-rollback" "event" "pre-rollback")
   (dict "name" "hook" "event" $post "helm" "post-install,post-upgrade,post-rollback" "wave" "0") }}
-{{- if $isOldImage }}
-{{- $jobs = list }}
-{{- range list "post-install" "pre-upgrade" "post-upgrade" "pre-rollback" "post-rollback" }}
-{{- $jobs = append $jobs (dict "name" "hook" "event" .) }}
-{{- end }}
-{{- end }}
 {{- range $job := $jobs }}
 ---
 apiVersion: batch/v1
@@ -60,14 +53,12 @@ spec:
             {{- end }}
             - --storage={{ include "raftkv.storage" $ }}
             - --dns-cache={{ int $.Values.dnsCacheSeconds }}
-            {{- if not $isOldImage }}
             - {{ include "raftkv.permanent" $ | fromYaml | toJson | printf "--permanent=%s" | quote }}
             - --selector=app.kubernetes.io/instance={{ $.Release.Name }},app.kubernetes.io/component=node
             {{- if $.Values.tls.enabled }}
             {{- range $file, $source := include "raftkv.secureFiles" $ | fromYaml }}
             - --secret=/etc/raftkv/secure/{{ $file }}
             - {{ last $source }} in the Secret {{ first $source }}
-            {{- end }}
             {{- end }}
             {{- end }}
           env:
@@ -78,7 +69,7 @@ spec:
       volumes:
         - {name: tmp, emptyDir: {}}
         {{- if $.Values.tls.enabled }}
-        {{- include "raftkv.secureVolume" (dict "root" $ "isOptional" (not $isOldImage)) | nindent 8 }}
+        {{- include "raftkv.secureVolume" (dict "root" $ "isOptional" true) | nindent 8 }}
         {{- end }}
 {{- end }}
 ---

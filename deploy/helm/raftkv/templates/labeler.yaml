@@ -1,5 +1,4 @@
 {{- /* The client Services select the pods that this has labelled. The second copy covers the loss of a machine. */}}
-{{- if not (include "raftkv.isOldImage" .) }}
 {{- $name := printf "%s-labeler" (include "raftkv.fullname" .) }}
 {{- $terms := list }}
 {{- range $key, $value := include "raftkv.selectorLabels" (list . "node") | fromYaml }}
@@ -30,4 +29,3 @@ spec:
           {{- include "raftkv.container" . | nindent 10 }}
           command: [python, -m, raftkv.kubernetes, label, {{ join "," $terms | printf "--selector=%s" | quote }}]
           resources: {{ toJson (.Values.hookResources | default dict) }}
-{{- end }}

@@ -41,21 +41,13 @@ rules:
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, patch, delete], resourceNames: {{ toJson $claims }}}
   - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list]}
   - {apiGroups: [""], resources: [configmaps], verbs: [get, patch], resourceNames: [{{ $name }}-state]}
-  - {apiGroups: [batch], resources: [jobs], verbs: [get, delete], resourceNames: {{ toJson $jobs }}}
-{{- if not (include "raftkv.isOldImage" .) }}
-
-{{- /* The pre- hooks run with the previous revision's Role. This adds what that of the 0.5.0 chart lacks. */}}
-{{- $briefly := dict "helm.sh/hook" "pre-upgrade,pre-rollback" "helm.sh/hook-weight" "-1" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
-{{- include "raftkv.role" (list . (printf "%s-pre" $hook) $hook "hook" $briefly) }}
-  - {apiGroups: [""], resources: [pods], verbs: [patch], resourceNames: {{ toJson $pods }}}
-  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [list]}
+  {{- /* Only the hook of a 0.6.0 image gets Jobs. */}}
   - {apiGroups: [batch], resources: [jobs], verbs: [get, delete], resourceNames: {{ toJson $jobs }}}
 
 {{- $labeler := printf "%s-labeler" $name }}
 {{- include "raftkv.role" (list . $labeler $labeler "labeler" dict) }}
   - {apiGroups: [""], resources: [pods], verbs: [list]}
   - {apiGroups: [""], resources: [pods], verbs: [patch], resourceNames: {{ toJson $pods }}}
-{{- end }}
 
 {{- include "raftkv.role" (list . $name $name "node" dict) }}
   - {{ toJson $readsStatefulSet }}

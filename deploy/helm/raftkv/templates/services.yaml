@@ -1,7 +1,6 @@
 {{- $name := include "raftkv.fullname" . }}
 {{- $selector := include "raftkv.selectorLabels" (list . "node") | fromYaml }}
-{{- $hasLabeler := not (include "raftkv.isOldImage" .) }}
-{{- $serving := $hasLabeler | ternary (merge (dict "raftkv/serving" "true") $selector) $selector | toJson }}
+{{- $serving := merge (dict "raftkv/serving" "true") $selector | toJson }}
 # Gives each pod its host name.
 apiVersion: v1
 kind: Service
@@ -27,7 +26,7 @@ metadata:
   labels:
     {{- include "raftkv.labels" (list . "node") | nindent 4 }}
 spec:
-  publishNotReadyAddresses: {{ $hasLabeler }}
+  publishNotReadyAddresses: true
   selector: {{ $serving }}
   ports:
     - {name: raftkv, port: 7000}
@@ -45,7 +44,7 @@ spec:
   type: {{ .Values.redis.service.type }}
   {{- /* With ClientIP, a client's pool shares one daemon's CONFIG SET, CLIENT LIST and script cache. */}}
   sessionAffinity: {{ .Values.redis.sessionAffinity | default (eq .Values.redis.service.type "LoadBalancer" | ternary "None" "ClientIP") }}
-  publishNotReadyAddresses: {{ $hasLabeler }}
+  publishNotReadyAddresses: true
   selector: {{ $serving }}
   ports:
     - {name: redis, port: 6379, targetPort: redis}  # by name, so only pods that have restarted with Redis count

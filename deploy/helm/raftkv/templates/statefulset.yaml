@@ -116,9 +116,7 @@ spec:
                   - --domain={{ include "raftkv.podDomain" . }}
                   - --service={{ $name }}.{{ include "raftkv.serviceDomain" . }}.
                   - --timeout={{ sub .Values.terminationGracePeriodSeconds 45 }}
-                  {{- if not (include "raftkv.isOldImage" .) }}
                   - --dns-cache={{ int .Values.dnsCacheSeconds }}
-                  {{- end }}
           resources: {{ toJson (.Values.resources | default dict) }}
           volumeMounts:
             - {name: data, mountPath: /data}

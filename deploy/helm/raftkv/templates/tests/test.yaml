@@ -17,10 +17,6 @@ spec:
         - -ec
         - |
           export RAFTKV_CONTROLLERS={{ $name }}.{{ include "raftkv.serviceDomain" . }}:7000
-          {{- if include "raftkv.isOldImage" . }}
-          # The hook of this image doesn't wait for DNS caches.
-          raftkv-ctl status > /dev/null 2>&1 || sleep {{ add .Values.dnsCacheSeconds 10 }}
-          {{- end }}
           key=raftkv-helm-test:$POD_UID
           raftkv-kv put "$key" written --ttl 60s
           test "$(raftkv-kv get "$key")" = written

@@ -1,4 +1,4 @@
-"""The groups and Kubernetes versions of the manifests, and a way to run a container's script."""
+"""Runs a container's script without a container."""
 
 from __future__ import annotations
 
@@ -7,10 +7,6 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-
-GROUPS = ("controller", "coordinator", "group-1", "group-2")
-VERSIONS = ("1.28", "1.37")
-"""The oldest version of Kubernetes that has the label of a pod's index, and the latest that there are schemas of."""
 
 
 def run_script(script: str, folder: Path) -> None:
