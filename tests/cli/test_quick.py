@@ -555,10 +555,10 @@ def test_a_useless_shard_map_falls_back(served: Served, shard_map: Any) -> None:
 
 
 @pytest.mark.long
-def test_a_server_of_another_role_gets_no_request(served: Served) -> None:
+def test_a_server_of_another_role_gets_no_write(served: Served) -> None:
     stranger = served.cluster.groups[1][0]
     code, out, err = kv(served, "put", "k", "v", RAFTKV_CONTROLLERS=stranger.address)
-    assert (code, out, err.count("\n"), stranger.requests) == (ExitCode.REFUSED, b"", 1, [])
+    assert (code, out, err.count("\n"), stranger.asked(Verb.WRITE)) == (ExitCode.REFUSED, b"", 1, [])
 
 
 @pytest.mark.long

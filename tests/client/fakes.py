@@ -18,12 +18,14 @@ from typing import Any
 
 import msgpack
 
-from raftkv.client import direct
 from raftkv.client.kv import RaftKV
+from raftkv.machines.key_ranges import KeyRange, subtree_of
+from raftkv.machines.records import RangePage
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
+from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.messages import (
     KIND_HELLO,
     Hello,
@@ -36,13 +38,26 @@ from raftkv.protocol.messages import (
     request_in,
 )
 from raftkv.protocol.replies.transactions import State
-from raftkv.protocol.requests.reads import Exists, Get, ReadOutcome, ReadShards, Scan, ScanShards
+from raftkv.protocol.requests.reads import (
+    COUNT_ONLY,
+    REVERSE,
+    Exists,
+    Get,
+    Gets,
+    KeysRead,
+    Range,
+    ReadOutcome,
+    ReadShards,
+    Scan,
+    ScanShards,
+)
 from raftkv.protocol.transport.connection import Connection, Server
 from tests.protocol.request_samples import decoded
 from tests.virtual import run_virtual
-from tests.wire import APPEND, APPEND_IF, CAS, DELETE, PUT, CoordinateOp, ReadOp
+from tests.wire import APPEND, APPEND_IF, CAS, DELETE, DELETE_SLICE, INCR, PUT, CoordinateOp, ReadOp
 
 CLUSTER_ID = b"C" * 16
+LEVEL = PRESENT.level(PRESENT.highest)
 
 
 @dataclass
@@ -77,8 +92,8 @@ class FakeServer:
     def __init__(self, cluster: FakeCluster, role: str, gid: int, replica: int) -> None:
         self.cluster = cluster
         self.hello = Hello(
-            cluster_id=CLUSTER_ID, role=role, gid=gid, replica=replica, store_id=b"S" * 16, highest=0
-        )  # of release 0.1.0: it passes nothing on
+            cluster_id=CLUSTER_ID, role=role, gid=gid, replica=replica, store_id=b"S" * 16, level=LEVEL.number
+        )
         self.rules: list[Rule] = []
         self.requests: list[Asked] = []
         self.hellos: list[Hello] = []
@@ -86,6 +101,7 @@ class FakeServer:
         self.state = "follower"
         self.port = 0
         self._server: Server | None = None
+        self._is_running = False
 
     @property
     def address(self) -> str:
@@ -99,11 +115,13 @@ class FakeServer:
             reservation.bind(("127.0.0.1", 0))
             self.port = reservation.getsockname()[1]
         self._server = await Server.listen("127.0.0.1", self.port, self._on_connection)
+        self._is_running = True
 
     def stop(self) -> None:
         """Reset every connection and refuse new ones."""
         assert self._server is not None
         self._server.abort()
+        self._is_running = False
 
     def asked(self, verb: int) -> list[Asked]:
         return [request for request in self.requests if request.verb == verb]
@@ -128,10 +146,12 @@ class FakeServer:
             self.hellos.append(decode_hello(frame))
             if self.says_hello:
                 connection.send(encode_hello_reply(self.hello))
-            if self.hello.highest >= direct.HELLO_REQUEST_LEVEL and (request := request_in(frame)):
+            if request := request_in(frame):
                 self._on_frame(connection, request)
             return
-        asked = Asked(self, connection, *decode_request(frame))
+        self._handle(Asked(self, connection, *decode_request(frame)))
+
+    def _handle(self, asked: Asked) -> None:
         self.requests.append(asked)
         for rule in self.rules:
             if rule(asked):
@@ -141,12 +161,24 @@ class FakeServer:
     def answer(self, asked: Asked) -> None:
         """What a well-behaved server says."""
         try:
-            asked.reply(self._body(asked))
+            if asked.verb == Verb.RELAY:
+                self._relay(asked)
+            else:
+                asked.reply(self._body(asked))
         except errors.RaftKVError as error:
             asked.refuse(error)
 
+    def _relay(self, asked: Asked) -> None:
+        leader = self.cluster.leaders.get(self.hello.gid)
+        if leader is None:
+            raise errors.NotLeader(None)
+        if not leader._is_running:
+            raise errors.Unavailable(f"the leader at {leader.address} is not reachable from this replica")
+        verb, *body = asked.body
+        leader._handle(Asked(leader, asked.connection, asked.request_id, verb, body))
+
     def _body(self, asked: Asked) -> Any:
-        if asked.verb == Verb.STATUS:
+        if asked.verb in (Verb.STATUS, Verb.HEALTH):
             return {
                 "role": self.hello.role,
                 "gid": self.hello.gid,
@@ -155,6 +187,9 @@ class FakeServer:
                 "address": self.address,
                 "members": {str(self.hello.replica): self.address},
                 "term": 1,
+                "version": self.hello.release,
+                "level": self.hello.level,
+                "levels": PRESENT.first[: self.hello.highest + 1],
             }
         if asked.verb == Verb.COORDINATE and asked.body[0] == CoordinateOp.STATUS:
             reply = self.cluster.coordinate(asked.body)
@@ -240,7 +275,7 @@ class FakeCluster:
             raise errors.Expired("its reply was acknowledged before")
         self.acknowledged[shard, client_id] = max(first_unacked, self.acknowledged.get((shard, client_id), 0))
         self.applied.append(command)
-        result = self._apply(op, key, args)
+        result = self._delete_slice(shard, key, *args) if op == DELETE_SLICE else self._apply(op, key, args)
         self.replies[shard, client_id, seq] = result
         return result
 
@@ -254,14 +289,51 @@ class FakeCluster:
         if op == DELETE:
             self.data.pop(key, None)
             return [0, value is not None, self.revision]
+        if op == INCR:
+            count = int(value or 0) + args[0]
+            self.data[key] = (b"%d" % count, self.revision)
+            return [0, count, self.revision]
         appended = (value or b"") + args[0]
         new = {PUT: args[0], APPEND: appended, APPEND_IF: appended, CAS: args[-1]}[op]
         self.data[key] = (new, self.revision)
         return [0, self.revision]
 
-    def read(self, gid: int, body: list[Any]) -> Any:
-        from raftkv.machines.slots import shard_of
+    def _delete_slice(self, shard: int, prefix: bytes, low: bytes, high: bytes | None, keys_max: int) -> list[Any]:
+        keys = self._keys_in([shard], KeyRange(prefix, low, high))
+        for key in keys[:keys_max]:
+            self._apply(DELETE, key, [b""])
+        return [0, [len(keys[:keys_max]), [], next(iter(keys[keys_max:]), None)]]
 
+    def _keys_in(self, shards: list[int], keys: KeyRange) -> list[bytes]:
+        return sorted(key for key in self.data if keys.holds(key) and shard_of(key, self.shards) in shards)
+
+    def _range(self, gid: int, read: Range, served: list[int]) -> list[Any]:
+        page = RangePage()
+        page.unserved = [shard for shard in read.shards if shard not in served]
+        page.origin = [gid, self.shard_map.num, self.revision]
+        keys = self._keys_in([*{*read.shards} & {*served}], KeyRange(read.prefix, read.low, read.high))
+        if read.range_flags == COUNT_ONLY:
+            page.count = len(keys)
+            return page.to_wire()
+        names: dict[bytes, bytes] = {}
+        for key in reversed(keys) if read.range_flags == REVERSE else keys:
+            subtree = subtree_of(key, read.prefix, read.delimiters)
+            names.setdefault(key if subtree is None else subtree.prefix, key)
+        for key in names.values():
+            if page.count == read.max_pairs:
+                page.resume = key + b"\0" if read.range_flags == REVERSE else key
+                break
+            value, version = self.data[key]
+            page.count += 1
+            page.keys.append(key)
+            page.values.append(value)
+            page.versions.append(version)
+        return page.to_wire()
+
+    def _found(self, key: bytes) -> list[Any]:
+        return list(self.data.get(key, (None, 0, 0)))
+
+    def read(self, gid: int, body: list[Any]) -> Any:
         read = decoded(Verb.READ, body)
         served = [shard for shard in range(self.shards) if self.holders.get(shard, self.shard_map.owner(shard)) == gid]
         if isinstance(read, ReadShards):
@@ -271,11 +343,14 @@ class FakeCluster:
         if read.shard not in served:
             raise errors.WrongGroup(self.shard_map.num, -1)
         if isinstance(read, Get):
-            value, version = self.data.get(read.key, (None, 0))
-            return [value, version]
-        if isinstance(read, Exists):
-            theirs = takewhile(lambda key: self.shard_map.owner(shard_of(key, self.shards)) == gid, read.keys)
-            return [key in self.data for key in theirs]
+            return self._found(read.key)
+        if isinstance(read, KeysRead):
+            found = map(self._found, takewhile(lambda key: shard_of(key, self.shards) in served, read.keys))
+            if isinstance(read, Gets):
+                return list(found)
+            return [value is not None if isinstance(read, Exists) else version for value, version, *_ in found]
+        if isinstance(read, Range):
+            return self._range(gid, read, served)
         if isinstance(read, ScanShards):
             pages = []
             for shard in read.shards:
@@ -284,18 +359,17 @@ class FakeCluster:
                     pages.append([shard, *self.read(gid, [-1, 0, ReadOp.SCAN, shard, *bounds])])
             return pages
         assert isinstance(read, Scan)
-        keys = [
-            key
-            for key in sorted(self.data)
-            if shard_of(key, self.shards) == read.shard
-            and key.startswith(read.prefix)
-            and (read.after_key is None or key > read.after_key)
-        ]
+        low = b"" if read.after_key is None else read.after_key + b"\0"
+        keys = self._keys_in([read.shard], KeyRange(read.prefix, low))
         page = keys[: read.max_pairs]
         return [[[key, *self.data[key]] for key in page], len(keys) > len(page)]
 
     def config_extras(self) -> list[Any]:
         """What a CONFIG reply has after map and time."""
+        return [0, self.coordinator_groups(), [LEVEL.number, LEVEL.release], self.addresses, []]
+
+    def coordinator_groups(self) -> list[Any]:
+        """The registered coordinator groups, as [gid, addresses]."""
         return []
 
     def txn(self, gid: int, command: list[Any]) -> list[Any]:

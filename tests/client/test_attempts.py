@@ -53,9 +53,8 @@ def test_its_result_is_returned_once_it_is_committed() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("has_queues", [False, True])
 @pytest.mark.parametrize("far", [False, True])
-def test_counters_lose_no_increment(far: bool, has_queues: bool) -> None:
+def test_counters_lose_no_increment(far: bool) -> None:
     async def run(cluster: TxnCluster) -> None:
         other = C if far else B
 
@@ -76,11 +75,10 @@ def test_counters_lose_no_increment(far: bool, has_queues: bool) -> None:
         assert (cluster.value(A), cluster.value(other)) == (b"40", b"80")
         assert cluster.locks() == 0
 
-    with_txn_cluster(run, has_queues=has_queues)
+    with_txn_cluster(run)
 
 
-@pytest.mark.parametrize("has_queues", [False, True])
-def test_a_retry_backs_off_only_if_the_servers_have_no_queues(has_queues: bool) -> None:
+def test_a_retry_that_queues_does_not_back_off() -> None:
     async def run(cluster: TxnCluster) -> None:
         async with client(cluster) as kv, client(cluster, seed=2) as rival:
             now = asyncio.get_running_loop().time
@@ -97,15 +95,9 @@ def test_a_retry_backs_off_only_if_the_servers_have_no_queues(has_queues: bool) 
             await kv.run_transaction(body)
             assert cluster.value(A) == b"21"
             first_s, second_s = (later - earlier for earlier, later in itertools.pairwise(began_s))
-            requests = [asked for asked in cluster.asked(Verb.READ) if asked.body[2] == ReadOp.QUEUE]
-            if has_queues:
-                assert max(first_s, second_s) < attempts.PAUSE_S_MIN
-            else:
-                assert first_s >= attempts.PAUSE_S_MIN
-                assert second_s >= 2 * attempts.PAUSE_S_MIN
-                assert len(requests) == 1  # neither a second request nor a release
+            assert max(first_s, second_s) < attempts.PAUSE_S_MIN
 
-    with_txn_cluster(run, has_queues=has_queues)
+    with_txn_cluster(run)
 
 
 def test_against_an_endless_stream_of_writes_it_gets_its_turn_by_locks() -> None:
@@ -154,7 +146,7 @@ def test_a_read_only_one_turns_to_locks_too() -> None:
                 return a, await number(txn, C)
 
             assert await kv.run_transaction(body) == (3, 3)
-            assert len([asked for asked in cluster.asked(Verb.READ) if asked.body[2] == ReadOp.CHECK]) >= 3
+            assert len([asked for asked in cluster.asked(Verb.READ) if asked.body[2] == ReadOp.VERSIONS]) >= 3
             assert cluster.locks() == 0
 
     with_txn_cluster(run)

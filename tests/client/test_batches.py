@@ -10,20 +10,11 @@ from raftkv.protocol.messages import Verb
 from tests.client.fakes import drop, on_verb, refusing, with_cluster
 from tests.client.txn_fakes import SHARDS, TxnCluster, key_at
 from tests.virtual import run_virtual
-from tests.wire import ReadOp
 
 A, B = key_at(0), key_at(1)  # at groups 1 and 2
 BULK_CALLS = pytest.mark.parametrize(
     ("name", "argument", "result"), [("put_many", {A: b"new", B: b"new"}, b"new"), ("delete_prefix", b"", None)]
 )
-
-
-class ScannedCluster(TxnCluster):
-    def read(self, gid, body):
-        _, _, op, shard, *rest = body
-        if op == ReadOp.SCAN:
-            return list(self.machines[gid].machine.reads.scan(self.machines[gid].engine, shard, *rest))
-        return [] if op == ReadOp.PAGES else super().read(gid, body)
 
 
 def with_old_values(test):
@@ -32,7 +23,7 @@ def with_old_values(test):
             await kv.put_many({A: b"old", B: b"old"})
             await test(cluster, kv)
 
-    with_cluster(run, ScannedCluster, shards=SHARDS, with_coordinators=False)
+    with_cluster(run, TxnCluster, shards=SHARDS, with_coordinators=False)
 
 
 @BULK_CALLS

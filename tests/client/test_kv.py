@@ -11,6 +11,7 @@ import pytest
 from raftkv.client.kv import RaftKV, Value
 from raftkv.client.rpc import retry
 from raftkv.client.rpc.sessions import WINDOW
+from raftkv.machines.records import RangePage
 from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, Timeout, Unavailable
 from raftkv.protocol.limits import DIAL_TIMEOUT_S, KEY_BYTES_MAX, VALUE_BYTES_MAX
@@ -33,6 +34,7 @@ from tests.client.fakes import (
     reset,
     with_cluster,
 )
+from tests.protocol.request_samples import decoded
 from tests.virtual import about, now
 from tests.wire import ReadOp
 
@@ -501,6 +503,7 @@ def test_a_half_open_connection_is_replaced() -> None:
             for connection in old:
                 connection.hold()  # nothing is read from it any more
             assert await kv.put(key_of(1), b"1") == 2
+            await asyncio.sleep(0.1)  # a follower has relayed the write, and the leader is dialled in the background
             assert leader.connections >= 1
             assert len(leader.hellos) == 2
             assert cluster.data[key_of(1)][0] == b"1"
@@ -718,29 +721,15 @@ def test_a_scan_of_a_whole_tag_asks_one_shard() -> None:
     with_cluster(run)
 
 
-def test_a_scan_of_servers_of_an_earlier_release_asks_every_shard() -> None:
-    async def run(cluster: FakeCluster) -> None:
-        def unknown(asked: Asked) -> bool:
-            is_unknown: bool = asked.body[2] == ReadOp.PAGES
-            if is_unknown:
-                asked.refuse(errors.BadRequest("READ: unknown operation 5"))
-            return is_unknown
-
-        cluster.everywhere(1, on_verb(Verb.READ, unknown))
-        async with client(cluster) as kv:
-            await asyncio.gather(*(kv.put(b"%d" % n, b"") for n in range(9)))
-            assert [key async for key, _ in kv.scan()] == [b"%d" % n for n in range(9)]
-
-    with_cluster(run)
-
-
 def test_a_scan_goes_on_behind_expired_keys() -> None:
     async def run(cluster: FakeCluster) -> None:
         def nothing_up_to(asked: Asked) -> bool:
-            *_, after_key, _, _ = asked.body
-            if after_key is None:
-                asked.reply([[], b"{s}3"])
-            return after_key is None
+            is_first = decoded(Verb.READ, asked.body).low == b""
+            if is_first:
+                page = RangePage()
+                page.resume = b"{s}4"
+                asked.reply(page.to_wire())
+            return is_first
 
         async with client(cluster) as kv:
             await asyncio.gather(*(kv.put(b"{s}%d" % n, b"") for n in range(9)))

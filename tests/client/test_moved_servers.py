@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from typing import Any
 
 import pytest
 
@@ -23,9 +22,6 @@ KEY = next(key for key in (b"key%d" % number for number in range(100)) if shard_
 
 class MovingCluster(FakeCluster):
     """Its controllers say where they live, as those of the present release do."""
-
-    def config_extras(self) -> list[Any]:
-        return [0, [], [1, "0.2.0"], [server.address for server in self.controllers], []]
 
     async def _another(self, role: str, gid: int, replica: int) -> FakeServer:
         server = FakeServer(self, role, gid, replica)

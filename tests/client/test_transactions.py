@@ -127,8 +127,8 @@ def test_read_only_is_checked_and_logs_nothing() -> None:
             await put_all(kv, {A: b"1", B: b"2", C: b"3"})
             async with kv.transaction() as txn:
                 await asyncio.gather(txn.get(A), txn.get(B), txn.get(C), txn.get(key_at(3)))
-            checks = [asked.body[3:] for asked in cluster.asked(Verb.READ) if asked.body[2] == ReadOp.CHECK]
-            assert sorted(checks) == [[0, [A]], [1, [C]], [2, [B]], [3, [key_at(3)]]]
+            checks = [{*asked.body[4]} for asked in cluster.asked(Verb.READ) if asked.body[2] == ReadOp.VERSIONS]
+            assert checks == [{A, B}, {C, key_at(3)}]
             assert cluster.asked(Verb.TXN) == cluster.asked(Verb.COORDINATE) == []
 
     with_txn_cluster(run)
@@ -187,11 +187,11 @@ def test_a_check_waits_for_who_has_prepared() -> None:
     with_txn_cluster(run)
 
 
-@pytest.mark.parametrize("reply", [[1, 2], ["x"], None, 7, [None]])
+@pytest.mark.parametrize("reply", [[1, 2, 3], [], ["x"], None, 7, [None]])
 def test_a_check_that_makes_no_sense_is_no_yes(reply: Any) -> None:
     async def run(cluster: TxnCluster) -> None:
         def nonsense(asked: Asked) -> bool:
-            if asked.verb != Verb.READ or asked.body[2] != ReadOp.CHECK:
+            if asked.verb != Verb.READ or asked.body[2] not in (ReadOp.VERSIONS, ReadOp.CHECK):
                 return False
             asked.reply(reply)
             return True

@@ -16,6 +16,7 @@ from typing import Any
 import msgpack
 
 from raftkv.client.kv import RaftKV
+from raftkv.daemons.shardkv.lookups import LOOKUPS
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.group.participants import NOT_HERE, YES
 from raftkv.machines.kv import KvMachine
@@ -25,8 +26,10 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol import errors
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.replies.transactions import State
+from raftkv.protocol.requests.reads import Check, Exists, Get, Gets, KeysRead, Queue, Range
+from raftkv.raft.entry import Entry, EntryKind
 from raftkv.storage.engine import Overlay
-from tests.client.fakes import Asked, FakeCluster, FakeServer, with_cluster
+from tests.client.fakes import LEVEL, Asked, FakeCluster, FakeServer, with_cluster
 from tests.machines.support import Replica, config_command, map_time_command, read_key
 from tests.protocol.request_samples import decoded
 from tests.wire import (
@@ -40,7 +43,6 @@ from tests.wire import (
     TXN_DECIDE,
     TXN_PREPARE,
     CoordinateOp,
-    ReadOp,
 )
 
 COORDINATORS = 9
@@ -56,12 +58,11 @@ class Died(Exception):
 class TxnCluster(FakeCluster):
     """Shards go round the groups 1 and 2. `dies_at`: 'begun', 'prepared' or 'decided', once.
 
-    Advisory locks are granted at once. Without `has_queues` they are refused, as before release 0.3.0.
+    Advisory locks are granted at once.
     """
 
     map_time_ms: int = NOW_MS
     with_coordinators: bool = True
-    has_queues: bool = True
     coordinators: list[FakeServer] = field(default_factory=list)
     machines: dict[int, Replica[KvMachine]] = field(default_factory=dict)
     records: Replica[CoordinatorMachine] = field(default_factory=lambda: Replica(CoordinatorMachine()))
@@ -81,7 +82,8 @@ class TxnCluster(FakeCluster):
         """Every group takes the map; all of them the map time."""
         for gid in self.gids:
             if gid not in self.machines:
-                self.machines[gid] = Replica(KvMachine(gid))
+                replica = self.machines[gid] = Replica(KvMachine(gid))
+                replica.apply(Entry.make(1, 0, EntryKind.LEVEL, 0, LEVEL.encode()))
             assert self.machines[gid].run_one(config_command(self.shard_map))[0] == 0
         self.tick(0)
 
@@ -102,10 +104,8 @@ class TxnCluster(FakeCluster):
         else:
             super().everywhere(gid, rule)
 
-    def config_extras(self) -> list[Any]:
-        if not self.with_coordinators:
-            return [0]
-        return [0, [[COORDINATORS, [server.address for server in self.coordinators]]]]
+    def coordinator_groups(self) -> list[Any]:
+        return [[COORDINATORS, [server.address for server in self.coordinators]]] if self.with_coordinators else []
 
     # ---- groups
 
@@ -118,26 +118,26 @@ class TxnCluster(FakeCluster):
 
     def read(self, gid: int, body: list[Any]) -> Any:
         replica = self.machines[gid]
-        _, _, op, shard, *rest = body
-        if op == ReadOp.GET:
-            return list(read_key(replica.machine, replica.engine, shard, rest[0]))
-        if op == ReadOp.CHECK:
-            return replica.machine.reads.versions(replica.engine, shard, rest[0])
-        if op == ReadOp.QUEUE:
-            return self._grant(replica, rest[1])
-        assert op == ReadOp.OUTCOME
-        if not replica.machine.serves(shard):
-            raise replica.machine.placement.wrong_group(shard)
-        machine: Any = replica.machine
-        outcome = machine.participants.outcome(replica.engine, machine.shards.serving[shard], rest[0])
-        if outcome is None:
-            return [State.BEGUN, 0] if machine.participants.holds_locks(shard, rest[0]) else None
-        return [State.COMMITTED if outcome.committed else State.ABORTED, outcome.revision]
+        machine, engine, read = replica.machine, replica.engine, decoded(Verb.READ, body)
+        if isinstance(read, Get):
+            return list(read_key(machine, engine, read.shard, read.key))
+        if isinstance(read, Check):
+            return machine.reads.versions(engine, read.shard, read.keys)
+        if isinstance(read, Range):
+            return machine.range_reads.read(engine, read, engine).to_wire()
+        if isinstance(read, Queue):
+            return self._readable(replica, read.keys)
+        if not isinstance(read, KeysRead):
+            return LOOKUPS[type(read)](machine, engine, read)
+        if not machine.serves(read.shard):
+            raise machine.placement.wrong_group(read.shard)
+        found = self._readable(replica, read.keys)
+        if isinstance(read, Gets):
+            return found
+        return [value is not None if isinstance(read, Exists) else version for value, version, *_ in found]
 
-    def _grant(self, replica: Replica[KvMachine], keys: list[bytes]) -> list[Any]:
+    def _readable(self, replica: Replica[KvMachine], keys: list[bytes]) -> list[Any]:
         """The values of the keys, up to the first one that can't be read."""
-        if not self.has_queues:
-            raise errors.BadRequest(f"READ: unknown operation {ReadOp.QUEUE}")
         found = []
         with contextlib.suppress(errors.Locked, errors.WrongGroup):
             for key in keys:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 from contextlib import suppress
-from dataclasses import replace
 
 import pytest
 
@@ -21,11 +20,8 @@ KEY = keys_of_shard(0)[0]
 REQUESTS = {"get": lambda kv: kv.get(KEY), "put": lambda kv: kv.put(KEY, b"v")}
 
 
-class Recent(FakeCluster):
-    """Its groups can list their shards, and its controllers keep earlier maps."""
-
-    def config_extras(self):
-        return [0, [], [5, "0.6.0"]]
+class WithHistory(FakeCluster):
+    """Its controllers keep earlier maps."""
 
     def move_all_to(self, gid):
         """Give all shards to `gid` in a new map. The other group goes on serving them."""
@@ -117,7 +113,6 @@ def test_cancellation_does_not_count_against_a_server_that_replies_late(name):
 
 def let_followers_relay(cluster):
     for server in cluster.groups[1]:
-        server.hello = replace(server.hello, highest=5)
         server.rules.append(on_verb(Verb.RELAY, lambda asked: not asked.reply([b"relayed", 1])))
 
 
@@ -188,7 +183,7 @@ def test_shard_is_found_at_its_source_if_the_destination_is_down(fate, limit_s):
         async with client(cluster) as kv:
             assert await time_until_served(lambda: kv.get(KEY), limit_s) < 1.5
 
-    with_cluster(run, Recent)
+    with_cluster(run, WithHistory)
 
 
 def test_route_changes_only_if_another_group_serves_the_shard():
@@ -205,7 +200,7 @@ def test_route_changes_only_if_another_group_serves_the_shard():
         assert set(map(id, at_source)) <= set(map(id, searches_of(cluster)))
         assert 5 < len(at_source) <= 3 + 20 / searches.PAUSE_S_MAX
 
-    with_cluster(run, Recent)
+    with_cluster(run, WithHistory)
 
 
 def test_answer_to_a_search_is_discarded_after_a_new_map():
@@ -226,10 +221,10 @@ def test_answer_to_a_search_is_discarded_after_a_new_map():
             cluster.leaders[2] = cluster.groups[2][0]
             assert await read is None
 
-    with_cluster(run, Recent)
+    with_cluster(run, WithHistory)
 
 
-@pytest.mark.parametrize("make", [FakeCluster, Recent])
+@pytest.mark.parametrize("make", [FakeCluster, WithHistory])
 @pytest.mark.parametrize("stale", ["holder", "map"])
 def test_stale_routes_do_not_make_one_group_need_coordinators(stale, make):
     async def run(cluster):
@@ -286,7 +281,7 @@ def test_a_search_replaces_an_idle_connection_that_is_half_open():
             await kv._cluster.router.renew_map_time(kv._cluster.call("the new map"))
             assert await time_until_served(lambda: kv.get(KEY), 30) < 3
 
-    with_cluster(run, Recent)
+    with_cluster(run, WithHistory)
 
 
 def test_follower_reads_back_off_while_a_replica_is_down_and_the_others_refuse():
