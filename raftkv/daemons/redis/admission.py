@@ -28,7 +28,7 @@ def admit(session: Session, request: Request) -> Command:
     elif spec.is_costly and len(request) >= LONG_ARGUMENTS_MIN:
         spec = IN_WORKER.get(spec.name, spec)
     if spec.find_keys is not None:
-        check_target_database(request, session.databases_obstacle())
+        check_target_database(request, session.is_cluster)
     database = session.multi.database if session.multi.is_open else session.database
     command = Command(spec, request, database, session.reads_followers and not spec.may_write)
     if spec.uses_view:

@@ -63,7 +63,7 @@ class RedisConnection(asyncio.Protocol):
         self, gateway: Gateway, holdings: Holdings, strangers: Strangers | None = None, tunnel: Tunnel | None = None
     ) -> None:
         self.tunnel = tunnel
-        self.session = Session(gateway.next_id(), gateway.databases_obstacle, self)
+        self.session = Session(gateway.next_id(), gateway.is_cluster, self)
         self.pipeline = Pipeline(gateway, self.session, self._pump)
         self.transport: asyncio.Transport | None = None
         """None before the connection is made, and once it is closing."""

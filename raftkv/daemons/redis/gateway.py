@@ -35,9 +35,9 @@ from raftkv.daemons.redis.scripting.sources import Sources
 from raftkv.daemons.redis.session.pauses import Pause
 from raftkv.daemons.redis.session.state import Session
 from raftkv.daemons.redis.wire.parser import Request
-from raftkv.daemons.redis.wire.replies import Refusal, shown
+from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.levels import COLLECTIONS_LEVEL, CONSUMERS_LEVEL, DATABASES_PREFIX, GATEWAY_LEVEL
+from raftkv.protocol.levels import DATABASES_PREFIX
 from raftkv.protocol.limits import CONNECTIONS_MAX
 from raftkv.protocol.users import ADMIN
 
@@ -51,8 +51,6 @@ if TYPE_CHECKING:
 BROADCAST_TIMEOUT_S = 1.0
 ID_BITS = 48
 """Session IDs begin at a random number of this size, so that they differ from those of other daemons."""
-
-_TOO_EARLY = f"below cluster version {GATEWAY_LEVEL}; see `raftkv-ctl Upgrade`"
 
 
 class Gateway:
@@ -82,7 +80,6 @@ class Gateway:
         self.slow_log = slow_log
         self.tasks = tasks
         self.pid = pid
-        self._store = store
         self._answer_broadcast = answer_broadcast
         self.now_s = asyncio.get_running_loop().time
         self.started_s = self.now_s()
@@ -105,13 +102,7 @@ class Gateway:
         kv._cluster.router.more_controllers = lambda: machine.shards.addresses.controllers
         self.pool = Pool(launch_worker, tasks)
         serves = (lambda key: local.shard_here(key) >= 0) if self.is_cluster else None
-        self.runner = Runner(
-            self.pool,
-            self.databases_obstacle,
-            serves,
-            partial(answer_worker, self),
-            lambda: store.level.number,
-        )
+        self.runner = Runner(self.pool, serves, partial(answer_worker, self))
         redirect = None if self.nodes is None else self.nodes.redirection
         self.executor = Executor(local, RemoteStore(kv, self.runner.run, tasks), redirect, rng)
         self.blocking = BlockingCommands(self.executor, tasks, self.boot, options.redis_timeout_s)
@@ -119,7 +110,7 @@ class Gateway:
             options,
             self.boot,
             named_client(options, store, logins.forwarding_key),
-            self._groups,
+            lambda: machine.groups,
             self._answer_node,
             tasks,
         )
@@ -173,36 +164,11 @@ class Gateway:
         """Whether clients are told that this daemon is a master. Outside cluster mode every daemon accepts writes."""
         return not self.is_cluster or self.local.leads
 
-    # ---- the cluster version
-
-    @property
-    def is_upgraded(self) -> bool:
-        return self._store.level.number >= GATEWAY_LEVEL
-
-    @property
-    def has_collections(self) -> bool:
-        return self._store.level.number >= COLLECTIONS_LEVEL
-
-    @property
-    def flags_consumers(self) -> bool:
-        return self._store.level.number >= CONSUMERS_LEVEL
-
-    def databases_obstacle(self) -> str | None:
-        return "in cluster mode" if self.is_cluster else None if self.is_upgraded else _TOO_EARLY
-
     def scope(self, database: int | None) -> Scope:
         """Return the keys of a database, or with None those of all."""
         if database is None:
             return Scope()
-        return Scope(PREFIXES[database], DATABASES_PREFIX if self.is_upgraded and not database else b"")
-
-    def check_level(self, args: Request) -> None:
-        """Raise Refusal while some daemons may be of a release that doesn't know this command."""
-        if not self.is_upgraded:
-            raise Refusal(f"ERR {shown(args[0]).upper()} is not allowed {_TOO_EARLY}")
-
-    def _groups(self) -> dict[int, tuple[str, ...]]:
-        return self.machine.groups if self.is_upgraded else {}
+        return Scope(PREFIXES[database], b"" if database else DATABASES_PREFIX)
 
     # ---- commands for all daemons
 

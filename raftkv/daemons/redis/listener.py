@@ -193,7 +193,7 @@ def _refuse_script(logins: Logins, job: WorkerJob, lack: Lack) -> Refusal | None
 
 async def _execute_for_worker(gateway: Gateway, owner: Session, database: int, args: Request) -> Any:
     """Reply to a command of a script or MULTI that its worker can't execute. The run may be retried: no effects."""
-    session = Session(0, gateway.databases_obstacle)
+    session = Session(0, gateway.is_cluster)
     session.database, session.login = database, owner.login
     try:
         command = admit(session, args)

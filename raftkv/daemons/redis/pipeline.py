@@ -21,7 +21,7 @@ from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.daemons.inspection.slow_log import SlowLog
 from raftkv.daemons.redis.admission import admit
 from raftkv.daemons.redis.commands import pubsub, scripts, slowlog, transactions
-from raftkv.daemons.redis.execution.command import COSTLY_MAX, Command, Kind, no_collections
+from raftkv.daemons.redis.execution.command import COSTLY_MAX, Command, Kind
 from raftkv.daemons.redis.execution.local import LOAD_STEP
 from raftkv.daemons.redis.execution.queues import SCRIPTS_MAX
 from raftkv.daemons.redis.execution.router import Route, Runs, discarded, route_of
@@ -56,7 +56,6 @@ RUN_MAX: Final = 1_024
 RUN_ARGUMENTS_MAX: Final = 4 * RUN_MAX
 RUN_BYTES_MAX: Final = 4 * 1024 * 1024
 """The limits of a run. Its first command may exceed them."""
-STARTING: Final = "LOADING this daemon has no shard map yet, and doesn't know the cluster version; try again"
 HTTP_LINES: Final = (b"post", b"host:")
 """A web page can make a browser send an HTTP request to any port, with Redis commands in its body. So a line that
 begins like this closes the connection."""
@@ -122,9 +121,6 @@ class Pipeline:
                 HALF_CLOSED_TIMEOUT_S if self.is_half_closed else self._timeout_s
             )
             if command.spec.is_collection:
-                if not self._gateway.has_collections:
-                    is_starting = self._gateway.machine.config_num <= 0
-                    raise Refusal(STARTING) if is_starting else no_collections(command.spec.name)
                 self._note_collections(command)
             if self._is_paused(command):
                 self.is_busy = True
@@ -155,7 +151,7 @@ class Pipeline:
 
     def _note_collections(self, command: Command) -> None:
         self._session.uses_collections = True
-        if command.spec.consumes and self._gateway.flags_consumers:
+        if command.spec.consumes:
             self._session.is_consumer = True
 
     def _block(self, command: Command) -> bool:
@@ -241,7 +237,7 @@ class Pipeline:
     def _joins(self, command: Command, route: Route, first: Command) -> bool:
         spec = command.spec
         if spec.is_collection:
-            if spec.block is not None or not self._gateway.has_collections:
+            if spec.block is not None:
                 return False
             if route is Route.OPERATE and self._gateway.is_cluster and command.keys != first.keys:
                 return False

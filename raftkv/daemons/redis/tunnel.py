@@ -1,8 +1,7 @@
 """The connection over which a node forwards one Redis client (`node/redis_proxy.py`).
 
 Replies travel unchanged. The client's bytes come in frames, whose header also says how many bytes of replies the node
-confirms (`node/forwarding.py`). Otherwise a popped element would count as delivered when only the node had it. A node
-of release 0.5.0 confirms a reply as soon as it has reached the client's socket.
+confirms (`node/forwarding.py`). Otherwise a popped element would count as delivered when only the node had it.
 """
 
 from __future__ import annotations

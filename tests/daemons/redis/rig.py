@@ -8,7 +8,6 @@ import random
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import cache
-from types import SimpleNamespace
 from typing import Any, cast
 
 import hiredis
@@ -37,7 +36,7 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.records import Found, Item
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.credentials import ClusterKey
-from raftkv.protocol.levels import GATEWAY_LEVEL
+from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.transport.holdings import Holdings
 from raftkv.raft.messages import RequestVote
 from tests.daemons.rig import Rig
@@ -289,23 +288,21 @@ class RedisRig:
     async def start(self) -> RedisRig:
         await self.rig.start()
         await self.rig.lead()
+        self.rig.replica.propose_level(FLOOR, lambda token, result: None, None)
+        await self.rig.commit_all()
         peers = {0: "a:1", 1: "a:2", 2: "a:3"}
         options = DaemonOptions(
             "shardkv", 0, "a:1", peers, "data", gid=1, redis_listen="a:11", redis_mode=self._mode, controllers=("c:1",)
         )
         options = replace(options, redis_errors=self._errors)
         self.role = FakeRole(self.rig)
-        # The gateway offers databases and Pub/Sub, while the log is at cluster version 0 unless a test raises it.
-        store: Any = SimpleNamespace(
-            engine=self.rig.store.engine, waits=self.rig.store.waits, level=SimpleNamespace(number=GATEWAY_LEVEL)
-        )
         tasks = Tasks(lambda name, error: self.crashes.append(error))
         role, rng = cast(Any, self.role), random.Random(1)
         self.logins = Logins(replace(options, cluster_key=ClusterKey([b"k" * 32])), self.rig.store, role.machine.users)
         self.logins.confirm()
         slow_log = SlowLog("rig", options.slow_threshold_s, asyncio.get_running_loop().time)
         listener = RedisListener(
-            options, role.machine, store, self.logins, slow_log, tasks, rng, 1, self.holdings, _launch_inline
+            options, role.machine, self.rig.store, self.logins, slow_log, tasks, rng, 1, self.holdings, _launch_inline
         )
         self.gateway = listener.gateway
         self.gateway.local.role = role
@@ -374,7 +371,7 @@ def many(*commands: str | list[str]) -> bytes:
 
 def admitted(request: str | Request) -> Command:
     """Return the command that a new session gets for this request."""
-    session = Session(1, lambda: None)
+    session = Session(1, is_cluster=False)
     session.login.is_checked = False
     return admit(session, request.encode().split() if isinstance(request, str) else request)
 

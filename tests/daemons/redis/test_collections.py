@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -65,7 +65,7 @@ def in_worker(kv: Kv, multis: list[list[str]]) -> Attempt:
     def ask(message: Any) -> Any:
         return {key: kv.get(key) for key in message.keys} if isinstance(message, Read) else pages_of(kv, *message)
 
-    execution = Execution(Assignment([], {}, None, False), cast(Any, None), ask)
+    execution = Execution(Assignment([], {}, is_cluster=False), cast(Any, None), ask)
     for multi in multis:
         execution.run(Program([Step(0, request_of(text)) for text in multi], False, None, False))
     effects, read, changes, _ = execution.done()
@@ -245,16 +245,6 @@ def test_a_command_that_walks_through_a_large_collection_is_left_to_a_worker() -
 # ---- on a leader
 
 
-def with_collections(script: Callable[[RedisRig], Awaitable[None]]) -> None:
-    async def run(rig: RedisRig) -> None:
-        rig.gateway._store.level.number = 2
-        rig.role.machine.set_level(2)
-        rig.rig.replica.applier.too_early = frozenset()
-        await script(rig)
-
-    on_a_leader(run)
-
-
 @pytest.mark.long
 def test_a_pipeline_keeps_its_order_and_shares_log_entries() -> None:
     async def script(rig: RedisRig) -> None:
@@ -266,7 +256,7 @@ def test_a_pipeline_keeps_its_order_and_shares_log_entries() -> None:
         assert replies[102:] == [b"0", 99, 1, 1, b"set"]
         assert rig.rig.replica.raft.last_index - last == 3
 
-    with_collections(script)
+    on_a_leader(script)
 
 
 def test_a_command_that_is_too_large_fails_alone() -> None:
@@ -276,7 +266,7 @@ def test_a_command_that_is_too_large_fails_alone() -> None:
         replies = await rig.call("HINCRBY k i 1", costly, "HINCRBY k i 1", costly, "HINCRBY k i 1")
         assert replies[::2] == [1, 2, 3] and all(reply.startswith("ERR") for reply in replies[1::2])
 
-    with_collections(script)
+    on_a_leader(script)
 
 
 def test_a_pipeline_that_is_too_large_for_a_transaction_ends_in_the_state_machine() -> None:
@@ -289,7 +279,7 @@ def test_a_pipeline_that_is_too_large_for_a_transaction_ends_in_the_state_machin
             await rig.rig.commit_all()
         assert decoded(transport.sent) == [1] * BULK_COMMANDS_MIN
 
-    with_collections(script)
+    on_a_leader(script)
 
 
 @pytest.mark.parametrize("commands", [["RENAME a b"], ["MULTI", "RENAME a b", "EXEC"]])
@@ -304,4 +294,4 @@ def test_a_command_that_needs_too_many_reruns_continues_in_a_worker(commands: li
         await asyncio.sleep(0.01)
         assert b"ERR no such key" in transport.sent
 
-    with_collections(script)
+    on_a_leader(script)

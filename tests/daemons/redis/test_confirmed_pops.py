@@ -10,7 +10,6 @@ import pytest
 
 from raftkv.daemons.redis.execution.command import Served
 from raftkv.machines.collections.operations import ACKNOWLEDGE
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import CONFIRM_S
 from tests.daemons.redis.auth_rig import Client
 from tests.daemons.redis.rig import RedisRig, on_a_leader
@@ -36,7 +35,6 @@ def test_a_receipt_outlasts_the_reply(act: Callable[[Client], None], delay_s: fl
 
     async def script(rig: RedisRig) -> None:
         gateway: Any = rig.gateway
-        gateway._store.level.number = COLLECTIONS_LEVEL
         gateway.blocking._until_served, gateway.blocking._settle = pop, settle
         client = Client(rig)
         client.transport.get_write_buffer_size = lambda: 0  # type: ignore[method-assign]

@@ -133,7 +133,7 @@ def test_dry_run_ends_unaudited_at_a_forbidden_key() -> None:
     program = Program(
         [Step(0, [b"EVAL", script, b"0"], sha_of(script), script)], False, {b"w": READ | CHANNEL, b"": SCRIPT}, True
     )
-    assert Execution(Assignment([], {}, None, False), _interpreter(), ask).run(program) == Guessed([b"w"])
+    assert Execution(Assignment([], {}, is_cluster=False), _interpreter(), ask).run(program) == Guessed([b"w"])
 
 
 @pytest.mark.long

@@ -53,9 +53,9 @@ def test_a_session_row_keeps_one_reply_however_many_writes_are_in_flight() -> No
     async def script(rig: RedisRig) -> None:
         connection, transport = rig.connect()
         for _ in range(3):
-            connection.data_received(many(*(f"SET k{number} v" for number in range(1000))))
+            connection.data_received(many(*(f"DEL k{number}" for number in range(1000))))
             await rig.rig.commit_all()
-        await rig.rig.until(lambda: transport.sent == b"+OK\r\n" * 3000)
+        await rig.rig.until(lambda: transport.sent == b":0\r\n" * 3000)
         assert rig.rig.replica.machine.sessions_in_memory == 1  # type: ignore[attr-defined]
         rows = [
             row
@@ -97,8 +97,6 @@ def test_an_update_is_retried_after_a_native_write() -> None:
 
 def test_the_log_holds_what_changes_and_not_the_value() -> None:
     async def script(rig: RedisRig) -> None:
-        rig.rig.replica.machine.set_level(1)
-        rig.rig.replica.applier.too_early = frozenset()
         connection, transport = rig.connect()
         connection.data_received(packed("SET", "k", "x" * 500_000))
         await rig.rig.commit_all()

@@ -23,7 +23,7 @@ from raftkv.daemons.redis.scripting.sources import sha_of
 from raftkv.daemons.redis.wire.replies import NO_ARRAY
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.collections import operations as op
-from raftkv.protocol.levels import RANGES_LEVEL
+from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.users import READ, SCRIPT, WRITE, Mode
 from tests.client.contention import ContentionRig
 from tests.daemons.redis.auth_rig import AuthRig, with_users
@@ -138,7 +138,7 @@ class Interference:
 
 @pytest.fixture
 def rig() -> Iterator[ContentionRig]:
-    with ContentionRig(level=RANGES_LEVEL) as made:
+    with ContentionRig(level=FLOOR.number) as made:
         yield made
 
 

@@ -52,7 +52,7 @@ def test_a_worker_ignores_the_signals_of_its_daemon_and_exits_with_it() -> None:
         read_message(incoming)
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             process.send_signal(number)
-        daemon.sendall(framed(Assignment([], {}, None, is_cluster=False)))
+        daemon.sendall(framed(Assignment([], {}, is_cluster=False)))
         assert isinstance(read_message(incoming), Done)
     assert process.returncode == 0
 

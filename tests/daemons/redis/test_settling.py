@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,7 +10,6 @@ import pytest
 from raftkv.daemons.redis.blocking import PAUSE_S
 from raftkv.daemons.redis.execution.command import Served
 from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from tests.daemons.redis.rig import RedisRig, many, on_a_leader
 
 
@@ -26,7 +24,6 @@ def test_a_failed_write_requeues_the_element(write_fails: bool, expected: int, m
         settled.append(operation[0])
 
     async def script(rig: RedisRig) -> None:
-        monkeypatch.setattr(rig.gateway._store, "level", SimpleNamespace(number=COLLECTIONS_LEVEL))
         monkeypatch.setattr(rig.gateway.blocking, "_until_served", served)
         monkeypatch.setattr(rig.gateway.blocking, "_settle", settle)
         connection, transport = rig.connect()
@@ -53,7 +50,6 @@ def test_a_client_leaves_right_after_a_large_reply(
         settled.append(operation[0])
 
     async def script(rig: RedisRig) -> None:
-        monkeypatch.setattr(rig.gateway._store, "level", SimpleNamespace(number=COLLECTIONS_LEVEL))
         monkeypatch.setattr(rig.gateway.blocking, "_until_served", served)
         monkeypatch.setattr(rig.gateway.blocking, "_settle", settle)
         connection, transport = rig.connect()

@@ -9,13 +9,11 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from raftkv.daemons.node import forwarding
 from raftkv.daemons.node.forwarding import ForwardedClient, Upstream
 from raftkv.daemons.redis.connection import RedisConnection
 from raftkv.daemons.redis.execution.command import Served
 from raftkv.daemons.redis.tunnel import Tunnel
 from raftkv.machines.collections.operations import ACKNOWLEDGE, REQUEUE
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import CONFIRM_S
 from tests.daemons.redis.rig import RedisRig, many, on_a_leader
 
@@ -106,7 +104,6 @@ def settled(route: str, *steps: Step, is_full: bool = False) -> list[int]:
 
     async def script(rig: RedisRig) -> None:
         gateway: Any = rig.gateway
-        gateway._store.level.number = COLLECTIONS_LEVEL
         gateway.blocking._until_served = AsyncMock(return_value=Served(b"jobs", [b"jobs", b"job"], True))
         gateway.blocking._settle = settle
         path = Path(rig, route, is_full=is_full)
@@ -118,10 +115,7 @@ def settled(route: str, *steps: Step, is_full: bool = False) -> list[int]:
             else:
                 path.front.receive(many(step) if isinstance(step, str) else many(*step))
 
-    with pytest.MonkeyPatch.context() as patch:
-        if route == "timing of 0.5.0":
-            patch.setattr(forwarding, "CONFIRM_S", 0.01)
-        on_a_leader(script)
+    on_a_leader(script)
     return [call.args[2][0] for call in settle.call_args_list]
 
 
@@ -137,7 +131,7 @@ FAILURES: dict[str, Step] = {
     "tunnel is reset": lambda path: path.far.close(ConnectionResetError()),
     "node stops, gets a gateway or changes its target": lambda path: path.node.close(),
 }
-any_route = pytest.mark.parametrize("route", ["direct", "forwarded", "timing of 0.5.0"])
+any_route = pytest.mark.parametrize("route", ["direct", "forwarded"])
 
 
 @any_route
@@ -165,7 +159,7 @@ def test_quit_in_the_same_pipeline_confirms_and_closes(route: str) -> None:
     assert settled(route, [POP, POP, "QUIT"], CONFIRM_S + SOON_S, check_closed) == [ACKNOWLEDGE] * 2
 
 
-@pytest.mark.parametrize("route", ["direct", "forwarded"])
+@any_route
 @pytest.mark.parametrize("action", DISCONNECTS)
 def test_disconnect_before_the_kernel_has_the_reply_requeues(route: str, action: str) -> None:
     assert settled(route, POP, 2.0, DISCONNECTS[action], 2.0, is_full=True) == [REQUEUE]

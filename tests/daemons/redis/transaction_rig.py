@@ -19,7 +19,6 @@ from raftkv.daemons.redis.scripting.runner import Runner
 from raftkv.daemons.redis.scripting.sources import sha_of
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.group.key_samples import KeySamples
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.timeouts import REDIS_S_DEFAULT
 from raftkv.sim.workers import launch_worker
 from tests.client.contention import ContentionRig
@@ -39,7 +38,7 @@ class Gateway:
     async def _start(self) -> None:
         tasks = Tasks(lambda name, error: pytest.fail(repr(error)))
         unused: Any = None  # no script asks the daemon
-        runner = Runner(Pool(launch_worker, tasks), lambda: None, None, unused, lambda: PRESENT.highest)
+        runner = Runner(Pool(launch_worker, tasks), None, unused)
         self._executor = Executor(
             cast(Any, SimpleNamespace(samples=KeySamples())),
             RemoteStore(self.clerk.kv, runner.run, tasks),

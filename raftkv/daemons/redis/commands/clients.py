@@ -53,7 +53,7 @@ def client(gateway: Gateway, session: Session, args: Request) -> Any:
             if option != b"SKIP" or session.silent_for >= 0:
                 session.silent_for = _SILENCE[option]
         case b"UNBLOCK":
-            return _unblock(gateway, args) if gateway.has_collections else answer_here(gateway, args)
+            return _unblock(gateway, args)
         case b"KILL":
             return _kill(gateway, session, args[2:])
         case b"PAUSE" | b"UNPAUSE":
@@ -99,8 +99,6 @@ def answer_here(gateway: Gateway, args: Request) -> int:
 
 
 async def _pause(gateway: Gateway, args: Request) -> Status:
-    if not gateway.is_cluster:
-        gateway.check_level(args)
     _, silent = await gateway.broadcast(args)
     _check_all_answered(silent)
     return OK

@@ -41,7 +41,7 @@ def echo(session: Session, args: Request) -> Any:
 
 def select(session: Session, args: Request) -> Any:
     try:
-        session.database = databases.selected(args[1], session.databases_obstacle())
+        session.database = databases.selected(args[1], session.is_cluster)
     except Refusal:
         session.refused_database = shown(args[1])
         raise

@@ -65,10 +65,11 @@ def source_and_target(args: Request) -> Request:
     return [args[1]]
 
 
-def check_target_database(args: Request, obstacle: str | None) -> None:
-    """Raise Refusal if a COPY or MOVE names another database than 0, and `obstacle` says why there is none."""
-    if obstacle is not None and _options(args)[0]:
-        raise Refusal(f"ERR {'MOVE' if _is_move(args) else 'Copying to another database'} is not allowed {obstacle}")
+def check_target_database(args: Request, is_cluster: bool) -> None:
+    """Raise Refusal if a COPY or MOVE names another database than 0 in cluster mode."""
+    if is_cluster and _options(args)[0]:
+        what = "MOVE" if _is_move(args) else "Copying to another database"
+        raise Refusal(f"ERR {what} is not allowed in cluster mode")
 
 
 def _is_move(args: Request) -> bool:

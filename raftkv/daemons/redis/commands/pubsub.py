@@ -49,7 +49,6 @@ def subscribe(
     gateway: Gateway, session: Session, args: Request, parsed: dict[bytes, Glob] | None = None
 ) -> Encoded | Awaitable[Any]:
     command, names, bus = args[0].lower(), args[1:], gateway.bus
-    gateway.check_level(args)
     if not bus.is_member:
         raise Transient("CLUSTERDOWN this daemon's group is not part of the cluster, so it gets no Pub/Sub messages")
     for name in names:
@@ -132,7 +131,6 @@ async def count_receivers(gateway: Gateway, args: Request) -> int:
 
 
 def check_publish(gateway: Gateway, args: Request) -> None:
-    gateway.check_level(args)
     if gateway.machine.config is None:
         raise Refusal("LOADING this daemon has not received the shard map yet")
     _check_channel(args[1])

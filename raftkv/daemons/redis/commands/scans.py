@@ -33,5 +33,4 @@ async def randomkey(gateway: Gateway, database: int, args: Request) -> Any:
 
 async def flush(gateway: Gateway, database: int, args: Request) -> Any:
     """FLUSHDB and FLUSHALL."""
-    gateway.check_level(args)
     return await gateway.scanner.flush(args, gateway.scope(database if args[0].upper() == b"FLUSHDB" else None))

@@ -161,7 +161,7 @@ def _settings(gateway: Gateway) -> dict[bytes, bytes]:
         b"save": b"",
         b"appendonly": b"yes",
         b"appendfsync": b"always",
-        b"databases": b"%d" % (1 if gateway.databases_obstacle() else DATABASES),
+        b"databases": b"%d" % (1 if gateway.is_cluster else DATABASES),
         b"maxclients": b"%d" % gateway.connections_max,
         b"maxmemory": b"0",
         b"maxmemory-policy": b"noeviction",

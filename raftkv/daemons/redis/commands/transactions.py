@@ -47,7 +47,7 @@ def enqueue(gateway: Gateway, session: Session, command: Command) -> Status:
     elif name in pubsub.PUBLISHING:
         pubsub.check_publish(gateway, args)
     elif name == "select":
-        multi.database = databases.selected(args[1], session.databases_obstacle())
+        multi.database = databases.selected(args[1], session.is_cluster)
     gateway.executor.check_slot(multi.first_key + command.keys)
     for key in command.keys:
         check_key(key)

@@ -12,7 +12,6 @@ from raftkv.daemons.redis.execution.view import View, Write
 from raftkv.daemons.redis.wire.parser import Request, parse_int
 from raftkv.daemons.redis.wire.replies import Refusal
 from raftkv.machines.collections.operations import BY_CONSUMER, FLAGS, LIST_PUSH, NUMBER, SORTED_ADD
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.users import EVERYTHING, NODE
 
 COSTLY_MAX: Final = 32
@@ -247,12 +246,6 @@ class Command:
 
 def has_arity(args: Request, arity: int) -> bool:
     return len(args) == arity if arity > 0 else len(args) >= -arity
-
-
-def no_collections(name: str) -> Refusal:
-    return Refusal(
-        f"ERR {name.upper()} is not allowed below cluster version {COLLECTIONS_LEVEL}; see `raftkv-ctl Upgrade`"
-    )
 
 
 def wrong_arity(name: str) -> Refusal:

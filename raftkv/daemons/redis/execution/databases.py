@@ -28,10 +28,10 @@ def number_of(word: bytes) -> int:
     return number
 
 
-def selected(word: bytes, obstacle: str | None) -> int:
-    """Return the database that a SELECT chooses, or raise Refusal. `obstacle` says why only database 0 can be used."""
-    if obstacle is not None and parse_int(word):
-        raise Refusal(f"ERR SELECT is not allowed {obstacle}")
+def selected(word: bytes, is_cluster: bool) -> int:
+    """Return the database that a SELECT chooses, or raise Refusal. Cluster mode has only database 0."""
+    if is_cluster and parse_int(word):
+        raise Refusal("ERR SELECT is not allowed in cluster mode")
     return number_of(word)
 
 

@@ -70,7 +70,7 @@ class LocalStore:
         self.loaded_bytes = 0
         """The size of the values that the last `load` has read."""
         self.role: ShardKvRole | None = None
-        """None until the group has bootstrapped. No shard is served before that."""
+        """None until the group has bootstrapped and reached the floor. Until then all commands are forwarded."""
         self._store = store
         self.waits = store.waits
         self._rng = rng
@@ -347,7 +347,7 @@ class LocalStore:
             deliver(token, Unavailable("writes to a migrating shard are throttled"))  # forwarded, and queued there
             return True
         write = view.single_write()
-        if write is not None and (write.item is not None or DeleteIf not in self.machine.above):
+        if write is not None:
             self.write(shard_of(write.key, shards), write, deliver, token)
             return True
         changes = view.changes
@@ -377,9 +377,9 @@ class LocalStore:
             deliver(token, result)
 
     def write(self, shard: int, write: Write, deliver: Deliver, token: Any) -> None:
-        """Submit the cheapest log command for `write` that the cluster version allows."""
-        key, item, version, edit, too_new = write.key, write.item, write.if_version, write.edit, self.machine.above
-        if item is not None and version is None and (not too_new or Set not in too_new):
+        """Submit the cheapest log command for `write`."""
+        key, item, version, edit = write.key, write.item, write.if_version, write.edit
+        if item is not None and version is None:
             self.submit(Set(shard, key, item.value, item.ttl_ms, item.expires_ms), deliver, token)
             return
         self._seq = seq = self._seq + 1
@@ -387,9 +387,9 @@ class LocalStore:
         command: KeyWrite
         if item is None:
             command = Delete(*header, key) if version is None else DeleteIf(*header, key, version)
-        elif isinstance(edit, bytes) and AppendIf not in too_new:
+        elif isinstance(edit, bytes):
             command = AppendIf(*header, key, edit, version)
-        elif isinstance(edit, int) and ExpireIf not in too_new:
+        elif isinstance(edit, int):
             command = ExpireIf(*header, key, version, edit)
         elif item.ttl_ms or item.expires_ms:
             command = PutExpiring(*header, key, item.value, version, item.ttl_ms, item.expires_ms)

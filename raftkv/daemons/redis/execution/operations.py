@@ -19,8 +19,8 @@ from raftkv.daemons.redis.wire.errors import timed_out
 from raftkv.machines.collections.operations import ACKNOWLEDGE, NUMBER, REQUEUE
 from raftkv.machines.commands.keys import Operate
 from raftkv.machines.results import RETURNED
-from raftkv.protocol.error_texts import REQUIRES_CLUSTER_VERSION, is_out_of_space
-from raftkv.protocol.errors import BadRequest, Busy, RaftKVError, TooLarge
+from raftkv.protocol.error_texts import is_out_of_space
+from raftkv.protocol.errors import RaftKVError, TooLarge
 
 
 @final
@@ -87,8 +87,6 @@ class OperationStore:
 
     def _finish(self, token: tuple[Batch, list[OperationJob]], replies: Any) -> None:
         batch, jobs = token
-        if isinstance(replies, BadRequest) and REQUIRES_CLUSTER_VERSION in str(replies):
-            replies = Busy("the key's group doesn't have this daemon's cluster version yet")
         if isinstance(replies, Exception):
             batch.done(batch, replies)
             return

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, final
 
@@ -35,7 +34,6 @@ from raftkv.machines.commands.transactions import TxnCommit
 from raftkv.machines.records import Found, Item, item_to_wire
 from raftkv.protocol.errors import (
     Aborted,
-    BadRequest,
     Busy,
     Conflict,
     RaftKVError,
@@ -144,18 +142,17 @@ class RemoteStore:
         return plan.reply_to(reply)
 
     async def write(self, write: Write) -> Any:
-        """Write one key with the cheapest request that its group knows. Return the reply of a SET or DEL."""
+        """Write one key with the cheapest request. Return the reply of a SET or DEL."""
         key, item, edit, version = write.key, write.item, write.edit, write.if_version
         if item is None:
             return int(await self._kv.delete(key, if_version=version))
-        if edit is not None:
-            with suppress(BadRequest):  # at cluster version 0
-                if isinstance(edit, bytes):
-                    await self._kv.append(key, edit, if_version=version)
-                else:
-                    await self._kv.expire(key, edit / 1000 if edit else None, if_version=version)
-                return OK
-        await self._kv.put(key, item.value, if_version=version, ttl_s=_ttl_s(item), expires_ms=item.expires_ms or None)
+        if edit is None:
+            ttl_s, expires_ms = _ttl_s(item), item.expires_ms or None
+            await self._kv.put(key, item.value, if_version=version, ttl_s=ttl_s, expires_ms=expires_ms)
+        elif isinstance(edit, bytes):
+            await self._kv.append(key, edit, if_version=version)
+        else:
+            await self._kv.expire(key, edit / 1000 if edit else None, if_version=version)
         return OK
 
     async def _transact(self, batch: Batch) -> None:
@@ -254,10 +251,6 @@ class RemoteStore:
             await self.write(write)
         except VersionMismatch:
             raise Conflict([write.key]) from None
-        except BadRequest:
-            if write.item is not None:
-                raise
-            return False  # cluster version 0 has no conditional delete
         return True
 
     async def _load_states(self, keys: Request) -> dict[bytes, Found]:

@@ -14,7 +14,6 @@ from raftkv.daemons.redis.execution.view import Edit
 from raftkv.daemons.redis.session.login import Lack
 from raftkv.daemons.redis.wire.parser import Request
 from raftkv.machines.records import Found, Item
-from raftkv.protocol.levels import PRESENT
 
 LENGTH_BYTES = 4
 
@@ -53,10 +52,7 @@ class Assignment(NamedTuple):
 
     jobs: list[Program]
     found: dict[bytes, Found]
-    databases_obstacle: str | None
     is_cluster: bool
-    level: int = PRESENT.highest
-    """The cluster version of the daemon's group."""
 
 
 class Began(NamedTuple):

@@ -109,14 +109,10 @@ class Runner:
     def __init__(
         self,
         pool: Pool,
-        databases_obstacle: Callable[[], str | None],
         serves: Callable[[bytes], bool] | None,
         answer: Callable[[WorkerJob, Ask | Lacks], Awaitable[Any]],
-        level: Callable[[], int],
     ) -> None:
-        self._level = level
         self._pool = pool
-        self._databases_obstacle = databases_obstacle
         self._serves = serves
         self._answer = answer
         self._loop = asyncio.get_running_loop()
@@ -198,9 +194,7 @@ class Runner:
         try:
             run.count_read(attempt.found)
             programs = [job.payload for job in jobs]
-            worker.send(
-                Assignment(programs, attempt.found, self._databases_obstacle(), self._serves is not None, self._level())
-            )
+            worker.send(Assignment(programs, attempt.found, is_cluster=self._serves is not None))
             async with asyncio.timeout_at(deadlines_s[0]) as timeout:
                 while not isinstance(message := await worker.receive(), (Done, Guessed, Failed)):
                     if isinstance(message, Began):

@@ -56,14 +56,11 @@ class Client(Protocol):
 
 @final
 class Session:
-    """The state of one client. A script has a session of its own, without a `client`.
+    """The state of one client. A script has a session of its own, without a `client`."""
 
-    `databases_obstacle()` says why only database 0 can be used, as the end of a sentence; None if all can.
-    """
-
-    def __init__(self, number: int, databases_obstacle: Callable[[], str | None], client: Client | None = None) -> None:
+    def __init__(self, number: int, is_cluster: bool, client: Client | None = None) -> None:
         self.id = number
-        self.databases_obstacle = databases_obstacle
+        self.is_cluster = is_cluster
         self.client = client
         """None once the connection is closed, too."""
         self.login = Login("", None, _ignore)

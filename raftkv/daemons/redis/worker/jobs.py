@@ -17,7 +17,7 @@ from typing import Any
 from raftkv.daemons.redis.admission import admit
 from raftkv.daemons.redis.commands.pubsub import PUBLISHING
 from raftkv.daemons.redis.execution import databases
-from raftkv.daemons.redis.execution.command import Command, Kind, no_collections
+from raftkv.daemons.redis.execution.command import Command, Kind
 from raftkv.daemons.redis.execution.edits import PageCache, PagesMissing
 from raftkv.daemons.redis.execution.view import REPLY_BYTES_MAX, View, reply_too_large
 from raftkv.daemons.redis.permissions import Forbidden
@@ -46,7 +46,6 @@ from raftkv.machines.collections.pages import WORK_BYTES_MAX, Budget
 from raftkv.machines.records import Found
 from raftkv.machines.slots import slot_of
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import COLLECTIONS_LEVEL, CONSUMERS_LEVEL, REBUILD_LEVEL
 from raftkv.protocol.limits import TXN_BYTES_MAX, TXN_KEYS_MAX, VALUE_BYTES_MAX
 from raftkv.protocol.users import NOTHING, Permissions
 
@@ -139,14 +138,14 @@ class Execution:
         self._read_set = ReadSet(batch.found, ask)
         self._view = View(self._read_set, self._fetch_page)
         self._view.write_budget = self._write_budget = Budget()
-        self._view.can_rebuild = batch.level >= REBUILD_LEVEL
+        self._view.can_rebuild = True
         self._pages = PageCache()
         self._effects: list[list[Effect]] = []
         self._published_bytes = 0
         self._receivers: dict[tuple[str, bytes], int] = {}
         self.reply_bytes = 0
         # What belongs to the step that is running:
-        self._session = Session(0, lambda: batch.databases_obstacle)
+        self._session = Session(0, batch.is_cluster)
         self._slots: set[int] = set()
         self._publishes: list[Request] = []
 
@@ -201,7 +200,7 @@ class Execution:
 
     def _reply_to(self, step: Step, job: Program) -> bytes:
         resp3 = job.resp3
-        self._session = session = Session(0, self._session.databases_obstacle)
+        self._session = session = Session(0, self._batch.is_cluster)
         session.database, session.login.is_checked = step.database, False
         session.is_consumer = job.is_consumer
         command = admit(session, step.args)
@@ -226,7 +225,7 @@ class Execution:
 
     def _is_allowed(self, args: Request) -> bool:
         """Whether the script's user may run a command, even one that scripts can't call."""
-        session = Session(0, self._session.databases_obstacle)
+        session = Session(0, self._batch.is_cluster)
         session.database, session.login = self._session.database, self._session.login
         try:
             admit(session, args)
@@ -262,13 +261,11 @@ class Execution:
             if not self._ask(Claim(keys)):
                 raise Refusal("ERR Script attempted to access a non local key in a cluster node")
             self._slots.update(map(slot_of, keys))
-        if spec.is_collection and self._batch.level < COLLECTIONS_LEVEL:
-            raise no_collections(spec.name)
         if self._session.is_script and spec.block is not None and spec.block(args) is not None:
             raise Refusal(f"ERR {spec.name} command is not allowed with BLOCK option from scripts")
         if len(keys) > 1:
             self._read_set.fetch([key for key in command.reads if key not in self._view.written])
-        if spec.consumes and self._batch.level >= CONSUMERS_LEVEL:
+        if spec.consumes:
             self._session.is_consumer = True
         self._view.sent_bytes = 0
         return command.execute(self._view)
