@@ -36,7 +36,7 @@ from raftkv.daemons.service import Service
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.status import PUBLIC_STATUS, StatusReporter
 from raftkv.daemons.tasks import Tasks
-from raftkv.daemons.unformed import unformed_handlers, unformed_status
+from raftkv.daemons.unformed import refusing_handlers, unformed_status
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
@@ -160,7 +160,7 @@ class Daemon:
             fatal=lambda text: self._fatal(text if isinstance(text, ForGood) else ForGood(text)),
         )
         founding: Founding = Founding(options, store, self._peers, self._tasks, self._rng, self._begin)
-        handlers = self._own_handlers() | unformed_handlers(options, machine, self._tasks)
+        handlers = self._own_handlers() | self._refusals()
         self._dispatcher = Dispatcher(options.name, handlers, machine.codec, self.logins, None)
         self._service: Service = Service(
             self._peers, self._dispatcher, options.name, self.logins, self.slow_log, self._make_client
@@ -227,6 +227,15 @@ class Daemon:
             InspectEvents: inspect.events,
             InspectClients: inspect.clients,
         }
+
+    def _refusals(self) -> Handlers:
+        return refusing_handlers(self.options, self.machine, self._tasks, self._why_idle)
+
+    def _why_idle(self) -> str | None:
+        """Return why the role doesn't serve, unless it only waits for the bootstrap."""
+        lowest = self._release.lowest
+        waits = None if self.member is None else f"{self.options.name} has not reached cluster version {lowest} yet"
+        return self._peers.versions.floor_obstacle() or waits
 
     async def _listen(self, store: Store) -> None:
         options = self.options
@@ -305,13 +314,20 @@ class Daemon:
             failpoints=self._failpoints,
             fatal=self._fatal,
             probes_lag=self._probes_lag,
+            on_serving=self._install_handlers,
         )
         self.slow_log.timeline = timeline = member.replica.timeline
         timeline.on_sync = self.slow_log.add_sync
         if self._clock is not None:
             timeline.use_real_clock(self._clock)
-        self._dispatcher.replace(self._own_handlers() | member.handlers, member.relay)
-        if self._redis is not None and isinstance(member.role, ShardKvRole):
+        self._install_handlers()
+
+    def _install_handlers(self) -> None:
+        member = self.member
+        assert member is not None
+        of_role = member.role_handlers if member.is_serving else self._refusals()
+        self._dispatcher.replace(self._own_handlers() | of_role | member.replica_handlers, member.relay)
+        if self._redis is not None and member.is_serving and isinstance(member.role, ShardKvRole):
             self._redis.gateway.local.role = member.role
 
     # ---- end
@@ -413,8 +429,10 @@ class Daemon:
         config_num = self.machine.config_num if isinstance(self.machine, KvMachine) else None
         lag_probe = None if self.member is None else self.member.lag_probe
         waits_for = ", ".join(f"{peer} at {self.options.peers[peer]}" for peer in self._peers.bootstrap.missing())
+        obstacle = self._peers.versions.floor_obstacle()
         return [
             *certificate_checks(self.options.certificate_expiry),
+            *([] if obstacle is None else [Check("version", obstacle)]),
             *readiness(
                 self.replica, waits_for, self._loop.time(), config_num, self._peers.bootstrap.admission, lag_probe
             ),

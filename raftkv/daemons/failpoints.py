@@ -1,4 +1,4 @@
-"""Failpoints: named steps of a transaction at which a test can make a daemon crash or stall.
+"""Failpoints: named steps of a transaction or an upgrade at which a test can make a daemon crash or stall.
 
 A failpoint does nothing until a test arms it, through the daemon's `Failpoints` or, for a separate process, the
 environment variable RAFTKV_FAILPOINTS: a comma-separated list of `NAME=crash` or `NAME=stall:SECONDS`. In production
@@ -34,8 +34,12 @@ NAMES = (
     "group logged commit",
     "group asked in doubt",
 )
-"""All failpoints, in the order in which a transaction passes them: first those of coordinators, then those of groups.
+"""The failpoints of a transaction, in the order in which it passes them: those of coordinators, then those of groups.
 `commit` is the request of a transaction that one group decides alone, without coordinators."""
+
+FLOOR_NAMES = ("leader will log floor", "replica appended floor", "replica applied floor")
+"""The failpoints of a group's raise to the floor, in order. At the second, the entry is not in the log yet, but the
+identity file already has its version. That one can't stall."""
 
 VARIABLE = "RAFTKV_FAILPOINTS"
 
@@ -50,7 +54,7 @@ class Failpoints:
         self.armed: dict[str, Action] = {}
 
     def arm(self, name: str, action: Action) -> None:
-        assert name in NAMES, name
+        assert name in NAMES + FLOOR_NAMES, name
         self.armed[name] = action
 
     def disarm(self, name: str) -> None:
@@ -84,7 +88,7 @@ def from_environment(crash: Callable[[str], None]) -> Failpoints:
     for part in filter(None, os.environ.get(VARIABLE, "").split(",")):
         name, _, what = (text.strip() for text in part.partition("="))
         kind, _, seconds = what.partition(":")
-        if name not in NAMES or kind not in ("crash", "stall"):
+        if name not in NAMES + FLOOR_NAMES or kind not in ("crash", "stall"):
             raise ValueError(f"{VARIABLE}: {part!r} is not NAME=crash or NAME=stall:SECONDS")
         failpoints.arm(name, _crash(crash, name) if kind == "crash" else _stall(parse_duration(seconds)))
     return failpoints

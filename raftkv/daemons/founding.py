@@ -19,7 +19,7 @@ from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import BootstrapGroup
-from raftkv.protocol.errors import GroupExists, NotAuthenticated, RaftKVError, TlsRefused
+from raftkv.protocol.errors import GroupExists, NotAuthenticated, RaftKVError, TlsRefused, WrongPeer
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.replies.config import decode_config_reply
 from raftkv.protocol.requests.cluster import LATEST_CONFIG
@@ -140,7 +140,7 @@ class Founding:
             turn += 1
             try:
                 channel = await open_controller(address, hello(), self._options.client_ssl)
-            except (TlsRefused, NotAuthenticated) as error:
+            except (TlsRefused, NotAuthenticated, WrongPeer) as error:
                 complaint = str(error) if isinstance(error, TlsRefused) else f"{address}: {error}"
                 if complaint not in complaints:
                     complaints.add(complaint)
@@ -179,16 +179,14 @@ async def may_found(
 ) -> bool:
     """Return whether these `stores`, (place, store id) each, may found the group of this daemon.
 
-    They may if the controllers have noted them, or can't note any because the cluster is at level 0. They may not if
-    the group was founded with other stores. Raise RaftKVError while no leader of the controllers answers.
+    They may if the controllers have noted them, and may not if the group was founded with other stores. Raise
+    RaftKVError while no leader of the controllers answers.
     """
     calls = GroupCalls(named_client(options, store), "controller", ssl=options.client_ssl)
     controllers = known_controllers(options, store)
     try:
         body = await calls.ask(CONTROLLERS_GID, controllers, LATEST_CONFIG)
         reply = decode_config_reply(body)
-        if reply.level.number < BootstrapGroup.since:
-            return True
         command = BootstrapGroup(*NO_SESSION, options.role, options.gid, sorted(stores))
         await control(calls, controllers, command, reply.map_time_ms, rng)
     except GroupExists:

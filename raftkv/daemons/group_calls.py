@@ -31,7 +31,6 @@ from raftkv.protocol.errors import (
     Unavailable,
     WrongPeer,
 )
-from raftkv.protocol.levels import RELAYING_LEVEL
 from raftkv.protocol.limits import MEMBERS_MAX
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.node_records import GroupId
@@ -177,8 +176,6 @@ class GroupCalls:
                 tried[address] = error
                 leader = error.leader_address
                 if leader is not None and isinstance(tried.get(leader), (ConnectFailed, ConnectionLost)):
-                    if channel.server_hello.highest < RELAYING_LEVEL:
-                        continue
                     relayed = Relayed(address, leader, asyncio.get_running_loop().time() + LOOK_S)
                     try:
                         return await self._by_relay(gid, relayed, verb, body, timeout_s)

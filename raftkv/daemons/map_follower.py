@@ -35,7 +35,6 @@ from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.users import UserTable
 from raftkv.protocol.errors import BadRequest, Malformed, RaftKVError, Unavailable, WrongPeer
-from raftkv.protocol.levels import MAP_DELTAS_LEVEL, USERS_LEVEL, VOTES_LEVEL
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.replies.config import ConfigReply, decode_config_reply
 from raftkv.protocol.request_codec import encode
@@ -74,8 +73,6 @@ CONFIG_BYTES_AT_ONCE = 8 * 1024
 """These limit the configurations in one entry, which blocks the event loop for about a microsecond per byte."""
 QUIET_S = 10.0
 """After this time without an answer the log says, once, that no controller answers."""
-LOCATING_LEVEL = 1
-"""The level from which on the log says where members live, and the controllers keep a copy of that."""
 
 Answer = tuple[ShardMap, ConfigReply]
 
@@ -102,7 +99,7 @@ class ControllerPolls(ABC):
         self._told: Hashable = None
         """What this leader has told the controllers last of where its group lives; None if nothing yet."""
         self._base: KnownMap | None = None
-        """The latest map received on the current connection, if that controller sends deltas."""
+        """The latest map received on the current connection, which the next delta refers to."""
         self._rng = context.rng
         self._loop = asyncio.get_running_loop()
 
@@ -160,7 +157,7 @@ class ControllerPolls(ABC):
             received = decode_map(reply.encoded_map, base)
         except ValueError as error:
             raise Malformed(f"invalid response to a CONFIG request: {error}") from None
-        if num == -1 and reply.level.number >= MAP_DELTAS_LEVEL:
+        if num == -1:
             self._base = received
         if reply.map_time_ms > self._term.map_time_ms:
             self._term.map_time_ms = reply.map_time_ms
@@ -190,8 +187,8 @@ class ControllerPolls(ABC):
                 log.warning("%s: can't upgrade to cluster version %d yet: %s", self._name, level.number, error)
 
     async def _follow_users(self, channel: Channel, reply: ConfigReply) -> None:
-        """Log the changes of the controllers' user table, once the group's cluster version has the command."""
-        if reply.auth.users_num > self._users.num and self._store.level.number >= USERS_LEVEL:
+        """Log the changes of the controllers' user table."""
+        if reply.auth.users_num > self._users.num:
             fields = await channel.request(*encode(FetchUsers(self._users.num)), timeout_s=ANSWER_TIMEOUT_S)
             await self._log(UpdateUsers.from_array([UpdateUsers.number(), *fields] if type(fields) is list else []))
 
@@ -202,8 +199,7 @@ class ControllerPolls(ABC):
         """
         raft = self._replica.raft
         seats = seats_of(raft.membership)
-        level = min(self._store.level.number, reply.level.number)
-        if not seats or level < LOCATING_LEVEL or raft.membership_index > raft.commit_index:
+        if not seats or raft.membership_index > raft.commit_index:
             return
         told = (raft.membership_index, standing)
         if self._told == told:
@@ -223,14 +219,13 @@ class ControllerPolls(ABC):
     async def _remember(self, reply: ConfigReply, groups: Mapping[int, tuple[str, ...]]) -> None:
         """Have the group's log say where the controllers live, and the `groups`, unless it does."""
         known = self._addresses
-        if self._store.level.number < LOCATING_LEVEL or not reply.controllers:
+        if not reply.controllers:
             return
         if known.controllers != reply.controllers or known.groups != groups:
             locations = [(gid, list(groups[gid])) for gid in sorted(groups)]
             await self._log(StoreAddresses(list(reply.controllers), locations))
 
-    @abstractmethod
-    async def _prepare_level(self, reply: ConfigReply) -> None:
+    async def _prepare_level(self, reply: ConfigReply) -> None:  # noqa: B027 - optional
         """Do what must be done before the group's level is raised. Raise Unavailable while that isn't possible."""
 
     async def _log(self, command: Command) -> None:
@@ -280,16 +275,16 @@ class MapFollower(ControllerPolls):
             if machine.sweep_is_behind:
                 await self._log(AdvanceClusterTime(reply.map_time_ms))
         for _ in range(SWEEPS_PER_POLL):
-            if machine.level >= VOTES_LEVEL and machine.participants.sweep_pending:
+            if machine.participants.sweep_pending:
                 await self._log(TxnSweep(0, []))
 
     async def _tell_initial_addresses(self, latest: ShardMap, reply: ConfigReply) -> None:
         """Report the addresses of --peers before the group takes shards, if it has joined with none of them.
 
-        The log of a new group has no addresses until it raises its cluster version, which needs all of its replicas.
+        The log of a new group has no addresses until its leader has recorded them.
         """
         gid, peers = self._options.gid, self._options.peers
-        if self._told is not None or seats_of(self._replica.raft.membership) or reply.level.number < LOCATING_LEVEL:
+        if self._told is not None or seats_of(self._replica.raft.membership):
             return
         if gid in latest.groups and set(latest.groups[gid]).isdisjoint(peers.values()):
             await self._control(SetGroupAddresses(*NO_SESSION, "shardkv", gid, 1, sorted(peers.items())), reply)

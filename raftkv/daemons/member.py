@@ -19,6 +19,7 @@ from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.failpoints import Failpoints
+from raftkv.daemons.floor import Floor
 from raftkv.daemons.inspection.events import EventLog
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.relay import Relay
@@ -50,7 +51,11 @@ RoleMachine = ShardMapMachine | KvMachine | CoordinatorMachine
 
 
 class Member:
-    """Constructing it starts the replica, whose `Listener` it is. `handlers` has the requests that it serves."""
+    """Constructing it starts the replica, whose `Listener` it is.
+
+    Below the floor (`floor.py`), the role gets no requests and no leader term, and only `replica_handlers` are in use.
+    `on_serving` is called when that ends.
+    """
 
     def __init__(
         self,
@@ -67,7 +72,11 @@ class Member:
         failpoints: Failpoints,
         fatal: Callable[[str], None],
         probes_lag: bool,
+        on_serving: Callable[[], None],
     ) -> None:
+        self._on_serving = on_serving
+        self._failpoints = failpoints
+        self._raft_role = "follower", 0
         self._options = options
         self._logins = logins
         self._peers = peers
@@ -84,8 +93,10 @@ class Member:
             self.role = ShardKvRole(context, machine)
         self.relay = Relay(options, replica, logins, tasks)
         self._members = Members(options, replica, peers, tasks)
-        self.handlers: Handlers = {
-            Transfer: self._transfer,
+        self._floor = Floor(context, peers)
+        self.is_serving = self._floor.is_reached
+        self.replica_handlers: Handlers = {Transfer: self._transfer}
+        self.role_handlers: Handlers = {
             ChangeMembers: self._members.change,
             BackupRequest: Backups(replica, tasks, self._kv, store.free_bytes).handle,
             **self.role.handlers,
@@ -101,7 +112,7 @@ class Member:
             tasks.start(self._confirm_users(), "confirm-users")
         self.reachability = None if options.supervision is None else Reachability(options, replica, tasks)
         if self.reachability is not None:
-            self.handlers[DialBack] = self.reachability.dial_back
+            self.replica_handlers[DialBack] = self.reachability.dial_back
             tasks.start(self.reachability.run(), "reachability")
         self.lag_probe = LagProbe(replica, options.election_timeout_ms) if probes_lag else None
         if self.lag_probe is not None:
@@ -128,12 +139,28 @@ class Member:
     # ---- the replica's listener
 
     def role_changed(self, role: str, term: int) -> None:
-        self._members.role_changed(role)
-        self.role.role_changed(role, term)
+        self._raft_role = role, term
+        if self.is_serving:
+            self._members.role_changed(role)
+            self.role.role_changed(role, term)
+        else:
+            self._floor.role_changed(role)
 
     def applied(self) -> None:
         self._logins.applied()
+        if not self.is_serving and self._floor.is_reached:
+            self._failpoints.pass_by("replica applied floor", self._serve)
         self.role.applied()
+
+    def _serve(self) -> None:
+        if not self.is_serving:
+            self.is_serving = True
+            self.role_changed(*self._raft_role)
+            self._on_serving()
+
+    def level_appended(self) -> None:
+        if not self.is_serving:
+            self._failpoints.pass_by("replica appended floor", lambda: None)
 
     def has_watchers(self) -> bool:
         return not isinstance(self.role, ShardKvRole) or self.role.watches.has_watchers()

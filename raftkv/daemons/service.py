@@ -23,9 +23,7 @@ from raftkv.protocol.errors import (
     RaftKVError,
     ReplicaMustBeReplaced,
     WrongCluster,
-    WrongPeer,
 )
-from raftkv.protocol.levels import too_old
 from raftkv.protocol.limits import HELLO_TIMEOUT_S, LOGIN_TIMEOUT_S, PROTOCOL_VERSION
 from raftkv.protocol.messages import Hello, decode_request, encode_hello_reply
 from raftkv.protocol.transport.connection import Connection
@@ -173,8 +171,8 @@ class Service:
             if hello.role != "client":
                 self._foreign = hello, self._loop.time()
             raise WrongCluster(mine.cluster_id, hello.cluster_id)
-        if hello.role != "client" and hello.highest < mine.level:
-            raise WrongPeer(too_old(str(hello), hello.release, self._peers.versions.current))
+        if hello.role != "client":
+            self._peers.versions.check_daemon(hello)
         if hello.role == "controller" and hello.address:
             self.on_controller(hello.address)
         if hello.role == "client" and (reason := connection.shortage(is_client=True)) is not None:

@@ -1,7 +1,8 @@
-"""What a daemon answers in place of its `Member` until the group has bootstrapped."""
+"""What a daemon answers in place of its role until the group has bootstrapped, and has reached the floor."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from raftkv.daemons.client_connection import ClientConnection, Handlers
@@ -38,21 +39,29 @@ _REFUSALS = {
 }
 
 
-def unformed_handlers(options: DaemonOptions, machine: RoleMachine, tasks: Tasks) -> Handlers:
-    """Return handlers that refuse the member's requests, except for the few that need no replica."""
+def refusing_handlers(
+    options: DaemonOptions, machine: RoleMachine, tasks: Tasks, why_idle: Callable[[], str | None]
+) -> Handlers:
+    """Return handlers that refuse the member's requests, except for the few that need no replica.
+
+    `why_idle()` returns the reason, or None if it is the missing bootstrap.
+    """
+
+    def refuse(if_unformed: str, *request: object) -> None:
+        raise Unavailable(why_idle() or if_unformed)
 
     def change_members(client: ClientConnection, request_id: int, request: ChangeMembers) -> None:
         refuse_if_managed(options, request)
-        _refuse(NOT_BOOTSTRAPPED)
+        refuse(NOT_BOOTSTRAPPED)
 
     def nodes(client: ClientConnection, request_id: int, request: NodesRequest) -> None:
         assert isinstance(machine, ShardMapMachine)
         if not answer_locally(options, machine, client, request_id, request):
-            _refuse(_REFUSALS[options.role])
+            refuse(_REFUSALS[options.role])
 
     handlers: Handlers = {
-        **dict.fromkeys(ROLE_REQUESTS[options.role], partial(_refuse, _REFUSALS[options.role])),
-        **dict.fromkeys((Transfer, BackupRequest), partial(_refuse, NOT_BOOTSTRAPPED)),
+        **dict.fromkeys(ROLE_REQUESTS[options.role], partial(refuse, _REFUSALS[options.role])),
+        **dict.fromkeys((Transfer, BackupRequest), partial(refuse, NOT_BOOTSTRAPPED)),
         ChangeMembers: change_members,
     }
     if isinstance(machine, ShardMapMachine):
@@ -61,10 +70,6 @@ def unformed_handlers(options: DaemonOptions, machine: RoleMachine, tasks: Tasks
         handlers[InspectHot] = HotKeys(machine.shards, tasks).handle
         handlers[SnapshotRelease] = lambda client, request_id, request: client.reply(request_id, [])
     return handlers
-
-
-def _refuse(reason: str, *request: object) -> None:
-    raise Unavailable(reason)
 
 
 def unformed_status(role: str) -> ControllerStatus | CoordinatorStatus | ShardKvStatus:

@@ -15,11 +15,18 @@ from raftkv.raft.level import Level
 class Release(NamedTuple):
     """One release of raftkv, and the levels that it knows.
 
-    `first` has an item for each of these levels, from 0 on: the name of the first release that knew it.
+    `first` has an item for each of these levels, from 0 on: the name of the first release that knew it. `lowest` is the
+    number of its `floor`.
     """
 
     name: str
     first: tuple[str, ...]
+    lowest: int = 5
+
+    @property
+    def floor(self) -> Level:
+        """The lowest level at which the release serves. It refuses daemons that don't support that level."""
+        return self.level(self.lowest)
 
     @property
     def highest(self) -> int:
@@ -37,8 +44,7 @@ PRESENT: Final[Release] = Release(__version__, ("0.1.0", "0.2.0", "0.3.0", "0.4.
 GROUND: Final[Level] = PRESENT.level(0)
 """Level 0: that of a group whose log has no LEVEL entry, and the only one that a daemon of release 0.1.0 knows."""
 
-FLOOR: Final[Level] = PRESENT.level(5)
-"""The lowest cluster version at which a group serves. Daemons and clients refuse a daemon that doesn't support it."""
+FLOOR: Final[Level] = PRESENT.floor
 
 MEMBERS_LEVEL: Final = 1
 """From this level on the log of a group says where its members live, and the group can admit new stores."""
@@ -142,3 +148,12 @@ def too_old(who: str, release: str, needed: Level) -> str:
     Such a daemon can't join a group at that level, and keeps its own group from going there.
     """
     return f"{who} runs release {release}, and {needed} needs release {needed.release} or a later one"
+
+
+def below_floor(who: str, its_release: str, mine: Release = PRESENT) -> str:
+    """Return what the operator must do about the daemon `who`, whose release doesn't support the floor of `mine`."""
+    return (
+        f"{who} runs release {its_release}, which can't run beside {mine.name}; upgrade all daemons to "
+        f"{mine.floor.release} and run its `raftkv-ctl upgrade` first, or stop all daemons and install {mine.name} "
+        "(see `raftkv manual upgrades`)"
+    )

@@ -23,7 +23,6 @@ from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import RaftKVError, WrongType
-from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL, RANGES_LEVEL
 from raftkv.protocol.node_records import CONTROLLER, COORDINATOR, GroupId
 from raftkv.sim.cluster import Cluster
 from raftkv.sim.scenario import Range, draw
@@ -153,12 +152,12 @@ class Availability:
         for key, shards in _locked(working).items():
             if request.is_snapshot or key in request.keys:
                 needed.update(shards)
-        if not needed <= holders.keys() or (request.is_snapshot and controllers.level < RANGES_LEVEL):
+        if not needed <= holders.keys():
             return False
         alive = [GroupId(COORDINATOR, gid) in working for gid in controllers.coordinators]
         if not alive:
             return len({holders[shard] for shard in needed}) == 1
-        return any(alive) if controllers.level >= MORE_COORDINATORS_LEVEL else all(alive)
+        return any(alive)
 
 
 def _machines(working: Working) -> list[KvMachine]:

@@ -21,7 +21,7 @@ from raftkv.machines.group.shards import Shard
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import GroupExists, RaftKVError
-from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
+from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import WATCH_HISTORY_BYTES_DEFAULT
 from raftkv.protocol.node_records import COORDINATOR, GroupId
 from raftkv.sim.auth.credentials import SeededKey
@@ -252,7 +252,6 @@ class Cluster:
             watch_history_bytes=self._draw_history_bytes(),
             cluster_key=self.key,
         )
-        level = plan.level if self.world.rng("level").random() < plan.level_share else PRESENT.highest
         for group in self.groups:
             for number, address in group.addresses.items():
                 timeout_ms = round(draw(self.world.rng(f"election timeout of {address}"), plan.election_timeout_ms))
@@ -270,7 +269,7 @@ class Cluster:
                     options = dataclasses.replace(options, auth="on")
                 host = address.partition(":")[0]
                 process = DaemonProcess(self.world, host, options, self.failed, self._exited)
-                process.release = PRESENT._replace(first=PRESENT.first[: level + 1])
+                process.release = PRESENT._replace(first=PRESENT.first[: plan.level + 1])
                 process.after_turn = self._after_turn
                 process.media.on_event = probes.hit
                 group.processes.append(process)
@@ -540,7 +539,7 @@ class Cluster:
         assert controllers is not None
         machine = controllers.machine
         assert isinstance(machine, ShardMapMachine)
-        if len(machine.coordinators) < len(self.coordinator_groups) and machine.level >= VOTES_LEVEL:
+        if len(machine.coordinators) < len(self.coordinator_groups):
             return f"only the coordinator groups {list(machine.coordinators)} have registered"
         for group in self.serving_groups:
             shards = shards_of(group.processes[0])

@@ -17,7 +17,6 @@ from raftkv.backup.comparing import Verdict, verify
 from raftkv.backup.requests import BackupClient
 from raftkv.daemons.replica.replica import Replica
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import INTEGRITY_LEVEL, LOG_END_LEVEL, PRESENT
 from raftkv.protocol.requests.backups import BackupPrepare, BackupRequest
 from raftkv.raft.invariants import violated
 from raftkv.sim.damaged_files import engine_of
@@ -68,9 +67,6 @@ class IntegrityChecker:
         rng = cluster.world.rng("scrubs")
         for process in cluster.daemons:
             process.options = replace(process.options, scrub_interval_s=draw(rng, self._plan.scrub_interval_s))
-            if self._plan.earlier_release and process is cluster.group_of(process).processes[-1]:
-                process.release = PRESENT._replace(first=PRESENT.first[:INTEGRITY_LEVEL])
-                process.checks_tables = False
         if self._plan.verify_every_s[1]:
             cluster.stranger(self._keep_verifying)
         self._poll()
@@ -104,8 +100,6 @@ class IntegrityChecker:
                 violated("DamageNeverSpreads", f"{process.host} has received a bad block")
             if replica.store.wal.is_doubtful and harm in (None, Harm.TABLE):
                 violated("IntactIsNotCondemned", f"the log of {process.host} is doubtful")
-            if not process.checks_tables and replica.raft.node.election.doubtful - {replica.raft.replica}:
-                violated("PeerKnowsEveryMessage", f"{process.host} runs an earlier release, and got a doubtful vote")
         if harm in (None, Harm.UNACKNOWLEDGED_WRITE) and asks_for_replacement(process):
             violated("IntactIsNotCondemned", f"{process.host} asks to be replaced")
 
@@ -136,11 +130,10 @@ class IntegrityChecker:
 def _deadlines(process: DaemonProcess, replica: Replica) -> dict[str, float]:
     """Return the time limit, in seconds, of each liveness invariant that the replica has yet to satisfy."""
     limits_s = {}
-    leader = replica.raft.leader
-    if replica.store.wal.is_doubtful and (leader is None or replica.peers.supports(leader, LOG_END_LEVEL)):
+    if replica.store.wal.is_doubtful:
         limits_s["DoubtEnds"] = RECOVERY_S_MAX
     if replica.store.integrity.damage is None:
-        if engine_of(replica).bad_block and process.checks_tables:
+        if engine_of(replica).bad_block:
             limits_s["DamageIsReported"] = process.options.scrub_interval_s + SCRUB_S_MAX
     elif replica.is_leader:
         limits_s["DamagedLeaderHandsOver"] = RECOVERY_S_MAX

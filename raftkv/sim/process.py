@@ -40,7 +40,7 @@ from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.engine import NO_HINTS, Fetched, Hints, Overlay, Range, ScanHint, StorageEngine
 from raftkv.storage.errors import StorageError, WriteStall
 from raftkv.storage.fetches import Fetches
-from raftkv.storage.inspection import Damage, Inspector
+from raftkv.storage.inspection import Inspector
 from raftkv.storage.memory import MemoryBacking, MemoryEngine, MemoryInspector
 from raftkv.storage.read_plan import MISS
 from raftkv.storage.store import APPLIED_KEY
@@ -200,13 +200,6 @@ class ClientProcess(Process):
             self._on_failure(self, message, error)
 
 
-class BlindInspector(MemoryInspector):
-    """Finds no damage, like the releases before 0.4.0."""
-
-    async def check_tables(self, directory: str, names: Sequence[str], scratch: str) -> list[Damage]:
-        return []
-
-
 PROGRESS_S = 0.02
 """How often a long entry reports progress."""
 
@@ -236,7 +229,7 @@ class SimEngine(MemoryEngine):
 
     @property
     def inspector(self) -> Inspector:
-        return MemoryInspector(self._disk) if self._process.checks_tables else BlindInspector(self._disk)
+        return MemoryInspector(self._disk)
 
     def get(self, key: bytes) -> bytes | None:
         self._read(key, key + b"\0")
@@ -397,7 +390,6 @@ class DaemonProcess(Process):
         self.engine_stalls = False
         self.long_entries: deque[float] = deque()
         """Fault: the next entries that the daemon applies block its event loop for so many seconds each."""
-        self.checks_tables = True
         self.release = PRESENT
         """The release that the daemon runs unless it `is_next`."""
         self.is_next = False

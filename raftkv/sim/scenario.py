@@ -55,7 +55,6 @@ class ClusterPlan:
     clock_step_ms: float = 1.0
     next_release: float = 0.0
     level: int = PRESENT.highest
-    level_share: float = 1.0
     probes_lag: bool = False
     move_kib_per_s: Range = (65536, 65536)
     election_timeout_ms: Range = (500, 500)
@@ -174,13 +173,11 @@ class BackupPlan:
 class IntegrityPlan:
     """The checks of `integrity.py`, which the faults of `nemesis/damage.py` require. A `scrub_interval_s` enables them.
 
-    A client runs `verify` every `verify_every_s`; at 0 it doesn't. With `earlier_release`, the last replica of each
-    group supports only cluster version 2 and checks no tables. That excludes backups and damage to acknowledged writes.
+    A client runs `verify` every `verify_every_s`; at 0 it doesn't.
     """
 
     scrub_interval_s: Range = (0.0, 0.0)
     verify_every_s: Range = (0.0, 0.0)
-    earlier_release: bool = False
 
 
 @dataclass(frozen=True)

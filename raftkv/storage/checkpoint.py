@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import re
 import zlib
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -169,8 +168,6 @@ class Receiver:
         self.total_bytes = total_bytes
         self.next_offset = 0
         self.manifest: Manifest | None = None
-        self.check: Callable[[str, str], Awaitable[None]] | None = None
-        """Checks each complete file, given its directory and name. One check at the end would stall the transfer."""
         self._disk = disk
         self._head = bytearray()
         self._part = -1
@@ -255,8 +252,6 @@ class Receiver:
         self._file.close()
         self._file = None
         await self._read_back(part)
-        if self.check is not None:
-            await self.check(self.directory, part.name)
 
     async def _read_back(self, part: Part) -> None:
         """A replica must not trade its state, or take an intact member's place, for files that its disk has garbled."""

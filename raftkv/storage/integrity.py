@@ -1,6 +1,6 @@
 """Finds damage in an open data directory, remembers it across restarts, and keeps it out of snapshots and backups.
 
-The file DAMAGED holds the latest finding as one line of text, `FILE: REASON`. Earlier releases ignore it.
+The file DAMAGED holds the latest finding as one line of text, `FILE: REASON`.
 
 Only evidence from a file that is still in use may condemn a replica. A check that can't run, for example on a full
 disk, raises CheckFailed instead.
@@ -17,7 +17,7 @@ from typing import NamedTuple
 from raftkv.storage.checkpoint import Part
 from raftkv.storage.disk import Disk, join, name_of
 from raftkv.storage.engine import StorageEngine
-from raftkv.storage.errors import UNREADABLE, Corruption, Damaged, SnapshotDamaged
+from raftkv.storage.errors import UNREADABLE, Corruption, Damaged
 from raftkv.storage.inspection import Damage, OnRead
 from raftkv.storage.wal.format import BLOCK_BYTES
 from raftkv.storage.wal.kept_log import read_segment
@@ -100,14 +100,6 @@ class Integrity:
             self.record(in_original)
             self.require_intact_engine()
         raise Damaged(join(directory, in_copy.file), in_copy.reason)
-
-    async def check_received(self, directory: str, name: str) -> None:
-        """Raise SnapshotDamaged if this file of an arriving snapshot is a damaged table."""
-        if self._live().engine.inspector.is_table(name) and (found := await self._check_tables(directory, [name])):
-            raise SnapshotDamaged(
-                f"its table {name} is damaged ({found[0].reason}); make another replica the leader with "
-                "`raftkv-ctl lead`, and replace the sender"
-            )
 
     # -- the files in use ---------------------------------------------------------------------
 

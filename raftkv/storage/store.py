@@ -432,14 +432,11 @@ class Store:
 
     # -- snapshots, receiving -----------------------------------------------------------------
 
-    async def receive_chunk(
-        self, snapshot_id: bytes, total_bytes: int, offset: int, chunk: bytes, *, is_verified: bool = True
-    ) -> int:
+    async def receive_chunk(self, snapshot_id: bytes, total_bytes: int, offset: int, chunk: bytes) -> int:
         """Store a chunk of a snapshot, and return the offset of the next chunk that is needed.
 
         The first chunk of another snapshot drops the one before. A chunk out of order isn't stored. Raises
-        SnapshotDamaged, also for a full disk: the sender must then begin again with another snapshot. Tables are
-        checked here unless the snapshot `is_verified` by its sender.
+        SnapshotDamaged, also for a full disk: the sender must then begin again with another snapshot.
         """
         async with self._receiving:
             receiver = self._receiver
@@ -451,7 +448,6 @@ class Store:
                     raise SnapshotDamaged(f"it needs {total_bytes} bytes, but the disk has only {free_bytes} free")
                 directory = join(self._directory, "incoming", snapshot_id.hex())
                 self._receiver = receiver = Receiver(self._disk, directory, snapshot_id, total_bytes)
-                receiver.check = None if is_verified else self.integrity.check_received
             elif receiver is None or not is_this:
                 return 0
             elif offset != receiver.next_offset or receiver.complete:

@@ -132,7 +132,6 @@ class Rig:
         peers = PeerGroup(
             send=self._sent,
             address_of=lambda peer: f"peer:{peer}",
-            supports=lambda peer, version: True,
             known_by_all=lambda: None,
             lagging=lambda level: None,
             regressed=lambda peer, reason: None,

@@ -9,7 +9,6 @@ import pytest
 
 from raftkv.backup import instant
 from raftkv.client.members import View
-from raftkv.daemons.replica.peers.versions import Versions
 from raftkv.daemons.replica.scrub import Scrub
 from raftkv.raft import election, quorum
 from raftkv.raft.doubt import Doubt
@@ -29,14 +28,14 @@ from tests.patching import Patch, setting
 from tests.sim.ablations import Ablation, scenario
 
 
-def damaging(name: str, fault: str, *, earlier_release: bool = False, **settings: Any) -> Scenario:
+def damaging(name: str, fault: str, **settings: Any) -> Scenario:
     return scenario(
         name,
         {fault: 1},
         virtual_seconds=15,
         cluster={"controllers": 1, "shards": 2, "snapshot_entries": [4, 20]},
         workload={"clients": 2, "workers": 1, "keys": 8, "think_s": 0.1},
-        integrity={"scrub_interval_s": 4, "earlier_release": earlier_release},
+        integrity={"scrub_interval_s": 4},
         **settings,
     )
 
@@ -49,9 +48,7 @@ ONE_WRITE = damaging(
 ).with_seconds(20)
 """The term lasts, and the group stays undisturbed for longer than a doubt may last."""
 POWER = damaging("garbling power failures", "garbling_power_failure")
-POWER_MIXED = damaging("garbling power failures, two releases", "garbling_power_failure", earlier_release=True)
 BLOCKS = damaging("bad blocks", "bad_block")
-BLOCKS_MIXED = damaging("bad blocks, two releases", "bad_block", earlier_release=True)
 INCOMING = damaging("garbled snapshots", "garbled_snapshot")
 BACKED_UP = damaging("bad blocks, backups", "bad_block", backups={"every_s": 0.3})
 FULL = damaging("full disks, backups", "full_disk", backups={"every_s": 0.3})
@@ -158,14 +155,8 @@ INTEGRITY_ABLATIONS = {
     "mark's offset ignored": Ablation(
         mark_read_as(lambda mark: mark._replace(offset=0)), LOST_ENDS, ("DurableEntriesStay", *FORGOTTEN)
     ),
-    "doubtful vote sent to an earlier release": Ablation(
-        setting(Versions, "supports", lambda *_: True), POWER_MIXED, ("PeerKnowsEveryMessage",)
-    ),
     "snapshot's tables not checked": Ablation(setting(Integrity, "check_copy", skip), BLOCKS, SPREAD),
     "tables checked before their checksums are taken": Ablation(checked_before_checksums, BACKED_UP, SPREAD),
-    "snapshot from an earlier release not checked": Ablation(
-        setting(Integrity, "check_received", skip), BLOCKS_MIXED, SPREAD
-    ),
     "received snapshot not read back": Ablation(setting(Receiver, "_read_back", skip), INCOMING, SPREAD),
     "any engine failure counts as damage": Ablation(
         setting(EngineFailed, "is_for_good", property(lambda self: True, lambda self, value: None)),

@@ -292,22 +292,6 @@ def test_a_snapshot_that_is_damaged_on_the_receivers_disk_is_rejected(tmp_path, 
     run(scenario())
 
 
-@long
-def test_the_receiver_checks_the_tables_of_an_unverified_snapshot(tmp_path):
-    async def scenario():
-        async with opened(tmp_path / "a") as sender, opened(tmp_path / "b") as receiver:
-            sender.integrity.check_copy = lambda *_: asyncio.sleep(0)
-            copy = await sender.copy_engine()
-            flip(min(tmp_path.glob("a/engine/1/*.sst")), 20)
-            snapshot = await sender.checkpoint_of(copy)
-            data = await snapshot.read(0, snapshot.total_bytes)
-            with pytest.raises(SnapshotDamaged, match="replace the sender"):
-                await receiver.receive_chunk(snapshot.id, len(data), 0, data, is_verified=False)
-            assert receiver.integrity.damage is None
-
-    run(scenario())
-
-
 def test_a_truncated_manifest_does_not_cost_the_tables(tmp_path):
     async def scenario():
         async with opened(tmp_path) as store:

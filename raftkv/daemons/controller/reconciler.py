@@ -32,7 +32,7 @@ from raftkv.machines.nodes.overview import overview
 from raftkv.machines.nodes.planner import plan
 from raftkv.machines.nodes.steps import Handover, MembersRequest, Plan, Transfers
 from raftkv.protocol.errors import BadRequest, Busy, Malformed, RaftKVError, Unavailable
-from raftkv.protocol.levels import PERMITS_LEVEL, too_old
+from raftkv.protocol.levels import too_old
 from raftkv.protocol.node_records import (
     CONTROLLER,
     COORDINATOR,
@@ -355,8 +355,6 @@ class Reconciler:
             return reply
 
     async def _drain(self, facts: Facts, name: str) -> str:
-        if facts.cluster.level < PERMITS_LEVEL:
-            raise BadRequest(f"permits need cluster version {PERMITS_LEVEL}; run `raftkv-ctl upgrade`")
         nodes = [node.id for node in operations.named_nodes(facts, name) if node.state is not NodeState.REMOVED]
         granted = permits.grant(facts, overview(facts, (), 0), nodes)
         if isinstance(granted, str):

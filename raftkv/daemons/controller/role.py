@@ -26,14 +26,11 @@ from raftkv.machines.commands.base import Command
 from raftkv.machines.commands.controller import (
     ControlCommand,
     DeclareLost,
-    RegisterCoordinators,
     SetAuthMode,
-    SetGroupAddresses,
 )
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.protocol.errors import BadRequest, Busy, NoSuchGroup, RaftKVError
-from raftkv.protocol.levels import ONLY_ONE_COORDINATOR_GROUP, VOTES_LEVEL
-from raftkv.protocol.node_records import COORDINATOR, SHARDKV
+from raftkv.protocol.node_records import SHARDKV
 from raftkv.protocol.replies.losses import encode_losses
 from raftkv.protocol.replies.status import ControllerStatus
 from raftkv.protocol.requests.cluster import FetchUsers, GetConfig, ListUsers, Upgrade, UsersRequest
@@ -84,7 +81,6 @@ class ControllerRole:
         self._announced = 0, 0
         self._encoder = MapEncoder()
         self._join_addresses = JoinAddresses(options, store, self.machine, tasks)
-        self._registering = asyncio.Lock()
         self.handlers: Handlers = {
             NodesRequest: self._nodes,
             GetConfig: self._config,
@@ -163,10 +159,7 @@ class ControllerRole:
         self.machine.validate(command, ControlCommand)
         if isinstance(command, SetAuthMode) and command.mode == Mode.ON and self._options.cluster_key is None:
             raise BadRequest(f"{self._options.name} has no cluster key; restart all daemons with --cluster-key first")
-        gid = _coordinator_gid(command)
-        if gid is not None and gid not in self.machine.coordinators and self._store.level.number < VOTES_LEVEL:
-            self._tasks.start(self._register_only_group(client, request_id, command, gid), "registration")
-        elif isinstance(command, DeclareLost) and self._unlisted(command):
+        if isinstance(command, DeclareLost) and self._unlisted(command):
             self._tasks.start(self._declare_unlisted_lost(client, request_id, command), "declare-lost")
         else:
             self._replica.submit(raw, client.deliver, request_id, command)
@@ -187,18 +180,6 @@ class ControllerRole:
             if unknown:
                 raise NoSuchGroup(unknown[0])
             client.deliver(request_id, await submit(replica, command))
-        except RaftKVError as error:
-            client.refuse(request_id, error)
-
-    async def _register_only_group(self, client: ClientConnection, request_id: int, command: Command, gid: int) -> None:
-        """Two groups that start together each find no other one, so their own check is not enough."""
-        replica = self._replica
-        try:
-            async with self._registering:
-                await caught_up(replica)
-                if self.machine.coordinators.keys() - {gid}:
-                    raise Busy(ONLY_ONE_COORDINATOR_GROUP)
-                client.deliver(request_id, await submit(replica, command))
         except RaftKVError as error:
             client.refuse(request_id, error)
 
@@ -286,10 +267,3 @@ class ControllerRole:
     def _waited_enough(self, poll: Poll) -> None:
         self._parked.pop(poll, None)
         self._replica.read(self._answer, poll, follower_ok=True)
-
-
-def _coordinator_gid(command: Command) -> int | None:
-    """Return the coordinator group that this command registers, if any."""
-    if isinstance(command, SetGroupAddresses) and command.role == COORDINATOR:
-        return command.gid
-    return command.gid if isinstance(command, RegisterCoordinators) else None

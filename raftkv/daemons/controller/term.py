@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
 from typing import Any
 
 from raftkv.daemons.context import Context
@@ -16,7 +15,6 @@ from raftkv.machines.commands.controller import (
 )
 from raftkv.machines.controller import ShardMapMachine
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import NODES_LEVEL, USERS_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 
 log = logging.getLogger("raftkv.daemons.controller")
@@ -25,8 +23,8 @@ TICK_S = 1.0
 """How often the leader lets map time, the cluster's common clock, advance when nothing else is logged. Explicit locks
 live for ten seconds of map time."""
 FOUNDING_WAIT_S = 3.0
-"""How long a new cluster waits until all its controllers have said up to which level they understand requests and the
-log. After that it begins at level 0, which all understand."""
+"""How long a new cluster waits until all its controllers have reported their highest cluster version. After that it
+begins at the floor."""
 FOUNDING_PAUSE_S = 0.02
 
 
@@ -53,9 +51,8 @@ class LeaderTerm:
     async def _found_cluster(self) -> None:
         """Initialize the cluster if there is none yet: raise the cluster version, then log the cluster's new ID.
 
-        The level, which says what all replicas understand, is the highest one that all controllers know, or the lowest
-        possible one if they don't all say within FOUNDING_WAIT_S what they know. Several leaders may propose an id; the
-        first one in the log counts.
+        The version is the highest that all controllers support, or the floor if one doesn't report its own within
+        FOUNDING_WAIT_S. Several leaders may propose an ID; the first one in the log counts.
 
         After a crash of all controllers, an existing cluster's id may be in the log and not applied yet. So this first
         waits until the log is applied: only the operator may raise the level of an existing cluster.
@@ -69,17 +66,7 @@ class LeaderTerm:
                 await asyncio.sleep(FOUNDING_PAUSE_S)
         if self._machine.cluster_id:
             return
-        is_on_node = self._options.supervision is not None
-        while self._options.auth == "on" and not is_on_node and self._store.level.number < USERS_LEVEL:
-            await self._try_highest_level(USERS_LEVEL)
-        deadline_s, known_by_all = self._loop.time() + FOUNDING_WAIT_S, self._replica.peers.known_by_all
-        while not self._store.level.number and self._loop.time() < deadline_s and known_by_all() != 0:
-            await self._try_highest_level(1)
-        while is_on_node and self._store.level.number < NODES_LEVEL:
-            with suppress(RaftKVError):
-                level = self._store.release.level(known_by_all() or NODES_LEVEL)
-                await raise_level(self._replica, level, new_cluster=True)
-            await asyncio.sleep(FOUNDING_PAUSE_S)
+        await self._raise_to_highest()
         if self._store.level.number < self._store.release.highest:
             log.warning(
                 "the new cluster starts at cluster version %d, because a controller runs an earlier release or has "
@@ -89,15 +76,18 @@ class LeaderTerm:
         init = InitClosedCluster if self._options.auth == "on" else InitCluster
         self._replica.submit(init(self._store.entropy(ID_BYTES), self._options.shards).encode(), _ignore, None)
 
-    async def _try_highest_level(self, at_least: int) -> None:
-        """Try once to reach the highest cluster version that all controllers support, unless it is below `at_least`."""
-        highest = self._replica.peers.known_by_all()
-        try:
-            if highest is not None and highest >= at_least:
-                await raise_level(self._replica, self._store.release.level(highest), new_cluster=True)
-        except RaftKVError as error:
-            log.debug("the cluster is not initialized yet: %s", error)
-        await asyncio.sleep(FOUNDING_PAUSE_S)
+    async def _raise_to_highest(self) -> None:
+        store, deadline_s = self._store, self._loop.time() + FOUNDING_WAIT_S
+        while (highest := self._replica.peers.known_by_all()) is None:
+            if self._loop.time() >= deadline_s:
+                return
+            await asyncio.sleep(FOUNDING_PAUSE_S)
+        while store.level.number < highest:
+            try:
+                await raise_level(self._replica, store.release.level(highest), checks_members=False)
+            except RaftKVError as error:
+                log.debug("the cluster is not initialized yet: %s", error)
+                await asyncio.sleep(FOUNDING_PAUSE_S)
 
     def _tick(self) -> None:
         """Log an entry that advances cluster time, if something waits for that or it is TICK_S late."""

@@ -87,7 +87,6 @@ class Backups:
         """The copies by write barrier number, least recently used first."""
 
     def handle(self, client: ClientConnection, request_id: int, request: BackupRequest) -> None:
-        self._replica.halts.check_level()
         if isinstance(request, (BackupHalt, BackupGoOn)):
             wanted = Halt(request.number, isinstance(request, BackupHalt))
             self._replica.halts.propose(wanted, client.deliver, request_id)

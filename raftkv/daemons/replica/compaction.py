@@ -155,8 +155,7 @@ class Compaction:
             self._watches_bulk = False
 
     def _may_defer(self) -> bool:
-        """Never at cluster version 0: release 0.1.0 would inherit the setting with the files, and never reset it."""
-        return self._replica.store.level.number > 0 and self._free_bytes() >= BULK_FREE_BYTES_MIN
+        return self._free_bytes() >= BULK_FREE_BYTES_MIN
 
     def _free_bytes(self) -> int:
         try:

@@ -47,11 +47,8 @@ class Formation:
             if hello.replica in self._peers:
                 self._fresh[hello.replica] = hello.store_id
             return self.alone()
-        if hello.membership is None:  # release 0.1.0 lists the initial members' stores
-            stores = {int(member): bytes(store) for member, store in hello.stores}
-            if self._store_id not in stores.values():
-                return None
-            return Membership(tuple(sorted(stores)), (), tuple(sorted(stores.items())))
+        if hello.membership is None:
+            return None
         number = hello.membership.replica_of(self._store_id)
         if number is None:
             return None

@@ -20,8 +20,7 @@ from raftkv.daemons.replica.runtime import Runtime
 from raftkv.daemons.replica.waiting import Deliver
 from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.protocol import timeouts
-from raftkv.protocol.errors import BadRequest, RaftKVError, Unavailable
-from raftkv.protocol.levels import BACKUP_LEVEL
+from raftkv.protocol.errors import RaftKVError, Unavailable
 from raftkv.raft import errors as refusal
 from raftkv.raft.entry import EntryKind
 from raftkv.raft.halt import Halt
@@ -45,15 +44,6 @@ class Halts:
         """The barrier whose timeout is running."""
         self._awaited: dict[int, asyncio.Future[bool]] = {}
         """The futures that wait for a barrier, by its number."""
-
-    def check_level(self) -> None:
-        """Raise BadRequest if the cluster version has no write barriers."""
-        level = self._replica.store.level
-        if level.number < BACKUP_LEVEL:
-            raise BadRequest(
-                f"{self._replica.name} is at cluster version {level.number}, but backups require cluster version "
-                f"{BACKUP_LEVEL}; run `raftkv-ctl upgrade` once all daemons run a release that supports it"
-            )
 
     def propose(self, wanted: Halt, deliver: Deliver, token: Any) -> None:
         """Propose to set or release a barrier. Raise NotLeader.

@@ -23,7 +23,7 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.shard_map import ADDRESSES_MAX
 from raftkv.protocol.addresses import parse_address
 from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, RaftKVError
-from raftkv.protocol.levels import MEMBERS_LEVEL, too_old
+from raftkv.protocol.levels import too_old
 from raftkv.protocol.member_messages import MANAGED
 from raftkv.protocol.messages import Hello
 from raftkv.protocol.requests.cluster import AddReplica, ChangeMembers, RemoveReplica, ReplaceReplica
@@ -65,8 +65,7 @@ class Members:
         while True:
             await asyncio.sleep(LOOK_S)
             silent_looks = self._report_silence(silent_looks)
-            if self._store.level.number >= MEMBERS_LEVEL:
-                self._record_addresses()
+            self._record_addresses()
 
     def _report_silence(self, before: dict[int, int]) -> dict[int, int]:
         """Return for how many checks in a row each member has been silent. After its own pause, a leader finds all."""
@@ -122,13 +121,6 @@ class Members:
     async def _admit(self, request: ChangeMembers) -> list[int]:
         replica, where = self._replica, self._options.place(request.place)
         await caught_up(replica)  # a new leader may not have applied the latest cluster version yet
-        level = self._store.level
-        if level.number < MEMBERS_LEVEL:
-            raise BadRequest(
-                f"the group is at cluster version {level.number}, but adding members requires cluster version "
-                f"{MEMBERS_LEVEL}; remove dead members (`raftkv-ctl remove {where}`), run `raftkv-ctl upgrade`, "
-                "then add the new members"
-            )
         address = request.address
         if address is None:
             present = replica.raft.membership.at(request.place)

@@ -33,10 +33,10 @@ async def caught_up(replica: Replica, *, follower_ok: bool = False) -> None:
     await applied
 
 
-async def raise_level(replica: Replica, level: Level, *, new_cluster: bool = False) -> None:
+async def raise_level(replica: Replica, level: Level, *, checks_members: bool = True) -> None:
     """Raise the cluster version to `level`, and wait until that is applied. A refusal is raised."""
     applied: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-    replica.propose_level(level, settle, applied, new_cluster=new_cluster)
+    replica.propose_level(level, settle, applied, checks_members=checks_members)
     await applied
 
 

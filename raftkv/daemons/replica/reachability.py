@@ -17,7 +17,6 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable, WrongPeer
-from raftkv.protocol.levels import DIAL_BACK_LEVEL
 from raftkv.protocol.replies.nodes import Unreachable
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.nodes import DialBack
@@ -77,7 +76,7 @@ class Reachability:
     async def _examine(self, member: int) -> _Finding:
         there, back = await self._reconnect(member), None
         channel = self._channels.get(member)
-        if channel is not None and channel.server_hello.highest >= DIAL_BACK_LEVEL:
+        if channel is not None:
             with suppress(RaftKVError):
                 back = str(await channel.request(*encode(DialBack()), timeout_s=3 * DIAL_S))
         return _Finding(member, there, back)

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.protocol.levels import LOG_END_LEVEL
-
 if TYPE_CHECKING:
     from raftkv.daemons.replica.lag_probe import LagProbe
     from raftkv.daemons.replica.replica import Replica
@@ -82,11 +80,6 @@ def _why_damaged(replica: Replica) -> str | None:
         return None
     if replica.raft.leader is None:
         return DOUBTFUL
-    if not replica.peers.supports(replica.raft.leader, LOG_END_LEVEL):
-        return (
-            "the end of its log was damaged, and its leader runs an earlier release, which can't confirm the repair; "
-            "transfer the leadership with `raftkv-ctl lead GROUP/ID`"
-        )
     return "the leader is restoring the damaged end of its log"
 
 
@@ -98,6 +91,8 @@ def _why_rejecting(replica: Replica) -> str | None:
 def _why_behind(replica: Replica, now_s: float) -> str | None:
     if replica.snapshots.installing:
         return "a snapshot is being installed"
+    if replica.store.level.number < replica.store.release.lowest:
+        return f"it has not reached cluster version {replica.store.release.lowest} yet"
     since_s = replica.applier.behind_since_s
     if since_s is None or now_s - since_s <= BEHIND_S_MAX:
         return None

@@ -42,14 +42,14 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.commands.base import Command, Invalid
 from raftkv.machines.machine import Machine
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, RaftKVError, ShuttingDown, Unavailable
-from raftkv.protocol.levels import INTEGRITY_LEVEL, LOG_END_LEVEL, too_old
+from raftkv.protocol.levels import too_old
 from raftkv.protocol.raft_codec import encode_raft
 from raftkv.raft import actions as act
 from raftkv.raft import errors as refusal
 from raftkv.raft.core import Raft
 from raftkv.raft.entry import Entry, EntryKind
 from raftkv.raft.level import Level
-from raftkv.raft.messages import AppendEntries, LogEndRequest, Message, VoteReply
+from raftkv.raft.messages import AppendEntries, Message
 from raftkv.storage.errors import StorageError
 from raftkv.storage.store import Store
 
@@ -118,7 +118,6 @@ class Replica:
             self.catch_up,
             tasks,
             options.snapshot_bytes_per_s,
-            peer_supports=peers.supports,
             state_replaced=self._state_replaced,
             resume_applying=self._resume_applying,
             fatal=fatal,
@@ -314,13 +313,13 @@ class Replica:
         if problem is not None:
             raise Unavailable(problem)
 
-    def propose_level(self, level: Level, deliver: Deliver, token: Any, *, new_cluster: bool = False) -> None:
+    def propose_level(self, level: Level, deliver: Deliver, token: Any, *, checks_members: bool = True) -> None:
         """Propose raising the cluster version to `level`. `deliver` is called as by `submit`.
 
-        Raise Unavailable as `check_level` does, or NotLeader. In a `new_cluster` an unreachable replica can't restart
-        with an earlier release, so the caller only has to respect `peers.known_by_all`.
+        Raise Unavailable as `check_level` does, or NotLeader. Without `checks_members`, the caller must know that no
+        member can return with a release that lacks `level`.
         """
-        if not new_cluster:
+        if checks_members:
             self.check_level(level)
         try:
             entry = self.raft.propose(level.encode(), self.now_ms(), kind=EntryKind.LEVEL, reserved=True)
@@ -501,10 +500,6 @@ class Replica:
             frame = message.frame
             if frame is None:
                 frame = message.frame = encode_raft(message)
-        elif type(message) is VoteReply and not self.peers.supports(action.to, INTEGRITY_LEVEL):
-            frame = encode_raft(VoteReply(message.term, message.source, message.granted, message.pre))
-        elif type(message) is LogEndRequest and not self.peers.supports(action.to, LOG_END_LEVEL):
-            return
         else:
             frame = encode_raft(message)
         self._send(action.to, frame)
@@ -609,6 +604,7 @@ class Replica:
         except StorageError as error:
             self.fatal(last_words(self.name, error))
             raise
+        self.listener.level_appended()
 
     def _peer_regressed(self, action: act.PeerRegressed) -> None:
         reason = (

@@ -19,8 +19,6 @@ class PeerGroup(NamedTuple):
     """Pass a frame to the transport, which may drop it."""
     address_of: Callable[[int], str | None]
     """Return the address at which clients reach a member."""
-    supports: Callable[[int, int], bool]
-    """Whether a member supports a cluster version."""
     known_by_all: Callable[[], int | None]
     """Return the highest cluster version that all members support; None until each has reported its own."""
     lagging: Callable[[Level], str | None]
@@ -38,6 +36,9 @@ class Listener(Protocol):
 
     def applied(self) -> None:
         """React to applied entries, or to an installed snapshot."""
+
+    def level_appended(self) -> None:
+        """React to a LEVEL entry that is about to be written to the log."""
 
     def has_watchers(self) -> bool:
         """Whether requests other than reads may be waiting for entries to be applied."""

@@ -18,7 +18,6 @@ from raftkv.daemons.last_words import last_words
 from raftkv.daemons.replica.catch_up import CatchUp
 from raftkv.daemons.replica.runtime import Runtime
 from raftkv.daemons.tasks import Tasks
-from raftkv.protocol.levels import INTEGRITY_LEVEL
 from raftkv.raft import actions as act
 from raftkv.raft.actions import HardState
 from raftkv.storage.checkpoint import Checkpoint
@@ -44,14 +43,12 @@ class SnapshotTransfers:
         tasks: Tasks,
         bytes_per_s: int,
         *,
-        peer_supports: Callable[[int, int], bool],
         state_replaced: Callable[[int], None],
         resume_applying: Callable[[], None],
         fatal: Callable[[str], None],
     ) -> None:
         self._replica = replica
         self._catch_up = catch_up
-        self._peer_supports = peer_supports
         self._state_replaced = state_replaced
         self._resume_applying = resume_applying
         self._fatal = fatal
@@ -249,10 +246,9 @@ class SnapshotTransfers:
     async def _store_chunk(self, action: act.SnapshotChunkReceived) -> None:
         replica = self._replica
         message = action.message
-        is_verified = self._peer_supports(message.source, INTEGRITY_LEVEL)
         try:
             next_offset = await replica.store.receive_chunk(
-                message.snapshot_id, message.total_bytes, message.offset, message.chunk, is_verified=is_verified
+                message.snapshot_id, message.total_bytes, message.offset, message.chunk
             )
         except (StorageError, OSError) as error:
             peer_id = replica.place_of(message.source)

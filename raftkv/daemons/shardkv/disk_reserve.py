@@ -26,7 +26,6 @@ from raftkv.machines.commands.base import Command
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
 from raftkv.protocol.errors import Busy, RaftKVError, Unavailable
-from raftkv.protocol.levels import CONSUMERS_LEVEL
 from raftkv.protocol.replies.migration import DiskRoom, decode_room_reply
 from raftkv.protocol.requests.migration import PausePops, ShardRoom
 
@@ -303,7 +302,7 @@ class DiskReserve:
         Of several full groups, only the lowest keeps announcing. It gets its own pause too, for the handover.
         """
         gid, shards = self._options.gid, self._machine.shards
-        if self._store.level.number < CONSUMERS_LEVEL or len(shards.groups) < 2 or self._state.hears_group_below(gid):
+        if len(shards.groups) < 2 or self._state.hears_group_below(gid):
             return
         if self._stage >= Stage.POPS and shards.serving:
             request = PausePops(gid, self._fullest.refusal(Stage.POPS))

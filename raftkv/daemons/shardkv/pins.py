@@ -19,7 +19,6 @@ from raftkv.daemons.client_connection import ClientConnection
 from raftkv.daemons.shardkv.serving import Serving
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import Busy, RaftKVError, SnapshotLost
-from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import PIN_IDLE_S, PIN_RENEWAL_S, PINNED_BYTES_MAX, PINS_MAX
 from raftkv.protocol.requests.pins import (
     Held,
@@ -98,8 +97,6 @@ class Pins:
             client.reply(request_id, [])
             return
         replica = self._serving.require_leader()
-        if self._machine.level < RANGES_LEVEL:
-            raise Busy(f"group {self._machine.gid} has not reached cluster version {RANGES_LEVEL} yet")
         if isinstance(request, SnapshotServed):
             self._make_room(1)
             client.reply(request_id, sorted(self._machine.shards.serving))

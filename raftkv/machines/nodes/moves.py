@@ -297,7 +297,7 @@ def _for_failure_domains(facts: Facts, targets: Targets, movable: list[Need]) ->
 
 
 def _for_seeds(facts: Facts, targets: Targets, movable: list[Need]) -> Iterator[tuple[Need, NodeFacts]]:
-    """Clients are given the addresses in `--join`, and those of older releases need a controller there."""
+    """Clients are given the addresses in `--join`, so a controller there saves them a hop."""
     for need in movable:
         if need.group.id.role == CONTROLLER and need.source is not None and not is_seed(need.source):
             moved = need._replace(reason="controllers belong on the nodes in --join")

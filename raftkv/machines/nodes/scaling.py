@@ -12,7 +12,6 @@ from itertools import count
 from raftkv.machines.nodes.facts import Facts, GroupFacts
 from raftkv.machines.nodes.steps import Step, Wait
 from raftkv.machines.nodes.targets import Targets
-from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL
 from raftkv.protocol.limits import COORDINATORS_MAX
 from raftkv.protocol.node_records import (
     COORDINATOR,
@@ -84,7 +83,7 @@ def coordinators_for(groups: int) -> int:
 def more_coordinators(facts: Facts) -> Iterator[Change]:
     """Add one coordinator group to a healthy cluster that has too few. It is optional, so nothing waits for room."""
     groups, wanted = facts.policy.groups, coordinators_for(facts.policy.groups)
-    if facts.cluster.level < MORE_COORDINATORS_LEVEL or facts.groups_in(COORDINATOR, FORMING):
+    if facts.groups_in(COORDINATOR, FORMING):
         return
     if len(facts.cluster.coordinators) < wanted:
         targets = Targets(facts)

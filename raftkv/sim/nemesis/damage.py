@@ -104,7 +104,7 @@ def _attend(nemesis: Nemesis, victim: DaemonProcess, harm: Harm, script: Script)
     yield from script
     while not _is_repaired(victim):
         yield POLL_S
-        if asks_for_replacement(victim) or (harm is Harm.TABLE and not victim.checks_tables):
+        if asks_for_replacement(victim):
             yield from _replace(nemesis, victim)
             return
         if victim.exit_text is not None:
@@ -127,7 +127,7 @@ def _replace(nemesis: Nemesis, victim: DaemonProcess) -> Script:
         cluster.probes.hit("bad block read")
     if rng.random() < 0.5:
         nemesis.start_process(victim)  # a supervisor that ignores the exit status
-    if group.leader() is victim and victim.checks_tables:
+    if group.leader() is victim:
         while group.leader() is victim:
             yield POLL_S
         if victim.running:
@@ -135,7 +135,7 @@ def _replace(nemesis: Nemesis, victim: DaemonProcess) -> Script:
     yield draw(rng, OPERATOR_S)
     nemesis.excused(victim)
     cluster.probes.hit("damaged replica replaced")
-    if victim.checks_tables and rng.random() < 0.5:
+    if rng.random() < 0.5:
         replace_machine(nemesis, victim)
     else:
         replace_disk(nemesis, victim)

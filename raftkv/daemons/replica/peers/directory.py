@@ -22,6 +22,8 @@ class Directory:
         """The local replica, whose log has the membership; None until it is a member of its group."""
         self.hellos: dict[int, Hello] = {}
         """The latest hello of each peer that has passed the identity check."""
+        self.too_old: dict[int, str] = {}
+        """The refusal of each replica ID whose latest hello came from a release that doesn't support the floor."""
 
     @property
     def own_number(self) -> int:

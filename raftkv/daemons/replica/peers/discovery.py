@@ -82,7 +82,7 @@ class Discovery:
         if hello.formed:
             self._join_requests.discard(hello.address)  # the daemon may have its own data directory back
         link = self._transport.links.get(peer)
-        if link is not None and hello.boot and self._transport.up.get(peer) != hello.boot:
+        if link is not None and self._transport.up.get(peer) != hello.boot:
             link.moved(directory.addresses(peer))  # the peer has restarted, possibly at another address
         elif link is None and directory.replica is not None and not is_known:
             self.membership_changed()  # the peer was admitted later than this replica's log shows

@@ -7,10 +7,8 @@ import random
 from raftkv.daemons.access.node import node_key
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.directory import Directory
-from raftkv.protocol.levels import MEMBERS_LEVEL
 from raftkv.protocol.limits import PROTOCOL_VERSION
 from raftkv.protocol.messages import Hello
-from raftkv.raft.membership import FIRST_GIVEN
 from raftkv.storage.store import Store
 
 BOOT_ID_BYTES = 8
@@ -62,6 +60,4 @@ class OwnHello:
             known = self._directory.hellos.get(peer)
             reported = known.store_id if known is not None and known.formed else None
             hello.meant = raft.committed_membership.store_of(peer) or reported or raft.membership.store_of(peer) or b""
-            if hello.level < MEMBERS_LEVEL and raft.membership.given < FIRST_GIVEN:
-                hello.stores = list(raft.membership.stores)
         return hello

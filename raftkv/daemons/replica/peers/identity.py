@@ -16,8 +16,8 @@ from typing import NamedTuple
 from raftkv.daemons.options import ELECTION_TIMEOUT_MS_FOR_LEASES, DaemonOptions
 from raftkv.daemons.replica.peers.directory import Directory
 from raftkv.protocol.errors import BadVersion, ReplicaMustBeReplaced, WrongCluster, WrongPeer
-from raftkv.protocol.levels import MEMBERS_LEVEL, too_old
-from raftkv.protocol.limits import PROTOCOL_VERSION
+from raftkv.protocol.levels import below_floor, too_old
+from raftkv.protocol.limits import MEMBERS_MAX, PROTOCOL_VERSION
 from raftkv.protocol.messages import Hello
 from raftkv.raft.level import Level
 from raftkv.raft.membership import NOBODY
@@ -102,12 +102,13 @@ class IdentityCheck:
                 f"{options.name} does not accept Raft messages from a {hello.role}"
                 + (f" of group {hello.gid}" if hello.gid else "")
             )
+        self._check_floor(hello)
         if hello.breaks_leases and options.reads == "lease":
             raise WrongPeer(
                 f"{options.name} runs with --reads lease, so {options.place(hello.replica)} needs an "
                 f"--election-timeout of at least {ELECTION_TIMEOUT_MS_FOR_LEASES}ms; restart it with one"
             )
-        if self._store.level.number < MEMBERS_LEVEL and (self._directory.replica is None or not hello.boot):
+        if self._directory.replica is None and not hello.formed:
             self._check_initial_members(hello)
         number = self._number_of(hello)
         self._check_cluster_version(hello)
@@ -124,8 +125,6 @@ class IdentityCheck:
     def _check_initial_members(self, hello: Hello) -> None:
         """Raise WrongPeer unless the peer was started with the same `--peers`, on which a new group has to agree."""
         options = self._options
-        if self._directory.replica is None and hello.formed:
-            return  # its hello has the membership
         if hello.replica not in options.peers or hello.replica == options.replica:
             raise WrongPeer(f"{options.name} has no peer with id {hello.replica}")
         if list(hello.peers) != sorted(options.peers):
@@ -152,6 +151,16 @@ class IdentityCheck:
         elif hello.number > committed.given:
             return hello.number  # admitted later than this replica's log shows
         raise self.not_a_member(hello)
+
+    def _check_floor(self, hello: Hello) -> None:
+        """Raise WrongPeer if the peer doesn't support the floor, to which a leader may raise the group at any time."""
+        release, refusals = self._store.release, self._directory.too_old
+        refusals.pop(hello.replica, None)
+        if hello.highest < release.lowest:
+            if len(refusals) >= MEMBERS_MAX:
+                refusals.clear()
+            refusals[hello.replica] = below_floor(self._options.place(hello.replica), hello.release, release)
+            raise WrongPeer(refusals[hello.replica])
 
     def _check_cluster_version(self, hello: Hello) -> None:
         """Raise WrongPeer if the peer's release is too old for the group. End the process if this replica's own is."""

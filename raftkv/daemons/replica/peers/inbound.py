@@ -64,12 +64,7 @@ class Inbound:
         before = self._transport.inbound.get(number)
         if before is not None and hello.formed and before.hello.store_id != hello.store_id:
             before = None  # that daemon only waits; the entry that gave it this number can no longer be committed
-        if (
-            before is not None
-            and not before.connection.closing
-            and hello.boot
-            and before.hello.boot not in (b"", hello.boot)
-        ):
+        if before is not None and not before.connection.closing and before.hello.boot != hello.boot:
             self._tasks.start(self._admit_unless_copy(connection, hello, before.hello, admitted), "copy-check")
         else:
             self._accept(connection, hello, number, admitted)
@@ -112,7 +107,7 @@ class Inbound:
         transport = self._transport
         previous = transport.inbound.get(number)
         if previous is not None and previous.connection is not connection:
-            if not hello.boot or hello.boot != previous.hello.boot:
+            if hello.boot != previous.hello.boot:
                 now_s = asyncio.get_running_loop().time()
                 doubled = self.claims.replaced(hello.replica, previous.connection.peername, connection.peername, now_s)
                 if doubled is not None:

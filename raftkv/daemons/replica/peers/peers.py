@@ -89,7 +89,6 @@ class Peers:
         return PeerGroup(
             send=self.transport.send,
             address_of=self.directory.address_of,
-            supports=self.versions.supports,
             known_by_all=self.versions.known_by_all,
             lagging=self.versions.lagging,
             regressed=self.inbound.regressed,

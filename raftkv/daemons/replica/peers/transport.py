@@ -46,7 +46,7 @@ class Transport:
         boot = self.up.get(peer)
         if boot is None:
             return
-        if boot and self.replica is not None and self.replica.raft.leader == peer:  # release 0.1.0 has no boot ID
+        if self.replica is not None and self.replica.raft.leader == peer:
             inbound = self.inbound.get(peer)
             if inbound is not None and inbound.hello.boot == boot and not inbound.connection.congested:
                 inbound.connection.send_now(frame)

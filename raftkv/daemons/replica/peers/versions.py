@@ -8,7 +8,9 @@ from __future__ import annotations
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.peers.directory import Directory
 from raftkv.daemons.replica.peers.transport import Transport
-from raftkv.protocol.levels import NODES_LEVEL, too_old
+from raftkv.protocol.errors import WrongPeer
+from raftkv.protocol.levels import below_floor, too_old
+from raftkv.protocol.messages import Hello
 from raftkv.raft.level import Level
 from raftkv.storage.store import Store
 
@@ -26,10 +28,13 @@ class Versions:
         self._directory = directory
         self._transport = transport
 
-    @property
-    def current(self) -> Level:
-        """The group's cluster version, which determines the commands and formats that its replicas may use."""
-        return self._store.level
+    def check_daemon(self, hello: Hello) -> None:
+        """Raise WrongPeer if a daemon of another group doesn't support the floor, or this group's version."""
+        store = self._store
+        if hello.highest < store.release.lowest:
+            raise WrongPeer(below_floor(str(hello), hello.release, store.release))
+        if hello.highest < store.level.number:
+            raise WrongPeer(too_old(str(hello), hello.release, store.level))
 
     def known_by_all(self) -> int | None:
         """Return the highest cluster version that every member supports; None until each has sent a hello."""
@@ -38,30 +43,52 @@ class Versions:
             return None
         return min([self._store.release.highest, *(hellos[member].highest for member in others)])
 
-    def supports(self, peer: int, version: int) -> bool:
-        hello = self._directory.hellos.get(peer)
-        return hello is not None and hello.highest >= version
-
     def lagging(self, version: Level) -> str | None:
         """Return a message that names a member that is silent or doesn't support `version`; None if there is none."""
-        if self._options.supervision is not None and self.current.number < NODES_LEVEL:
-            # A new group is placed only on nodes that support the cluster's version. If it waited for a member that
-            # it has lost, it could never replace that member.
-            return None
         directory = self._directory
-        assert directory.replica is not None
-        now_ms = directory.replica.now_ms()
-        progress = directory.replica.raft.peer_progress()
-        heard_ms = {peer: last_heard_ms for peer, (_, _, _, last_heard_ms) in progress.items()}
         for peer in self._other_members():
-            name = self._options.place(directory.replica_id_of(peer))
-            who = f"{name} at {directory.address_of(peer)}"
-            if peer not in self._transport.up or peer not in heard_ms or now_ms - heard_ms[peer] > SILENT_MS:
-                return f"{who} is silent: start it again, or remove it if its disk is lost (`raftkv-ctl remove {name}`)"
+            if self.is_silent(peer):
+                name = self._options.place(directory.replica_id_of(peer))
+                advice = f"start it again, or remove it if its disk is lost (`raftkv-ctl remove {name}`)"
+                return f"{self._describe(peer)} is silent: {advice}"
             hello = directory.hellos[peer]
             if hello.highest < version.number:
-                return too_old(who, hello.release, version)
+                return too_old(self._describe(peer), hello.release, version)
         return None
+
+    def is_silent(self, peer: int) -> bool:
+        """Whether this leader hasn't heard from a member lately."""
+        replica = self._directory.replica
+        assert replica is not None
+        progress = replica.raft.peer_progress()
+        if peer not in self._transport.up or peer not in progress:
+            return True
+        _, _, _, last_heard_ms = progress[peer]
+        return replica.now_ms() - last_heard_ms > SILENT_MS
+
+    def earlier_voters(self) -> list[int]:
+        """Return the voters of the release that introduced the floor's version. They can serve below the floor."""
+        replica, hellos, release = self._directory.replica, self._directory.hellos, self._store.release
+        voters = () if replica is None else replica.raft.membership.voters
+        return [each for each in voters if each in hellos and hellos[each].highest == release.lowest < release.highest]
+
+    def floor_obstacle(self) -> str | None:
+        """Return what the operator must do before this replica can reach the floor; None if it needs no help."""
+        floor = self._store.release.floor
+        if self._store.identity.level.number >= floor.number:  # the entry is in the log, if not applied yet
+            return None
+        if self._directory.too_old:
+            return self._directory.too_old[min(self._directory.too_old)]
+        for voter in self.earlier_voters():
+            if voter in self._transport.up:
+                return (
+                    f"the group is below cluster version {floor.number}, and {self._describe(voter)} runs release "
+                    f"{floor.release}; run `raftkv-ctl upgrade` with release {floor.release} first"
+                )
+        return None
+
+    def _describe(self, peer: int) -> str:
+        return f"{self._options.place(self._directory.replica_id_of(peer))} at {self._directory.address_of(peer)}"
 
     def _other_members(self) -> list[int]:
         directory = self._directory

@@ -16,7 +16,6 @@ from raftkv.daemons.replica.replica import Replica
 from raftkv.daemons.tasks import Tasks
 from raftkv.machines.nodes.facts import RESERVE_BYTES_MAX
 from raftkv.protocol.errors import RaftKVError, Unavailable
-from raftkv.protocol.levels import MIGRATION_LEVEL
 from raftkv.protocol.replies.migration import DiskRoom, decode_room_reply
 from raftkv.protocol.requests.migration import ShardRoom
 from raftkv.storage.store import Store
@@ -90,7 +89,7 @@ class Room:
         for member in members:
             if member == replica.raft.replica:
                 self._reports[member] = _Report(disk_room(self._options, self._store), self._copied_bytes, now)
-            elif member not in self._asking and replica.peers.supports(member, MIGRATION_LEVEL):
+            elif member not in self._asking:
                 address = replica.address_of(member)
                 if address is not None:
                     self._asking.add(member)

@@ -1,0 +1,73 @@
+"""Raises a group to the *floor*, the lowest cluster version at which its role runs.
+
+Every log begins at version 0, and the data of an earlier release may be at any version. A replica below the floor takes
+part in Raft and replays its log, but serves no requests. Its leader logs one LEVEL entry. It waits for no silent
+member, because handshakes refuse every daemon that doesn't support the floor.
+
+The release that introduced the floor's version also serves below it, and its operator may not have run `upgrade` yet.
+While such a voter responds, the leader hands the group to it instead, so that the group keeps serving.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from raftkv.daemons.context import Context
+from raftkv.daemons.replica.peers.peers import Peers
+from raftkv.daemons.replica.proposals import caught_up, raise_level
+from raftkv.protocol.errors import RaftKVError
+
+log = logging.getLogger("raftkv.daemons.daemon")
+
+RETRY_S = 0.02
+NOTICE_S = 2.0
+"""How often a replica checks whether it waits for the operator."""
+
+
+class Floor:
+    """The work of a replica until `is_reached`."""
+
+    def __init__(self, context: Context, peers: Peers) -> None:
+        self._context = context
+        self._replica = context.replica
+        self._store = context.replica.store
+        self._level = self._store.release.floor
+        self._peers = peers
+        self._raising: asyncio.Task[None] | None = None
+        if not self.is_reached:
+            context.tasks.start(self._log_obstacles(), "floor-notice")
+
+    @property
+    def is_reached(self) -> bool:
+        return self._store.level.number >= self._level.number
+
+    def role_changed(self, role: str) -> None:
+        if self._raising is not None:
+            self._raising.cancel()
+        self._raising = self._context.tasks.start(self._raise(), "floor") if role == "leader" else None
+
+    async def _raise(self) -> None:
+        replica, failpoints, versions = self._replica, self._context.failpoints, self._peers.versions
+        while not self.is_reached:
+            with suppress(RaftKVError):
+                await caught_up(replica)  # after a crash, the entry may be in the log already
+                if self.is_reached:
+                    return
+                earlier = versions.earlier_voters()
+                if responding := [voter for voter in earlier if not versions.is_silent(voter)]:
+                    replica.transfer(self._context.rng.choice(responding))
+                elif self._peers.outbound.all_tried and 2 * len(earlier) < len(replica.raft.membership.voters):
+                    await failpoints.reach("leader will log floor")
+                    await raise_level(replica, self._level, checks_members=False)
+            await asyncio.sleep(RETRY_S)
+
+    async def _log_obstacles(self) -> None:
+        logged = None
+        while not self.is_reached:
+            obstacle = self._peers.versions.floor_obstacle()
+            if obstacle not in (None, logged):
+                logged = obstacle
+                log.warning("%s: not serving: %s", self._replica.name, obstacle)
+            await asyncio.sleep(NOTICE_S)
