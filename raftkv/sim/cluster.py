@@ -277,6 +277,10 @@ class Cluster:
             by_number = dict(enumerate(group.processes))
             self._invariants[group] = GroupInvariants(group.name, by_number, probes)
         self.daemons = [process for group in self.groups for process in group.processes]
+        if plan.next_floor:
+            for process in self.daemons:
+                process.next_release = NEXT._replace(lowest=PRESENT.highest)
+            self.daemons[0].release = PRESENT._replace(first=PRESENT.first[:-1])  # until the groups have joined
         if plan.next_release:
             rng = self.world.rng("releases")
             for process in self.daemons:
@@ -400,6 +404,10 @@ class Cluster:
                 self.joined = True
             except RaftKVError:
                 await asyncio.sleep(JOIN_AGAIN_S)
+        if self.scenario.cluster.next_floor:
+            self.daemons[0].kill()
+            self.daemons[0].release = PRESENT
+            self.world.scheduler.after(0, self.daemons[0].start)
         rng = self.world.rng("watcher")
         while True:  # from now on it asks for status: it may get no answer, and harms nobody
             address = rng.choice(self.daemons).options.address
@@ -464,6 +472,8 @@ class Cluster:
             return
         group = self._group_of[process]
         self._invariants[group].check(process)
+        if replica.store.level.number < replica.store.release.lowest and daemon.role and daemon.role.leader:
+            self.violate(f"RoleWaitsForFloor: {process.host} leads at cluster version {replica.store.level.number}")
         if (applied := replica.applied_index) > group.applied_index:
             group.applied_index = applied
             if group.gid:

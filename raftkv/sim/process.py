@@ -40,8 +40,7 @@ from raftkv.storage.disk_waits import DiskWaits
 from raftkv.storage.engine import NO_HINTS, Fetched, Hints, Overlay, Range, ScanHint, StorageEngine
 from raftkv.storage.errors import StorageError, WriteStall
 from raftkv.storage.fetches import Fetches
-from raftkv.storage.inspection import Inspector
-from raftkv.storage.memory import MemoryBacking, MemoryEngine, MemoryInspector
+from raftkv.storage.memory import MemoryBacking, MemoryEngine
 from raftkv.storage.read_plan import MISS
 from raftkv.storage.store import APPLIED_KEY
 
@@ -227,10 +226,6 @@ class SimEngine(MemoryEngine):
             for key, _ in self.scan(DATA_PREFIX, DATA_END):
                 refuse_later_row(key)
 
-    @property
-    def inspector(self) -> Inspector:
-        return MemoryInspector(self._disk)
-
     def get(self, key: bytes) -> bytes | None:
         self._read(key, key + b"\0")
         if key in self._fetched and self.bad_block is None:
@@ -392,6 +387,7 @@ class DaemonProcess(Process):
         """Fault: the next entries that the daemon applies block its event loop for so many seconds each."""
         self.release = PRESENT
         """The release that the daemon runs unless it `is_next`."""
+        self.next_release = NEXT
         self.is_next = False
         """Whether the daemon runs the next release."""
         self.beside_next = False
@@ -443,7 +439,7 @@ class DaemonProcess(Process):
             self._fatal,
             self.incarnation,
             self.failpoints,
-            release=NEXT if self.is_next else self.release,
+            release=self.next_release if self.is_next else self.release,
             make_kv=self._machine,
             launch_worker=launch_worker,
             probes_lag=self.world.probes_lag,

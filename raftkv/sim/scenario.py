@@ -34,8 +34,8 @@ class ClusterPlan:
     `coordinators` decide transactions over several groups. `snapshot_…` and `wal_segment_kib` bound the log, so that
     there are snapshots and new segments. `clock_step_ms` is the unit of the loops' clocks: uvloop's count whole
     milliseconds, asyncio's own are finer (0). `next_release` is the share of the daemons and clients that begin with
-    the later release of `next_release.py`; at 0 none ever gets it. `level` is the highest that the other daemons
-    know, in the share `level_share` of the seeds; in the rest they know all levels of the present release. With
+    the later release of `next_release.py`; at 0 none ever gets it. `level` is the highest cluster version that
+    the other daemons support. With `next_floor`, the cluster starts one version below the next release's floor. With
     `probes_lag` the replicas check that they have caught up, as real ones do; only the fault `rolling_restart` needs
     that. Each replica draws its own `election_timeout_ms`. In the share `five_share` of the seeds, group 1 has five
     replicas. `move_kib_per_s` is the rate limit of migrations. Each of the `coordinator_groups` has `coordinators`
@@ -55,6 +55,7 @@ class ClusterPlan:
     clock_step_ms: float = 1.0
     next_release: float = 0.0
     level: int = PRESENT.highest
+    next_floor: bool = False
     probes_lag: bool = False
     move_kib_per_s: Range = (65536, 65536)
     election_timeout_ms: Range = (500, 500)

@@ -15,6 +15,7 @@
     backups           crashes and hangs during the write barrier; interrupted, cancelled and restarted restores
     salvage           power-failure images of all disks; a majority of each group survives, or one stale directory
     releases          rolling upgrades and rollbacks, then a cluster version upgrade
+    floor             groups raise themselves to a release's floor, with crashes at each step
     membership        permanent disk loss, relocated, added and removed replicas, concurrent operators, unmounted
                       volumes, cloned data directories
     machines          in the scenario `nodes`: reboots, power loss, destruction, late mounts, clones and partitions of

@@ -24,11 +24,9 @@ COUNTERS = replace(
     virtual_seconds=6,
     operations_min=0,
     faults_min=0,
-    cluster=replace(_WHOLE.cluster, level_share=0.0, next_release=0.0),
     counters=replace(_WHOLE.counters, caps=0.0),
-    nemesis=replace(_WHOLE.nemesis, faults={**_WHOLE.nemesis.faults, "upgrade": 0.0}),
 )
-"""A short form of the scenario that begins at the latest cluster version, so that every `incr` is one command."""
+"""A short form of the scenario."""
 CAPPED = replace(COUNTERS, counters=replace(_WHOLE.counters, keys=1))
 
 

@@ -7,17 +7,20 @@ from typing import Any
 
 import pytest
 
+from raftkv.daemons.floor import Floor
 from raftkv.daemons.replica.applying import Applier
 from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.commands.base import Command, Invalid
 from raftkv.machines.leveled import Leveled, UnknownCommand
 from raftkv.machines.results import Result
+from raftkv.protocol.levels import PRESENT
 from raftkv.raft.level import Level
 from raftkv.sim.scenario import load
 from tests.sim.ablations import Ablation
 
 RELEASES = replace(load("releases"), served_within_s=0)
+FLOOR = load("floor").with_seconds(8)
 
 
 def level_checked_at_apply_only(patch: pytest.MonkeyPatch) -> None:
@@ -30,7 +33,7 @@ def level_checked_at_apply_only(patch: pytest.MonkeyPatch) -> None:
 
 
 def level_as_a_command(patch: pytest.MonkeyPatch) -> None:
-    """As release 0.1.0 does with any command that it doesn't know: it passes over it, and over those that follow.
+    """A daemon skips a LEVEL entry that it doesn't know, and the unknown commands that follow.
 
     Nothing keeps it out then: the directory looks like one of its own, and hellos say nothing of levels.
     """
@@ -55,7 +58,22 @@ def level_as_a_command(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Leveled, "_refuse_logged", never_stop)
 
 
+def role_serves_below_the_floor(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Floor, "is_reached", property(lambda self: self._store.level.number >= PRESENT.lowest))
+
+
+def floor_is_left_to_the_operator(patch: pytest.MonkeyPatch) -> None:
+    role_changed = Floor.role_changed
+
+    def only_in_new_groups(self: Floor, role: str) -> None:
+        role_changed(self, "follower" if self._store.level.number else role)
+
+    patch.setattr(Floor, "role_changed", only_in_new_groups)
+
+
 LEVEL_ABLATIONS = {
+    "role serves below the floor": Ablation(role_serves_below_the_floor, FLOOR, ("RoleWaitsForFloor",)),
+    "floor left to the operator": Ablation(floor_is_left_to_the_operator, FLOOR, ("NotWell",)),
     "cluster version checked only at apply": Ablation(level_checked_at_apply_only, RELEASES, ("UnexpectedExit",), 10),
     "cluster version raised by a command that old releases skip": Ablation(
         level_as_a_command, RELEASES, ("UnknownRowFormat", "ReplicasEqual", "not linearizable"), 20

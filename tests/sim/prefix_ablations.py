@@ -27,11 +27,9 @@ PREFIXES = replace(
     virtual_seconds=6,
     operations_min=0,
     faults_min=0,
-    cluster=replace(_WHOLE.cluster, level_share=0.0, next_release=0.0),
     workload=replace(_WHOLE.workload, scans=0.0),
-    nemesis=replace(_WHOLE.nemesis, faults={**_WHOLE.nemesis.faults, "upgrade": 0.0}),
 )
-"""A short form of the scenario that begins at the latest cluster version."""
+"""A short form of the scenario."""
 LOST_REPLIES = replace(
     PREFIXES,
     prefixes=replace(PREFIXES.prefixes, users=4, keys=(4, 20), page_keys=(1, 3)),

@@ -22,7 +22,7 @@ from raftkv.sim.damaged_files import (
     mark_of,
 )
 from raftkv.sim.integrity import POLL_S, Harm, asks_for_replacement, live_replica
-from raftkv.sim.nemesis.members import is_open_to_change, replace_disk, replace_machine
+from raftkv.sim.nemesis.members import replace_disk, replace_machine
 from raftkv.sim.nemesis.nemesis import Nemesis
 from raftkv.sim.nemesis.table import Fault, Undo, fault, nothing
 from raftkv.sim.network import cut_between
@@ -64,7 +64,7 @@ def _intact_groups(nemesis: Nemesis) -> list[Group]:
     return [
         group
         for group in nemesis.cluster.groups
-        if group.formed and is_open_to_change(nemesis, group) and nemesis.damaged.keys().isdisjoint(group.processes)
+        if group.formed and nemesis.cluster.can_find(group) and nemesis.damaged.keys().isdisjoint(group.processes)
     ]
 
 

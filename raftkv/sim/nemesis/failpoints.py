@@ -71,7 +71,9 @@ def stall_at_step(nemesis: Nemesis) -> Undo | None:
 
 
 def _step(nemesis: Nemesis) -> tuple[Group, str] | None:
-    """Choose a step of transactions, and a group whose processes do it; None in a cluster without coordinators."""
+    """Choose a step of transactions or of the floor, and a group whose processes do it; None without coordinators."""
+    if nemesis.cluster.scenario.cluster.next_floor:
+        return nemesis.some_group(), nemesis.rng.choice(failpoints.FLOOR_NAMES)
     coordinators = nemesis.cluster.coordinator_groups
     if not coordinators:
         return None

@@ -16,7 +16,6 @@ from raftkv.client.admin.status import read_status
 from raftkv.client.controllers import Controllers
 from raftkv.client.members import members_of
 from raftkv.protocol.errors import BadRequest, NoSuchGroup, RaftKVError
-from raftkv.protocol.levels import MEMBERS_LEVEL
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.sim.nemesis.nemesis import Nemesis
 from raftkv.sim.nemesis.table import Undo, an_instant, fault, lasting, nothing
@@ -101,13 +100,6 @@ class Operator:
         return True
 
 
-def is_open_to_change(nemesis: Nemesis, group: Group) -> bool:
-    """Whether operators can find the group, and its log has reached the level at which it admits members."""
-    stores = [process.daemon._store for process in group.processes if process.daemon is not None]
-    levels = [store.level.number for store in stores if store is not None]
-    return nemesis.cluster.can_find(group) and max(levels, default=0) >= MEMBERS_LEVEL
-
-
 def operate(nemesis: Nemesis, group: Group, work: Callable[[Operator], Awaitable[None]]) -> None:
     """Have an operator do this work, in a process of its own."""
 
@@ -121,7 +113,7 @@ def operate(nemesis: Nemesis, group: Group, work: Callable[[Operator], Awaitable
 def new_disk(nemesis: Nemesis) -> Undo | None:
     """A disk dies for good. The daemon starts again with an empty one, and an operator has the group admit it."""
     process = nemesis.undamaged_victim()
-    if process is None or not is_open_to_change(nemesis, nemesis.cluster.group_of(process)):
+    if process is None or not nemesis.cluster.can_find(nemesis.cluster.group_of(process)):
         return None
     replace_disk(nemesis, process)
     return nothing
@@ -208,7 +200,7 @@ def replace_unreachable(nemesis: Nemesis) -> Undo | None:
 
 def _move_replica(nemesis: Nemesis, *, is_cut_off: bool) -> Undo | None:
     process = nemesis.undamaged_victim()
-    if process is None or not is_open_to_change(nemesis, nemesis.cluster.group_of(process)):
+    if process is None or not nemesis.cluster.can_find(nemesis.cluster.group_of(process)):
         return None
     replace_machine(nemesis, process, is_cut_off=is_cut_off)
     return nothing
@@ -250,7 +242,7 @@ def come_and_go(nemesis: Nemesis) -> Undo | None:
     if not groups:
         return None
     group = nemesis.rng.choice(groups)
-    if not is_open_to_change(nemesis, group) or any(process in nemesis.damaged for process in group.processes):
+    if not nemesis.cluster.can_find(group) or any(process in nemesis.damaged for process in group.processes):
         return None
     victims = nemesis.rng.sample(group.processes, 2)
     nemesis.say(f"two operators remove {victims[0].host} and {victims[1].host}")

@@ -89,7 +89,7 @@ class Nemesis:
         for number in list(self.active):
             self._end(number)
         self.cluster.world.network.mend_all()
-        if self.cluster.upgrade_ordered:
+        if self.cluster.upgrade_ordered or self.cluster.scenario.cluster.next_floor:
             for process in self.cluster.daemons:
                 if not process.is_next:
                     self.exchange(process)

@@ -16,9 +16,8 @@ from raftkv.daemons.controller.reconciler import Reconciler
 from raftkv.daemons.node.directory import DAMAGED_SUFFIX
 from raftkv.machines.nodes.steps import MembersRequest, Transfers
 from raftkv.machines.nodes.table import Table
-from raftkv.protocol.levels import NODES_LEVEL
+from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.node_records import (
-    CONTROLLERS,
     COORDINATOR,
     SHARDKV,
     Assignment,
@@ -117,8 +116,6 @@ class PlacementInvariants:
             for words, probe in DECISIONS.items():
                 if words in reason:
                     self._cluster.probes.hit(probe)
-        if self._census.group(CONTROLLERS).level < NODES_LEVEL:
-            violated("NodesHaveTheirVersion", "the cluster was created below the cluster version of nodes")
         is_ordered = any(each.startswith("an operator") and ("scale" in each or "gave up" in each) for each in reasons)
         if table.policy.groups != before.policy.groups and not is_ordered:
             violated("OnlyOperatorsScale", f"the scale went from {before.policy.groups} to {table.policy.groups}")
@@ -152,7 +149,7 @@ class PlacementInvariants:
                 self._check_new_coordinators(table, change.reason)
             if group.role == SHARDKV and state is GroupState.ACTIVE:
                 found = self._census.group(group)
-                is_complete = self._living_voters(group) >= table.policy.replicas and found.level >= NODES_LEVEL
+                is_complete = self._living_voters(group) >= table.policy.replicas and found.level >= FLOOR.number
                 self._require(is_complete, "GroupJoinsComplete", change.reason)
 
     def _check_shrink(self, table: Table, groups: int, reason: str) -> None:

@@ -1,7 +1,7 @@
 """The Redis clients of the scenario `queues`. They record their operations, and check what needs no history.
 
 OnlyRetryableErrors  a collection command fails only with LOADING, by a closed connection, or with OOM in a pipeline
-WatchIsExact         EXEC aborts if the watched key was created and deleted, and from cluster version 2 on only then
+WatchIsExact         EXEC aborts if the watched key was created and deleted, and only then
 BankKeepsItsMoney    a transaction sees all or nothing of a transfer between hashes and a string
 ListKeepsItsPages    a list with pages reads back as it was written, also after its key was deleted and reused
 TrimKeepsTheRest     after a range removal that rebuilds a collection, it has the other elements, and its TTL
@@ -20,7 +20,6 @@ import hiredis
 
 from raftkv.machines.collections.pages import PAGE_WORK_BYTES
 from raftkv.machines.collections.trimming import REBUILD_WORK_BYTES
-from raftkv.machines.commands.keys import Operate
 from raftkv.machines.group.keyspace import TRACE_BUCKETS
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.error_texts import RESERVED_FOR_DELETIONS
@@ -404,8 +403,6 @@ class User:
             if error is None:
                 cluster.recorder.completed += 1
                 note(replies[-1])
-            elif "below cluster version" in error and (operation.name == "EVAL" or _has_old_group(cluster)):
-                cluster.probes.hit("gateway without the cluster version")
             elif is_pipelined and error.startswith("OOM") and RESERVED_FOR_DELETIONS in error:
                 cluster.probes.hit("pop refused on a low disk")
             elif not error.startswith("LOADING" if uses_collections else (*TRANSIENT, *valid_errors)):
@@ -428,18 +425,13 @@ def popped(key: bytes, reply: Any) -> list[bytes]:
     return [member if member.startswith(score + b":") else score + b"/" + member for member, score in pairs]
 
 
-def _has_old_group(cluster: Cluster) -> bool:
-    """A group can't reach the cluster's version while a replica is away, and may serve meanwhile."""
-    return any(machine.config_num > 0 and Operate in machine.above for machine in _machines(cluster))
-
-
 def _marks_era(cluster: Cluster, key: bytes) -> tuple[int, int] | None:
     """Return a value that changes when the key's shard loses its delete marks: it restarts empty, or has a large flush.
 
     Return None while deletes may leave no marks.
     """
     machines = _machines(cluster)
-    if not machines or any(machine.config_num == 0 or Operate in machine.above for machine in machines):
+    if not machines or any(machine.config_num == 0 for machine in machines):
         return None
     return min(machine.shards.floor_ms for machine in machines), cluster.watch.flushes(key) if cluster.watch else 0
 

@@ -24,7 +24,7 @@ from raftkv.sim.watch.contenders import Contenders
 from raftkv.sim.watch.oracle import Oracle
 from raftkv.sim.watch.watchers import SELECTIONS, Watcher
 from raftkv.sim.watch.writers import KEYS, Writer
-from raftkv.sim.workloads.actions import OPERATOR_TIMEOUT_S, repeat, upgrade
+from raftkv.sim.workloads.actions import OPERATOR_TIMEOUT_S, repeat
 
 if TYPE_CHECKING:
     from raftkv.sim.cluster import Cluster
@@ -105,7 +105,6 @@ class WatchWorkload:
             BackupClient(cluster.present_controllers(), rng=rng) as backups,
             RaftKV(cluster.present_controllers(), timeout_s=OPERATOR_TIMEOUT_S, rng=rng) as kv,
         ):
-            await upgrade(cluster, rng)
             await asyncio.sleep(MAP_SETTLED_S)
             for shard in range(self._oracle.shards):
                 await kv.clear_shard(shard, b"")

@@ -9,17 +9,14 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 
 from raftkv.backup.contents import Contents
-from raftkv.backup.errors import BackupError
 from raftkv.backup.fetching import Fetcher
 from raftkv.backup.instant import Instant, take
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.throttle import Throttle
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import BACKUP_LEVEL
 from raftkv.raft.invariants import violated
 from raftkv.sim.check.history import Operation, Output, Status, Step
 from raftkv.sim.disk import Media, SimDisk
@@ -81,9 +78,6 @@ class BackupUser:
                     await self._back_up(client)
                 except RaftKVError:
                     self._recorder.probes.hit("backup failed")
-                except BackupError:  # the controllers bootstrapped at cluster version 0, because one was late
-                    with suppress(RaftKVError):
-                        await client.raise_level(BACKUP_LEVEL)
 
     async def _back_up(self, client: BackupClient) -> None:
         loop = self._process.loop

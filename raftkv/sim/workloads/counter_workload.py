@@ -29,7 +29,6 @@ from raftkv.client.kv import RaftKV
 from raftkv.client.transactions import Transaction
 from raftkv.client.values import Value
 from raftkv.protocol.errors import BadCounter, RaftKVError
-from raftkv.protocol.levels import INCR_LEVEL, TTL_CAP_LEVEL, TTL_WRITES_LEVEL
 from raftkv.sim.check.history import Status
 from raftkv.sim.recorder import Recorder
 from raftkv.sim.scenario import CounterPlan
@@ -219,10 +218,7 @@ class CounterUser:
         return round(TTL_S - self._recorder.now_ns() / 1e7) + self._rng.randrange(200)
 
     def _probe(self, ttl_s: float | None, cap_s: float | None) -> str:
-        level, command = (INCR_LEVEL, "INCR") if ttl_s is None else (TTL_WRITES_LEVEL, "INCR_EXPIRING")
-        if cap_s is not None:
-            level, command = TTL_CAP_LEVEL, "INCR_CAPPED"
-        return f"increment {'with' if self._kv._cluster.router.level >= level else 'before'} {command}"
+        return f"increment with {'INCR_CAPPED' if cap_s is not None else 'INCR' if ttl_s is None else 'INCR_EXPIRING'}"
 
     def _count(self, called_ns: int, status: Status) -> None:
         self._recorder.ended(self._host, called_ns, self._recorder.now_ns(), status)

@@ -19,7 +19,6 @@ from typing import Protocol
 
 from raftkv.client.kv import RaftKV, Value
 from raftkv.protocol.errors import CasMismatch, RaftKVError, VersionMismatch
-from raftkv.protocol.levels import TTL_WRITES_LEVEL
 from raftkv.sim.probes import Probes
 from raftkv.sim.scenario import ExpiryPlan, draw
 
@@ -238,7 +237,7 @@ class ExpiryUser:
         key.writes.append(write)
         assert write.value is not None
         try:
-            if self._kv._cluster.router.level < TTL_WRITES_LEVEL or found.version % 3 == 0:
+            if found.version % 3 == 0:
                 await self._kv.put(key.name, write.value, if_version=found.version, expires_ms=found.expires_ms)
             elif found.version % 3 == 1:
                 await self._kv.put(key.name, write.value, if_version=found.version, keep_ttl=True)

@@ -19,7 +19,6 @@ from raftkv.client.kv import RaftKV
 from raftkv.machines.records import Pair
 from raftkv.machines.revisions import revision_after
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import BACKUP_LEVEL
 from raftkv.sim.probes import Probes
 
 PREFIX = b"restored:"
@@ -54,7 +53,6 @@ class RestoreUser:
         """Restore the backup. `on_closed` is called when other clients may begin."""
         watching = asyncio.ensure_future(self._watch())
         async with BackupClient(self._controllers, rng=self._rng) as client:
-            await self._upgrade(client)
             if self._rng.random() < 0.5:
                 await self._restore_wrong_backup(client)
             while not await self._attempt(client, on_closed):
@@ -62,13 +60,6 @@ class RestoreUser:
                 await asyncio.sleep(0.2)
         await watching
         self.is_done = True
-
-    async def _upgrade(self, client: BackupClient) -> None:
-        """Raise the cluster version, which is 0 if a controller was late for the bootstrap."""
-        while True:
-            with suppress(RaftKVError):
-                return await client.raise_level(BACKUP_LEVEL)
-            await asyncio.sleep(0.2)
 
     async def _restore_wrong_backup(self, client: BackupClient) -> None:
         wrong = [(0, Pair(b"%swrong%d" % (PREFIX, n), b"", n % 2 * LEFT_MS)) for n in range(20)]

@@ -14,7 +14,6 @@ from msgspec import structs
 
 from raftkv.client.admin import drain, nodes
 from raftkv.client.rpc import calls
-from raftkv.daemons.controller import term as controller
 from raftkv.daemons.controller.reconciler import Reconciler
 from raftkv.daemons.coordinator import broadcasts
 from raftkv.daemons.node import children, directory, node
@@ -58,7 +57,7 @@ from raftkv.protocol.transport.channel import Channel
 from raftkv.protocol.transport.peer_link import PeerLink
 from raftkv.sim.nodes.machine import ChildProcess
 from raftkv.sim.scenario import Scenario, load, parse
-from tests.patching import Patch, both, returning, setting
+from tests.patching import Patch, returning, setting
 
 
 class Ablation(NamedTuple):
@@ -386,7 +385,6 @@ def with_redis(scenario: Scenario) -> Scenario:
     return replace(scenario, workload=replace(scenario.workload, redis=1.0))
 
 
-SLOW_START = setting(controller, "FOUNDING_WAIT_S", 0.0)
 CALM = directed(seconds=15)
 GROWING = directed("add_machine", machines=3, groups=2)
 SCALING = directed("scale", groups=2, machines=3)
@@ -571,9 +569,6 @@ ABLATIONS = {
     ),
     "lost directory recreated": Ablation(
         returning(children, "is_lost", False), directed("delete_replica"), "LostDirectoryIsNotRecreated"
-    ),
-    "controllers don't wait for their cluster version": Ablation(
-        both(setting(controller, "NODES_LEVEL", 0), SLOW_START), CALM, "CommandsEnd"
     ),
     "orders not recorded": Ablation(orders_not_recorded, directed("power_all", seconds=15), "FullRedundancy"),
     "children outlive their node": Ablation(

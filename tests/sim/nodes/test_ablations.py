@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.sim.run import run_seed
 from tests.patching import is_crash
-from tests.sim.nodes.ablations import ABLATIONS, SLOW_START
+from tests.sim.nodes.ablations import ABLATIONS
 
 SEEDS = 25
 
@@ -36,7 +36,5 @@ def test_missing_rule_is_noticed(rule: str, monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.release
 @pytest.mark.parametrize("rule", ABLATIONS)
 def test_same_seed_passes_with_the_rule(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    if rule == "controllers don't wait for their cluster version":
-        SLOW_START(monkeypatch)
     report = run_seed(ABLATIONS[rule].seed, ABLATIONS[rule].scenario)
     assert report.passed, report.violations

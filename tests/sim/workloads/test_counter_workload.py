@@ -1,18 +1,9 @@
-"""The check of counters on small histories, and the client's fallback when a group refuses INCR."""
+"""The check of counters on small histories."""
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
-from raftkv.client import kv
-from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.keys import Incr, IncrCapped, IncrExpiring
-from raftkv.machines.leveled import Leveled
-from raftkv.machines.results import Result
-from raftkv.sim.run import run_seed
-from raftkv.sim.scenario import load
 from raftkv.sim.workloads.counter_workload import CounterHistory, Observation
 
 Seen = list[tuple[int, int, int]]
@@ -59,23 +50,3 @@ def test_the_checker_accepts_only_linearizable_counter_histories(
 )
 def test_a_counter_must_keep_its_first_expiry(ttl_s, expiries_ms, is_valid):
     assert (CounterHistory(ttl_s=ttl_s, expiries_ms=expiries_ms).problem() is None) is is_valid
-
-
-@pytest.mark.long
-def test_increments_apply_once_while_groups_are_behind_the_controllers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a real upgrade this state lasts only a moment. Here the clients send INCR from the start."""
-    too_early, refused = Leveled.too_early, []
-
-    def note_refusal(self: Leveled, kind: type[Command]) -> Result:
-        refused.append(kind)
-        return too_early(self, kind)
-
-    monkeypatch.setattr(Leveled, "too_early", note_refusal)
-    monkeypatch.setattr(kv, "INCR_LEVEL", 0)
-    monkeypatch.setattr(kv, "TTL_WRITES_LEVEL", 0)
-    monkeypatch.setattr(kv, "TTL_CAP_LEVEL", 0)
-    scenario = load("counters").with_seconds(6)
-    report = run_seed(2, replace(scenario, faults_min=0, cluster=replace(scenario.cluster, level_share=1.0)))
-    assert report.passed, report.violations
-    assert {Incr, IncrExpiring, IncrCapped} <= set(refused)
-    assert report.probes["increment before INCR"] > 0
