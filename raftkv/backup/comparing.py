@@ -21,7 +21,6 @@ from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.sections import section_name
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, Unavailable
-from raftkv.protocol.levels import INTEGRITY_LEVEL, PRESENT
 from raftkv.protocol.requests.backups import (
     BackupDigest,
     BackupDrop,
@@ -79,7 +78,7 @@ async def _departing_groups(client: BackupClient) -> list[Group]:
     return [
         group
         for group, view in zip(left, views, strict=True)
-        if any(answer.get("shards") for answer in view.answers.values())
+        if any(answer["shards"] for answer in view.answers.values())
     ]
 
 
@@ -112,7 +111,7 @@ class _Attempt:
         self._is_managed = view.is_managed
         self._show = show
         self._is_last = is_last
-        self._number = client.number_above(max((each.get("halt", 0) for each in view.answers.values()), default=0))
+        self._number = client.number_above(max((each["halt"] for each in view.answers.values()), default=0))
         replicas = _replicas(group, view)
         self._failed = [replica for replica in replicas if replica.reason]
         self._pending = [replica for replica in replicas if not replica.reason]
@@ -198,8 +197,6 @@ def _replicas(group: Group, view: View) -> list[Finding]:
             reason = str(view.refusals.get(address, f"it does not respond, or has no data{advice}"))
         elif not member.votes or member != view.members.at(member.place)[-1]:
             reason = "a membership change is in progress; retry when it is complete"
-        elif len(answer.get("levels", ())) <= INTEGRITY_LEVEL:
-            reason = f"it runs release {answer['version']}; upgrade it to {PRESENT.first[INTEGRITY_LEVEL]} or later"
         elif answer["damaged"]:
             verdict, reason = Verdict.DAMAGED, _damage_text(answer["damaged"], view.is_managed)
         replicas.append(Finding(f"{group.name}/{member.place}", address, verdict, reason))

@@ -25,7 +25,7 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP, ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.protocol.errors import BadRequest, Denied, Expired, NotAuthenticated, RaftKVError, Unavailable
-from raftkv.protocol.levels import BACKUP_LEVEL, MORE_COORDINATORS_LEVEL, PRESENT
+from raftkv.protocol.levels import FLOOR, PRESENT
 from raftkv.protocol.node_records import COORDINATOR, GroupId
 from raftkv.protocol.replies.config import ConfigReply
 from raftkv.protocol.replies.restores import CLOSED
@@ -38,7 +38,7 @@ REST_S_MIN = 0.5
 BEHIND_S_MAX = 0.5
 """A follower that its leader hasn't heard for this time, or that has been behind for so long, makes no copy."""
 MAKING_S_MAX = 3600.0
-"""How long a replica may read and verify its copy without reporting progress. Before release 0.4.0 none reports any."""
+"""How long a replica may read and verify its copy without reporting progress."""
 
 
 class Copy(NamedTuple):
@@ -46,14 +46,14 @@ class Copy(NamedTuple):
 
     `held` has the state and the partner of each shard there, by its number. The partner is the gid of the group at the
     other end, if the shard is on its way. `deciders` are the coordinator groups whose logs decide its prepared
-    transactions; None if the replica's release doesn't report them.
+    transactions.
     """
 
     files: GroupFiles
     address: str
     offset: int
     held: dict[int, tuple[int, int]]
-    deciders: frozenset[int] | None = None
+    deciders: frozenset[int] = frozenset()
 
 
 class Instant(NamedTuple):
@@ -93,13 +93,18 @@ async def take(client: BackupClient, clock: Callable[[], float], stores: Sequenc
     raise Unavailable(f"could not take a consistent snapshot in {TRIES_MAX} attempts: {reason}")
 
 
-def check_level(standing: ConfigReply) -> None:
-    """Raise BackupError unless the cluster's level has backups, and this release knows that level."""
-    if standing.level.number < BACKUP_LEVEL:
+def check_floor(standing: ConfigReply) -> None:
+    """Raise BackupError if the cluster version is below the floor, where a backup or restore could be incomplete."""
+    if standing.level.number < FLOOR.number:
         raise BackupError(
-            f"backups require cluster version {BACKUP_LEVEL}, and the cluster has version {standing.level.number}: "
-            "run `raftkv-ctl Upgrade` once all daemons run a release that supports it"
+            f"the cluster has version {standing.level.number}, and this client requires version {FLOOR.number}: run "
+            f"`raftkv-ctl upgrade` first, or use raftkv-ctl of release {FLOOR.release}; nothing was changed"
         )
+
+
+def check_level(standing: ConfigReply) -> None:
+    """Raise BackupError unless this release supports the cluster version."""
+    check_floor(standing)
     if standing.level.number > PRESENT.highest:
         raise BackupError(
             f"cluster version {standing.level.number} is too new for this client: use release "
@@ -133,7 +138,7 @@ class _Attempt:
         controllers, *others = views
         self._client.adapt_to(views[group].answers[at] for group, at in self._leaders.items())
         answers = [answer for view in views.values() for answer in view.answers.values()]
-        self._number = self._client.number_above(max(int(answer.get("halt", 0)) for answer in answers))
+        self._number = self._client.number_above(max(answer["halt"] for answer in answers))
         for group in others:
             able = _able_to_copy(views[group], stores)
             self._copiers[group] = able[spared % len(able)]
@@ -176,12 +181,11 @@ class _Attempt:
         left = [Group(str(gid), "shardkv", gid, at) for gid, at in sorted(self._left.items()) if gid not in known]
         groups = [*needed, *left]
         seen = await gather_ordered([look_at(self._client, group) for group in groups], len(groups))
-        controllers = seen[0].leader
-        views, level = {}, 0 if controllers is None else controllers.get("level", 0)
+        views = {}
         for group, view in zip(groups, seen, strict=True):
             if view.leader_address is not None:
                 views[group], self._leaders[group] = view, view.leader_address
-            elif group in needed and (group.role != "coordinator" or level < MORE_COORDINATORS_LEVEL):
+            elif group in needed and group.role != "coordinator":
                 raise Unavailable(f"no leader of {group} responds")
         return views
 
@@ -229,21 +233,21 @@ class _Attempt:
     async def _described(self, group: Group, view: View) -> Copy:
         """Wait until a group's copy is made."""
         address, deadline_s = self._copiers[group], self._loop.time() + MAKING_S_MAX
-        checked_bytes = view.answers[address].get("checked_bytes")
+        checked_bytes = view.answers[address]["checked_bytes"]
         while not (answer := await self._client.backup(address, BackupDescribe(self._number))):
             if self._loop.time() > deadline_s:
-                before, checked_bytes = checked_bytes, (await read_status(self._client, address)).get("checked_bytes")
+                before, checked_bytes = checked_bytes, (await read_status(self._client, address))["checked_bytes"]
                 if checked_bytes == before:
                     raise Unavailable(f"the checkpoint of {group} at {address} is not ready after {MAKING_S_MAX:g} s")
                 deadline_s += MAKING_S_MAX
         try:
-            held, store_id, total_bytes, rows, *more = answer
+            held, store_id, total_bytes, rows, deciders, *_ = answer
             files = GroupFiles(
                 group.role, group.gid, view.answers[address]["replica"], bytes(store_id).hex(), parts_of(rows)
             )
             offset = total_bytes - sum(part.size_bytes for part in files.parts)
             states = {shard: (state, gid) for shard, state, gid, _ in held}
-            return Copy(files, address, offset, states, frozenset(more[0]) if more else None)
+            return Copy(files, address, offset, states, frozenset(deciders))
         except (ValueError, TypeError):
             raise bad_reply("a checkpoint status request") from None
 
@@ -262,7 +266,7 @@ def _check_coordinators(standing: ConfigReply, copies: Sequence[Copy]) -> None:
     copied = {copy.files.gid for copy in copies if copy.files.role == "coordinator"}
     deciders = [copy.deciders for copy in copies if copy.files.role == "shardkv"]
     for gid in sorted(standing.coordinators.keys() - copied):
-        if any(each is None or gid in each for each in deciders):
+        if any(gid in each for each in deciders):
             raise Unavailable(f"no leader of {GroupId(COORDINATOR, gid).title} responds")
 
 
@@ -283,14 +287,14 @@ def _able_to_copy(view: View, stores: Sequence[str]) -> list[str]:
     keeping_up = {
         peer["addr"]
         for peer in view.leader["peers"].values()
-        if max(peer["last_heard_ms_ago"], peer.get("behind_ms", 0)) <= BEHIND_S_MAX * 1000
+        if max(peer["last_heard_ms_ago"], peer["behind_ms"]) <= BEHIND_S_MAX * 1000
     }
     followers = [
         at for at, said in view.answers.items() if said["state"] == "follower" and said["address"] in keeping_up
     ]
     rank = {store[:STORE_PREFIX_CHARS]: position for position, store in reversed(list(enumerate(stores)))}
     able = [*followers, view.leader_address]
-    intact = [at for at in able if not view.answers[at].get("damaged")]
+    intact = [at for at in able if not view.answers[at]["damaged"]]
     return sorted(
         intact or able, key=lambda at: rank.get(view.answers[at]["store_id"][:STORE_PREFIX_CHARS], len(stores))
     )

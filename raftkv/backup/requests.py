@@ -45,8 +45,8 @@ class BackupClient(Controllers):
     """How long a daemon may take to answer during a write barrier."""
 
     def adapt_to(self, leaders: Iterable[StatusReply]) -> None:
-        """Fit `answer_s` to the shortest barrier of these leaders. Before release 0.6.0, it always lasts a second."""
-        self.answer_s = ANSWER_SHARE * min(pause_s(leader.get("election_timeout_ms", 0)) for leader in leaders)
+        """Fit `answer_s` to the shortest barrier of these leaders."""
+        self.answer_s = ANSWER_SHARE * min(pause_s(leader["election_timeout_ms"]) for leader in leaders)
 
     @property
     def addresses(self) -> Sequence[str]:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgpack
 
-from raftkv.backup.at_rest import Saved, SavedCollection
+from raftkv.backup.at_rest import Saved
 from raftkv.backup.errors import BackupError
 from raftkv.backup.instant import check_level
 from raftkv.backup.manifest import Manifest
@@ -22,17 +22,14 @@ from raftkv.backup.rebuilding import Rebuilder
 from raftkv.backup.requests import BackupClient
 from raftkv.backup.throttle import Throttle
 from raftkv.client.kv import RaftKV
-from raftkv.client.members import POLLS_MAX, look
 from raftkv.client.tasks import gather_ordered
-from raftkv.machines.collections.operations import TYPE_NAMES
 from raftkv.machines.commands.maintenance import Piece
 from raftkv.machines.key_ranges import KeyRange
 from raftkv.machines.records import Pair
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.shard_states import ShardState
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import Unavailable, VersionMismatch, show_value
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
+from raftkv.protocol.errors import Unavailable, VersionMismatch
 from raftkv.protocol.replies.restores import Restore
 
 GAP_MS = 1 << 30
@@ -56,7 +53,8 @@ NOT_EMPTY = (
 class Mark(NamedTuple):
     """How far a restore is: the first `pairs` are stored, which are all before `key` in `shard` of the backup.
 
-    If `key` holds a collection, its pages below number `page` are stored too.
+    If `key` holds a collection, its pages below number `page` are stored too. Earlier releases stored a mark
+    without `page` if that was 0.
     """
 
     shard: int = 0
@@ -65,8 +63,7 @@ class Mark(NamedTuple):
     page: int = 0
 
     def encode(self) -> bytes:
-        """Release 0.2.0 can resume a restore without collections, and expects three items."""
-        encoded: bytes = msgpack.packb(self if self.page else self[:3])
+        encoded: bytes = msgpack.packb(self)
         return encoded
 
 
@@ -229,27 +226,6 @@ async def check_begin(client: BackupClient, backup_id: bytes) -> bool:
     if standing.restore.is_on and standing.restore.backup_id != backup_id:
         raise BackupError("another backup is being restored; resume that restore, or run `raftkv-ctl Restore --cancel`")
     return standing.restore.is_on
-
-
-async def level_of(client: BackupClient) -> int:
-    """Return the lowest cluster version among the controllers and the groups whose leaders respond."""
-    standing = await client.standing()
-    groups = ShardMap.decode(standing.encoded_map).groups.values()
-    views = await gather_ordered([look(client, addresses, POLLS_MAX) for addresses in groups], len(groups))
-    return min([standing.level.number, *(int(view.leader.get("level", 0)) for view in views if view.leader)])
-
-
-async def refuse_collections(pairs: Iterable[tuple[int, Saved]], level: int) -> None:
-    """Raise BackupError if there is a collection among `pairs`, which a cluster at `level` can't hold."""
-    for count, (_, pair) in enumerate(pairs, 1):
-        if isinstance(pair, SavedCollection):
-            raise BackupError(
-                f"key {show_value(pair.key)} is a {TYPE_NAMES[pair.root.kind]}, which requires cluster version "
-                f"{COLLECTIONS_LEVEL}, but the cluster or one of its groups has version {level}, and nothing was "
-                "changed: run `raftkv-ctl Upgrade` once all daemons run a release that supports it"
-            )
-        if count % BATCH_PAIRS == 0:
-            await asyncio.sleep(0)
 
 
 async def cancel(client: BackupClient) -> None:

@@ -128,7 +128,7 @@ def read_settings(note: Callable[[str], None]) -> Settings:
 
 
 def _load_profile(name: str, note: Callable[[str], None]) -> Profile | None:
-    """Release 0.5.0 ignored AWS_PROFILE, so a profile that names no identity is only worth a warning."""
+    """Return the profile, if it exists. Warn if it has no credentials, because the machine's role is used then."""
     profile, reason = None, "it needs the package botocore, which `raftkv[s3]` installs"
     if find_spec("botocore"):
         from botocore.exceptions import ProfileNotFound

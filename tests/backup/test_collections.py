@@ -184,7 +184,6 @@ def test_a_restore_resumes_within_a_collection_and_sends_bounded_batches(monkeyp
         except InterruptedError:
             marks.append(msgpack.unpackb(target.mark))
     assert any(Mark(*mark).page for mark in marks)
-    assert all(len(mark) == 3 for mark in marks if not Mark(*mark).page), "release 0.2.0 reads these"
     assert target.rows() == whole.rows()
     assert max(target.sizes) < 3 * restoring.BATCH_BYTES
 

@@ -53,7 +53,7 @@ class Scripted(BackupClient):
         return {
             "role": "controller", "gid": 0, "replica": replica, "address": address, "term": 1, "damaged": None,
             "state": "follower" if replica else "leader", "members": dict(enumerate(self.scripts)),
-            "levels": PRESENT.first, "version": PRESENT.first[-1],
+            "levels": PRESENT.first, "version": PRESENT.name, "level": PRESENT.highest, "halt": 0,
         }  # fmt: skip
 
     async def backup(self, address, request):

@@ -1,24 +1,42 @@
-"""A restore adapts its load to the cluster. The client is real, the servers are fakes, and time is virtual."""
+"""A restore's checks, marks and load. The client is real, the servers are fakes, and time is virtual."""
 
 from __future__ import annotations
 
 import asyncio
 import random
+import time
+from unittest.mock import AsyncMock, Mock
 
+import msgpack
 import pytest
 
 from raftkv.backup import restoring
+from raftkv.backup.errors import BackupError
+from raftkv.backup.instant import take
 from raftkv.backup.requests import BackupClient
-from raftkv.backup.restoring import BATCH_BYTES, Restoring
+from raftkv.backup.restoring import BATCH_BYTES, Mark, Restoring, check_target
 from raftkv.backup.throttle import Throttle
 from raftkv.machines.records import Pair
 from raftkv.machines.results import OK
+from raftkv.protocol.levels import FLOOR, PRESENT
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.replies.restores import NO_RESTORE
 from tests.client.fakes import Asked, FakeCluster
 from tests.virtual import run_virtual
 
 BATCHES = 30
+
+
+def test_a_restore_resumes_at_a_mark_of_an_earlier_release() -> None:
+    restore = NO_RESTORE._replace(mark=msgpack.packb([3, b"key", 70]))
+    assert Restoring(Mock(), Mock(), restore).mark == Mark(shard=3, key=b"key", pairs=70, page=0)
+
+
+def test_backup_and_restore_are_refused_below_the_floor() -> None:
+    client = Mock(["standing"], standing=AsyncMock(return_value=Mock(level=PRESENT.level(FLOOR.number - 1))))
+    for start in (take(client, time.time).__aenter__(), check_target(client, Mock([]))):
+        with pytest.raises(BackupError, match="has version 4, and this client requires version 5: run `raftkv-ctl upg"):
+            asyncio.run(start)
 
 
 @pytest.mark.long

@@ -41,8 +41,6 @@ if TYPE_CHECKING:
 
 BACKUP_BYTES_PER_S = 64 << 20
 """The default of --rate. The help in `table.py` shows it as 64M."""
-CHECKED_TABLES_LEVEL = 3
-"""From this cluster version on, every replica verifies the blocks of its tables before it sends them."""
 RESUME = "no backup was made; run the same command again to fetch the remaining files"
 
 
@@ -98,8 +96,6 @@ async def _to_bucket(session: Session, call: Call, client: BackupClient, throttl
             removed = 0
             with _retention(session, call, advise, url):
                 removed = await bucket.prune(call.options.get("keep"))
-    if manifest.level < CHECKED_TABLES_LEVEL:
-        noter(session, call)("daemons before release 0.4.0 don't check the files they send: run `Restore --check`")
     return _result(_fields(instant, fetcher), url, removed)
 
 

@@ -16,6 +16,7 @@ from raftkv.backup.at_rest import Saved
 from raftkv.backup.contents import Contents
 from raftkv.backup.directory import Advance, Directory, read_manifest
 from raftkv.backup.errors import BackupError
+from raftkv.backup.instant import check_floor
 from raftkv.backup.manifest import Manifest
 from raftkv.backup.outcomes import ask_outcomes
 from raftkv.backup.preview import preview
@@ -28,8 +29,6 @@ from raftkv.backup.restoring import (
     check_begin,
     check_target,
     floor_of,
-    level_of,
-    refuse_collections,
     wait_until_open,
 )
 from raftkv.backup.scratch import scratch_directory
@@ -54,9 +53,7 @@ from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, Emit, Feed, Result, count, size_text
 from raftkv.cli.server_packages import STORAGE_PACKAGES, missing_packages
 from raftkv.cli.words import show_word
-from raftkv.client.users import check_level
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.users import Mode
 
 if TYPE_CHECKING:
@@ -254,9 +251,7 @@ async def _preview_all(session: Session, call: Call, source: _Source, emit: Emit
         await check_target(client, session.kv(call.options))
         if await check_begin(client, source.manifest.id):
             note(f"{session.settings.program}: {call}: this would resume a restore, which has stored some of the keys")
-        contents = await source.open()
-        if source.manifest.level >= COLLECTIONS_LEVEL and (level := await level_of(client)) < COLLECTIONS_LEVEL:
-            await refuse_collections(contents.pairs(), level)
+    contents = await source.open()
     _note_requeued(session, call, contents)
     return await list_changes(session, call, contents, creations(pair for _, pair in contents.sorted_pairs()), emit)
 
@@ -268,9 +263,6 @@ async def _restore_all(session: Session, call: Call, source: _Source, advise: Ad
         # A directory or bucket is verified first, so that a damaged one changes nothing. A stream may take hours to
         # read, so the cluster is closed to clients first.
         verified = None if source.is_stream else await source.open()
-        if manifest.level >= COLLECTIONS_LEVEL and (level := await level_of(client)) < COLLECTIONS_LEVEL:
-            verified = verified or await source.open()
-            await refuse_collections(verified.pairs(), level)
         try:
             advise(CLOSED)
             restoring = await Restoring.begin(client, manifest.id, floor_of(manifest, int(time.time() * 1000)))
@@ -345,7 +337,7 @@ def _keys_text(keys: set[bytes]) -> str:
 
 async def _check_may_add_users(session: Session, call: Call) -> None:
     async with session.own_backup_client(call.options) as client:
-        check_level((await client.standing()).level.number)
+        check_floor(await client.standing())
         await client.users()  # raises unless the client is an admin
 
 
@@ -372,12 +364,11 @@ async def _restore_selected(
 ) -> Result:
     only: bytes = call.options["key"][0] if "key" in call.options else call.options.get("only", b"")
     shards: frozenset[int] | None = call.options.get("shards")
-    if shards is not None:
-        await _ask_outcomes(session, call, contents, shards)
     async with session.own_backup_client(call.options) as client:
-        level = (await client.standing()).level.number
-    if level < COLLECTIONS_LEVEL <= contents.manifest.level:
-        await refuse_collections(_selected(call, contents), level)
+        standing = await client.standing()
+    check_floor(standing)
+    if shards is not None:
+        await _ask_outcomes(session, call, contents, shards, standing.map_time_ms)
     _note_requeued(session, call, contents)
     if "only" in call.options and next(contents.pairs(only, shards=shards), None) is None:
         made = contents.manifest.made
@@ -415,9 +406,7 @@ async def _restore_selected(
     return Done({"summary": summary, "made": made, "keys": stored[True], "kept": stored[False]})
 
 
-async def _ask_outcomes(session: Session, call: Call, contents: Contents, shards: frozenset[int]) -> None:
-    async with session.own_backup_client(call.options) as client:
-        now_ms = (await client.standing()).map_time_ms
+async def _ask_outcomes(session: Session, call: Call, contents: Contents, shards: frozenset[int], now_ms: int) -> None:
     for txid, keys in await ask_outcomes(session.kv(call.options), contents, shards, now_ms):
         note(
             f"{session.settings.program}: {call}: the cluster no longer knows the outcome of transaction {txid.hex()}, "
