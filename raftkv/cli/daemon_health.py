@@ -78,9 +78,11 @@ def health(listen: str, timeout_s: float, tls_cert: str | None, tls_key: str | N
     line = f"replica {answer['replica']} of {group}, {answer['state']}"
     if answer.get("admission"):
         raise LocalFailure(f"{line}: waiting to be admitted: {answer['admission']}", ExitCode.UNHEALTHY)
+    problems = {str(name): str(problem) for name, problem in answer["not_ready"]}
+    if "version" in problems:  # it may be the reason why there is no leader
+        raise LocalFailure(f"{line}: {problems['version']}", ExitCode.UNHEALTHY)
     if answer["leader"] is None:
         raise LocalFailure(f"{line}: no known leader; check the other replicas of its group", ExitCode.UNHEALTHY)
-    problems = {str(name): str(problem) for name, problem in answer.get("not_ready", ())}  # older daemons don't say
     unjoined = problems.pop(CONFIGURATION, None)
     if problems:
         raise LocalFailure(f"{line}: {'; '.join(problems.values())}", ExitCode.UNHEALTHY)

@@ -41,9 +41,8 @@ OPTIONS = {
 }
 OTHER_VARIABLES = ("RAFTKV_KEEP_GOING", "RAFTKV_PIPELINE")
 """They don't affect a one-shot command, but a bad value is an error."""
-INCR_LEVEL, JOURNALS_LEVEL = 2, 5
 READ_RULES = 15
-CONFIG_MAP, CONFIG_TIME, CONFIG_LEVEL = 0, 1, 4
+CONFIG_MAP, CONFIG_TIME = 0, 1
 VALUE, VERSION = 0, 1
 RETURNED = 1
 """Field positions in the replies to a CONFIG, a get and a write (`protocol/messages.py`)."""
@@ -198,10 +197,6 @@ def _attempt(
     code, config = direct.answer_in(controller.reply)
     if code != 0:
         return None
-    if first.name == "incr":
-        level, *_ = config[CONFIG_LEVEL]
-        if level < INCR_LEVEL:
-            return None
     config_num, owners, groups, *_ = unpackb(config[CONFIG_MAP])
     first.shard = shard_of(first.key, len(owners))
     first.gid = owners[first.shard]
@@ -221,10 +216,9 @@ def _attempt(
         if leader and (link := replicas.link_to(leader)):
             first.send(link, config_num, timeout_s)
     body = first.success()
-    if link and body and first.name == "delete" and body[RETURNED] and sys.stdout.isatty() and os.isatty(2):
-        level, *_ = config[CONFIG_LEVEL]
-        if level >= JOURNALS_LEVEL and _is_retained(link, first, config_num):
-            return None  # the general path shows how to undo the deletion
+    has_deleted = body and first.name == "delete" and body[RETURNED]
+    if link and has_deleted and sys.stdout.isatty() and os.isatty(2) and _is_retained(link, first, config_num):
+        return None  # the general path shows how to undo the deletion
     return body
 
 

@@ -18,7 +18,7 @@ from raftkv.client.transactions import TxnPhase
 from raftkv.machines.counters import incremented
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import Aborted, BadRequest, CasMismatch, RaftKVError, Unavailable, VersionMismatch
+from raftkv.protocol.errors import Aborted, CasMismatch, RaftKVError, Unavailable, VersionMismatch
 from raftkv.protocol.member_messages import MemberOp
 
 T = TypeVar("T")
@@ -52,7 +52,6 @@ class FakeKv:
     in_flight: int = 0
     in_flight_max: int = 0
     revision: int = 0
-    level: int = 1
     closed: bool = False
     committed: list[bytes] = field(default_factory=list)
     aborted: list[bytes] = field(default_factory=list)
@@ -87,16 +86,17 @@ class FakeKv:
         if_version: int | None = None,
         ttl_s: float | None = None,
         expires_ms: int | None = None,
+        keep_ttl: bool = False,
     ) -> int:
         await self._enter("put", key)
         if if_version is not None and if_version != (self.data[key].version if key in self.data else 0):
             raise VersionMismatch(self.data[key].version if key in self.data else 0)
+        if keep_ttl and key in self.data:
+            expires_ms = self.data[key].expires_ms
         return self._store(key, value, ttl_s, expires_ms)
 
     async def expire(self, key: bytes, ttl_s: float | None) -> int:
         await self._enter("expire", key)
-        if self.level < 1:
-            raise BadRequest("unknown command")
         if key not in self.data:
             raise VersionMismatch(0)
         return self._store(key, self.data[key].value, ttl_s)
@@ -203,9 +203,6 @@ class FakeCollections:
 
     def __init__(self, kv: FakeKv) -> None:
         self._kv = kv
-
-    async def are_supported(self) -> bool:
-        return False
 
     async def get(self, key: bytes, txn: FakeTransaction | None = None) -> FakeValue | None:
         return await (txn or self._kv).get(key)

@@ -12,7 +12,6 @@ import pytest
 
 from raftkv.cli.manual import pages
 from raftkv.cli.manual.command import manual
-from raftkv.cli.output.health_forms import without_jargon
 from tests.cli.clusters import BIN, clean_environment, run
 from tests.manual import ROOT, blocks, read
 from tests.waiting import HANG_S
@@ -76,13 +75,6 @@ def test_a_pipe_gets_the_exact_file(printed, path: str, spellings: str) -> None:
         assert printed(spelling) == read(path), spelling
 
 
-def test_the_page_names_of_earlier_releases_open(printed) -> None:
-    cited = "commands deploy divergence histories integrity kubernetes limits locks metrics monitoring nodes"
-    cited += " older-releases operations python recovery releases sizing tutorial upgrading watch"
-    for name in cited.split():
-        assert printed(f"docs/{name}.md") == printed(name) == read(pages.PATHS[pages.FORMER_NAMES.get(name, name)])
-
-
 def test_the_contents_list_every_page() -> None:
     files = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
     assert {file.relative_to(ROOT).as_posix() for file in files} <= set(pages.PATHS.values())
@@ -143,11 +135,6 @@ def test_rendering_keeps_commands_whole_and_cuts_nothing_off(printed, page: str)
     path, text = pages.PATHS[page], printed(page, "-o", "table")
     assert text.count("…") == read(path).count("…")
     assert all(f"\n{block.text}" in text for block in blocks(path, "sh"))
-
-
-def test_a_terminal_gets_the_command_for_a_page_that_status_cites() -> None:
-    page = "recovery"  # as older daemons cite it
-    assert without_jargon(f"or see docs/{page}.md") == "or see `raftkv manual recovery`"
 
 
 def test_ctrl_c_is_left_to_the_pager() -> None:

@@ -66,7 +66,7 @@ class Cluster(FakeCluster):
     """A scripted cluster that has INCR."""
 
     def config_extras(self) -> list[Any]:
-        return [[], [], [levels.INCR_LEVEL, ""]]
+        return [[], [], [levels.PRESENT.highest, ""]]
 
     def _apply(self, op: int, key: bytes, args: list[Any]) -> list[Any]:
         if op == INCR:
@@ -145,7 +145,6 @@ def test_get_and_put_import_nothing_heavy(served: Served, source: str, tmp_path:
 
 
 def test_the_constants_equal_their_originals() -> None:
-    assert (quick.INCR_LEVEL, quick.JOURNALS_LEVEL) == (levels.INCR_LEVEL, levels.JOURNALS_LEVEL)
     for name in ("REFUSED", "NOT_FOUND", "OUTCOME_UNKNOWN"):
         assert getattr(quick, name) == ExitCode[name]
     originals = (
@@ -611,15 +610,6 @@ def test_an_unhealthy_follower_causes_no_fallback(served: Served, trouble: str) 
         else:
             follower.rules = [refusing(errors.Unavailable("") if trouble == "starting" else errors.NotLeader(None))]
     assert kv(served, "get", "k", before=f"os.getpid = lambda: 4\n{NO_FALLBACK}") == (0, b"v\n", "")
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("extras", [[], [[], [], [levels.INCR_LEVEL - 1, ""]]], ids=["release 0.1.0", "level 1"])
-def test_incr_is_not_sent_below_its_level(served: Served, extras: list[Any]) -> None:
-    with patch.object(served.cluster, "config_extras", lambda: extras):
-        kv(served, "incr", "k")
-    assert served.cluster.asked(Verb.READ), "it runs a transaction instead"
-    assert INCR not in [asked.command[0] for asked in served.cluster.asked(Verb.WRITE)]
 
 
 # ---- Ctrl-C

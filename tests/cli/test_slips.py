@@ -101,7 +101,7 @@ def test_usage_error_sends_nothing(program, line, message, run, fakes):
 
 
 @pytest.mark.parametrize("line", ["-h txn status", "help -h put", "put -h", "get a -h", "delete --prefix -o --yes"])
-def test_unusual_input_of_earlier_releases_still_succeeds(line, run):
+def test_unusual_input_succeeds(line, run):
     assert run(line)[0] == 0
 
 

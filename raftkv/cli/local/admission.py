@@ -52,11 +52,10 @@ async def dismiss(state: LocalState, access: Access, process: LocalProcess, time
         await change(session, f"Remove {place}", MemberOp.REMOVE, place, None, {})
 
 
-async def level_of(state: LocalState, access: Access, timeout_s: float) -> int | None:
-    """Return the level of the cluster; None if no controller answers."""
+async def has_controller(state: LocalState, access: Access, timeout_s: float) -> bool:
+    """Return whether any controller responds."""
     async with _session(state, access, timeout_s) as session:
-        answers = (await look(session.controllers({}), state.controllers)).answers.values()
-    return max((int(answer.get("level", 0)) for answer in answers), default=None)
+        return bool((await look(session.controllers({}), state.controllers)).answers)
 
 
 @asynccontextmanager

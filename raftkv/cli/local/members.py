@@ -10,13 +10,12 @@ from raftkv.cli.commands.admin.members import ReplicaName
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.local import cluster
 from raftkv.cli.local import state as local_state
-from raftkv.cli.local.admission import dismiss, level_of, place_of
+from raftkv.cli.local.admission import dismiss, has_controller, place_of
 from raftkv.cli.local.cluster import Say
 from raftkv.cli.local.security import access_to
 from raftkv.cli.local.state import LocalProcess, LocalState
 from raftkv.cli.local.wiping import wipe_daemons
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import MEMBERS_LEVEL
 
 CHANGE_TIMEOUT_S = 10.0
 """How long a group may make no progress with the change that it was asked for."""
@@ -70,19 +69,10 @@ def _process_at(state: LocalState, place: ReplicaName) -> LocalProcess | None:
 
 
 def _changeable(data_dir: Path) -> LocalState:
-    """Return the state of a running cluster whose members can be changed. Raises LocalFailure.
-
-    At level 0 all daemons of a group have to be started with the same `--peers`.
-    """
+    """Return the state of a running cluster whose members can be changed. Raises LocalFailure."""
     state = cluster.require_state(data_dir)
-    level = interrupts.run(level_of(state, access_to(data_dir), CHANGE_TIMEOUT_S))
-    if level is None:
+    if not interrupts.run(has_controller(state, access_to(data_dir), CHANGE_TIMEOUT_S)):
         raise LocalFailure(
             f"no controller responds: start the cluster with `raftkv local up --data-dir {shlex.quote(str(data_dir))}`"
-        )
-    if level < MEMBERS_LEVEL:
-        raise LocalFailure(
-            f"this requires cluster version {MEMBERS_LEVEL}, and the cluster has version {level}: run `raftkv-ctl "
-            "Upgrade` first"
         )
     return state

@@ -134,7 +134,7 @@ async def _wait_for_catch_up(children: Children, controllers: Controllers, deadl
             address
             for address, answer in answers.items()
             if children[address].poll() is None
-            and (answer is None or {"leader", "caught_up"} & dict(answer.get("not_ready", ())).keys())
+            and (answer is None or {"leader", "caught_up"} & dict(answer["not_ready"]).keys())
         ]
         if addresses and time.monotonic() > deadline:
             note(f"raftkv: still catching up: {', '.join(addresses)}; `raftkv-ctl status` shows their progress")

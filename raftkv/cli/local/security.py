@@ -20,7 +20,6 @@ from raftkv.cli.secure.staging import write_new
 from raftkv.cli.tls_files import client_ssl
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, RaftKVError
-from raftkv.protocol.levels import USERS_LEVEL
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
@@ -123,7 +122,6 @@ async def settle_admin(
                 return
             secret = None
             if not works:
-                await _raise_level(client, state, say)
                 secret = await _create_admin(client, admin, say)
             if table.mode != "on":
                 say("turning authentication on")
@@ -135,14 +133,6 @@ async def settle_admin(
         temporary.unlink(missing_ok=True)
         write_new(temporary, f"{secret}\n".encode())
         temporary.replace(path)
-
-
-async def _raise_level(client: Controllers, state: LocalState, say: Callable[[str], None]) -> None:
-    from raftkv.client.admin.upgrade import releases
-
-    if (await releases(client, state.controllers)).ordered < USERS_LEVEL:
-        say(f"raising the cluster version to {USERS_LEVEL}, which has users; earlier releases can't open the data then")
-        await client.raise_level(USERS_LEVEL)
 
 
 async def _create_admin(client: Controllers, admin: UserInfo | None, say: Callable[[str], None]) -> str:

@@ -79,7 +79,7 @@ class LocalProcess:
 class LocalState:
     """A cluster's shape and processes, as in its state file.
 
-    No field can be added, because release 0.1.0 refuses a file with any other field. What else is to be remembered goes
+    No field can be added, because release 0.6.0 refuses a file with any other field. What else is to be remembered goes
     into the notes (`notes.py`).
     """
 

@@ -15,8 +15,6 @@ ROOT = _packaged if (_packaged := Path(__file__).with_name("files")).is_dir() el
 CONTENTS = "docs/README.md"
 FILES = ("deploy/systemd/*", "compose/alerts.yml", "examples/*.*", "docs/decisions/0*.md")
 """What the manual has beside the pages. setup.py, MANIFEST.in, the Dockerfile and .dockerignore list them too."""
-FORMER_NAMES = {"deploy": "hand-started", "operations": "hand-started", "releases": "upgrades", "upgrading": "upgrades"}
-"""The messages, files and manuals of earlier releases cite these."""
 
 
 def _paths() -> Iterator[tuple[str, str]]:
@@ -41,16 +39,15 @@ class Section(NamedTuple):
 
 
 def find(typed: str) -> str:
-    """Return the page that has the lower-case `typed` as its name, as a former name, or as the end of its path."""
+    """Return the page that has the lower-case `typed` as its name, or as the end of its path."""
     wanted = re.sub(r"^(\.*/)+|(\.md)?[/.,;]*$", "", typed)
-    stem = wanted.removeprefix("docs/")  # earlier releases had all pages in that folder
     paths = {name: f"/{path.lower().removesuffix('.md')}" for name, path in PATHS.items()}
     found = [name for name, path in paths.items() if path in (f"/{wanted}", f"/{wanted}/readme")]
-    found += [name for name in PATHS if name.lower() == FORMER_NAMES.get(stem, stem)]
+    found += [name for name in PATHS if name.lower() == wanted]
     found += [name for name, path in paths.items() if path.endswith((f"/{wanted}", f"/{wanted}/readme"))]
     if found:
         return found[0]
-    hint = _suggestion(stem, PATHS)
+    hint = _suggestion(wanted.removeprefix("docs/"), PATHS)
     raise UsageError(f"the manual has no page {typed!r}; {hint}`raftkv manual` lists them, and --search finds text")
 
 

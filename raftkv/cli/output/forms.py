@@ -566,7 +566,7 @@ def _transactions_object(result: Transactions) -> Mapping[str, Any]:
             }
             for lock in result.locks
         ],
-        "unlisted": list(result.unlisted),
+        "unlisted": [],  # scripts may read this field
         "unanswered": list(result.unanswered),
     }
 
@@ -606,9 +606,8 @@ def _transaction_lines(result: Transactions, is_terminal: bool = False) -> list[
     lines += _client_lines(result) if is_terminal else []
     if not all(txn.txid for txn in result.transactions) or not all(lock.txid for lock in result.locks):
         lines.append("transaction IDs and keys are shown only to admins")
-    lines += [f"not listed: {text}" for text in result.unlisted]
     lines += [f"UNKNOWN: no leader of {name} answers" for name in result.unanswered]
-    if not result.unanswered and not result.unlisted:
+    if not result.unanswered:
         holders = {lock.txid for lock in result.locks}
         number = count(len(result.transactions), "open transaction")
         shards = {lock.shard for lock in result.locks}

@@ -24,10 +24,9 @@ _TERMINAL_PHASES = {
 
 
 def without_jargon(text: str) -> str:
-    """Reword text of piped output and older daemons: `level` becomes the manual's term, and a page its command."""
+    """Reword text of piped output for a terminal: `level` becomes the manual's term."""
     import re
 
-    text = re.sub(r"\bdocs/([\w/-]+)\.md", r"`raftkv manual \1`", text)
     return re.sub(r"(?<!\S)level(?= \d| waits)", "cluster version", text).replace("is at cluster v", "is at v")
 
 

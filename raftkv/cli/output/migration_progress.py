@@ -1,7 +1,7 @@
 """How far migrations are, and how long they will take, from the groups' reports: pure functions, and their text.
 
-The destination knows the bytes copied, and only the source has an estimate of the total. Either may be missing, with an
-older release or without a leader. What is unknown is left out rather than guessed.
+The destination knows the bytes copied, and only the source has an estimate of the total. Either is missing while its
+group has no leader. What is unknown is left out rather than guessed.
 """
 
 from __future__ import annotations

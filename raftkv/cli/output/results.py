@@ -181,7 +181,7 @@ class ReplicaHealth(Struct, frozen=True):
     lag: int | None = None  # entries that the leader has committed and this replica has not applied
     has_left: bool = False  # its group has left the configuration, but still holds shards
     change: str | None = None  # joins or leaves, while its group's members are being changed
-    code: str | None = None  # compiled or interpreted; None: an earlier release doesn't report it
+    code: str | None = None  # compiled or interpreted; None if the replica doesn't respond
     zone: str | None = None
     coordinator_gid: int = 1  # `gid` is that of shard groups only
 
@@ -310,13 +310,11 @@ class HeldLocks(Struct, frozen=True):
 class Transactions(Outcome, frozen=True):
     """What Txns returns: the open transactions, and the locks that transactions hold.
 
-    `unlisted` has a sentence on each group that reports only how many it has, `unanswered` the groups whose leader
-    didn't answer.
+    `unanswered` has the groups whose leader didn't answer.
     """
 
     transactions: Sequence[OpenTransaction]
     locks: Sequence[HeldLocks]
-    unlisted: Sequence[str]
     unanswered: Sequence[str]
 
     @property

@@ -56,8 +56,8 @@ wait 5 s, before you start the next. A client without a certificate needs only t
 Then delete {old}, {dir}/step-1 and {dir}/step-2.
 {reloading}"""
 _RELOADING = """\
-Daemons and clients reload the files, and daemons log that. Restart, one at a time, only those that can't: releases up
-to 0.5.0, services with the drop-in secure.conf, and Redis clients that read their files once."""
+Daemons and clients reload the files, and daemons log that. Restart, one at a time, only those that can't: services
+with the drop-in secure.conf, and Redis clients that read their files once."""
 
 
 class _Days(click.IntRange):

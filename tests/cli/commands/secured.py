@@ -18,7 +18,6 @@ from raftkv.cli.words import split_words
 from raftkv.client.kv import RaftKV
 from raftkv.daemons.options import DaemonOptions
 from raftkv.protocol.credentials import ClusterKey
-from raftkv.protocol.levels import PRESENT
 from raftkv.sim.process import DaemonProcess
 from tests.sim.support import SmallWorld
 
@@ -56,10 +55,9 @@ async def command(
 class Simulated:
     """One controller, one coordinator, group 1 with three replicas, and group 2 with one. Hosts are named like g1r0."""
 
-    def __init__(self, level: int = PRESENT.highest) -> None:
+    def __init__(self) -> None:
         self.world = SmallWorld()
         self.daemons: dict[str, DaemonProcess] = {}
-        self._level = level
         common = DaemonOptions(
             "controller", 0, "c0:7000", {0: "c0:7000"}, "data", shards=4, wal_segment_bytes=1 << 16, **WITH_KEY
         )
@@ -77,7 +75,6 @@ class Simulated:
         process = DaemonProcess(
             self.world.world, host, options, lambda _, __, error: self.world.errors.append(error), lambda *_: None
         )
-        process.release = PRESENT._replace(first=PRESENT.first[: self._level + 1])
         self.daemons[host] = process
         process.start()
 

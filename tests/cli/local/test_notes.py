@@ -36,7 +36,6 @@ def test_an_older_release_says_so_once(tmp_path: Path) -> None:
 
 
 def test_a_new_cluster_takes_no_notes_of_one_that_is_gone(tmp_path: Path) -> None:
-    """Release 0.1.0 leaves the file behind when it removes a cluster."""
     save(tmp_path, {"release": "99.0.0", "later": True})
     assert start(tmp_path, is_new=True) == []
     assert load(tmp_path) == {"release": __version__}

@@ -170,14 +170,14 @@ def test_lost_keys_are_replaced_and_the_data_stays(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-def test_a_cluster_of_the_first_release_is_upgraded_and_secured(tmp_path: Path) -> None:
+def test_a_cluster_of_the_previous_release_is_secured(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path / "c", ("--secure",))
     command = old_command("local", "up", *SMALL, "--data-dir", str(cluster.data_dir), f"--base-port={free_base_port()}")
     try:
         cluster.controllers = subprocess.check_output(command, env=old_environment(), text=True).split()[-1]
         call(cluster, RaftKV, {}, lambda kv: kv.put("k", "v"))
         cluster.down()
-        assert "raising the cluster version" in cluster.up().err
+        cluster.up()
         assert as_admin(cluster, lambda kv: kv.get("k")).text == "v"
         assert_closed(cluster)
     finally:

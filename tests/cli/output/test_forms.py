@@ -24,6 +24,7 @@ from raftkv.cli.exit_codes import UsageError
 from raftkv.cli.oneshot import run_one
 from raftkv.cli.words import split_words
 from raftkv.client.settings import OUTPUTS
+from raftkv.protocol.levels import PRESENT
 from tests.cli.commands.admin.statuses import CONTROLLERS, healthy
 from tests.cli.fakes import FakeValue, Shell
 from tests.cli.golden import agrees
@@ -70,8 +71,7 @@ def prepare(shell: Shell | Rig) -> None:
     if shell.session.settings.program == "raftkv-ctl":
         shell.fakes.controllers_client = healthy()
         for address, answer in shell.fakes.controllers_client.statuses.items():
-            role = "shardkv" if answer["gid"] else "controller"
-            known = {"role": role, "cluster_id": "", "version": "0.2.0", "levels": ["0.1.0", "0.2.0"], "level": 0}
+            known = {"version": "0.7.0", "levels": PRESENT.first[:7], "level": 5}
             shell.fakes.controllers_client.statuses[address] = {**answer, **known}
         shell.session.settings = replace(shell.session.settings, controllers=CONTROLLERS)
 

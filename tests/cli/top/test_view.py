@@ -20,6 +20,7 @@ from raftkv.cli.top.view import SORTS, View, screenful
 from raftkv.client.admin.events import ClusterEvent
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Unavailable
+from tests.cli.commands.admin.statuses import COMMON
 from tests.cli.fakes import FakeControllers
 from tests.cli.golden import agrees
 
@@ -208,7 +209,7 @@ def test_rates_are_of_what_was_committed_in_between() -> None:
 
 def status(role: str, gid: int, number: int, state: str = "leader", **more: Any) -> Mapping[str, Any]:
     address = f"{role}{gid}-{number}:1"
-    return {
+    return COMMON | {
         "role": role, "gid": gid, "replica": number, "address": address, "state": state, "term": 2, "commit_index": 50,
         "applied_index": 50, "members": {str(number): address}, "shards": [], "migrations": [], **more,
     }  # fmt: skip

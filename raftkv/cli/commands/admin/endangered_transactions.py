@@ -61,8 +61,8 @@ async def find_endangered(client: Controllers, forecast: Forecast) -> Endangered
 
 
 def _add_group(found: Endangered, leader: StatusReply, forecast: Forecast) -> None:
-    prepared = [lock for lock in leader.get("locks", ()) if lock["kind"] == "prepared"]
-    if leader.get("prepared", 0) > len(prepared):
+    prepared = [lock for lock in leader["locks"] if lock["kind"] == "prepared"]
+    if leader["prepared"] > len(prepared):
         found.gaps.append(f"group {leader['gid']} lists only some of its prepared transactions")
     for lock in prepared:
         if not _is_affected(lock, forecast):
@@ -76,7 +76,7 @@ def _add_group(found: Endangered, leader: StatusReply, forecast: Forecast) -> No
 
 
 def _is_affected(lock: LockStatus, forecast: Forecast) -> bool:
-    """Whether the loss may affect this transaction. Its voters are unknown before release 0.4.0 or below version 2."""
+    """Whether the loss may affect this transaction. One that was prepared without a vote has no `voters`."""
     if forecast.role == "coordinator" or not lock.get("voters"):
         return True
     return not {*forecast.shards, *(shard for shard, _ in forecast.kept)}.isdisjoint(lock["voters"])

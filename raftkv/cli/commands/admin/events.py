@@ -101,7 +101,7 @@ EVENTS = Command(
     (Option(("-f", "--follow"), "keep printing new events until Ctrl-C", variable=False),),
     "Prints one event per line, oldest first: in local time on a terminal, and in UTC elsewhere. Each daemon keeps\n"
     "its latest events in memory, and writes them to its log. Keys that you may not read are hidden.\n"
-    "Exit code 5 if the answer is partial, because a daemon did not respond or keeps no events.",
+    "Exit code 5 if the answer is partial, because a daemon did not respond.",
     ("Events", "Events --follow", "Events -o json"),
     forms=Forms(plain=_line, json=_object, table=lambda part: _line(part, True)),
     topic="Monitoring",

@@ -57,7 +57,7 @@ async def check_join(
             raise poller.refusals[address]
     of_controllers = [answers[address] for address in controllers if address in answers]
     cluster_id = next((answer["cluster_id"] for answer in of_controllers if answer["cluster_id"]), "")
-    newest = max(of_controllers, key=lambda answer: answer.get("level", 0), default=None)
+    newest = max(of_controllers, key=lambda answer: answer["level"], default=None)
     silent: list[str] = []
     omitted: dict[str | None, None] = {}
     for gid, address in joining:
@@ -113,8 +113,8 @@ def _too_old(answer: StatusReply, controller: StatusReply | None) -> str | None:
     """Return why a replica's release doesn't support the cluster version that `controller` reports; None if it does."""
     if controller is None:
         return None
-    level = controller.get("level", 0)
-    if len(answer.get("levels", [""])) > level:  # release 0.1.0 omits the field, and supports only version 0
+    level = controller["level"]
+    if len(answer["levels"]) > level:
         return None
     needed = controller["levels"][level]
     return f"it runs release {answer['version']}, but cluster version {level} requires release {needed} or later"

@@ -132,6 +132,5 @@ def _coordinator_lines(forecast: Forecast) -> list[str]:
         return ["no transaction is waiting for a decision from these coordinators"]
     return [
         *lines,
-        "each is committed if one of its shards has committed it or, from cluster version 2, if all its shards voted "
-        "yes; below cluster version 2 the rest are aborted, regardless of what their clients were told",
+        "each is committed if one of its shards has committed it, or if all its shards voted yes",
     ]

@@ -24,7 +24,6 @@ from raftkv.client.members import Group, Members, View, groups_of, look
 from raftkv.machines.placement import failures_tolerated
 from raftkv.protocol.addresses import split_address
 from raftkv.protocol.errors import BadRequest, Busy, NotLeader, OutcomeUnknown, Unavailable
-from raftkv.protocol.levels import MEMBERS_LEVEL
 from raftkv.protocol.limits import REPLICA_MAX
 from raftkv.protocol.member_messages import MANAGED, MemberOp
 
@@ -159,10 +158,9 @@ async def change(
     client, timeout_s = session.controllers(options), session.timeout_s(options)
     group = await find_group(client, session.settings.controllers, what, target)
     view = await _with_leader(client, what, group, timeout_s)
-    members, leader = view.members, view.leader
-    assert members is not None and leader is not None
+    members = view.members
+    assert members is not None
     seen = members.index
-    _check_release(what, op, group, target, view, leader)
     if op is MemberOp.REPLACE and address is None:
         address = _replacement_address(what, target, view, members)
     if op is not MemberOp.REMOVE:
@@ -177,8 +175,6 @@ async def change(
             started = await client.change_members(group.role, group.gid, op, target.id, address, seen=seen)
         except BadRequest as error:
             view = await look(client, group.addresses)
-            if view.leader is not None:
-                _check_release(what, op, group, target, view, view.leader)  # the leader may have changed
             raise _refused(what, group, members, view.members, error) from None
         except Busy as error:
             raise LocalFailure(f"{what}: {error.what}") from None
@@ -383,7 +379,7 @@ def _check_intact(what: str, target: ReplicaName, view: View, address: str | Non
     if members is None or not (present := members.at(target.id)) or address not in (None, present[-1].address):
         return
     answer = view.answer_of(present[-1])
-    if answer is None or not answer.get("damaged"):
+    if answer is None or not answer["damaged"]:
         return
     if members.voters == 1:
         advice = "it has the only copy, so keep its data directory, and see `raftkv manual recovery`"
@@ -397,28 +393,6 @@ def _check_intact(what: str, target: ReplicaName, view: View, address: str | Non
     else:
         advice = f"restart it with an empty data directory, and run `raftkv-ctl Replace {target}`"
     raise LocalFailure(f"{what}: {target} is running with a damaged file, {answer['damaged']}: {advice}")
-
-
-def _check_release(what: str, op: MemberOp, group: Group, target: ReplicaName, view: View, leader: StatusReply) -> None:
-    """Raise LocalFailure if the leader's release or the group's cluster version is too old for this change."""
-    if "membership" not in leader:
-        newer = next((answer for answer in view.answers.values() if "membership" in answer), None)
-        advice = "restart its replicas with a later release, then run the command again"
-        if newer is not None:
-            advice = (
-                f"transfer leadership to a newer replica with `raftkv-ctl Lead {_name_of(group, newer)}`, then run the "
-                "command again"
-            )
-        raise LocalFailure(
-            f"{what}: {_name_of(group, leader)} leads {group} and runs release {leader['version']}, which doesn't "
-            f"support membership changes: {advice}"
-        )
-    if op is not MemberOp.REMOVE and int(leader["level"]) < MEMBERS_LEVEL:
-        raise LocalFailure(
-            f"{what}: adding a replica requires cluster version {MEMBERS_LEVEL}, and {group} has version "
-            f"{leader['level']}: run `raftkv-ctl Upgrade` first; if a dead replica blocks the upgrade, run "
-            f"`raftkv-ctl Remove {target}`, then Upgrade, then `raftkv-ctl Add {target}=HOST:PORT`"
-        )
 
 
 def _without_leader(what: str, group: Group, view: View) -> LocalFailure:

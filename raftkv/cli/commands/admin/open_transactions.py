@@ -1,16 +1,12 @@
-"""`raftkv-ctl Txns`: lists open transactions and their locks, as reported by the leaders.
-
-A leader that reports only counts appears in `unlisted`.
-"""
+"""`raftkv-ctl Txns`: lists open transactions and their locks, as reported by the leaders."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from raftkv.cli.output.results import HeldLocks, OpenTransaction, Transactions, count
+from raftkv.cli.output.results import HeldLocks, OpenTransaction, Transactions
 from raftkv.client.admin.status import STATUS_TIMEOUT_S, leaders_of, poll_status
 
 if TYPE_CHECKING:
@@ -30,38 +26,25 @@ async def open_transactions(client: Controllers, timeout_s: float) -> Transactio
     coordinator_leaders, group_leaders = leaders_of(coordinators, answers), leaders_of(groups, answers)
     unanswered = [f"the coordinators (group {gid})" for gid in sorted(coordinators) if gid not in coordinator_leaders]
     unanswered += [f"group {gid}" for gid in sorted(groups) if gid not in group_leaders]
-    transactions: list[OpenTransaction] = []
-    unlisted: list[str] = []
-    for gid, leader in sorted(coordinator_leaders.items()):
-        listed = leader.get("transactions")
-        if isinstance(listed, list):
-            transactions += [_transaction(gid, txn) for txn in listed]
-        elif isinstance(counts := cast("object", listed), Mapping) and counts.get("open"):
-            unlisted.append(f"the coordinators (group {gid}) have {count(counts['open'], 'open transaction')}")
-    locks: list[HeldLocks] = []
-    for gid, leader in sorted(group_leaders.items()):
-        prepared, keys = leader.get("prepared", 0), leader.get("explicit_locks", 0)
-        if isinstance(leader.get("locks"), list):
-            locks += [_locks(gid, held) for held in leader["locks"]]
-        elif prepared or keys:
-            unlisted.append(f"group {gid} has {prepared} prepared, and {count(keys, 'key')} locked explicitly")
+    transactions = [
+        _transaction(gid, txn)
+        for gid, leader in sorted(coordinator_leaders.items())
+        for txn in leader.get("transactions", ())
+    ]
+    locks = [_locks(gid, held) for gid, leader in sorted(group_leaders.items()) for held in leader.get("locks", ())]
     # A group gets its prepare requests from a coordinator, so only that knows their client.
     clients = {each.txid: each.client for rows in (transactions, locks) for each in rows if each.txid and each.client}
     locks = [replace(lock, client=lock.client or clients.get(lock.txid)) for lock in locks]
     transactions.sort(key=lambda txn: (-txn.age_s, txn.txid))
     locks.sort(key=lambda lock: (lock.txid, lock.shard))
-    return Transactions(transactions, locks, unlisted, unanswered)
+    return Transactions(transactions, locks, unanswered)
 
 
 def _transaction(gid: int, txn: TransactionStatus) -> OpenTransaction:
     shards, age_s = [int(shard) for shard in txn["shards"]], txn["age_ms"] / 1000
-    return OpenTransaction(_hex(txn["txid"]), str(txn["state"]).lower(), gid, shards, age_s, txn.get("client"))
+    return OpenTransaction(txn["txid"].hex(), str(txn["state"]).lower(), gid, shards, age_s, txn.get("client"))
 
 
 def _locks(gid: int, held: LockStatus) -> HeldLocks:
     keys, age_s = [bytes(key) for key in held["keys"]], held["age_ms"] / 1000
-    return HeldLocks(_hex(held["txid"]), gid, int(held["shard"]), str(held["kind"]), keys, age_s, held.get("client"))
-
-
-def _hex(txid: bytes | str) -> str:
-    return txid.hex() if isinstance(txid, bytes) else txid
+    return HeldLocks(held["txid"].hex(), gid, int(held["shard"]), str(held["kind"]), keys, age_s, held.get("client"))

@@ -11,7 +11,7 @@ _IDENTIFIERS = frozenset({  # addresses, random IDs, and words from a fixed voca
 })  # fmt: skip
 _MESSAGES = frozenset({  # RaftKV's own sentences, which may pass on an error, and so are cut at a `_QUOTATION`
     "admission", "doubles", "error", "foreign", "level_waits_for", "not_ready", "notices", "problem", "problems",
-    "reason", "refusals", "slowed_by", "text", "unanswered", "unlisted", "waiting", "waits_for", "warnings",
+    "reason", "refusals", "slowed_by", "text", "unanswered", "waiting", "waits_for", "warnings",
 })  # fmt: skip
 _QUOTATION = re.compile(
     r"""(?<!\w)(?=b?['"])|of --tls-cert """  # errors quote all keys, values and user names

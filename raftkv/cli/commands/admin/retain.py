@@ -178,7 +178,7 @@ RETAIN = Command(
     ),
     "From now on, each change of a key with the PREFIX records what it replaced, for TIME. `raftkv-kv Changes`\n"
     "lists these records, and `raftkv-kv Undo` reverts them. A shorter TIME deletes the older ones. After an error,\n"
-    "run the command again. Requires cluster version 5.\n"
+    "run the command again.\n"
     "Alone, lists each rule with its size before replication, and its floor: the earliest time that Undo accepts.",
     ("Retain app/ 7d", "Retain", "Retain app/ --off"),
     danger="users who may read a key can also read its old values, such as replaced secrets",

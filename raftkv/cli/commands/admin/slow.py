@@ -110,7 +110,7 @@ def _request(replica: str, slow: SlowRequest) -> Request:
         slow["error"],
         slow["total_us"] / 1000,
         {phase: time_us / 1000 for phase, time_us in zip(_CAUSES, times_us, strict=True)},
-        slow.get("read_us", 0) / 1000,
+        slow["read_us"] / 1000,
     )
 
 

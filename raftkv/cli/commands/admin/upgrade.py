@@ -17,8 +17,7 @@ from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import ClusterReleases, Done, Result, count
 from raftkv.client.admin.upgrade import REFUSES, Releases, releases
 from raftkv.client.members import POLLS_MAX
-from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError
-from raftkv.protocol.levels import DATABASES_PREFIX, GATEWAY_LEVEL
+from raftkv.protocol.levels import FLOOR
 
 if TYPE_CHECKING:
     from raftkv.cli.session import Session
@@ -33,30 +32,14 @@ async def preview(session: Session, controllers: Sequence[str], options: Mapping
     """Return the release of each daemon, what an upgrade would change, and why it would be refused."""
     client = session.controllers(options)
     found = await releases(client, controllers, POLLS_MAX)
-    highest = found.highest
-    refusals = found.refusals(highest) if found.ordered < highest.number else []
-    if not refusals and found.ordered < GATEWAY_LEVEL <= highest.number and (await client.query()).groups:
-        refusals = await _prefix_refusals(session, options)
+    level = _target(found)
+    refusals = found.refusals(level) if found.ordered < level.number else []
     return ClusterReleases(found, refusals, consequences(found))
 
 
-async def _prefix_refusals(session: Session, options: Mapping[str, Any]) -> list[str]:
-    """Return a refusal if any key has the prefix of the Redis databases.
-
-    An unavailable shard is no reason to refuse: its group may be lost, and can be declared lost only after the upgrade.
-    """
-    rule = (
-        f"from level {GATEWAY_LEVEL} on, keys that begin with {DATABASES_PREFIX.decode(errors='backslashreplace')} "
-        "belong to the databases of Redis clients"
-    )
-    try:
-        pairs = session.kv(options).scan(DATABASES_PREFIX, limit=1)
-        return [f"{rule}, and there are such keys: give them other names" async for _ in pairs]
-    except (NotAuthenticated, Denied):
-        raise
-    except RaftKVError:
-        note(f"{session.settings.program}: {rule}; could not check for such keys, because a shard is not responding")
-        return []
+def _target(found: Releases) -> Level:
+    """Return the version to raise the cluster to. Below the floor, that must not wait for a rolling upgrade to end."""
+    return FLOOR if found.ordered < FLOOR.number else found.highest
 
 
 def consequences(found: Releases) -> str:
@@ -64,7 +47,7 @@ def consequences(found: Releases) -> str:
 
     If the controllers are already upgraded, describe the progress of the other daemons.
     """
-    highest = found.highest
+    highest = _target(found)
     if found.ordered < highest.number:
         return (
             f"from level {found.level} to {highest.number}: releases before {highest.release} can't open the data "
@@ -87,13 +70,13 @@ def consequences(found: Releases) -> str:
 
 
 async def upgrade(session: Session, controllers: Sequence[str], options: Mapping[str, Any]) -> Result:
-    """Raise the cluster version to the highest that any daemon supports.
+    """Raise the cluster version to the highest that any daemon supports, or to the floor if it is below that.
 
     Raises LocalFailure, before anything changes, unless all daemons respond and support that version.
     """
     client = session.controllers(options)
     expected = await preview(session, controllers, options)
-    level = expected.found.highest
+    level = _target(expected.found)
     if expected.refusals:
         raise LocalFailure(f"Upgrade: {'; '.join(expected.refusals)}; then run the command again. Nothing was changed")
     note(f"{session.settings.program}: {without_jargon(expected.consequences)}")

@@ -14,11 +14,11 @@ from raftkv.cli.output.forms import as_typed
 from raftkv.cli.output.printers import note
 from raftkv.cli.output.results import Done, DoneSoFar, GrantRow, Result, UserList, UserRow
 from raftkv.client.controllers import Controllers
-from raftkv.client.users import Grant, UserChange, check_level, commit_secret, standing
+from raftkv.client.users import Grant, UserChange, commit_secret, standing
 from raftkv.daemons.redis.execution.databases import PREFIXES
 from raftkv.protocol.credentials import SECRET_PREFIX
 from raftkv.protocol.errors import BadRequest, OutcomeUnknown
-from raftkv.protocol.levels import DATABASES_PREFIX, USERS_LEVEL
+from raftkv.protocol.levels import DATABASES_PREFIX
 from raftkv.protocol.users import (
     ADMIN,
     BY_NAME,
@@ -55,7 +55,6 @@ NOT_ENFORCED = {
 async def users(session: Session, call: Call) -> Result:
     """Return all users, or one."""
     name = _name(call) if call.words else None
-    await _mode_and_user_support(session, call)
     found = await session.controllers(call.options).users()
     rows = [
         UserRow(user.name, user.secrets, user.certificate, [_row(grant) for grant in user.grants])
@@ -148,8 +147,8 @@ async def auth(session: Session, call: Call) -> Result:
     """Set the authentication mode, or return it."""
     client, waits = session.controllers(call.options), call.options.get("wait")
     if not call.words:
-        mode, has_users = await _mode_and_user_support(session, call)
-        fields = {"table": (await client.confirm_users()).table} if waits and has_users else {}
+        mode = await _mode(client)
+        fields = {"table": (await client.confirm_users()).table} if waits else {}
         return Done({"mode": mode.name.lower(), **fields})
     (argument,) = call.command.arguments
     try:
@@ -243,16 +242,6 @@ def _advising(session: Session, call: Call, advice: str) -> Iterator[None]:
 def _done(session: Session, call: Call, change: UserChange, **fields: str) -> Done:
     _note_lagging(session, call, change)
     return Done({**fields, "table": change.table, "changed": change.changed, "lagging": list(change.lagging)})
-
-
-async def _mode_and_user_support(session: Session, call: Call) -> tuple[Mode, bool]:
-    """Return the mode, and whether the cluster version supports users. Print a note if it doesn't."""
-    reply = await standing(session.controllers(call.options))
-    try:
-        check_level(reply.level.number)
-    except BadRequest as error:
-        _note(session, call, error.reason)
-    return Mode(reply.auth.mode), reply.level.number >= USERS_LEVEL
 
 
 def _note_lagging(session: Session, call: Call, change: UserChange) -> None:

@@ -23,9 +23,7 @@ if TYPE_CHECKING:
 
 def expiry_of(found: Value | None) -> dict[str, Any]:
     """Return the arguments of `put` that preserve the expiry of the value that was `found`."""
-    if found is None:
-        return {}
-    return {"ttl_s": found.ttl_s} if found.expires_ms is None else {"expires_ms": found.expires_ms}
+    return {} if found is None else {"expires_ms": found.expires_ms}
 
 
 async def in_one_transaction(session: Session, call: Call, body: Callable[[Transaction], Awaitable[Result]]) -> Result:
@@ -57,24 +55,15 @@ async def persist(session: Session, call: Call) -> Result:
 
 
 async def _expire(session: Session, call: Call, key: bytes, ttl_s: float | None) -> Result:
-    from raftkv.protocol.errors import BadRequest, VersionMismatch
+    from raftkv.protocol.errors import VersionMismatch
 
-    if session.open_transaction(call.options) is None:
-        try:
+    try:
+        if (txn := session.open_transaction(call.options)) is None:
             return Done({"version": await session.kv(call.options).expire(key, ttl_s)})
-        except VersionMismatch:
-            return Missing(key)
-        except BadRequest:
-            pass  # a group below cluster version 1 lacks this command, so the value is rewritten instead
-
-    async def rewrite(txn: Transaction) -> Result:
-        try:
-            await txn.expire(key, ttl_s)
-        except VersionMismatch:
-            return Missing(key)
-        return Done()
-
-    return await in_one_transaction(session, call, rewrite)
+        await txn.expire(key, ttl_s)
+    except VersionMismatch:
+        return Missing(key)
+    return Done()
 
 
 _KEY = Argument("KEY", completes="keys")

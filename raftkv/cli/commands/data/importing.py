@@ -28,7 +28,7 @@ from raftkv.cli.commands.progress import Show, progress
 from raftkv.cli.denials import for_command
 from raftkv.cli.exit_codes import LocalFailure, UsageError, describe, exit_code_of
 from raftkv.cli.files.json_collections import summary_of
-from raftkv.cli.files.records import Misread, Record, Unreadable, Unsupported
+from raftkv.cli.files.records import Misread, Record, Unreadable
 from raftkv.cli.files.remarks import Refused, Remarks
 from raftkv.cli.output.differences import DIFFERENCES_OR_OK
 from raftkv.cli.output.forms import PAIRS
@@ -43,7 +43,6 @@ DRY_RUN_PAIRS = 10
 """--dry-run prints this many pairs."""
 PAUSE_S = 0.01
 """If the input stalls for this long, the buffered records are sent without waiting for more."""
-NEEDS_UPGRADE = "collections and Redis databases need cluster version (level) 2: run `raftkv-ctl Upgrade` first"
 
 
 class Import:
@@ -58,7 +57,6 @@ class Import:
         self._from_line = call.options.get("from_line", 1)
         self._show = show
         self._call = call
-        self._is_upgraded = False
 
     async def run(self) -> None:
         """Store the pairs of the file, which is open.
@@ -69,10 +67,6 @@ class Import:
         try:
             while (records := await self._next_records()) is not None:
                 for record in to_store(records, self.remarks, self._call, self._call.options.get("prefix", b"")):
-                    if (record.part or record.database_bytes) and not self._is_upgraded:
-                        self._is_upgraded = await self.writes.collections.are_supported()
-                        if not self._is_upgraded:
-                            raise Unsupported(NEEDS_UPGRADE, record.line)
                     if record.value is None:
                         self.remarks.tell(f"{record.place}: deleting it, since its first part replaced any old value")
                     self.has_begun = True

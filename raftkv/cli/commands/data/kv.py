@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING
 
 from raftkv.cli.command_table import Argument, Call, Command, InTransaction, Option, parse_count
-from raftkv.cli.commands.data.expiry import expiry_of, in_one_transaction
+from raftkv.cli.commands.data.expiry import in_one_transaction
 from raftkv.cli.commands.data.key_hints import hint_if_absent
 from raftkv.cli.commands.data.options import IF_VERSION, KEYS_IN_FLIGHT, SNAPSHOT, check_if_version
 from raftkv.cli.exit_codes import LocalFailure, UsageError
@@ -31,21 +31,11 @@ async def put(session: Session, call: Call) -> Result:
         raise UsageError("Put takes --ttl or --keep-ttl, not both")
     txn = session.open_transaction(call.options)
     await check_if_version(session, call, txn)
-    if keeps_ttl and (if_version is None or txn is not None):
-
-        async def replace(txn: Transaction) -> Result:
-            await txn.put(key, value, keep_ttl=True)
-            return Done()
-
-        return await in_one_transaction(session, call, replace)
     if txn is not None:
-        await txn.put(key, value, ttl_s=ttl_s)
+        await txn.put(key, value, ttl_s=ttl_s, keep_ttl=keeps_ttl)
         return Done()
     client = session.kv(call.options)
-    if keeps_ttl:  # the expiry that is read applies only at the expected version, which the server checks
-        expiry = expiry_of(await session.look_up(call.options, key))
-        return Done({"version": await client.put(key, value, if_version=if_version, **expiry)})
-    return Done({"version": await client.put(key, value, if_version=if_version, ttl_s=ttl_s)})
+    return Done({"version": await client.put(key, value, if_version=if_version, ttl_s=ttl_s, keep_ttl=keeps_ttl)})
 
 
 async def get(session: Session, call: Call) -> Result:

@@ -11,7 +11,7 @@ from raftkv.cli.output.reports import clipped, key_cell
 from raftkv.cli.output.results import Survey, count
 from raftkv.client.recipes.holders import SILENT_MS, GroupLocks, holder_text, list_locks
 from raftkv.client.settings import age_text
-from raftkv.protocol.errors import BadRequest, Busy, Denied
+from raftkv.protocol.errors import Busy, Denied
 from raftkv.protocol.replies.locks import HeldLock, Stop
 
 if TYPE_CHECKING:
@@ -38,8 +38,6 @@ async def survey(kv: RaftKV, prefix: bytes, search_s: float) -> LockList:
 
 
 def _gap(group: GroupLocks) -> str | None:
-    if isinstance(group.error, BadRequest):
-        return f"group {group.gid} can't list locks before release 0.4.0; upgrade its daemons"
     if isinstance(group.error, Busy):
         return f"group {group.gid} is busy, so its locks are missing; retry ({group.error})"
     if isinstance(group.error, Denied):
@@ -92,7 +90,7 @@ def _notes(result: LockList) -> Iterator[str]:
     for lock in result.locks:
         name, expires = _short_name(lock), f"it expires in {age_text(lock.ttl_ms + 999)}"
         if lock.holder is None and lock.watchers:
-            yield f"{name}: the holder may be of release 0.3.0; watched from {', '.join(lock.watchers)}"
+            yield f"{name}: the holder is unknown; watched from {', '.join(lock.watchers)}"
         elif lock.holder is None:
             yield f"{name}: no holder is known to be alive, and it may be an ordinary key; {expires}"
         elif lock.holder.silent_ms >= SILENT_MS:

@@ -29,7 +29,6 @@ class World(FakeControllers):
     plan: dict[str, Any] | None = None
     index: int = 5
     leads: int = 0
-    level: int = 1
     steps: list[Callable[[], None]] = field(default_factory=list)
     refusal: RaftKVError | None = None
 
@@ -45,7 +44,7 @@ class World(FakeControllers):
             if old["gid"] == 1 and old["state"] != "unformed":
                 state = "leader" if old["replica"] == self.leads else "follower"
                 shown = answer(1, old["replica"], state, commit=self.index, applied=self.index)
-                self.statuses[address] = {**shown, "address": address, "membership": said, "level": self.level}
+                self.statuses[address] = {**shown, "address": address, "membership": said}
 
     def change(self, **changes: Any) -> None:
         """The group logs another membership."""

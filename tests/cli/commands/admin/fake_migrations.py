@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raftkv.machines.shard_map import ShardMap
+from tests.cli.commands.admin.statuses import COMMON
 from tests.cli.fakes import FakeControllers
 
 GROUPS = {1: ("g1:1",), 2: ("g2:1",)}
@@ -15,8 +16,8 @@ AFTER = ShardMap(2, (1, 1, 2, 2), GROUPS)
 
 def leader(gid: int, serving: list[int], migrations: list[Mapping[str, Any]] | None = None) -> dict[str, Any]:
     return {
+        **COMMON,
         "role": "shardkv" if gid else "controller",
-        "cluster_id": "",
         "gid": gid,
         "replica": 0,
         "state": "leader",
@@ -32,7 +33,7 @@ def leader(gid: int, serving: list[int], migrations: list[Mapping[str, Any]] | N
 
 def moving(shard: int, size_bytes: int = 0, waits_for: str | None = None, phase: str = "copy") -> dict[str, Any]:
     return {"shard": shard, "from": 1, "to": 2, "config_num": 2, "phase": phase, "bytes": size_bytes,
-            "age_s": 1.5, "waits_for": waits_for}  # fmt: skip
+            "age_s": 1.5, "waits_for": waits_for, "slowed_by": None, "bytes_per_s": 0}  # fmt: skip
 
 
 class Moving(FakeControllers):

@@ -9,7 +9,24 @@ from typing import Any
 from raftkv.cli.commands.admin.status.command import cluster_health
 from raftkv.cli.output.results import ClusterHealth
 from raftkv.machines.shard_map import ShardMap
+from raftkv.protocol.levels import PRESENT
 from tests.cli.fakes import FakeControllers
+
+COMMON: Mapping[str, Any] = {
+    "peers": {},
+    "cluster_id": "",
+    "version": PRESENT.name,
+    "levels": list(PRESENT.first),
+    "level": PRESENT.highest,
+    "code": "",
+    "zone": None,
+    "not_ready": [],
+    "doubles": [],
+    "foreign": None,
+    "damaged": None,
+    "auth": {"mode": "off", "table": 0, "ready": False, "keys": []},
+}
+"""Fields that every daemon reports, as those of a healthy one."""
 
 
 def answer(
@@ -17,6 +34,8 @@ def answer(
 ) -> Mapping[str, Any]:
     shards = [[shard, "serving" if serving else "importing"] for shard in range(10)]
     return {
+        **COMMON,
+        "role": "shardkv" if gid else "controller",
         "gid": gid,
         "replica": replica,
         "state": state,
@@ -24,6 +43,7 @@ def answer(
         "commit_index": commit,
         "applied_index": applied,
         "shards": shards if gid else [],
+        **({"locks": [], "prepared": 0} if gid else {}),
         "address": f"g{gid}:{replica + 1}",
         "members": members(gid),
     }

@@ -194,13 +194,6 @@ def test_denials_are_marked(cluster, tmp_path):
     assert timed_report(cluster, tmp_path / "r.zip", monitor)["report"]["incomplete"] == []
 
 
-def test_the_first_cluster_version_gets_a_report(tmp_path):
-    with closing(Simulated(level=0)) as cluster:
-        cluster.world.run(3)
-        report = timed_report(cluster, tmp_path / "r.zip")
-        assert answering(report) == cluster.daemons.keys() and report["status"]["healthy"]
-
-
 def test_the_file_is_private_and_an_interrupt_leaves_the_earlier_one(cluster, tmp_path):
     path = tmp_path / "r.zip"
     assert cluster.ctl(f"report {path}", ctrl_c_s=0.5).code == 130 and not list(tmp_path.iterdir())

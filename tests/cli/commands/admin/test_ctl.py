@@ -12,7 +12,7 @@ from raftkv.cli.exit_codes import ExitCode, UsageError
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import Unavailable
 from tests.cli.commands.admin.rig import run
-from tests.cli.commands.admin.statuses import CONTROLLERS, answer, health, healthy, members
+from tests.cli.commands.admin.statuses import COMMON, CONTROLLERS, answer, health, healthy, members
 from tests.cli.fakes import FakeControllers, Shell
 
 INTEGER_MAX = (1 << 63) - 1
@@ -124,7 +124,7 @@ def test_silent_and_lagging_followers_are_reported() -> None:
     ("state", "not_ready", "applied", "is_problem"),
     [
         ("replicate", [["caught_up", "not since it started"]], 3, True),
-        ("snapshot", [], 3, True),  # as release 0.2.0 answers
+        ("snapshot", [], 3, True),
         ("replicate", [], 3, False),
         ("replicate", [["caught_up", "its probe is in flight"]], 10, False),
     ],
@@ -207,7 +207,7 @@ def test_group_without_a_leader_is_reported() -> None:
 
 def test_unformed_replica_is_reported() -> None:
     fake = healthy()
-    unformed = {"state": "unformed", "term": 0, "waits_for": [0, 2], "shards": []}
+    unformed = {**COMMON, "role": "shardkv", "state": "unformed", "term": 0, "waits_for": [0, 2], "shards": []}
     fake.statuses["g1:2"] = {"gid": 1, "replica": 1, "address": "g1:2", "members": members(1), **unformed}
     shown = health(fake)
     assert shown.problems == ["group 1: the replica at g1:2 is no member; it waits for 0, 2"]
@@ -232,7 +232,7 @@ def test_unserved_shards_are_reported() -> None:
 
 def moving(**changes: Any) -> dict[str, Any]:
     move = {"shard": 0, "from": 2, "to": 1, "config_num": 4, "state": "importing", "phase": "copy", "bytes": 9}
-    return {**move, "age_s": 1.5, "waits_for": None, **changes}
+    return {**move, "age_s": 1.5, "waits_for": None, "slowed_by": None, "bytes_per_s": 0, **changes}
 
 
 def test_migration_is_a_problem_only_when_blocked() -> None:

@@ -41,9 +41,9 @@ def test_unaffected_transactions_are_not_listed():
 
 
 def test_transactions_with_unknown_voters_are_listed():
-    of_old_release = lock(1, b"a")
-    del of_old_release["voters"]
-    assert len(warning(leader(of_old_release, lock(2, b"b", voters=[])))) == 3
+    without_vote = lock(1, b"a")
+    del without_vote["voters"]
+    assert len(warning(leader(without_vote, lock(2, b"b", voters=[])))) == 3
 
 
 @pytest.mark.parametrize("order", [1, -1])

@@ -14,7 +14,7 @@ from raftkv.client.kv import RaftKV
 from raftkv.daemons.inspection.events import RECORDS_MAX
 from raftkv.machines.slots import shard_of
 from tests.cli.commands.secured import CONTROLLERS, WITH_KEY, Simulated, command
-from tests.daemons.coordinator.rig import TxnClient, TxnRig, both_levels
+from tests.daemons.coordinator.rig import TxnClient, TxnRig
 
 pytestmark = pytest.mark.long
 
@@ -105,16 +105,6 @@ def test_following_prints_each_event_and_each_gap_once_even_without_controllers(
     assert cluster.ctl("events").code == 3
 
 
-def test_older_daemons_are_named_and_not_asked():
-    with closing(Simulated(level=3)) as cluster:
-        monitor = cluster.user("watcher", "monitor")
-        cluster.user("root", "admin")
-        cluster.ok("auth on")
-        ran = cluster.ctl("events", monitor)
-        assert (ran.code, cluster.refusals) == (5, 0)
-        assert "PARTIAL: group 1 runs a release before 0.5.0, which keeps no events" in sentences(ran)
-
-
 def test_a_flood_of_one_kind_displaces_no_other(cluster):
     for number in range(1000):
         cluster.daemons["g2r0"].daemon.events.add("migration", f"step {number}")
@@ -168,10 +158,9 @@ def test_where_names_the_shard_group_and_leader(cluster):
     assert cluster.kv("where bob").out == "bob\t2\t2\tg2r0:7000\n"
 
 
-@both_levels
 @pytest.mark.parametrize("crashes", [True, False])
-def test_only_a_transaction_of_an_earlier_leader_counts_as_recovered(level, crashes):
-    with TxnRig(level=level) as rig:
+def test_only_a_transaction_of_an_earlier_leader_counts_as_recovered(crashes):
+    with TxnRig() as rig:
         client = TxnClient(rig)
         txid = client.txid()
         rig.crash_at(rig.coordinators, "coordinator answered", times=crashes)

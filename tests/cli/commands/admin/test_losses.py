@@ -27,7 +27,7 @@ DOUBTFUL = Forecast("coordinator", (1,), 3, in_doubt=2)
 def shell_with(*forecasts: Forecast) -> Shell:
     shell = Shell("raftkv-ctl")
     latest = ShardMap(3, (1, 1, 2, 2), {1: ("h:1",), 2: ("h:2",)})
-    leader = {"role": "shardkv", "gid": 1, "state": "leader", "term": 1}
+    leader = {"role": "shardkv", "gid": 1, "state": "leader", "term": 1, "locks": [], "prepared": 0}
     shell.fakes.controllers_client = FakeControllers(latest, {"h:1": leader}, forecasts=list(forecasts))
     return shell
 

@@ -221,22 +221,6 @@ def test_unconfirmed_change_is_reported_as_safe_to_repeat() -> None:
     assert failed.value.exit_code is ExitCode.UNAVAILABLE
 
 
-def test_old_leader_or_cluster_version_prevents_the_change() -> None:
-    world = World()
-    world.level = 0
-    world.show()
-    with pytest.raises(
-        LocalFailure, match=r"cluster version 1, and group 1 has version 0: run `raftkv-ctl Upgrade` first"
-    ):
-        run(shell_on(world), "replace 1/2")
-    assert run(shell_on(world), "remove 1/2") == (ExitCode.DONE, "OK\n")
-    world.statuses["g1:1"] = {**answer(1, 0, "leader"), "version": "0.1.0"}
-    with pytest.raises(
-        LocalFailure, match=r"1/0 leads group 1 and runs release 0\.1\.0, .* `raftkv-ctl Lead 1/1`, then"
-    ):
-        run(shell_on(world), "remove 1/2")
-
-
 def test_lead_transfers_leadership_once(capsys: pytest.CaptureFixture[str]) -> None:
     world = World()
 

@@ -24,6 +24,7 @@ from raftkv.cli.shell import repl
 from raftkv.cli.words import split_words
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import GroupExists, NoSuchGroup, Timeout
+from raftkv.protocol.levels import FLOOR
 from tests.cli.commands.admin.fake_migrations import AFTER, BEFORE, Moving, leader, moving
 from tests.cli.commands.admin.rig import run
 from tests.cli.fakes import FakeControllers, Shell
@@ -86,21 +87,21 @@ def test_join_and_move_wait_unless_no_wait_is_given() -> None:
     assert run(shell, "move 2 2")[0] is ExitCode.DONE
 
 
-BEHIND = {**leader(2, [2, 3]), "level_waits_for": "2/1 at g2:2 is silent"}
+BEHIND = {**leader(2, [2, 3]), "level": FLOOR.number, "level_waits_for": "2/1 at g2:2 is silent"}
 
 
 def joining(*replies: dict[str, Any]) -> tuple[Shell, Moving]:
-    """A shell whose controllers are at cluster version 1."""
+    """A shell whose controllers are at the highest cluster version."""
     shell = Shell("raftkv-ctl")
-    client = shell.fakes.controllers_client = Moving(*({**reply, "levels": ["a", "b"]} for reply in replies))
+    client = shell.fakes.controllers_client = Moving(*replies)
     client.shard_map = BEFORE
-    client.statuses["c:1"] = {**leader(0, []), "level": 1}
+    client.statuses["c:1"] = leader(0, [])
     return shell, client
 
 
 def test_join_waits_until_its_group_reaches_the_cluster_version(capsys: pytest.CaptureFixture[str]) -> None:
-    serving = leader(2, [2, 3])  # a new leader knows no reason yet
-    shell, client = joining(*[BEHIND] * 4, {**serving, "state": "candidate"}, serving, {**serving, "level": 1})
+    serving = {**leader(2, [2, 3]), "level": FLOOR.number}  # a new leader knows no reason yet
+    shell, client = joining(*[BEHIND] * 4, {**serving, "state": "candidate"}, serving, leader(2, [2, 3]))
     assert run(shell, "join 2:g2:1") == (ExitCode.DONE, "OK\n")
     assert client.polls == 7 and "cluster version" not in capsys.readouterr().err
 

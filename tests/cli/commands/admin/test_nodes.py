@@ -36,7 +36,7 @@ from raftkv.protocol.replies.nodes import GroupSummary, NodeSummary, Overview, R
 from raftkv.protocol.requests.nodes import GetOverview, NodesRequest
 from tests.cli.commands.admin.fake_members import World
 from tests.cli.commands.admin.rig import run, shell_on
-from tests.cli.commands.admin.statuses import CONTROLLERS, healthy
+from tests.cli.commands.admin.statuses import COMMON, CONTROLLERS, healthy
 from tests.cli.fakes import Shell
 from tests.cli.golden import agrees
 from tests.virtual import run_virtual
@@ -88,8 +88,7 @@ class NodeCluster(World):
         if address == REDIRECTOR:
             raise NotLeader(CONTROLLERS[0])
         status = await super().status_of(address)
-        role = "shardkv" if status["gid"] else "controller"
-        return {"role": role, "version": "0.4.0", "cluster_id": "", **status, "node_directory": f"{role}-1-13"}
+        return {**status, "node_directory": f"{status['role']}-1-13"}
 
     async def _controller_addresses(self) -> tuple[str, ...]:
         return CONTROLLERS
@@ -266,7 +265,7 @@ def test_redirecting_node_is_not_a_controller(fake: NodeCluster, given: tuple[st
     assert (health.problems, health.notices) == ([], [])
     assert sorted(each.address for each in health.replicas if each.role == "controller") == list(CONTROLLERS)
     daemons = asyncio.run(releases(cast(Any, fake), given)).daemons
-    assert [(each.address, each.release) for each in daemons[:3]] == [(at, "0.4.0") for at in CONTROLLERS]
+    assert [(each.address, each.release) for each in daemons[:3]] == [(at, COMMON["version"]) for at in CONTROLLERS]
 
 
 @pytest.mark.parametrize("line", ["replace 1/0", "add 1/3=h:1", "remove controller/0"])

@@ -29,7 +29,7 @@ def shell(output: str = "plain", **statuses: dict[str, Any]) -> Shell:
             "leader",
             transactions=[
                 {"txid": NEW, "state": "begun", "shards": [0, 1], "age_ms": 1500},
-                {"txid": OLD.hex(), "state": "COMMITTED", "shards": [1], "age_ms": 61_000},
+                {"txid": OLD, "state": "COMMITTED", "shards": [1], "age_ms": 61_000},
             ],
         ),
         "g1:1": status("leader", 3, locks=[{"txid": OLD, "shard": 0, "keys": [], "kind": "stale", "age_ms": 0}]),
@@ -95,18 +95,4 @@ def test_idle_cluster_prints_only_the_summary() -> None:
     assert run(made, "txns") == (
         ExitCode.DONE,
         "0 open transactions over several groups; 0 transactions with locks\n",
-    )
-
-
-def test_leaders_that_report_only_counts_are_noted() -> None:
-    counted = {"open": 2, "in_progress": 1}
-    made = shell(
-        c_2=status("leader", transactions=counted),
-        g1_2=status("leader", 5, prepared=1, explicit_locks=2),
-        g2_1=status("leader", prepared=0, explicit_locks=0),
-    )
-    assert run(made, "txns") == (
-        ExitCode.DONE,
-        "not listed: the coordinators (group 9) have 2 open transactions\n"
-        "not listed: group 1 has 1 prepared, and 2 keys locked explicitly\n",
     )

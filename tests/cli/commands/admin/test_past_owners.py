@@ -103,7 +103,7 @@ def test_a_group_that_has_left_without_a_leader_still_holds_its_shards() -> None
 def test_source_group_of_a_migration_is_shown_after_it_has_left() -> None:
     coming = {"shard": 2, "from": 2, "to": 1, "config_num": 2, "phase": "copy", "bytes": 9, "age_s": 1.0}
     after = config(2, (1, 1, 1, 1), 1)
-    owner = leader(1, [0, 1, 3], [{**coming, "waits_for": None}])
+    owner = leader(1, [0, 1, 3], [{**coming, "waits_for": None, "slowed_by": None, "bytes_per_s": 0}])
     shown = health(History(NONE, TWO, after, g1=owner, g2=leader(2, [2])))
     assert (shown.problems, rows(shown)) == ([], [(2, 2, 1, 2, "copy", None)])
     assert replicas(shown) == [(1, "leader", False), (2, "leader", True)]

@@ -9,7 +9,6 @@ import pytest
 
 from raftkv.cli.commands.data.undo import deletions
 from raftkv.protocol.errors import Unavailable
-from raftkv.protocol.levels import JOURNALS_LEVEL
 from tests.cli.commands.secured import Simulated
 
 pytestmark = pytest.mark.long
@@ -33,15 +32,6 @@ def test_a_rule_is_set_listed_shortened_and_removed(cluster):
     assert json.loads(cluster.ok('retain "a b" --off -o json'))["existed"] and cluster.ok("retain") == ""
     for line in ("retain a", "retain --off", "retain a 1h --off", "retain a 0", "retain a 1ms", "retain a 1M"):
         assert cluster.ctl(line).code == 2, line
-
-
-def test_old_cluster_versions_need_an_upgrade(monkeypatch):
-    monkeypatch.setattr(deletions, "_is_attended", lambda *_: True)
-    with closing(Simulated(JOURNALS_LEVEL - 1)) as cluster:
-        for ran in (cluster.ctl("retain"), cluster.ctl("retain a 1h"), cluster.kv("changes"), cluster.kv("undo a")):
-            assert ran.code == 1 and "run `raftkv-ctl upgrade`" in ran.err
-        for line in ("put a 1", "delete a", "put a 1", "delete --prefix a --yes"):
-            assert vars(cluster.kv(line)) == {"code": 0, "out": "OK\n", "err": ""}
 
 
 def test_denials_name_the_permission_of_the_whole_command(cluster):

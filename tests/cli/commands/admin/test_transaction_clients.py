@@ -117,7 +117,7 @@ def test_the_clients_of_ended_transactions_are_forgotten(monkeypatch):
 def test_only_a_terminal_gets_the_table_of_clients():
     direct, forwarded = {"address": "h:1", "user": "a\x1b", "via": ""}, {"address": "", "user": "", "via": "g:2"}
     rows = [("aa", direct), ("aa", direct), ("bb", forwarded), ("cc", None)]
-    result = Transactions([], [HeldLocks(txid, 1, 0, "explicit", [b"k"], 1, client) for txid, client in rows], [], [])
+    result = Transactions([], [HeldLocks(txid, 1, 0, "explicit", [b"k"], 1, client) for txid, client in rows], [])
     shown = b"\n".join(TRANSACTIONS.lines(result, "table", columns=80)).decode()
     assert "\n\nTXID  CLIENT   USER\naa    h:1      a\\x1b\nbb    via g:2  -\n\n" in shown
     assert all(b"CLIENT" not in line for form in ("plain", "table") for line in TRANSACTIONS.lines(result, form))

@@ -18,29 +18,29 @@ from raftkv.cli.output.results import ClusterReleases
 from raftkv.cli.words import split_words
 from raftkv.client.admin.upgrade import releases
 from raftkv.machines.shard_map import ShardMap
+from raftkv.protocol.levels import PRESENT
 from tests.cli.commands.admin.rig import run, shell_on
 from tests.cli.commands.admin.statuses import CONTROLLERS, healthy
 from tests.cli.fakes import FakeControllers
 
-NEW = {"version": "0.2.0", "levels": ["0.1.0", "0.2.0"], "level": 0}
-OLD = {"version": "0.1.0"}
+NEW = {"version": "0.7.0", "levels": PRESENT.first[:7], "level": 5}
+OLD = {"version": "0.6.0", "levels": PRESENT.first[:6], "level": 5}
 
 
-def cluster(**changes: dict[str, Any]) -> FakeControllers:
-    """Six daemons of the new release at cluster version 0, except those in `changes` (`g1_2` is the one at g1:2)."""
+def cluster(usual: dict[str, Any] = NEW, **changes: dict[str, Any]) -> FakeControllers:
+    """Six daemons of the new release at cluster version 5, except those in `changes` (`g1_2` is the one at g1:2)."""
     fake = healthy()
     for address, answer in fake.statuses.items():
-        known = {"role": "shardkv" if answer["gid"] else "controller", "cluster_id": ""}
-        fake.statuses[address] = {**answer, **known, **changes.get(address.replace(":", "_"), NEW)}
+        fake.statuses[address] = {**answer, **changes.get(address.replace(":", "_"), usual)}
     return fake
 
 
 def test_upgrade_succeeds_if_all_daemons_support_the_version(capsys: pytest.CaptureFixture[str]) -> None:
     fake = cluster()
     assert run(shell_on(fake), "Upgrade") == (ExitCode.DONE, "OK\n")
-    assert ("raise level", 1) in fake.calls
+    assert ("raise level", 6) in fake.calls
     assert capsys.readouterr().err == (
-        "raftkv-ctl: from cluster version 0 to 1: releases before 0.2.0 can't open the data afterwards, and there "
+        "raftkv-ctl: from cluster version 5 to 6: releases before 0.7.0 can't open the data afterwards, and there "
         "is no way back; clients of any release go on working\n"
     )
     assert run(shell_on(fake), "Upgrade") == (ExitCode.DONE, "OK\n"), "it may be repeated"
@@ -53,8 +53,8 @@ def test_unresponsive_and_old_daemons_prevent_the_upgrade() -> None:
     with pytest.raises(LocalFailure) as refused:
         run(shell_on(fake), "Upgrade")
     assert str(refused.value) == (
-        "Upgrade: controller/2 at g0:3 is silent: start it again; 1/1 at g1:2 runs release 0.1.0, and level 1 needs "
-        "release 0.2.0 or a later one: restart it with that; then run the command again. Nothing was changed"
+        "Upgrade: controller/2 at g0:3 is silent: start it again; 1/1 at g1:2 runs release 0.6.0, and level 6 needs "
+        "release 0.7.0 or a later one: restart it with that; then run the command again. Nothing was changed"
     )
     assert refused.value.exit_code == ExitCode.REFUSED
     assert not any(name == "raise level" for name, _ in fake.calls)
@@ -66,10 +66,10 @@ def test_a_dry_run_changes_nothing() -> None:
     assert code == ExitCode.REFUSED
     assert shown.splitlines()[:2] == [
         "REPLICA       ADDRESS  RELEASE  LEVEL  KNOWS",
-        "controller/0  g0:1     0.2.0    0      1",
+        "controller/0  g0:1     0.7.0    5      6",
     ]
-    assert "1/1           g1:2     0.1.0    0      0" in shown.splitlines()
-    assert "REFUSED: 1/1 at g1:2 runs release 0.1.0" in shown
+    assert "1/1           g1:2     0.6.0    5      5" in shown.splitlines()
+    assert "REFUSED: 1/1 at g1:2 runs release 0.6.0" in shown
     assert not any(name == "raise level" for name, _ in fake.calls)
     assert run(shell_on(cluster()), "Upgrade --dry-run")[0] == ExitCode.DONE
 
@@ -95,7 +95,7 @@ def test_upgrade_times_out_if_a_group_stays_behind() -> None:
 
 def test_unresponsive_daemon_of_an_upgraded_group_is_not_waited_for(capsys: pytest.CaptureFixture[str]) -> None:
     """Once the controllers are upgraded, the upgrade can no longer be refused."""
-    there = {**NEW, "level": 1}
+    there = {**NEW, "level": 6}
     fake = cluster(g0_1=there, g0_2=there, g0_3=there, g1_1=there, g1_2=there)
     del fake.statuses["g1:3"]
     assert run(shell_on(fake), "Upgrade") == (ExitCode.DONE, "OK\n")
@@ -103,15 +103,15 @@ def test_unresponsive_daemon_of_an_upgraded_group_is_not_waited_for(capsys: pyte
     fake = cluster(g0_1=there, g0_2=there, g0_3=there)
     del fake.statuses["g1:3"]
     code, shown = run(shell_on(fake), "Upgrade --dry-run")
-    assert code == ExitCode.DONE and "the controllers are at level 1, there is no way back" in shown
+    assert code == ExitCode.DONE and "the controllers are at level 6, there is no way back" in shown
 
 
 def test_a_silent_group_is_not_reported_as_an_upgrade_in_progress() -> None:
-    fake = cluster(**{f"g0_{number}": {**NEW, "level": 1} for number in (1, 2, 3)})
+    fake = cluster(**{f"g0_{number}": {**NEW, "level": 6} for number in (1, 2, 3)})
     del fake.statuses["g1:1"], fake.statuses["g1:2"], fake.statuses["g1:3"]
     code, shown = run(shell_on(fake), "Upgrade --dry-run")
     assert code == ExitCode.DONE and "no way back" not in shown
-    assert "every daemon that answers is at level 1, the highest that they know; no replica of group 1 answers" in shown
+    assert "every daemon that answers is at level 6, the highest that they know; no replica of group 1 answers" in shown
 
 
 def test_an_interrupted_upgrade_does_not_say_that_nothing_was_changed() -> None:
@@ -130,20 +130,20 @@ def test_an_interrupted_upgrade_does_not_say_that_nothing_was_changed() -> None:
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(interrupt())
     text = interrupted(shell.session, call)
-    assert "interrupted; the controllers have reached cluster version 1 or may soon, after which rollback" in text
+    assert "interrupted; the controllers have reached cluster version 6 or may soon, after which rollback" in text
 
 
 def test_a_group_of_an_earlier_release_does_not_join() -> None:
-    there = {**NEW, "level": 1}
+    there = {**NEW, "level": 6}
     fake = cluster(**{f"g0_{number}": there for number in (1, 2, 3)}, g1_1=OLD)
     fake.shard_map = ShardMap.initial(10)
-    with pytest.raises(LocalFailure, match=r"it runs release 0\.1\.0, but cluster version 1 requires release 0\.2\.0"):
+    with pytest.raises(LocalFailure, match=r"it runs release 0\.6\.0, but cluster version 6 requires release 0\.7\.0"):
         run(shell_on(fake), "Join 1:g1:1,g1:2,g1:3")
     assert not any(name == "join" for name, _ in fake.calls)
     fake.shard_map = healthy().shard_map
     problems = asyncio.run(cluster_health(fake, CONTROLLERS, 5)).problems
     assert (
-        "g1:1 runs release 0.1.0, and the cluster is at level 1: restart it with release 0.2.0 or a later one"
+        "g1:1 runs release 0.6.0, and the cluster is at level 6: restart it with release 0.7.0 or a later one"
         in problems
     )
 
@@ -154,23 +154,44 @@ def notices(fake: FakeControllers) -> list[str]:
 
 def test_status_reports_an_available_upgrade() -> None:
     assert notices(cluster(g1_2=OLD)) == [
-        "level 1 is waiting: 5 of 6 daemons run release 0.2.0 or a later one; "
+        "level 6 is waiting: 5 of 6 daemons run release 0.7.0 or a later one; "
         "`raftkv-ctl Upgrade` goes there when all do"
     ]
-    assert notices(healthy()) == [], "release 0.1.0 says nothing of levels"
-    at_it = {**NEW, "level": 1}
-    assert notices(cluster(**{f"g{gid}_{replica}": at_it for gid in (0, 1) for replica in (1, 2, 3)})) == []
+    assert notices(cluster(OLD)) == notices(cluster({**NEW, "level": 6})) == []
+
+
+@pytest.mark.parametrize("changes", [{}, {"g0_2": {**NEW, "level": 4}}], ids=["0.6.0", "mixed"])
+def test_a_cluster_below_the_floor_is_told_to_upgrade_and_is_raised_to_the_floor(changes: dict[str, Any]) -> None:
+    fake = cluster({**OLD, "level": 4}, **changes)
+    shown = run(shell_on(fake), "Status")[1]
+    assert "WARNING: the cluster has version 4, and" in shown and "run `raftkv-ctl upgrade` with 0.6.0 first" in shown
+    assert "is waiting" not in shown
+    assert "from level 4 to 5: releases before 0.6.0 can't" in run(shell_on(fake), "Upgrade --dry-run")[1]
+    assert run(shell_on(fake), "Upgrade") == (ExitCode.DONE, "OK\n")
+    assert [number for name, number in fake.calls if name == "raise level"] == [5]
+    assert "with 0.6.0 first" not in run(shell_on(fake), "Status")[1]
+
+
+def test_controllers_that_raise_themselves_to_the_floor_need_no_advice() -> None:
+    assert "upgrade" not in run(shell_on(cluster({**NEW, "level": 0})), "Status")[1].lower()
+
+
+def test_a_replica_that_waits_for_the_operator_makes_the_cluster_unhealthy() -> None:
+    fake = cluster(g1_2={**NEW, "not_ready": [["version", "its peers are too old"], ["configuration", "none yet"]]})
+    code, shown = run(shell_on(fake), "Status")
+    assert code == ExitCode.UNHEALTHY
+    assert "group 1: the replica at g1:2: its peers are too old" in shown and "none yet" not in shown
 
 
 def test_upgrade_notice_precedes_the_verdict() -> None:
     code, shown = run(shell_on(cluster()), "Status")
     assert code == ExitCode.DONE
     *_, notice, verdict = (line for line in shown.splitlines() if not line.startswith("WARNING: "))
-    assert notice.startswith("level 1 is waiting: 6 of 6 daemons") and verdict == "healthy"
+    assert notice.startswith("level 6 is waiting: 6 of 6 daemons") and verdict == "healthy"
 
 
 def test_a_terminal_gets_the_dry_run_without_jargon() -> None:
     found = asyncio.run(releases(cluster(), CONTROLLERS))
     text = b"\n".join(RELEASES.lines(ClusterReleases(found, [], consequences(found)), "table", columns=80)).decode()
     assert text.startswith("REPLICA       ADDRESS  RELEASE  CLUSTER VERSION  SUPPORTS UP TO\n")
-    assert "\nfrom cluster version 0 to 1: " in text and max(map(len, text.splitlines())) <= 80
+    assert "\nfrom cluster version 5 to 6: " in text and max(map(len, text.splitlines())) <= 80

@@ -251,14 +251,6 @@ def test_a_replica_that_lost_its_disk_does_not_block_revocations(cluster: Simula
     assert cluster.daemons[host].daemon.logins.table.users.keys() == {"me", "root"}  # type: ignore[union-attr]
 
 
-def test_user_commands_name_the_required_cluster_version() -> None:
-    cluster = Simulated(level=1)
-    for line, code, out in (("auth", 0, "off\n"), ("users", 0, ""), ("secret app", 1, ""), ("auth on", 1, "")):
-        ran = cluster.ctl(line)
-        assert (ran.code, ran.out) == (code, out) and "users require cluster version 2" in ran.err
-    cluster.close()
-
-
 def test_the_local_admin_is_not_locked_out(cluster: Simulated, tmp_path: Path) -> None:
     admin = cluster.user("admin", "admin")
     (tmp_path / "secure").mkdir()

@@ -51,10 +51,8 @@ def test_commands_print_the_expected_output_and_exit_code(line: str, code: int, 
     assert run(stored(), line) == (code, printed)
 
 
-@pytest.mark.parametrize("level", [0, 1])
-def test_commands_set_keep_or_remove_the_ttl(level: int) -> None:
+def test_commands_set_keep_or_remove_the_ttl() -> None:
     shell = stored()
-    shell.fakes.kv_client.level = level
     for line, ttl in (
         ("put a 1 --ttl 1h", "3600"),
         ("put a 2 --keep-ttl", "3600"),

@@ -24,7 +24,6 @@ from raftkv.machines.nodes.facts import DELAY_S_MIN
 from raftkv.machines.nodes.operations import check_replicas
 from raftkv.machines.nodes.permits import PERMIT_S
 from raftkv.protocol.errors import Busy, Unavailable
-from raftkv.protocol.levels import PERMITS_LEVEL
 
 if TYPE_CHECKING:
     from raftkv.cli.command_table import Call
@@ -137,17 +136,11 @@ async def drain(session: Session, call: Call) -> Result:
     client, timeout_s = session.controllers(call.options), session.timeout_s(call.options)
     try:
         with _on_interrupt(session, "don't stop the node"), progress(str(call), None, counted=False) as show:
-            has_permit = await drain_node(client, name, timeout_s, lambda reason: show(0, f"\n{one_line(reason)}"))
+            await drain_node(client, name, timeout_s, lambda reason: show(0, f"\n{one_line(reason)}"))
     except MustStay as error:
         raise LocalFailure(f"Drain: {error}", ExitCode.UNAVAILABLE) from None
-    advice = f"{name} may be stopped within {PERMIT_S:g} s"
-    if not has_permit:
-        advice = (
-            f"{name} may be stopped, but it holds no permit, because the cluster version is below {PERMITS_LEVEL}; "
-            "stop no other node until it is back"
-        )
-    note(f"{session.settings.program}: {advice}")
-    return Done({"node": name, "permit_s": PERMIT_S if has_permit else None})
+    note(f"{session.settings.program}: {name} may be stopped within {PERMIT_S:g} s")
+    return Done({"node": name, "permit_s": PERMIT_S})
 
 
 async def decommission(session: Session, call: Call) -> Result:

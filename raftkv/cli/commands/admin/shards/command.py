@@ -73,8 +73,6 @@ async def sample_load(
         gid = layout.gid_of(shard)
         if gap := layout.gap(shard):
             failures[shard] = gap
-        elif outdated := layout.outdated(gid):
-            failures[shard] = f"group {gid} runs a release before 0.4.0 at {outdated[0]}"
         elif gid and shard not in loads:
             failures[shard] = f"the leader of group {gid} restarted during the sample"
     return LoadSample(layout, duration_s, loads, failures)

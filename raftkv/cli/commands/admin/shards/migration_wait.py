@@ -107,7 +107,7 @@ async def wait_for_level(
         poller.raise_refusal()
         answers = of_controllers | of_groups
         members = {address: answer for address, answer in answers.items() if answer and answer["state"] != UNFORMED}
-        levels = {address: int(answer.get("level", 0)) for address, answer in members.items()}
+        levels = {address: answer["level"] for address, answer in members.items()}
         behind = [address for address in addresses if address in levels and levels[address] < max(levels.values())]
         if not behind:
             return None

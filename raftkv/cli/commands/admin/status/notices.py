@@ -7,17 +7,15 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from raftkv.cli.commands.admin.status.shard_health import RESTORING
-from raftkv.client.admin.status import UNFORMED, Answers, leader_of
+from raftkv.client.admin.status import UNFORMED, Answers, leader_of, responding
 from raftkv.machines.nodes.facts import low_space
 from raftkv.machines.placement import host_of
+from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.security.certificates import Expiry, expiry_of
 
 if TYPE_CHECKING:
-    from raftkv.protocol.replies.status import AuthStatus, StatusReply
+    from raftkv.protocol.replies.status import StatusReply
     from raftkv.protocol.security.pem_files import PemSource
-
-_NO_AUTH: AuthStatus = {"mode": "off", "table": 0, "ready": False, "keys": []}
-"""Stands in for the field that releases before 0.3.0 omit."""
 
 
 def authentication_of(answers: Answers) -> tuple[str, list[str]]:
@@ -25,9 +23,10 @@ def authentication_of(answers: Answers) -> tuple[str, list[str]]:
 
     There is no line if the mode is off and the replicas agree.
     """
-    formed = {address: answer for address, answer in answers.items() if answer and answer["state"] != UNFORMED}
-    auth = {address: answer.get("auth", _NO_AUTH) for address, answer in formed.items()}
-    newest = max(auth.values(), key=lambda each: each["table"], default=_NO_AUTH)
+    auth = {address: answer["auth"] for address, answer in responding(answers).items() if answer["state"] != UNFORMED}
+    if not auth:
+        return "off", []
+    newest = max(auth.values(), key=lambda each: each["table"])
     mode, table = newest["mode"], newest["table"]
     keys = [set(each["keys"]) for each in auth.values() if each["keys"]]
     wrong = {
@@ -94,24 +93,32 @@ def client_certificate(cert: PemSource | None, ca: PemSource | None) -> list[str
     return [f"this client: {warning}; renew it"] if warning else []
 
 
-def levels_of(answers: Answers, daemons: int, problems: list[str]) -> list[str]:
+def levels_of(answers: Answers, daemons: int, problems: list[str], warnings: list[str]) -> list[str]:
     """Return notices about the cluster version (`level`).
 
     There is a line for each group that can't reach the controllers' version yet, and one if an upgrade is possible.
-    Daemons whose release doesn't support the cluster version are added to `problems`.
+    Daemons whose release doesn't support the cluster version are added to `problems`, and a cluster that runs below the
+    floor to `warnings`.
     """
-    replies = [answer for answer in answers.values() if answer]
-    supported = [answer["levels"] for answer in replies if "levels" in answer]  # release 0.1.0 omits the field
+    replies = responding(answers).values()
+    supported = [answer["levels"] for answer in replies]
     levels = max(supported, key=len, default=[""])
-    current = max((int(answer.get("level", 0)) for answer in replies if answer.get("role") == "controller"), default=0)
+    controllers = [answer for answer in replies if answer["role"] == "controller" and answer["state"] != UNFORMED]
+    current = max((answer["level"] for answer in controllers), default=0)
     for answer in replies:
-        if len(answer.get("levels", [""])) <= current:
+        if len(answer["levels"]) <= current:
             problems.append(
                 f"{answer['address']} runs release {answer['version']}, and the cluster is at level {current}: "
                 f"restart it with release {levels[current]} or a later one"
             )
     lines = [f"the level waits: {answer['level_waits_for']}" for answer in replies if answer.get("level_waits_for")]
-    if current < len(levels) - 1:
+    if current < FLOOR.number:
+        if any(answer["levels"][-1] == FLOOR.release for answer in controllers):  # later releases raise it themselves
+            warnings.append(
+                f"the cluster has version {current}, and releases after {FLOOR.release} require version "
+                f"{FLOOR.number}: run `raftkv-ctl upgrade` with {FLOOR.release} first, before you upgrade any daemon"
+            )
+    elif current < len(levels) - 1:
         upgraded = sum(len(each) == len(levels) for each in supported)
         lines.append(
             f"level {len(levels) - 1} is waiting: {upgraded} of {daemons} daemons run release {levels[-1]} or a later "

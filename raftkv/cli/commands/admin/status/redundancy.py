@@ -47,7 +47,7 @@ Placement = Mapping[Group, Sequence[Voter]]
 
 
 def voter(group: Group, replica_id: int, address: str, answer: StatusReply | None) -> Voter:
-    zone = None if answer is None else answer.get("zone") or ""
+    zone = None if answer is None else answer["zone"] or ""
     return Voter(f"{group.name}/{replica_id}", address, zone, is_managed({address: answer}))
 
 

@@ -21,10 +21,7 @@ NO_MAJORITY = "no majority; restart {}, or see `raftkv manual recovery`"
 SILENT_S_MAX = 2.0
 """`Status` reports a replica that its leader hasn't heard from for this long. The normal interval is about 0.1 s."""
 BEHIND_S_MAX = 10.0
-"""`Status` reports a replica that has lacked committed entries for this long, according to its leader.
-
-Replicas also report it themselves, and sooner, except those of release 0.2.0 and before.
-"""
+"""`Status` reports a replica that has lacked committed entries for this long, according to its leader."""
 
 
 def replicas_of(
@@ -130,8 +127,8 @@ class _GroupReport:
                 lag,
                 self._has_left,
                 _change_of(address, self._members),
-                answer.get("code") or None,
-                answer.get("zone") or None,
+                answer["code"] or None,
+                answer["zone"] or None,
             )
         )
 
@@ -139,7 +136,7 @@ class _GroupReport:
         """Add the problems in a replica's own status. `is_group_incomplete` means that some replicas didn't respond."""
         if self._gid is not None and answer["gid"] != self._gid:
             self._problem(f"{address} is a replica of group {answer['gid']}")
-        for warning in (*answer.get("doubles", ()), answer.get("foreign")):
+        for warning in (*answer["doubles"], answer["foreign"]):
             if warning is not None and f"{self._name}: {warning}" not in self._problems:
                 self._problem(warning)
         if answer["state"] == UNFORMED and address not in self._waiting:
@@ -151,9 +148,9 @@ class _GroupReport:
             elif answer.get("admission") and self._view.is_managed:
                 reason = "its directory is empty, and it waits to be admitted"
             self._problem(f"the replica at {address} is no member; {reason}")
-        stalled_disk = dict(answer.get("not_ready", ())).get("disk")
-        if stalled_disk is not None:
-            self._problem(f"the replica at {address}: {stalled_disk}")
+        for check, problem in answer["not_ready"]:
+            if check in ("disk", "version"):  # the other checks show as a missing leader or a lagging follower
+                self._problem(f"the replica at {address}: {problem}")
 
     def check_membership(self) -> None:
         """Report a membership change in progress, daemons that wait to be admitted, and misconfigured daemons."""
@@ -224,19 +221,19 @@ def _replication_problems(leader: StatusReply, view: View) -> list[str]:
     """
     found = []
     members = members_of(leader)
-    for peer in leader.get("peers", {}).values():
+    for peer in leader["peers"].values():
         address = str(peer["addr"])
         member = next((member for member in members.members if member.address == address), None)
         answer = None if member is None else view.answer_of(member)
         if answer is None or _change_of(address, members) is not None:
             continue
         lag = leader["commit_index"] - answer.get("applied_index", 0)
-        silent_s, behind_s = peer["last_heard_ms_ago"] / 1000, peer.get("behind_ms", 0) / 1000  # 0.1.0 omits it
+        silent_s, behind_s = peer["last_heard_ms_ago"] / 1000, peer["behind_ms"] / 1000
         if silent_s > SILENT_S_MAX:
             found.append(f"the leader hasn't heard the replica at {address} for {silent_s:.0f} s; its log may say why")
         elif behind_s > BEHIND_S_MAX:
             found.append(f"the replica at {address} has lacked what is committed for {behind_s:.0f} s")
-        elif lag > 0 and (peer.get("state") == "snapshot" or "caught_up" in dict(answer.get("not_ready", ()))):
+        elif lag > 0 and (peer["state"] == "snapshot" or "caught_up" in dict(answer["not_ready"])):
             found.append(f"the replica at {address} is catching up, {lag} entries behind; stop no other replica yet")
     return found
 

@@ -17,7 +17,7 @@ RESTORING = f"{CLOSED}: after a break the same `raftkv-ctl Restore` goes on, and
 
 
 def move_of(row: MoveStatus) -> MoveHealth:
-    """Return a migration as its destination reports it. Older daemons omit `slowed_by` and `bytes_per_s`."""
+    """Return a migration as its destination reports it."""
     return MoveHealth(
         int(row["shard"]),
         int(row["from"]),
@@ -27,8 +27,8 @@ def move_of(row: MoveStatus) -> MoveHealth:
         int(row["bytes"]),
         float(row["age_s"]),
         None if row["waits_for"] is None else str(row["waits_for"]),
-        None if row.get("slowed_by") is None else str(row["slowed_by"]),
-        int(row["bytes_per_s"]) if "bytes_per_s" in row else None,
+        None if row["slowed_by"] is None else str(row["slowed_by"]),
+        int(row["bytes_per_s"]),
     )
 
 

@@ -47,16 +47,13 @@ async def _journals(session: Session, call: Call, prefix: bytes) -> dict[bytes, 
     """Return the journal of the prefix, or else those of its retained parts, by their prefixes; None if unknown."""
     from raftkv.client.undo.changes import shards_of
     from raftkv.client.undo.rules import read_rules, select
-    from raftkv.protocol.errors import BadRequest, NotRetained
+    from raftkv.protocol.errors import NotRetained
 
     async def read() -> dict[bytes, Journal]:
         kv = session.kv(call.options)
         found: dict[bytes, Journal] = {}
         shards = await shards_of(kv, prefix)
-        try:
-            rules = await read_rules(kv, prefix, shards)
-        except BadRequest:  # the cluster version has no journals
-            return found
+        rules = await read_rules(kv, prefix, shards)
         for part in sorted({max(rule, prefix, key=len) for rule in rules}):
             if not part.startswith(tuple(found)):
                 with suppress(NotRetained):
