@@ -10,7 +10,7 @@ import sys
 import tempfile
 from contextlib import closing
 
-from raftkv.cli.files.compression import decompressor_of
+from raftkv.cli.files.compression import compression_of
 from raftkv.cli.files.dialects import TEXT_HEADER, decode_text, decode_tsv, encode_text, encode_tsv
 from raftkv.cli.files.json_pairs import encode_jsonl
 from raftkv.cli.files.pair_file import PairFile
@@ -98,7 +98,7 @@ async def check(options, encoding, compression, content):
     from_line = 1 + options // 100
     records = await read(PairFile, content, stated, from_line)
     if records:
-        if decompressor_of(content) is None:
+        if compression_of(content) is None:
             content = COMPRESSIONS[compression % len(COMPRESSIONS)](content)
         assert await read(SplitFile, content, stated, from_line) == records
         pair = records[-1].key, records[-1].value or b"", records[-1].expires_ms

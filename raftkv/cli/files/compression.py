@@ -1,16 +1,16 @@
-"""Streaming gzip and zstd decompression. Output chunks have a bounded size, whatever the compression ratio."""
+"""Decompresses gzip and zstd in chunks of bounded size, and names the binary formats that can't be imported."""
 
 from __future__ import annotations
 
 import re
 import sys
-import zlib
 from collections.abc import Iterator
-from typing import Protocol
+from typing import IO, Literal
 
 from raftkv.cli.files.records import Unreadable
+from raftkv.cli.lines import CHUNK_BYTES
 
-PART_BYTES_MAX = 1 << 20
+Compression = Literal["gzip", "zstd"]
 
 _GZIP = b"\x1f\x8b"
 _ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
@@ -41,18 +41,29 @@ _STORES = {
 """The beginnings of other stores' own files."""
 
 
-class Decompressor(Protocol):
-    """Turns the parts of a compressed file into its content. `end` raises Unreadable if a part is missing."""
-
-    def feed(self, data: bytes) -> Iterator[bytes]: ...
-    def end(self) -> None: ...
+def compression_of(start: bytes) -> Compression | None:
+    """Return the compression of a file that begins with `start`; None if it isn't compressed."""
+    return "gzip" if start.startswith(_GZIP) else "zstd" if _ZSTD.match(start) else None
 
 
-def decompressor_of(start: bytes) -> Decompressor | None:
-    """Return what decompresses a file that begins with `start`; None if it isn't compressed."""
-    if start.startswith(_GZIP):
-        return _Gzip()
-    return _Zstd() if _ZSTD.match(start) else None
+def decompressed(file: IO[bytes], compression: Compression) -> Iterator[bytes]:
+    """Yield the content of all members or frames in `file`. Raises OSError, and Unreadable if it is not intact."""
+    import gzip
+    import zlib
+
+    if sys.version_info >= (3, 14):
+        from compression import zstd
+    else:
+        from backports import zstd
+
+    try:
+        with gzip.open(file) if compression == "gzip" else zstd.open(file) as content:
+            while part := content.read(CHUNK_BYTES):
+                yield part
+    except EOFError:
+        raise Unreadable(f"the {compression} data is truncated") from None
+    except (gzip.BadGzipFile, zlib.error, zstd.ZstdError) as error:
+        raise Unreadable(f"the {compression} data is damaged: {error}") from None
 
 
 def check_is_text(start: bytes) -> None:
@@ -62,60 +73,8 @@ def check_is_text(start: bytes) -> None:
             raise Unreadable(f"the file is {problem}; see `raftkv manual moving-in`")
     if _TAR.match(start):
         raise Unreadable("the file is a tar archive: extract it, as in tar -xOf FILE | raftkv-kv import -")
-    if start.startswith(_GZIP) or _ZSTD.match(start):
+    if compression_of(start):
         raise Unreadable("the file is compressed twice: decompress it once first")
     for mark, problem in _OTHERS.items():
         if start.startswith(mark) and not start.isascii():  # a key may begin so, too
             raise Unreadable(problem)
-
-
-class _Gzip:
-    """A file may hold several members one after another, as `cat a.gz b.gz` makes it."""
-
-    def __init__(self) -> None:
-        self._member = zlib.decompressobj(wbits=31)
-        self._is_between = False
-
-    def feed(self, data: bytes) -> Iterator[bytes]:
-        while data:
-            if self._is_between:
-                data = data.lstrip(b"\0")  # padding, as tapes have it
-                if not data:
-                    return
-                self._member, self._is_between = zlib.decompressobj(wbits=31), False
-            try:
-                yield self._member.decompress(data, PART_BYTES_MAX)
-            except zlib.error as error:
-                raise Unreadable(f"the gzip data is damaged: {error}") from None
-            self._is_between = self._member.eof
-            data = self._member.unused_data if self._is_between else self._member.unconsumed_tail
-
-    def end(self) -> None:
-        if not self._is_between:
-            raise Unreadable("the gzip data is truncated")
-
-
-class _Zstd:
-    """A file may hold several frames one after another."""
-
-    def __init__(self) -> None:
-        if sys.version_info >= (3, 14):
-            from compression import zstd
-        else:
-            from backports import zstd
-        self._zstd = zstd
-        self._frame = zstd.ZstdDecompressor()
-
-    def feed(self, data: bytes) -> Iterator[bytes]:
-        try:
-            while data or not (self._frame.needs_input or self._frame.eof):
-                if self._frame.eof:
-                    self._frame = self._zstd.ZstdDecompressor()
-                yield self._frame.decompress(data, PART_BYTES_MAX)
-                data = self._frame.unused_data if self._frame.eof else b""
-        except self._zstd.ZstdError as error:
-            raise Unreadable(f"the zstd data is damaged: {error}") from None
-
-    def end(self) -> None:
-        if not self._frame.eof:
-            raise Unreadable("the zstd data is truncated")

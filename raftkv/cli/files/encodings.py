@@ -1,6 +1,7 @@
 """Transcodes text from any encoding to UTF-8.
 
-A byte-order mark takes precedence over the encoding that the user specified.
+A byte-order mark takes precedence over the encoding that the user specified. This uses the incremental decoders of
+`codecs`, because `io.TextIOWrapper` would block the event loop on a slow pipe, and can't locate an invalid byte.
 """
 
 from __future__ import annotations

@@ -11,15 +11,16 @@ import os
 import stat
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, suppress
+from typing import IO
 
-from raftkv.cli.files.compression import Decompressor, decompressor_of
+from raftkv.cli.files.compression import Compression, compression_of
 from raftkv.cli.files.content import MARK_BYTES, Content, Read, read_from
 from raftkv.cli.files.documents import DOCUMENTS, DocumentRecords
 from raftkv.cli.files.encodings import RAW
 from raftkv.cli.files.recognition import FirstPart, Stated, is_recognisable, needs_more_rows, recognise
 from raftkv.cli.files.records import Record, RecordReader, Unreadable
 from raftkv.cli.files.tables import TableRecords
-from raftkv.cli.lines import CHUNK_BYTES, LINE_BYTES_MAX, Input
+from raftkv.cli.lines import LINE_BYTES_MAX, Input
 
 FIRST_PART_BYTES = 1 << 20
 """The first part is longer if its first record is."""
@@ -41,6 +42,7 @@ class PairFile:
 
     database = None
     has_distinct_keys = False
+    _file: IO[bytes]
     _content: Content
     _reader: RecordReader
 
@@ -56,6 +58,8 @@ class PairFile:
         status = os.fstat(descriptor)
         self._is_regular = stat.S_ISREG(status.st_mode)
         self.size_bytes = status.st_size if self._is_regular else None
+        self._offset = os.lseek(descriptor, 0, os.SEEK_CUR) if self._is_regular else 0
+        self._compression: Compression | None = None
         self._stated = stated
         self._from_line = from_line
         self._first: list[Record] | None = None
@@ -69,8 +73,9 @@ class PairFile:
         return self._reader.line
 
     def position_of(self, record: Record) -> int:
-        """Return about how far into the file a record ends, in bytes."""
-        return self._content.file_bytes * record.end // max(1, self._content.text_bytes)
+        """Return about how far into the file a record ends, in bytes; 0 for a pipe."""
+        file_bytes = self._file.tell() - self._offset if self._is_regular else 0
+        return file_bytes * record.end // max(1, self._content.text_bytes)
 
     async def open(self) -> None:
         """Verify the file, recognise its format, and parse its first part. Raises Unreadable, OSError."""
@@ -78,20 +83,22 @@ class PairFile:
         start = b""
         while len(start) < MARK_BYTES and (data := await read()):
             start += data
-        offset = os.lseek(self._descriptor, 0, os.SEEK_CUR) if self._is_regular else 0
-        if (decompressor := decompressor_of(start)) is not None:
-            if self._is_regular:
-                await _verify(decompressor, start, read_from(self._descriptor, offset))
-            else:
-                read = await self._spooled(decompressor, start, read)
+        self._compression = compression_of(start)
+        if self._is_regular or self._compression:
+            self._file = await self._seekable(start, read)
+            if self._compression:
+                verify = self._rewound()
+                while await verify():
+                    pass
+            read = self._rewound()
+            start = await read()
         self._content = self._content_of(start, read)
         part = await self._first_part()
-        whole = _parts(self._content_of(start, read_from(self._descriptor, offset))) if self._is_regular else None
         if self._stated.form in DOCUMENTS:
             await self._open_document(self._stated.form, part.text)
             return
         try:
-            self._reader, self.how = await recognise(part, self._stated, self._from_line, whole)
+            self._reader, self.how = await self._recognise(part)
             text, self._rest = part.text[: 2 * FIRST_PART_BYTES], part.text[2 * FIRST_PART_BYTES :]
             self._first = list(self._records(text))
         except Unreadable as refusal:
@@ -108,6 +115,26 @@ class PairFile:
                 self._report_name(self._named, part, self._first)
             elif self._is_strict and type(self._reader) is TableRecords and (form := self._document_form(part)):
                 raise Unreadable(f"the file can be read as csv and as {form}: specify --format")
+
+    async def _recognise(self, part: FirstPart) -> tuple[RecordReader, str]:
+        """Detection may read a regular file once more, to its end."""
+        if not self._is_regular:
+            return await recognise(part, self._stated, self._from_line)
+        position = self._file.tell()
+        try:
+            return await recognise(part, self._stated, self._from_line, self._whole_text())
+        finally:
+            self._file.seek(position)
+
+    async def _whole_text(self) -> AsyncIterator[bytes]:
+        read = self._rewound()
+        content = self._content_of(await read(), read)
+        while text := await content.read():
+            yield text
+
+    def _rewound(self) -> Read:
+        self._file.seek(self._offset)
+        return read_from(self._file, self._compression)
 
     def _document_form(self, part: FirstPart) -> str | None:
         """Return a format of configuration files that can read the text, unless the user has stated another."""
@@ -188,14 +215,14 @@ class PairFile:
             text += await self._read()
             wanted_bytes = len(text) + FIRST_PART_BYTES
 
-    async def _spooled(self, decompressor: Decompressor, start: bytes, read: Read) -> Read:
-        """Verify a compressed pipe to its end, and return a function that reads it again after `start`."""
+    async def _seekable(self, data: bytes, read: Read) -> IO[bytes]:
+        """Return the regular file, or a temporary copy of the pipe, of which `data` has already been read."""
+        if self._is_regular:
+            return self._temporary.enter_context(os.fdopen(self._descriptor, "rb", closefd=False))
         import tempfile
 
         spool = self._temporary.enter_context(tempfile.SpooledTemporaryFile(SPOOLED_BYTES_MAX))  # noqa: SIM115
-
-        async def copy() -> bytes:
-            data = await read()
+        while data:
             try:
                 spool.write(data)
                 spool.flush()
@@ -203,28 +230,8 @@ class PairFile:
                 raise Unreadable(
                     f"can't buffer the compressed input to verify it: {error.strerror}; set TMPDIR, or import a file"
                 ) from None
-            return data
-
-        async def read_copy() -> bytes:
-            return spool.read(CHUNK_BYTES)
-
-        await _verify(decompressor, start, copy)
-        spool.seek(0)
-        return read_copy
-
-
-async def _verify(decompressor: Decompressor, data: bytes, read: Read) -> None:
-    """Decompress a whole file, which begins with `data`. Raises Unreadable if it is damaged or truncated."""
-    while data:
-        for _ in decompressor.feed(data):
-            await asyncio.sleep(0)  # a long file must not delay Ctrl-C
-        data = await read()
-    decompressor.end()
-
-
-async def _parts(content: Content) -> AsyncIterator[bytes]:
-    while text := await content.read():
-        yield text
+            data = await read()
+        return spool
 
 
 def _pairs_as(form: str, part: FirstPart) -> list[tuple[bytes, bytes | None]] | None:

@@ -3,43 +3,48 @@
 from __future__ import annotations
 
 import gzip
+import io
 import tarfile
+from collections.abc import Iterator
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from raftkv.cli.files.compression import PART_BYTES_MAX, check_is_text, decompressor_of
+from raftkv.cli.files.compression import check_is_text, compression_of, decompressed
 from raftkv.cli.files.records import Unreadable
+from raftkv.cli.lines import CHUNK_BYTES
 from tests.cli.files.compressors import COMPRESS, zstd
 
 
-def unpacked(data: bytes, part_bytes: int = 1 << 30) -> bytes:
-    decompressor = decompressor_of(data)
-    assert decompressor is not None
-    found = b"".join(
-        text for at in range(0, len(data), part_bytes) for text in decompressor.feed(data[at : at + part_bytes])
-    )
-    decompressor.end()
-    return found
+def parts_of(data: bytes) -> Iterator[bytes]:
+    compression = compression_of(data)
+    assert compression is not None
+    return decompressed(io.BytesIO(data), compression)
 
 
-@pytest.mark.long
+def unpacked(data: bytes) -> bytes:
+    return b"".join(parts_of(data))
+
+
 @pytest.mark.parametrize("kind", COMPRESS)
-@given(parts=st.lists(st.binary(max_size=50), min_size=1, max_size=3), part_bytes=st.integers(1, 100))
-def test_members_one_after_another(kind: str, parts: list[bytes], part_bytes: int) -> None:
-    assert unpacked(b"".join(map(COMPRESS[kind], parts)), part_bytes) == b"".join(parts)
+def test_concatenated_members_are_all_read(kind: str) -> None:
+    assert unpacked(b"".join(map(COMPRESS[kind], (b"a", b"", b"b")))) == b"ab"
 
 
-@pytest.mark.long
+def test_gzip_may_be_padded_with_zeros() -> None:
+    assert unpacked((gzip.compress(b"a") + bytes(500)) * 2) == b"aa"
+
+
 @pytest.mark.parametrize("kind", COMPRESS)
-def test_little_that_unpacks_to_much_comes_in_parts(kind: str) -> None:
-    data = COMPRESS[kind](bytes(20 * PART_BYTES_MAX))
-    decompressor = decompressor_of(data)
-    assert decompressor is not None
-    sizes = [len(text) for text in decompressor.feed(data)]
-    assert sum(sizes) == 20 * PART_BYTES_MAX
-    assert max(sizes) <= PART_BYTES_MAX
+def test_parts_are_bounded_whatever_the_compression_ratio(kind: str) -> None:
+    assert list(map(len, parts_of(COMPRESS[kind](bytes(20 * CHUNK_BYTES))))) == [CHUNK_BYTES] * 20
+
+
+@pytest.mark.parametrize("kind", COMPRESS)
+def test_damaged_later_member_is_not_taken_for_the_end(kind: str) -> None:
+    member = COMPRESS[kind](b"a\t1\n")
+    for rest in (b"b\t2\n" * 9, b"\xff" + member[1:], *(member[:size] for size in range(1, len(member)))):
+        with pytest.raises(Unreadable, match=f"the {kind} data is (damaged|truncated)"):
+            unpacked(member + rest)
 
 
 @pytest.mark.parametrize("kind", COMPRESS)
@@ -56,7 +61,7 @@ def test_zstd_may_begin_with_a_skippable_frame() -> None:
 
 
 def test_what_is_no_text_at_all() -> None:
-    assert decompressor_of(b"BZh\t1\n") is None
+    assert compression_of(b"BZh\t1\n") is None
     check_is_text(b"BZh\t1\n")
     for start, why in (
         (b"PK\x03\x04\xff", "an Excel workbook"),
