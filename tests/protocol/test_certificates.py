@@ -75,6 +75,19 @@ def test_only_what_openssl_reads_counts(tmp_path: Path) -> None:
     assert expiry is not None and expiry.unix_s == end_by_openssl(new.cert)
 
 
+@pytest.mark.long
+@pytest.mark.filterwarnings("error")
+def test_unusual_cas_in_a_bundle_cause_no_warning_or_error(tmp_path: Path) -> None:
+    cert, key, ca = Authority(tmp_path, days=5).issue("node", days=90)
+    zero, broken = tmp_path / "zero.pem", tmp_path / "broken.pem"
+    openssl("req", "-x509", "-key", key, "-subj", "/CN=zero", "-set_serial", "0", "-out", zero)
+    broken.write_text(ssl.DER_cert_to_PEM_cert(b"\x30\x81\x00"))
+    assert expiry_of(cert, bundle(tmp_path / "cas.pem", zero, broken, ca)).unix_s == end_by_openssl(ca)
+    assert expiry_of(str(zero), ca).unix_s == end_by_openssl(zero)
+    with pytest.raises(ValueError):
+        expiry_of(str(broken), ca)
+
+
 def test_the_warning_begins_30_days_ahead() -> None:
     expiry = Expiry(100 * DAY_S, "it")
     assert expiry.warning(70 * DAY_S - 1) is None

@@ -1,25 +1,26 @@
 """TLS certificate expiry: the earliest expiry date of a certificate and the CAs in its chain.
 
-The `ssl` module reports dates only for CAs and after a successful handshake, so this module parses the few fields it
-needs from the DER encoding (RFC 5280, 4.1). It verifies nothing; OpenSSL does that.
+The `ssl` module reports dates only for CAs and after a successful handshake, so this module reads them with
+`cryptography`. It verifies nothing; OpenSSL does that.
 """
 
 from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Iterator
+import warnings
 from datetime import UTC, datetime
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftkv.protocol.security.pem_files import PemFile, PemSource, read_pem
+
+if TYPE_CHECKING:
+    from cryptography.x509 import Name
 
 WARNING_S = 30 * 86_400
 """How long before a certificate expires the log and `Status` warn of it."""
 
 _PEM = re.compile(rb"(?ms)^-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----\s*$(.*?)^-----END[A-Z0-9 ]*-*")
-_VERSION, _EXTENSIONS, _UTC_TIME, _KEY_ID = 0xA0, 0xA3, 0x17, 0x80
-_SUBJECT_KEY_ID, _AUTHORITY_KEY_ID = b"\x55\x1d\x0e", b"\x55\x1d\x23"
 
 
 class Expiry(NamedTuple):
@@ -39,10 +40,10 @@ class Expiry(NamedTuple):
 
 
 class _Certificate(NamedTuple):
-    subject: bytes
-    issuer: bytes
-    key_id: bytes
-    issuer_key_id: bytes
+    subject: Name
+    issuer: Name
+    key_id: bytes | None
+    issuer_key_id: bytes | None
     expiry: Expiry
 
     def is_issuer_of(self, other: _Certificate) -> bool:
@@ -58,7 +59,7 @@ def expiry_of(cert: PemSource, ca: PemSource) -> Expiry:
     Only the CAs on its path count, up to the first one in the file `ca`. Of a CA that was renewed, the latest counts.
     """
     leaf, *intermediates = _parse(read_pem(cert, "--tls-cert"), f"a CA in --tls-cert {cert}")
-    trusted = _parse(read_pem(ca, "--tls-ca"), f"the CA in --tls-ca {ca}")
+    trusted = _parse(read_pem(ca, "--tls-ca"), f"the CA in --tls-ca {ca}", skips_unreadable=True)
     path = [leaf._replace(expiry=Expiry(leaf.expiry.unix_s, f"the certificate in --tls-cert {cert}"))]
     while path[-1] not in trusted:
         issuers = [each for each in trusted if each.is_issuer_of(path[-1])]
@@ -74,39 +75,29 @@ def certificates_in(file: PemFile) -> frozenset[bytes]:
     return frozenset(re.sub(rb"\s*\n\s*", b"\n", each[0]) for each in _PEM.finditer(file.data))
 
 
-def _parse(file: PemFile, what: str) -> list[_Certificate]:
-    return [_decode(base64.b64decode(text), what) for text in _PEM.findall(file.data)]
+def _parse(file: PemFile, what: str, *, skips_unreadable: bool = False) -> list[_Certificate]:
+    # OpenSSL accepts what `cryptography` warns of, such as the serial number 0 of many CAs.
+    warnings.filterwarnings("ignore", module=__name__)
+    found = []
+    for text in _PEM.findall(file.data):
+        try:
+            found.append(_decode(base64.b64decode(text), what))
+        except Exception as error:  # the errors of `cryptography` have no common base class
+            if not skips_unreadable:
+                raise ValueError(str(error)) from error
+    return found
 
 
 def _decode(der: bytes, what: str) -> _Certificate:
-    fields = list(_elements(_first(_first(der))))
-    _, _, issuer, validity, subject, *_ = (content for tag, content in fields if tag != _VERSION)
-    _, (tag, not_after) = _elements(validity)
-    if tag == _UTC_TIME:
-        not_after = (b"20" if not_after < b"50" else b"19") + not_after
-    unix_s = int(datetime.strptime(not_after.decode(), "%Y%m%d%H%M%S%z").timestamp())
-    extensions = {}
-    for _, extension in _elements(_first(dict(fields).get(_EXTENSIONS, b""))):
-        (_, name), *_, (_, value) = _elements(extension)
-        extensions[name] = value
-    key_id = _first(extensions.get(_SUBJECT_KEY_ID, b""))
-    issuer_key_id = dict(_elements(_first(extensions.get(_AUTHORITY_KEY_ID, b"")))).get(_KEY_ID, b"")
-    return _Certificate(subject, issuer, key_id, issuer_key_id, Expiry(unix_s, what))
+    from cryptography import x509  # it takes 40 ms, and most clients never need it
 
-
-def _first(der: bytes) -> bytes:
-    return next((content for _, content in _elements(der)), b"")
-
-
-def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yield the tag and the content of each of the consecutive elements in `der`."""
-    start = 0
-    while start < len(der):
-        tag, length = der[start : start + 2]
-        start += 2
-        if length & 0x80:
-            width = length & 0x7F
-            length = int.from_bytes(der[start : start + width])
-            start += width
-        yield tag, der[start : start + length]
-        start += length
+    header_bytes = 2 + der[1] - 0x80  # a TRUSTED CERTIFICATE has OpenSSL's trust settings after the certificate's end
+    certificate = x509.load_der_x509_certificate(der[: header_bytes + int.from_bytes(der[2:header_bytes])])
+    key_id = issuer_key_id = None
+    for extension in certificate.extensions:
+        if isinstance(extension.value, x509.SubjectKeyIdentifier):
+            key_id = extension.value.key_identifier
+        elif isinstance(extension.value, x509.AuthorityKeyIdentifier):
+            issuer_key_id = extension.value.key_identifier
+    expiry = Expiry(int(certificate.not_valid_after_utc.timestamp()), what)
+    return _Certificate(certificate.subject, certificate.issuer, key_id, issuer_key_id, expiry)
