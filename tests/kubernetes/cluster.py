@@ -20,6 +20,7 @@ from typing import NamedTuple
 import pytest
 import yaml
 
+from tests.compatibility.old_release import VERSION as OLD
 from tests.compatibility.old_release import archive
 from tests.docker import stack
 from tests.kubernetes.tools import CHART, PAGE, helm
@@ -33,7 +34,6 @@ SMALL = {"requests": {"cpu": "100m", "memory": "64Mi"}}
 INSTALL, UPGRADE = script_with("helm install", PAGE, ""), script_with("helm upgrade", PAGE, "")
 THREE = {f"raftkv-{ordinal}" for ordinal in range(3)}
 DRILL = [pytest.mark.release, pytest.mark.docker, pytest.mark.timeout(3 * HANG_S)]
-OLD = "0.6.0"
 """The first release with a chart."""
 
 
