@@ -36,7 +36,7 @@ PYTEST = $(BIN)/python -m pytest --dist loadgroup --no-loadscope-reorder --cpu-t
 COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled"
 KUBERNETES_TOOLS := $(if $(RAFTKV_TEST_KUBECONFIG),,build/kubernetes/bin/etcd)
 # Each runs alone; its docstring says why.
-ALONE := tests/system/test_storm.py tests/nodes/test_drill.py tests/compatibility/test_upgrade_from_0_3_0.py
+ALONE := tests/system/test_storm.py tests/nodes/test_drill.py tests/compatibility/test_secure_upgrade.py
 
 .PHONY: demo run stop test test-long test-in-process test-daemons test-all test-docker test-release soak
 .PHONY: check check-platforms $(PLATFORM_CHECKS) test-install test-install-servers test-install-client bucket-tools wheel help

@@ -3,7 +3,7 @@
     python -m bench.releases [--bursts 10] [--seconds 2] [--limit 5] [--transactions] [VENV ...]
 
 Each candidate gets a cluster on loopback, and the clusters take turns under short bursts of load. Without arguments,
-the candidates are this source and release 0.1.0 from git's history. Otherwise they are the installations in the given
+the candidates are this source and release 0.6.0 from git's history. Otherwise they are the installations in the given
 virtual environments, for example one for each Python version. The first candidate runs twice: the difference between
 its two clusters is the noise. Ratios are medians of the per-round ratios to the first candidate. The last
 column counts the rounds whose CPU per operation exceeds the first candidate's by more than `--limit` percent.
@@ -28,7 +28,7 @@ from bench.compare.loads import redis_test
 from bench.compare.measurements import Cell
 from bench.compare.sdk_loads import GROUPS, raftkv_bench
 from bench.native import Workload
-from tests.compatibility.old_release import old_environment
+from tests.compatibility.old_release import VERSION, old_environment
 from tests.system.cluster import Cluster, running
 
 CONNECTIONS = 64
@@ -55,13 +55,13 @@ def burst(cluster: Cluster, operation: str, seconds: float) -> tuple[float, floa
 
 
 def start(stack: ExitStack, candidate: str | Path, data_dir: str | None, has_coordinators: bool) -> Cluster:
-    """Start a cluster of a virtual environment, of "this" source or of "0.1.0"."""
+    """Start a cluster of a virtual environment, of "this" source or of the baseline release."""
     folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=data_dir)))
     cluster = Cluster(folder, groups=GROUPS, coordinators=3) if has_coordinators else Cluster(folder, redis="plain")
     if isinstance(candidate, Path):
         with patch("tests.system.cluster._DAEMON", [str(candidate / "bin/python"), "-P"]):
             return stack.enter_context(running(cluster))
-    return stack.enter_context(running(cluster, environment=old_environment() if candidate == "0.1.0" else None))
+    return stack.enter_context(running(cluster, environment=old_environment() if candidate == VERSION else None))
 
 
 def summary(values: Sequence[float], baseline: Sequence[float], unit: str) -> str:
@@ -78,7 +78,7 @@ def main() -> None:
     parser.add_argument("--transactions", action="store_true")
     parser.add_argument("venvs", metavar="VENV", type=Path, nargs="*")
     arguments = parser.parse_args()
-    candidates = arguments.venvs or ["this", "0.1.0"]
+    candidates = arguments.venvs or ["this", VERSION]
     named = [*((str(candidate), candidate) for candidate in candidates), (f"{candidates[0]} again", candidates[0])]
     width = max(len(name) for name, _ in named)
     single_key = ("put", "get", *(REDIS_RATES if shutil.which("redis-benchmark") else ()))

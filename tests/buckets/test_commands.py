@@ -18,8 +18,8 @@ from tests.buckets.backups import assert_whole, listed
 from tests.buckets.proxy import Request, error
 from tests.buckets.server import KEY, READ_ONLY, SECRET
 from tests.cli.clusters import run
-from tests.compatibility.old_release import old_environment
-from tests.compatibility.releases import releases_since, switch, typed
+from tests.compatibility.old_release import VERSION, old_environment
+from tests.compatibility.releases import switch, typed
 from tests.system.backup_commands import begin, ctl, interrupt, stored
 from tests.system.cluster import Cluster, running
 from tests.waiting import HANG_S, wait_until
@@ -212,28 +212,7 @@ def test_a_mistyped_prefix_stays_empty(s3_server, url):
     assert not s3_server.names(url)
 
 
-@pytest.mark.parametrize(
-    "version", [*(pytest.param(each, marks=pytest.mark.release) for each in ("0.2.0", "0.3.0")), "0.4.0"]
-)
-def test_backups_of_an_earlier_release_restore_from_a_bucket(s3_server, url, tmp_path, version):
-    """These releases write only to directories."""
-    old = Cluster(tmp_path / "old", groups=2, replicas=1, controllers=1)
-    with running(old, environment=old_environment(version)):
-        typed(old, "kv", release=version, stdin=b'put a 1\nput "b\\tc" "\\x00\\xff"\n')
-        pairs = typed(old, "kv", "scan", release=version)
-        typed(old, "ctl", "backup", str(tmp_path / "backups"), release=version)
-        s3_server.rclone_copy(tmp_path / "backups", url)
-        ran = ctl(old, "backup", url, "--keep", 2)
-        assert ran.code == 0 and ("don't check the files" in ran.err) == (version < "0.4.0"), ran
-        s3_server.rclone_copy(url, tmp_path / "back")
-        assert typed(old, "ctl", "restore", str(tmp_path / "back"), "--check", release=version).startswith(b"OK 2 keys")
-    with running(Cluster(tmp_path / "new", replicas=1, controllers=1)) as new:
-        result(new, "restore", f"{url}/backup-000001.json")
-        assert typed(new, "kv", "scan") == pairs
-
-
-@releases_since("0.5.0")
-def test_a_bucket_of_an_earlier_release_is_continued_and_restored(s3_server, url, tmp_path, version):
+def test_a_bucket_of_the_baseline_is_continued_and_restored(s3_server, url, tmp_path):
     """The releases take turns, so each reads the other's ledger and manifests, and reuses and prunes its files."""
 
     def back_up(release, number):
@@ -248,16 +227,16 @@ def test_a_bucket_of_an_earlier_release_is_continued_and_restored(s3_server, url
 
     pairs = {b"user:%d" % n: bytes([n]) for n in range(30)}
     cluster = Cluster(tmp_path / "old", groups=2, replicas=1, controllers=1)
-    with running(cluster, environment=old_environment(version)):
+    with running(cluster, environment=old_environment()):
         with cluster.client() as kv:
             for key, value in pairs.items():
                 kv.put(key, value)
-        back_up(version, 1)
-        switch(cluster, version, None, ["terminate"] * 3)
+        back_up(VERSION, 1)
+        switch(cluster, VERSION, None, ["terminate"] * 3)
         cluster.wait_serving()
         back_up(None, 2)
-        assert typed(cluster, "ctl", "restore", url, "--check", release=version).startswith(b"OK 31 keys")
-        old_manifest = back_up(version, 3)
+        assert typed(cluster, "ctl", "restore", url, "--check", release=VERSION).startswith(b"OK 31 keys")
+        old_manifest = back_up(VERSION, 3)
         typed(cluster, "ctl", "upgrade")
         back_up(None, 4)
     with running(Cluster(tmp_path / "new", replicas=1, controllers=1)) as new:

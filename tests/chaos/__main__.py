@@ -33,7 +33,7 @@ def main() -> int:
     parser.add_argument("--scenario", metavar="FILE", help="one of the simulator's, by name or as a TOML file")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--everything", action="store_true", help="use and check all features at once")
-    mode.add_argument("--exchange", action="store_true", help="exchange daemons of release 0.1.0 and this one")
+    mode.add_argument("--exchange", action="store_true", help="run a rolling upgrade from the baseline release")
     mode.add_argument("--members", action="store_true", help="replace every replica, and move groups, instead")
     options = parser.parse_args()
     seed = options.seed if options.seed is not None else random.SystemRandom().randrange(1_000_000)

@@ -16,9 +16,9 @@ PAUSE_S = (0.1, 1.0)
 """Between two exchanges."""
 
 
-def old_release(version: str = VERSION) -> Release:
-    """An earlier release, out of git's history."""
-    return Release(version, version, old_environment(version))
+def old_release() -> Release:
+    """The baseline, out of git's history."""
+    return Release(VERSION, VERSION, old_environment())
 
 
 class Exchange:

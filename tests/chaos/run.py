@@ -17,7 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 
 from raftkv.protocol.transport import descriptors
 from raftkv.sim.check.appends import check_appends
@@ -98,8 +98,6 @@ class Plan:
     network: Sequence[str] = tuple(NETWORK)
     map_changes: Sequence[str] = tuple(MAP)
     old: Release | None = None
-    ends: Sequence[Literal["back", "upgrade"]] = ("back", "upgrade")
-    """Of an exchange, in this order: every daemon goes back to the old release; the cluster's level is raised."""
     members: bool = False
     everything: bool = False
     operations_min: int = 0
@@ -191,10 +189,10 @@ async def run(plan: Plan, say: Callable[[str], None] = print, folder: Path | Non
         took_s = time.monotonic() - start_s
         report.lines.append(f"{len(cluster.daemons)} daemons, {took_s / 60:.1f} minutes of load and faults")
         report.lines += await _liveness(scene, recorder, transactions, ballast, report, say, features)
-        if exchange is not None and "back" in plan.ends:
+        if exchange is not None:
             report.lines.append(exchange.take_all_back())
             report.lines += await _liveness(scene, recorder, transactions, ballast, report, say)
-        if plan.old is not None and "upgrade" in plan.ends:
+        if plan.old is not None:
             last = choose_last(scene, plan.old)
             say(f"only {last.name} runs {plan.old.name}, after a {await PROCESS['kill_all'](scene)}")
             start_ns, committed = time.monotonic_ns(), _committed(transactions)

@@ -11,7 +11,7 @@ import pytest
 from tests.chaos.clean_run import run_clean
 from tests.chaos.run import Plan, with_everything
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(1_800)]
+pytestmark = pytest.mark.timeout(1_800)
 
 SHORT = Plan(
     minutes=0,
@@ -22,7 +22,7 @@ SHORT = Plan(
 )
 
 
-@pytest.mark.parametrize("plan", [SHORT, Plan()], ids=["short", "every fault"])
+@pytest.mark.parametrize("plan", [SHORT, pytest.param(Plan(), marks=pytest.mark.release)], ids=["short", "every fault"])
 def test_chaos(plan, tmp_path):
     report = run_clean(plan, tmp_path)
     for kind in (*plan.process, *plan.map_changes):
@@ -31,6 +31,7 @@ def test_chaos(plan, tmp_path):
     assert all(report.faults[kind] for kind in plan.network)
 
 
+@pytest.mark.release
 def test_all_features_together(tmp_path):
     """The run itself reports a feature that did nothing."""
     options = [*SHORT.options, "--election-timeout", "1.5", "--heartbeat-interval", "0.25"]
@@ -40,6 +41,7 @@ def test_all_features_together(tmp_path):
     assert all(report.faults[kind] for kind in (*plan.process, *plan.map_changes))
 
 
+@pytest.mark.release
 def test_members_change_under_load(tmp_path):
     report = run_clean(Plan(replicas=(3,), spares=(), members=True), tmp_path)
     for group in ("controller", "1", "coordinator"):

@@ -6,6 +6,7 @@ All of it happens under load, and shards move while the level rises.
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 
 from raftkv.client.controllers import Controllers
@@ -15,14 +16,6 @@ from tests.chaos.faults import MAP, Scene
 
 UPGRADED_TIMEOUT_S = 60.0
 """For all daemons: the command doesn't wait for groups that aren't in the map."""
-TOO_NEW = {
-    "0.1.0": (1, "has format 2, this version reads up to 1"),
-    "0.2.0": (78, f"is at level {levels.PRESENT.highest}, which this release, 0.2.0, doesn't know"),
-    "0.3.0": (78, f"is at cluster version {levels.PRESENT.highest}, which this release, 0.3.0, doesn't support"),
-    "0.4.0": (78, f"is at cluster version {levels.PRESENT.highest}, which this release, 0.4.0, doesn't support"),
-    "0.5.0": (78, f"is at cluster version {levels.PRESENT.highest}, which this release, 0.5.0, doesn't support"),
-}
-"""The exit status and the message of each old release on upgraded data."""
 
 
 def choose_last(scene: Scene, old: Release) -> Daemon:
@@ -122,8 +115,8 @@ async def _cannot_go_back(victim: Daemon, old: Release) -> None:
         await asyncio.sleep(POLL_S)
     assert victim.popen is not None
     status, log = victim.popen.returncode, victim.log_of_this_start()
-    refusal, why = TOO_NEW[old.version]
-    assert status == refusal and why in log, f"{old.name} on the data of {victim.name} exits {status}: {log[-2000:]}"
+    why = f"is at cluster version {levels.PRESENT.highest}, which this release, {old.version}, doesn't support"
+    assert status == os.EX_CONFIG and why in log, f"{old.name} on the data of {victim.name}: {status}, {log[-2000:]}"
     victim.release = PRESENT
     victim.start()
     await victim.ready()

@@ -19,7 +19,7 @@ from tests.waiting import wait_until
 
 ROOT = Path(__file__).parents[2]
 
-pytestmark = [pytest.mark.release, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 
 def run_script(environment: dict[str, str], lines: str, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -64,6 +64,7 @@ def test_it_creates_a_cluster_with_redis_ports_and_opens_it_though_a_replica_is_
     assert run("get a\n").returncode == 2
 
 
+@pytest.mark.release
 def test_existing_cluster_gets_no_redis_port(tmp_path: Path) -> None:
     environment = clean_environment(HOME=str(tmp_path), RAFTKV_DATA_DIR="~/cluster")
     with local_up(tmp_path / "cluster", "--groups", "1", "--replicas", "1", "--coordinators", "0") as cluster:

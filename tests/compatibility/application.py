@@ -1,4 +1,4 @@
-"""An application that sends requests continuously and records them. It runs on any SDK from 0.2.0 on.
+"""An application that sends requests continuously and records them. It runs on the SDK of either release.
 
     python -m tests.compatibility.application NAME CONTROLLERS REDIS_PORTS HISTORY_FILE
 
@@ -15,19 +15,23 @@ import sys
 import threading
 import time
 import traceback
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 
 import redis
 
 import raftkv
-from raftkv.client.sync import SyncRaftKV
-from raftkv.protocol.tls import client_context
+from raftkv import SyncRaftKV, client_context
 from raftkv.sim.check.history import History, Kind, Operation, Output, Step
 
 HANG_S = 120
 KEY_LIFETIME_S = 10
 """Keys are retired, so that their values stay short."""
+TTL_S = 86_400
+ORDERS = "app/orders/"
+TOTAL = "app/total"
+"""The number of orders. A phantom, or a read that isn't atomic, makes it wrong."""
+ORDERS_MAX = 20
 
 
 def connect(controllers, ca=None, cert=None, key=None, **login):
@@ -57,10 +61,17 @@ def some_keys(kind, count):
     return [b"app/%s%d.%d" % (kind, number, generation) for number in random.sample(range(12 * count), count)]
 
 
+def consistent_total(reader):
+    """Return the number of orders, if it is the stored total, and otherwise None."""
+    found = reader.get(TOTAL)
+    total = int(found.value) if found else 0
+    return total if reader.count(ORDERS) == len(list(reader.scan(ORDERS, reverse=True))) == total else None
+
+
 class Application:
     """Each client is a generator that yields after each request, and runs in a thread."""
 
-    THINK_S = 0.1
+    THINK_S = 0.3
 
     def __init__(self, name, controllers, redis_ports):
         self.history = History()
@@ -85,8 +96,7 @@ class Application:
         self.history.write(history_file)
 
     def _clients(self):
-        counter = [self._counter] if hasattr(SyncRaftKV, "incr") else []
-        return [self._registers, self._transactions, self._redis, *counter]
+        return [self._registers, self._transactions, self._redis, self._counter, self._ranges, self._snapshots]
 
     def serve(self, lines):
         threads = []
@@ -155,11 +165,38 @@ class Application:
                 yield self.history.add(Operation.txn(self._unique(), steps, call_ns, time.monotonic_ns()))
 
     def _counter(self, **settings):
-        """`incr` changes from a transaction to a command when the cluster version rises."""
+        prefix = f"app/{self._name}/"
+        key = f"{prefix}counters/requests"
         with self._connect(**settings) as kv:
             for expected in self._increments:
-                assert kv.incr(f"app/counter-{self._name}") == expected
+                assert kv.incr(key, ttl_s=TTL_S) == expected
+                kv.cas(key, str(expected), str(expected), keep_ttl=True)
+                assert 0 < kv.get(key).ttl_s <= TTL_S
+                assert list(kv.ls(prefix)) == [f"{prefix}counters/".encode()]
                 yield
+
+    def _ranges(self, **settings):
+        def order(txn):
+            total = consistent_total(txn)
+            if total == ORDERS_MAX:
+                txn.delete_prefix(ORDERS)
+            txn.put(f"{ORDERS}{random.random()}", "v")
+            txn.put(TOTAL, str(txn.count(ORDERS)))
+            return total
+
+        with self._connect(**settings) as kv:
+            while True:
+                assert kv.run_transaction(order) is not None
+                yield
+
+    def _snapshots(self, **settings):
+        """A snapshot is lost with a replica that has pinned it."""
+        with self._connect(**settings) as kv:
+            while True:
+                with suppress(raftkv.SnapshotLost):
+                    with kv.snapshot() as snapshot:
+                        assert consistent_total(snapshot) is not None
+                    yield
 
     def _redis(self, **settings):
         def requests(node):

@@ -1,4 +1,4 @@
-"""One valid sample of each command of release 0.5.0, and mutations of them at every field and every bound.
+"""One valid sample of each command of the baseline, and mutations of them at every field and every bound.
 
 `python -m tests.compatibility.mutated_commands ROLE NUMBER…` writes the imported release's verdicts on those commands.
 """
@@ -6,11 +6,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Container, Iterator
 from typing import Any
 
 import msgpack
 
+from raftkv.machines import codec
+from raftkv.machines.rules import refuse
 from raftkv.protocol.levels import PRESENT
 from tests import wire as w
 
@@ -46,6 +48,10 @@ SAMPLES: dict[str, list[list[Any]]] = {
         [w.INCR_EXPIRING, *SESSION, KEY, -2, 100],
         [w.OVERWRITE, *SESSION, KEY, b"v", 7, None],
         [w.OVERWRITE, *SESSION, KEY, b"v", None, b"old"],
+        [w.INCR_CAPPED, *SESSION, KEY, -2, 100, 200],
+        [w.RETAIN, *SESSION, b"p", 1000, False],
+        [w.WALL_TIME, 1_800_000_000_000_000, 1000],
+        [w.TRIM, SHARD, b"p", 1000],
         [w.CONFIG, b"map"],
         [w.CONFIG_LOST, b"map", 1000, [2], [1, 2], [[3, 1]]],
         [w.IMPORT_START, 1, 2, 3, 4, 5],
@@ -84,6 +90,7 @@ SAMPLES: dict[str, list[list[Any]]] = {
         [w.PLACE, 1, 2, CHANGE],
         [w.PERMIT, 1, msgpack.packb(["reason", [[b"n" * 8, b"boot"]]])],
         [w.JOIN, *CONTROL, [[1, ["a:1", "b:1"]], [2, ["c:1"]]]],
+        [w.CORRECT_JOIN, *CONTROL, [[1, ["a:1", "b:1"]]], 2, [[1, "a:1"]]],
         [w.LEAVE, *CONTROL, [1, 2]],
         [w.MOVE, *CONTROL, 1, 2],
         [w.GIVE_UP, *CONTROL, [1, 2]],
@@ -196,38 +203,9 @@ def verdict(refusal: list[Any] | None) -> list[Any]:
     return [] if refusal is None else refusal if len(refusal) > 2 else refusal[:1]
 
 
-def decoder_and_rules(role: str) -> tuple[Callable, Callable]:
-    from raftkv.machines import codec, rules
-
-    return getattr(codec, f"{role.upper()}_COMMANDS").decode, rules.refuse
-
-
-def decoder_and_rules_of_0_4_0(role: str) -> tuple[Callable, Callable]:
-    from raftkv.machines.shapes import refuse_shape
-
-    from raftkv.machines.controller import ShardMapMachine
-    from raftkv.machines.coordinator import _shape_problem
-    from raftkv.machines.results import bad_request
-
-    controller = ShardMapMachine()
-    validators = {
-        "group": refuse_shape,
-        "controller": lambda command, *_: controller._refuse_shape(command),
-        "coordinator": lambda command, *_: _shape_problem(command) and bad_request(""),
-    }
-
-    def decode(encoded: bytes) -> Any:
-        try:
-            return msgpack.unpackb(encoded)
-        except (ValueError, TypeError, msgpack.UnpackException):
-            return None
-
-    return decode, validators[role]
-
-
 def main() -> None:
     role, *numbers = sys.argv[1:]
-    decode, refuse = decoder_and_rules_of_0_4_0(role) if PRESENT.name == "0.4.0" else decoder_and_rules(role)
+    decode = getattr(codec, f"{role.upper()}_COMMANDS").decode
     for command in map(decode, mutated(role, {*map(int, numbers)})):
         verdicts = [verdict(refuse(command, *state)) for state in states(role, PRESENT.highest)]
         sys.stdout.buffer.write(msgpack.packb(verdicts))

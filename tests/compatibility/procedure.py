@@ -20,7 +20,7 @@ from raftkv.sim.check.file import check_history
 from raftkv.sim.check.history import History, Kind, Operation
 from tests.cli.clusters import run
 from tests.compatibility import application
-from tests.compatibility.old_release import ROOT, old_environment, release_of
+from tests.compatibility.old_release import ROOT, VERSION, old_environment, release_of
 from tests.waiting import HANG_S, attempts, wait_until
 
 NEW = "present"
@@ -70,10 +70,10 @@ def certificate_in(pki):
 
 
 class Load:
-    """One process of `program` per release. Changed `settings` take effect in `goes_on`."""
+    """One process of `program` for each of the `versions`. Changed `settings` take effect in `goes_on`."""
 
-    def __init__(self, cluster, old, program=application):
-        self.settings = {old: {}, NEW: {}}
+    def __init__(self, cluster, program=application, versions=(VERSION, NEW)):
+        self.settings = {version: {} for version in versions}
         self.pauses_s = Counter()
         self.redis_failures = []
         self._cluster = cluster
@@ -118,7 +118,7 @@ class Load:
             self.pauses_s |= Counter(pauses_s)
 
     def client(self, **changes):
-        return application.connect(self._cluster.controller_addresses, **self.settings[NEW] | changes)
+        return application.connect(self._cluster.controller_addresses, **self.settings.get(NEW, {}) | changes)
 
     def check_history(self):
         """Read every key once more, and check the operations of both applications together."""

@@ -1,46 +1,15 @@
-"""Runs the clients of each earlier release, and switches daemons between releases."""
+"""Runs the commands of the baseline or of this release, and switches daemons between the two."""
 
 from __future__ import annotations
 
 import os
 import re
 import subprocess
-import sys
 from collections.abc import Sequence
 
-import pytest
-
-from tests.compatibility.old_release import COMMITS, LEVELS, old_command, old_environment, release_of
+from tests.compatibility.old_release import old_command, old_environment, release_of
 from tests.system.cluster import Cluster
 from tests.waiting import wait_until
-
-
-def releases_since(first: str) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("version", [version for version in COMMITS if LEVELS[version] >= LEVELS[first]])
-
-
-each_release = releases_since("0.2.0")
-CLIENT = """
-import sys
-from raftkv.client.sync import SyncRaftKV
-
-keys = [b"spread%d" % number for number in range(20)]
-with SyncRaftKV(sys.argv[1:], timeout_s=60) as kv:
-    winner, loser = kv.transaction().begin(), kv.transaction().begin()
-    for txn in (winner, loser):
-        txn.get(keys[0])
-        for key in keys:
-            txn.put(key, txn.txid)
-    for txn in (winner, loser):
-        try:
-            txn.commit()
-        except Exception as error:
-            print(type(error).__name__)
-        print(kv.txn_status(txn.txid), kv.resolve_txn(txn.txid))
-    print(all(kv.get(key).value == winner.txid for key in keys))
-    kv.run_transaction(lambda txn: [txn.delete(key) for key in keys])
-"""
-"""Two conflicting transactions over all groups, and what their client learns of them."""
 
 
 def typed(cluster: Cluster, *words: str, release: str | None = None, stdin: bytes = b"") -> bytes:
@@ -58,13 +27,6 @@ def typed(cluster: Cluster, *words: str, release: str | None = None, stdin: byte
         return None if ran.returncode else ran
 
     return wait_until(attempt).stdout
-
-
-def check_clients_of_all_releases(controllers: Sequence[str]) -> None:
-    for release in COMMITS:
-        client = [sys.executable, "-c", CLIENT, *controllers]
-        said = subprocess.check_output(client, env=old_environment(release), text=True)
-        assert said.splitlines() == ["committed committed", "Conflict", "aborted aborted", "True"], release
 
 
 def switch(cluster: Cluster, before: str | None, after: str | None, ends: Sequence[str]) -> None:

@@ -1,4 +1,4 @@
-"""Release 0.1.0 opens an engine's directory that today's code wrote, and today's code one of 0.1.0."""
+"""The baseline opens an engine's directory that today's code wrote, and today's code one of the baseline."""
 
 from __future__ import annotations
 
@@ -13,10 +13,7 @@ from tests.compatibility.old_release import old_environment
 
 WRITE = """
 import asyncio, random, sys
-try:
-    from raftkv.storage.rocks.engine import RocksEngine
-except ModuleNotFoundError:  # up to 0.5.0
-    from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 
 async def main(directory, copy, seed):
     rng = random.Random(seed)
@@ -38,10 +35,7 @@ asyncio.run(main(sys.argv[1], sys.argv[2], int(sys.argv[3])))
 
 READ = """
 import hashlib, json, sys
-try:
-    from raftkv.storage.rocks.engine import RocksEngine
-except ModuleNotFoundError:  # up to 0.5.0
-    from raftkv.storage.rocks import RocksEngine
+from raftkv.storage.rocks.engine import RocksEngine
 
 engine = RocksEngine(sys.argv[1])
 rows = list(engine.scan(b"", b"z"))

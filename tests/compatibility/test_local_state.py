@@ -1,4 +1,4 @@
-"""Release 0.1.0 finds the local cluster that today's `raftkv local` made, and the other way round."""
+"""The baseline finds the local cluster that today's `raftkv local` made, and the other way round."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.compatibility.old_release import old_environment
 SAVE_AGAIN = """
 import sys
 from pathlib import Path
-from raftkv.cli.local_state import load, save
+from raftkv.cli.local.state import load, save
 
 directory = Path(sys.argv[1])
 state = load(directory)

@@ -1,10 +1,11 @@
-"""The nodes of releases since 0.4.0: their directories and backups open, and they run together with this release's."""
+"""The baseline's nodes run together with this release's, through rolling upgrades and rollbacks."""
 
 from __future__ import annotations
 
 import os
 import re
 import signal
+import time
 from pathlib import Path
 from typing import Any
 
@@ -12,20 +13,17 @@ import pytest
 
 import raftkv
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.levels import PERMITS_LEVEL, PRESENT
-from tests.compatibility import application_0_4_0, application_0_5_0
+from raftkv.protocol.levels import PRESENT
 from tests.compatibility.nodes import MixedNodes, initialized, table_of
 from tests.compatibility.old_release import LEVELS, VERSION, old_source
 from tests.compatibility.procedure import DATA, DAY_S, NEW, Load, status_of
-from tests.compatibility.releases import check_clients_of_all_releases, releases_since
 from tests.nodes.cluster import Node, summary_of
 from tests.system.collection_data import READS, SIZES, write_collections
 from tests.system.undelivered import UNDELIVERED_DECISIONS
-from tests.waiting import HANG_S, sockets_of, wait_until
+from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
-APPLICATIONS = {"0.4.0": application_0_4_0, "0.5.0": application_0_5_0}
 SNAPSHOTS = ("--snapshot-entries", "50")
 """Part of the state is then only in the engine, and part of it only in the log."""
 
@@ -41,8 +39,8 @@ def end(node: Node, how: str) -> None:
         node.kill_all()
 
 
-def fill(cluster: MixedNodes, version: str) -> None:
-    cluster.type(version, "raftkv-ctl", b"secret app\nallow app write app/\n")
+def fill(cluster: MixedNodes) -> None:
+    cluster.type(VERSION, "raftkv-ctl", b"secret app\nallow app write app/\nretain app/ 1d\n")
     with client(cluster) as kv, cluster.redis() as redis:
         kv.put_many(DATA)
         kv.put("app/expiring", "v", ttl_s=DAY_S)
@@ -82,8 +80,8 @@ def cluster_versions(cluster: MixedNodes) -> set[int]:
     return {report["level"] for report in statuses(cluster)}
 
 
-def upgrade(cluster: MixedNodes, version: str) -> None:
-    assert cluster_versions(cluster) == {LEVELS[version]}
+def upgrade(cluster: MixedNodes) -> None:
+    assert cluster_versions(cluster) == {LEVELS[VERSION]}
     cluster.type(NEW, "raftkv-ctl upgrade")
     assert cluster_versions(cluster) == {PRESENT.highest}
 
@@ -103,19 +101,18 @@ def commit_with_a_range(cluster: MixedNodes) -> tuple[str, list[str]]:
         return kv.run_transaction(write)
 
 
-@releases_since("0.4.0")
-def test_directory_and_backup_of_a_node_open_whole(version: str, tmp_path: Path) -> None:
+def test_directory_and_backup_of_a_node_open_whole(tmp_path: Path) -> None:
     """Groups of one replica can't hide a loss. Each end leaves the votes of an acknowledged transaction undecided."""
     backup = tmp_path / "backup"
-    with initialized(tmp_path / "first", version, *SNAPSHOTS, environment=UNDELIVERED_DECISIONS) as cluster:
+    with initialized(tmp_path / "first", VERSION, *SNAPSHOTS, environment=UNDELIVERED_DECISIONS) as cluster:
         [node] = cluster.nodes
-        fill(cluster, version)
-        cluster.type(version, f"raftkv-ctl backup {backup}")
+        fill(cluster)
+        cluster.type(VERSION, f"raftkv-ctl backup {backup}")
         backed_up, expected = contents(cluster), stored(cluster)
         for how in ("stop", "crash"):
             if how == "crash":
                 end(node, "stop")
-                cluster.start([node], version, UNDELIVERED_DECISIONS)
+                cluster.start([node], VERSION, UNDELIVERED_DECISIONS)
                 assert stored(cluster) == expected, "after a rollback"
             prefix, voted = commit_with_a_range(cluster)
             assert sum(bool(report.get("prepared")) for report in statuses(cluster)) == 2
@@ -125,21 +122,19 @@ def test_directory_and_backup_of_a_node_open_whole(version: str, tmp_path: Path)
             with client(cluster) as kv:
                 assert {key.decode(): found.text for key, found in kv.scan(prefix)} == dict.fromkeys(voted, "voted")
                 kv.put(f"{prefix}unlocked", "v")
-        upgrade(cluster, version)
-        if LEVELS[version] < PRESENT.highest:
-            check_refuses_upgraded_data(cluster, node, version)
+        upgrade(cluster)
+        check_refuses_upgraded_data(cluster, node)
         assert stored(cluster) == expected, "after the upgrade"
-        check_clients_of_all_releases(cluster.join)
     with initialized(tmp_path / "second", NEW, groups=1) as restored:
         restored.type(NEW, f"raftkv-ctl restore {backup} --users")
         assert contents(restored) == backed_up
 
 
-def check_refuses_upgraded_data(cluster: MixedNodes, node: Node, version: str) -> None:
+def check_refuses_upgraded_data(cluster: MixedNodes, node: Node) -> None:
     """The old node must not take the refusal of its daemons for damage, and discard their directories."""
-    refusal = f"is at cluster version {PRESENT.highest}, which this release, {version}, doesn't support"
+    refusal = f"is at cluster version {PRESENT.highest}, which this release, {VERSION}, doesn't support"
     end(node, "stop")
-    cluster.start([node], version)
+    cluster.start([node], VERSION)
 
     def refused() -> set[str]:
         return set(re.findall(rf"(\w+-\d+-\d+)\S* {refusal}", node.recent_log()))
@@ -149,9 +144,8 @@ def check_refuses_upgraded_data(cluster: MixedNodes, node: Node, version: str) -
     cluster.start([node], NEW)
 
 
-@pytest.mark.parametrize("version", [VERSION])
-def test_redis_clients_are_forwarded_between_releases(version: str, tmp_path: Path) -> None:
-    with initialized(tmp_path, version, count=2, groups=1) as cluster:
+def test_redis_clients_are_forwarded_between_releases(tmp_path: Path) -> None:
+    with initialized(tmp_path, VERSION, count=2, groups=1) as cluster:
         overview = cluster.overview()
         forwarder, server = sorted(
             cluster.nodes,
@@ -160,7 +154,7 @@ def test_redis_clients_are_forwarded_between_releases(version: str, tmp_path: Pa
         for old, new in [(server, forwarder), (forwarder, server)]:
             for node in cluster.nodes:  # a forwarder that outlived its target would disconnect its clients later
                 end(node, "stop")
-            cluster.start([old], version)
+            cluster.start([old], VERSION)
             cluster.start([new], NEW)
             cluster.wait_healthy()
             with cluster.redis(server) as producer:
@@ -183,10 +177,8 @@ class Rollout:
         cluster, node = self.cluster, self.cluster.nodes[number]
         before = table_of(cluster.overview()), cluster.directories()
         if how == "stop":
-            has_permits = min(cluster_versions(cluster)) >= PERMITS_LEVEL
-            command = f"raftkv-ctl --timeout {HANG_S} drain {node.address}"
-            drained = cluster.attempt(version if has_permits else NEW, command)
-            assert drained.code == 0 and ("holds no permit" not in drained.err) == has_permits, drained
+            drained = cluster.attempt(version, f"raftkv-ctl --timeout {HANG_S} drain {node.address}")
+            assert drained.code == 0 and "holds no permit" not in drained.err, drained
         end(node, how)
         cluster.start([node], version)
         after = table_of(cluster.wait_healthy()), cluster.directories()
@@ -215,54 +207,62 @@ class Rollout:
         self.cluster.type(version, "raftkv-ctl", script.encode())
 
 
-@pytest.mark.parametrize("version", [VERSION])
-def test_rolling_upgrade_and_rollback_of_nodes(version: str, tmp_path: Path) -> None:
-    """In each direction, the first node to switch leads the others while the number of groups changes."""
-    with initialized(tmp_path, version, *SNAPSHOTS, "--election-timeout", "1", count=3, groups=1) as cluster:
-        fill(cluster, version)
-        expected, load = contents(cluster), Load(cluster, version, APPLICATIONS[version])
+def test_rolling_upgrade_rollback_and_upgrade_of_nodes(tmp_path: Path) -> None:
+    """In each direction, the first node to switch leads the others while the number of groups changes.
+
+    A deletion that the baseline has journaled is undone at the end.
+    """
+    with initialized(tmp_path, VERSION, *SNAPSHOTS, "--election-timeout", "1", count=3, groups=1) as cluster:
+        fill(cluster)
+        expected, load = contents(cluster), Load(cluster)
         rollout = Rollout(cluster, load)
+        deleted_s = time.time()
+        with client(cluster) as kv:
+            assert kv.delete_prefix("app/data/") == len(DATA)
         with load.running():
-            for before, after, groups in [(version, NEW, 2), (NEW, version, 1)]:
+            for before, after, groups in [(VERSION, NEW, 2), (NEW, VERSION, 1)]:
                 rollout.switch(0, "stop", after)
                 rollout.lead_from_first_node(after)
                 rollout.change(before, f"scale {groups}")
                 rollout.switch(1, "crash", after)
                 rollout.switch(2, "stop", after)
-                assert cluster_versions(cluster) == {LEVELS[version]}
+                assert cluster_versions(cluster) == {LEVELS[VERSION]}
+            for number in range(3):
+                rollout.switch(number, "stop", NEW)
+            upgrade(cluster)
+            load.goes_on()
         load.check_history()
+        with client(cluster) as kv:
+            assert kv.undo_prefix("app/data/", since=deleted_s).restored == len(DATA)
         assert contents(cluster) == expected
 
 
 @pytest.mark.release
-@releases_since("0.4.0")
-def test_nodes_are_replaced_across_releases_and_then_upgraded(version: str, tmp_path: Path) -> None:
+def test_nodes_are_replaced_across_releases_and_then_upgraded(tmp_path: Path) -> None:
     """Each new node receives all its replicas as snapshots from leaders of the other release."""
-    with initialized(tmp_path, version, *SNAPSHOTS, "--election-timeout", "1", count=5) as cluster:
-        fill(cluster, version)
-        expected, load = contents(cluster), Load(cluster, version, APPLICATIONS[version])
+    with initialized(tmp_path, VERSION, *SNAPSHOTS, "--election-timeout", "1", count=5) as cluster:
+        fill(cluster)
+        expected, load = contents(cluster), Load(cluster)
         rollout = Rollout(cluster, load)
         with load.running():
             rollout.replace(1, 3, NEW)
             rollout.switch(0, "crash", NEW)
             rollout.switch(2, "stop", NEW)
-            rollout.replace(2, 4, version)
-            if LEVELS[version] < PRESENT.highest:
-                refused = cluster.attempt(NEW, "raftkv-ctl upgrade")
-                assert refused.code == 1 and f"runs release {version}" in refused.err, refused
+            rollout.replace(2, 4, VERSION)
+            refused = cluster.attempt(NEW, "raftkv-ctl upgrade")
+            assert refused.code == 1 and f"runs release {VERSION}" in refused.err, refused
             rollout.switch(4, "stop", NEW)
-            upgrade(cluster, version)
-            rollout.change(version, "scale 1")
+            upgrade(cluster)
+            rollout.change(VERSION, "scale 1")
         load.check_history()
         assert contents(cluster) == expected
 
 
 @pytest.mark.release
 def test_old_node_serves_redis_clients_with_daemons_that_were_upgraded_in_place(tmp_path: Path) -> None:
-    """Such a node lends its daemons no sockets, so it must forward the clients to them."""
     installed = tmp_path / "installed"
-    installed.symlink_to(old_source("0.5.0"))
-    with initialized(tmp_path, "0.5.0", groups=1, environment={"PYTHONPATH": str(installed)}) as cluster:
+    installed.symlink_to(old_source())
+    with initialized(tmp_path, VERSION, groups=1, environment={"PYTHONPATH": str(installed)}) as cluster:
         [node] = cluster.nodes
         with cluster.redis() as redis:
             assert redis.ask("SET", "k", "v") == b"OK"
@@ -273,5 +273,4 @@ def test_old_node_serves_redis_clients_with_daemons_that_were_upgraded_in_place(
         wait_until(lambda: f"process {old} was killed" in node.recent_log())
         with cluster.redis() as redis:
             assert redis.ask("GET", "k") == b"v"
-            assert any(each.remote_port == redis.socket.getsockname()[1] for each in sockets_of(node.pid))
         assert node.terminate() == 0

@@ -8,7 +8,6 @@ import sys
 import pytest
 
 from raftkv.protocol.levels import PRESENT
-from raftkv.protocol.messages import Hello, encode_hello
 from tests.compatibility import old_release
 from tests.compatibility.old_release import ROOT, old_command, old_environment, old_source
 
@@ -29,20 +28,9 @@ def test_its_package_is_that_of_the_history(version: str) -> None:
     assert output([sys.executable, "-c", program], version) == f"{version} {old_source(version)}/raftkv/cli/main.py\n"
 
 
-def test_every_release_before_this_one_is_a_baseline() -> None:
+def test_every_release_before_this_one_is_listed() -> None:
     earlier = {release: level for level, release in enumerate(PRESENT.first) if release != PRESENT.name}
     assert earlier.items() <= old_release.LEVELS.items() and list(old_release.LEVELS) == list(old_release.COMMITS)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("version", old_release.COMMITS)
-def test_it_accepts_the_hello_of_a_replica_with_a_short_election_timeout(version: str) -> None:
-    frame = encode_hello(Hello(role="shardkv", gid=7, replica=2, breaks_leases=True))
-    program = (
-        "from raftkv.protocol import frames, messages\n"
-        f"print(*map(messages.decode_hello, frames.FrameParser().feed({frame!r})))"
-    )
-    assert output([sys.executable, "-c", program], version) == "shardkv 2 of group 7\n"
 
 
 @pytest.mark.parametrize(("ci", "outcome"), [("true", pytest.fail.Exception), ("", pytest.skip.Exception)])

@@ -1,41 +1,50 @@
-"""Redis programs and databases of releases since 0.2.0 work with this one. test_old_clients.py covers 0.1.0."""
+"""Redis commands get the same replies from the baseline's daemons and from today's."""
 
 import random
+from contextlib import contextmanager
 
 import hiredis
-import pytest
 
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
-from tests.compatibility.old_release import LEVELS, VERSION, old_environment, release_of
-from tests.compatibility.releases import each_release, switch, typed
+from tests.compatibility.old_release import VERSION, old_environment, release_of
+from tests.compatibility.transcripts import CLIENTS
 from tests.system.cluster import Cluster, running
 from tests.system.redis_commands import SAMPLES, CollectionCommands, Commands
 from tests.system.resp import Resp
 
-SINCE_0_4_0 = {"bitfield", "bitfield_ro"}
 SERVER_COMMANDS = ("set k v", "memory usage k", "role", "wait 0 0", "slowlog reset", "slowlog len", "slowlog get 0")
 """Their replies describe the server, so only the types are compared."""
 
 
-def small_cluster(folder):
-    return Cluster(folder, replicas=1, controllers=1, redis="plain")
+@contextmanager
+def both_releases(folder, mode):
+    """Yield the Redis ports of an old and a new cluster."""
+    old, new = (
+        Cluster(folder / name, replicas=1, controllers=1, coordinators=1, redis=mode) for name in ("old", "new")
+    )
+    with running(old, environment=old_environment()), running(new):
+        daemons = old.leader(1), new.leader(1)
+        assert [release_of(daemon.pid) for daemon in daemons] == [VERSION, None]
+        yield [daemon.redis_port for daemon in daemons]
 
 
-def redis_of(cluster):
-    return Resp(cluster.groups[1][0].redis_port)
+def listed_replies(port):
+    """Return each command of clients/redis.txt with its reply."""
+    lines = [line for line in (CLIENTS / "redis.txt").read_text().splitlines() if line[0] != "#"]
+    with Resp(port) as redis:
+        replies = [(line, redis.ask(*line[2:].split())) for line in lines]
+    return [(line, type(reply) if line[0] == "~" else repr(reply)) for line, reply in replies]
 
 
-def random_commands(kind, version, count):
-    """Omit the commands that the release lacks, and those whose replies are random."""
-    excluded = SAMPLES | SINCE_0_4_0 if LEVELS[version] < LEVELS["0.4.0"] else SAMPLES
+def random_commands(kind, count):
+    """Omit the commands whose replies are random."""
 
     class Comparable(kind):
         def plain(self):
             words = super().plain()
-            return self.plain() if words[0] in excluded else words
+            return self.plain() if words[0] in SAMPLES else words
 
     commands = Comparable(random.Random(1))
-    return [words for _ in range(count) for words in commands.take()]
+    return [["flushall"], *(words for _ in range(count) for words in commands.take())]
 
 
 def comparable(reply):
@@ -49,52 +58,18 @@ def shape(reply):
     return [shape(item) for item in reply] if isinstance(reply, list) else type(reply)
 
 
-def check_replies(old, new, version, count):
-    kinds = [Commands, CollectionCommands] if LEVELS[version] >= COLLECTIONS_LEVEL else [Commands]
-    with redis_of(old) as expected, redis_of(new) as found:
-        expected.wait_for_worker()
-        found.wait_for_worker()
-        for words in (words for kind in kinds for words in [["flushall"], *random_commands(kind, version, count)]):
-            assert comparable(found.ask(*words)) == comparable(expected.ask(*words)), words
-
-
-def test_replies_are_the_same_as_those_of_the_newest_release(tmp_path):
-    version = VERSION
-    with (
-        running(small_cluster(tmp_path / "old"), environment=old_environment(version)) as old,
-        running(small_cluster(tmp_path / "new")) as new,
-    ):
-        assert (release_of(old.groups[1][0].pid), release_of(new.groups[1][0].pid)) == (version, None)
-        check_replies(old, new, version, 250)
-        with redis_of(old) as expected, redis_of(new) as found:
+def test_plain_mode_replies_the_same(tmp_path):
+    with both_releases(tmp_path, "plain") as (old, new):
+        assert listed_replies(new) == listed_replies(old)
+        with Resp(old) as expected, Resp(new) as found:
+            expected.wait_for_worker()
+            found.wait_for_worker()
+            for words in random_commands(Commands, 250) + random_commands(CollectionCommands, 250):
+                assert comparable(found.ask(*words)) == comparable(expected.ask(*words)), words
             for words in map(str.split, SERVER_COMMANDS):
                 assert shape(found.ask(*words)) == shape(expected.ask(*words)) != hiredis.ReplyError, words
 
 
-@pytest.mark.release
-@each_release
-def test_replies_are_the_same_and_databases_survive_an_upgrade_and_a_restore(version, tmp_path):
-    backups = str(tmp_path / "backups")
-    with (
-        running(small_cluster(tmp_path / "old"), environment=old_environment(version)) as old,
-        running(small_cluster(tmp_path / "new")) as new,
-    ):
-        check_replies(old, new, version, 500)
-        with redis_of(old) as expected:
-            for database in (0, 1, 10):
-                assert expected.ask("select", database) == expected.ask("set", "name", database, "ex", 86_400) == b"OK"
-        typed(old, "ctl", "backup", backups, release=version)
-        switch(old, version, None, ["terminate"] * 2)
-        old.wait_serving()
-        typed(old, "ctl", "upgrade")
-        check_databases(old)
-    with running(small_cluster(tmp_path / "restored")) as restored:
-        typed(restored, "ctl", "restore", backups)
-        check_databases(restored)
-
-
-def check_databases(cluster):
-    with redis_of(cluster) as node:
-        for database in (0, 1, 10):
-            assert node.ask("select", database) == b"OK"
-            assert node.ask("get", "name") == b"%d" % database and node.ask("ttl", "name") > 0
+def test_cluster_mode_replies_the_same(tmp_path):
+    with both_releases(tmp_path, "cluster") as (old, new):
+        assert listed_replies(new) == listed_replies(old)

@@ -1,7 +1,6 @@
-"""The decoders and rules accept exactly the commands that the releases since 0.4.0 accept.
+"""The decoders and rules accept exactly the commands that the baseline accepts.
 
 Otherwise replicas of two releases would diverge. msgspec takes part in that decision, so its version is pinned.
-Only 0.4.0, whose validators don't use msgspec, can reveal a change in it.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ import msgpack
 import pytest
 
 from raftkv.machines.codec import CONTROLLER_COMMANDS, COORDINATOR_COMMANDS, GROUP_COMMANDS
-from raftkv.machines.results import BAD_REQUEST, BUSY
 from raftkv.machines.rules import refuse
 from tests.compatibility.mutated_commands import SAMPLES, mutated, states, verdict
 from tests.compatibility.old_release import LEVELS, ROOT, VERSION, old_environment
@@ -22,14 +20,14 @@ from tests.compatibility.old_release import LEVELS, ROOT, VERSION, old_environme
 CODECS = {"group": GROUP_COMMANDS, "controller": CONTROLLER_COMMANDS, "coordinator": COORDINATOR_COMMANDS}
 
 
-def numbers_of(role, version):
-    return {number for number, kind in CODECS[role].kinds.items() if kind.since <= LEVELS[version]}
+def numbers_of(role):
+    return {number for number, kind in CODECS[role].kinds.items() if kind.since <= LEVELS[VERSION]}
 
 
 @pytest.mark.parametrize("role", CODECS)
 def test_every_released_command_has_a_valid_sample_that_encodes_to_the_same_bytes(role):
     codec = CODECS[role]
-    assert {number for number, *_ in SAMPLES[role]} == numbers_of(role, VERSION)
+    assert {number for number, *_ in SAMPLES[role]} == numbers_of(role)
     for encoded in map(msgpack.packb, SAMPLES[role]):
         command = codec.decode(encoded)
         assert refuse(command, *states(role, LEVELS[VERSION])[0]) is None, command
@@ -38,19 +36,17 @@ def test_every_released_command_has_a_valid_sample_that_encodes_to_the_same_byte
 
 @pytest.mark.long
 @pytest.mark.parametrize("role", CODECS)
-@pytest.mark.parametrize("version", [VERSION])
-def test_mutated_commands_get_the_same_verdicts(version, role):
-    environment, numbers = old_environment(version), numbers_of(role, version)
+def test_mutated_commands_get_the_same_verdicts(role):
+    environment, numbers = old_environment(), numbers_of(role)
     environment["PYTHONPATH"] += os.pathsep + str(ROOT)
     program = [sys.executable, "-m", "tests.compatibility.mutated_commands", role, *map(str, numbers)]
     codec, differences, counts = CODECS[role], [], {True: 0, False: 0}
     with subprocess.Popen(program, env=environment, stdout=subprocess.PIPE) as old:
         for encoded, expected in zip(mutated(role, numbers), msgpack.Unpacker(old.stdout), strict=True):
             command = codec.decode(encoded)
-            for state, theirs in zip(states(role, LEVELS[version]), expected, strict=True):
+            for state, theirs in zip(states(role, LEVELS[VERSION]), expected, strict=True):
                 ours = verdict(refuse(command, *state))
-                is_also_malformed = (theirs, ours) == ([BUSY], [BAD_REQUEST])  # types are now checked first
-                if ours != theirs and not is_also_malformed:
+                if ours != theirs:
                     differences.append((encoded[:100], len(encoded), state, theirs, ours))
             is_valid = not expected[0]
             counts[is_valid] += 1

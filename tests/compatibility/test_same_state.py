@@ -1,23 +1,51 @@
-"""At level 0 the state machines of release 0.1.0 and today's do the same, row for row: replicas of both stay equal."""
+"""The baseline's state machines and today's leave the same rows, so the replicas of a mixed group stay equal."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
-from tests.compatibility.old_release import ROOT, old_environment
+from tests.compatibility.logs import read_logs, replay
+from tests.compatibility.old_release import LEVELS, ROOT, VERSION, old_environment, old_source
+from tests.compatibility.user_stream import digest
 from tests.machines.streams import state_digest
 
-SEEDS = range(100, 130)
+pytestmark = pytest.mark.long
+
+SEEDS = range(100, 115)
 
 
-@pytest.mark.long
-def test_streams_of_commands_leave_the_same_rows() -> None:
+def printed_by_baseline(program: str) -> list[str]:
+    """Run a program with the baseline's package and today's tests."""
     environment = old_environment()
-    environment["PYTHONPATH"] = os.pathsep.join([environment["PYTHONPATH"], str(ROOT)])  # the streams are today's
-    command = [sys.executable, "-m", "tests.machines.streams", *map(str, SEEDS)]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
-    assert done.stdout.split() == [state_digest(seed) for seed in SEEDS]
+    environment["PYTHONPATH"] += os.pathsep + str(ROOT)
+    command = [sys.executable, "-c", f"import raftkv; print(raftkv.__path__[0]); {program}"]
+    package, *lines = subprocess.check_output(command, env=environment, text=True).splitlines()
+    assert Path(package).parent == old_source()
+    return lines
+
+
+@pytest.mark.parametrize("level", range(LEVELS[VERSION] + 1))
+def test_streams_of_commands_leave_the_same_rows(level: int) -> None:
+    program = f"from tests.machines.streams import state_digest; [print(state_digest(s, {level})) for s in {SEEDS}]"
+    expected = printed_by_baseline(program)
+    assert [state_digest(seed, level) for seed in SEEDS] == expected and len(set(expected)) == len(SEEDS)
+
+
+def test_changes_of_users_leave_the_same_rows() -> None:
+    program = "from tests.compatibility.user_stream import digest; [print(digest(s)) for s in range(5)]"
+    expected = printed_by_baseline(program)
+    assert [digest(seed) for seed in range(5)] == expected and len(set(expected)) == 5
+
+
+@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
+def test_recorded_log_entries_have_the_same_results_and_change_the_same_rows(version: str) -> None:
+    logs = read_logs(version)
+    assert len(logs) > 100
+    for log in logs:
+        for number, (found, expected) in enumerate(zip(replay(log), log.effects, strict=True), 1):
+            assert found == expected, f"entry {number} of {log.origin}: {log.entries[number - 1]}"

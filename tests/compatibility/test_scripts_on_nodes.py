@@ -1,4 +1,4 @@
-"""Scripts and programs for a release since 0.4.0 get the same output from its commands and daemons as from today's.
+"""Scripts and programs for the baseline get the same output from every mix of its and today's clients and daemons.
 
 Each combination has a new cluster of one node, so that the versions of keys are the same.
 """
@@ -19,26 +19,26 @@ from typing import Any, NamedTuple
 import pytest
 
 import raftkv
-from raftkv.protocol.levels import PRESENT
 from tests.cli.clusters import clean_environment
 from tests.compatibility.nodes import MixedNodes, initialized
-from tests.compatibility.old_release import LEVELS, ROOT, VERSION, old_source
-from tests.compatibility.procedure import DAY_S, NEW, release
-from tests.compatibility.releases import releases_since
+from tests.compatibility.old_release import ROOT, VERSION, old_source
+from tests.compatibility.procedure import DAY_S, NEW, release, version_number
 from tests.compatibility.transcripts import CLIENTS, COLLECTIONS, in_all_forms, is_same
+from tests.http.gateway import Gateway
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
 
-SCRIPTS = ("0.3.0", "0.4.0", "0.5.0")
-"""The releases whose new features have scripts in clients/. Each release also runs those of the earlier ones."""
-VARYING = re.compile(r"\b[0-9a-f]{32}\b|\b127[.\d]+:\d+")
-"""Transaction IDs and addresses."""
+VARYING = re.compile(r"\b[0-9a-f]{32}\b|\b127[.\d]+:\d+|\d{4}-\d\d-\d\dT[\d:.]+Z")
+"""Transaction IDs, addresses and times."""
 ONE_SHOTS = {
     "raftkv-kv import - --format csv --key id --record --prefix i:": 0,
     "raftkv-kv scan i: --null": 0,
     "raftkv-kv delete i:1 --if-version 999": 1,
     "raftkv-kv get absent --snapshot": 4,
+    "raftkv-kv changes old/ --limit 4": 0,
+    "raftkv-kv undo absent": 1,
+    "raftkv-kv diff i: c: --keys": 9,
     "raftkv-ctl init": 1,
     "raftkv-ctl decommission {node}": 1,
 }
@@ -46,8 +46,12 @@ ONE_SHOTS = {
 CSV = b"id,name\n1,a\n2,b\n"
 HOT = "hot --duration 0.2"
 EVENTS = "events"
-CATALOG = ("backups {folder}/backup", "restore {folder}/backup --check --at 2200-01-01T00:00:00Z")
-BACKUPS = ("backup {folder}/backup", "restore {folder}/backup --check", *CATALOG)
+BACKUPS = (
+    "backup {folder}/backup",
+    "restore {folder}/backup --check",
+    "backups {folder}/backup",
+    "restore {folder}/backup --check --at 2200-01-01T00:00:00Z",
+)
 """A client can back up only the cluster versions that it supports."""
 REPORTS = {
     "raftkv-kv": ["locks"],
@@ -59,6 +63,7 @@ REPORTS = {
         "slow --limit 3",
         "clients",
         "verify",
+        "retain",
         "plan balance --by size",
         "balance --by size",
         "decommission {node} --cancel",
@@ -71,7 +76,27 @@ REPORTS = {
     ],
 }
 """Their values vary, so only the members and types of their JSON are compared, and the headings of their tables."""
-SINCE_0_5_0 = (*CATALOG, EVENTS)
+REQUESTS = [
+    ("PUT", "kv/h/1?ttl=1h", b"v", {}),
+    ("PUT", "kv/h/1?keep_ttl", b"w", {"If-Match": "*"}),
+    ("PUT", "kv/h/1", b"x", {"If-None-Match": "*"}),
+    ("PUT", "kv?key=h/a/%FF", b"\xff", {}),
+    ("POST", "append/h/1", b"!", {}),
+    ("POST", "incr/h/n?by=2&max_ttl=1h", None, {}),
+    ("POST", "incr/h/1", None, {}),
+    ("POST", "txn", {"conditions": [{"key": "h/n", "value": "2"}], "operations": [{"op": "incr", "key": "h/n"}]}, {}),
+    ("POST", "txn", {"conditions": [{"key": "h/n", "exists": False}], "operations": []}, {}),
+    ("GET", "kv/h/1", None, {}),
+    ("GET", "kv/absent", None, {}),
+    ("GET", "keys?prefix=h/&reverse", None, {}),
+    ("GET", "ls?prefix=h/", None, {}),
+    ("GET", "count?prefix=h/", None, {}),
+    ("GET", "snapshot?prefix=h/&keys_only", None, {}),
+    ("GET", "keys?unknown", None, {}),
+    ("HEAD", "watch", None, {}),
+    ("DELETE", "kv/h/1", None, {}),
+]
+"""For the HTTP gateway of the client's release: the method, the target, the body and the headers."""
 
 
 class Transcript(NamedTuple):
@@ -114,29 +139,34 @@ def reports(cluster: MixedNodes, client: str, omitted: Sequence[str]) -> tuple[d
     return (found, headings) if is_sampled else None
 
 
-def transcript(folder: Path, version: str, *, daemons: str, client: str) -> Transcript:
-    """Run what was written for `version`."""
-    scripts = SCRIPTS[: SCRIPTS.index(version) + 1]
-    omitted = () if "0.5.0" in scripts else SINCE_0_5_0
-    if (daemons, client) == (NEW, version) and LEVELS[version] < PRESENT.highest:
-        omitted += BACKUPS
+def http_replies(cluster: MixedNodes, client: str) -> Iterator[str]:
+    with Gateway(cluster.folder, "--controllers", cluster.addresses, environment=release(client)) as gateway:
+        assert gateway.get("/v1/openapi.json").json["info"]["version"] == version_number(client)
+        for method, target, body, headers in REQUESTS:
+            reply = gateway.ask(method, f"/v1/{target}", body, headers)
+            yield f"{method} {target}: {reply.status} {reply.headers['content-type']} {reply.headers['etag']}"
+            yield re.sub(r'"ttl(_s)?":[\d.]+', r'"ttl\1":1', reply.body.decode())
+
+
+def transcript(folder: Path, *, daemons: str, client: str) -> Transcript:
+    omitted = BACKUPS if (daemons, client) == (NEW, VERSION) else ()
     with initialized(folder, daemons, "--slow-threshold", "0.001ms") as cluster:
         with cluster.redis() as redis:
             for command in COLLECTIONS:
                 assert not isinstance(redis.ask(*command.split()), Exception)
-        output = ""
-        for program in ("kv", "ctl"):
-            script = b"".join(in_all_forms(f"{program}-{each}.txt") for each in scripts)
-            output += cluster.type(client, f"raftkv-{program}", script)
+        output = "".join(
+            cluster.type(client, f"raftkv-{program}", in_all_forms(f"{program}.txt")) for program in ("ctl", "kv")
+        )
         for command, code in ONE_SHOTS.items():
             ran = cluster.attempt(client, command.format(node=cluster.join[0]), CSV)
             assert ran.code == code, (command, ran)
             output += ran.out.decode() + "\n"
         output += cluster.type(client, "raftkv-kv scan i:")
-        for each in scripts[1:]:  # test_cluster_version_2.py runs the program for 0.3.0, which logs in
-            program = [sys.executable, str(CLIENTS / f"program_{each.replace('.', '_')}.py"), cluster.addresses]
-            package = subprocess.check_output(program, env=clean_environment(**release(client)), text=True)
-            assert Path(package).parent == (ROOT if client == NEW else old_source(client))
+        output += "\n".join(http_replies(cluster, client))
+        secret = cluster.type(client, "raftkv-ctl", b"secret app\nallow app write app/\n").split()[0]
+        program = [sys.executable, str(CLIENTS / "features.py"), cluster.addresses, secret]
+        package = subprocess.check_output(program, env=clean_environment(**release(client)), text=True)
+        assert Path(package).parent == (ROOT if client == NEW else old_source())
         with activity(cluster):
             shown = wait_until(lambda: reports(cluster, client, omitted))
     return Transcript(VARYING.sub("…", output).splitlines(), *shown)
@@ -154,25 +184,11 @@ def differences(expected: Any, found: Any, path: str = "") -> Iterator[str]:
         yield path
 
 
-@releases_since("0.4.0")
-def test_scripts_and_programs_work_with_either_client_and_either_daemons(version: str, tmp_path: Path) -> None:
-    """Today's client meets old daemons only during an upgrade, so the next test covers that for older releases."""
-    during_upgrade = [(version, NEW)] if version == VERSION else []
-    check_transcripts(tmp_path, version, [(NEW, NEW), (NEW, version), *during_upgrade])
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("version", [each for each in SCRIPTS[1:] if each != VERSION])
-def test_scripts_and_programs_work_with_this_client_and_older_daemons(version: str, tmp_path: Path) -> None:
-    check_transcripts(tmp_path, version, [(version, NEW)])
-
-
-def check_transcripts(tmp_path: Path, version: str, combinations: Sequence[tuple[str, str]]) -> None:
-    """Compare each combination of daemons and client with those of `version`."""
-    expected = transcript(tmp_path / "expected", version, daemons=version, client=version)
+def test_scripts_and_programs_work_with_either_client_and_either_daemons(tmp_path: Path) -> None:
+    expected = transcript(tmp_path / "expected", daemons=VERSION, client=VERSION)
     assert len(expected.lines) > 200 and {"NAME", "NODE", "AGO", "ADDRESS"} <= {each[0] for each in expected.headings}
-    for daemons, client in combinations:
-        found = transcript(tmp_path / f"{daemons}-{client}", version, daemons=daemons, client=client)
+    for daemons, client in [(NEW, NEW), (NEW, VERSION), (VERSION, NEW)]:
+        found = transcript(tmp_path / f"{daemons}-{client}", daemons=daemons, client=client)
         which = f"daemons: {daemons}, client: {client}"
         assert [pair for pair in zip(expected.lines, found.lines, strict=True) if not is_same(*pair)] == [], which
         for command, report in found.reports.items():

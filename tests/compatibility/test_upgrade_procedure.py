@@ -1,4 +1,4 @@
-"""An operator follows the manual from an open cluster of release 0.2.0 to a secure one of this release, under load.
+"""An operator follows the manual from an open cluster of the baseline to a secure one of this release, under load.
 
 `pytest -s` shows the longest request of each client in each step. test_exchange.py adds crashes and shard migrations.
 """
@@ -9,10 +9,9 @@ import pytest
 import redis
 
 import raftkv
-from raftkv.protocol.levels import PRESENT, USERS_LEVEL
+from raftkv.protocol.levels import PRESENT
 from tests import manual
-from tests.compatibility.new_calls import check_new_calls
-from tests.compatibility.old_release import COMMITS, LEVELS
+from tests.compatibility.old_release import LEVELS, VERSION
 from tests.compatibility.procedure import (
     DATA,
     DAY_S,
@@ -32,34 +31,30 @@ from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(2400)]
 
-OLD = "0.2.0"
-
 
 def upgrade(operator):
     """docs/operating/upgrades.md, "Upgrades"."""
     cluster = operator.cluster
-    operator.wait_until_healthy(OLD)
+    operator.wait_until_healthy(VERSION)
     with operator.step("rolling upgrade"):
         for machine in operator.machines:
             operator.restart(machine)
     with operator.step("rollback"):
         leader = cluster.leader(1)
-        operator.restart([leader], OLD)
+        operator.restart([leader], VERSION)
         operator.type(f"raftkv-ctl lead 1/{cluster.groups[1].index(leader)}")
         refused = operator.attempt("raftkv-ctl upgrade")
-        assert refused.code == 1 and f"runs release {OLD}" in refused.err, refused
+        assert refused.code == 1 and f"runs release {VERSION}" in refused.err, refused
     with operator.step("forward again"):
         operator.restart([leader])
     with operator.step("raftkv-ctl upgrade"):
-        assert {daemon.status()["level"] for daemon in cluster.processes} == {1}
+        assert {daemon.status()["level"] for daemon in cluster.processes} == {LEVELS[VERSION]}
         [screen] = manual.blocks("docs/operating/upgrades.md", "text", "Upgrades")
         for command, shown in manual.steps(screen):
             last = " ".join(shown.rpartition("…")[2].split())  # the manual shows a terminal, and this is a pipe
-            expected = last.replace(f"from cluster version {PRESENT.highest - 1} ", "from level 1 ")
+            expected = last.replace(f"from cluster version {PRESENT.highest - 1} ", f"from level {LEVELS[VERSION]} ")
             assert operator.type(command).splitlines()[-1] == expected
         assert {daemon.status()["level"] for daemon in cluster.processes} == {PRESENT.highest}
-    with operator.step("new SDK calls"):
-        check_new_calls(cluster, level=PRESENT.highest)
 
 
 def secure(operator, pki):
@@ -76,7 +71,7 @@ def secure(operator, pki):
         operator.load.goes_on()
         wait_until(lambda: '"result": "trial"' in logs_of(operator.cluster))
     with operator.step("clients log in"):
-        operator.load.settings[OLD] = certificate_in(pki)
+        operator.load.settings[VERSION] = certificate_in(pki)
         operator.load.settings[NEW] = {"ca": str(pki / "ca.pem"), "user": "app", "password": app}
     operator.restart_all(pki, "--tls-mode", "dial")
     with operator.step("auth on"):
@@ -96,12 +91,12 @@ def rotate(operator, pki, pki2):
     operator.type(f"raftkv secure {pki2} --rotate {pki}")
     for folder in (pki2 / "step-1", pki2 / "step-2", pki2):
         operator.restart_all(folder)
-        load.settings[OLD] = certificate_in(folder)
+        load.settings[VERSION] = certificate_in(folder)
         load.settings[NEW]["ca"] = operator.settings["RAFTKV_TLS_CA"] = str(folder / "ca.pem")
         load.goes_on()
 
 
-def check_new_features(cluster, load):
+def check_watches_locks_and_queues(cluster, load):
     settings = load.settings[NEW]
     url = f"rediss://app:{settings['password']}@{HOST}:{cluster.groups[1][0].redis_port}"
     node = redis.from_url(url, ssl_ca_certs=settings["ca"], socket_timeout=HANG_S)
@@ -124,32 +119,30 @@ def check_refusals(operator, old_pki, old_secret):
     ]:
         with operator.load.client(**changes) as kv, pytest.raises(error):
             kv.get("other")
-    operator.settings = {f"RAFTKV_TLS_{name.upper()}": file for name, file in operator.load.settings[OLD].items()}
-    for version in COMMITS:
+    operator.settings = {f"RAFTKV_TLS_{name.upper()}": file for name, file in operator.load.settings[VERSION].items()}
+    for version in (VERSION, NEW):
         assert operator.type("raftkv-kv get app/data/007", version) == DATA["app/data/007"]
         refused = operator.attempt("raftkv-kv put other v", version)
-        assert "'legacy' has no write permission" in refused.err, refused
-        code = 1 if LEVELS[version] >= USERS_LEVEL else 6
-        assert refused.code == code, "an error code that a client doesn't know means an unknown outcome"
+        assert refused.code == 1 and "'legacy' has no write permission" in refused.err, refused
     refused = operator.attempt(f"raftkv-ctl users --cluster-key {old_pki}/cluster.key")
     assert refused.code == 1 and "cluster key" in refused.err, refused
 
 
-def test_no_request_fails_from_an_open_0_2_0_to_a_secure_cluster_of_this_release(tmp_path):
+def test_no_request_fails_from_an_open_cluster_of_the_baseline_to_a_secure_one(tmp_path):
     pki, pki2, backups = tmp_path / "pki", tmp_path / "pki2", tmp_path / "backups"
     cluster = Cluster(tmp_path / "cluster", groups=2, coordinators=3, redis="plain")
-    load = Load(cluster, OLD)
-    with running(cluster, environment=release(OLD)):
+    load = Load(cluster)
+    with running(cluster, environment=release(VERSION)):
         with cluster.client() as kv:
             kv.put_many(DATA)
             operator = Operator(cluster, load, ExpiringKeys(kv))
         with load.running():
             with operator.step("backup"):
-                operator.type(f"raftkv-ctl backup {backups} --keep 7", OLD)
+                operator.type(f"raftkv-ctl backup {backups} --keep 7", VERSION)
             upgrade(operator)
             secure(operator, pki)
-            with operator.step("new features, restore"):
-                check_new_features(cluster, load)
+            with operator.step("other features, restore"):
+                check_watches_locks_and_queues(cluster, load)
                 operator.type(f"raftkv-ctl restore {backups} --only app/ --into app/restored/app/")
                 operator.type(f"raftkv-ctl backup {backups} --keep 7")
             old_secret = load.settings[NEW]["password"]

@@ -8,7 +8,7 @@ from typing import Any
 
 CLIENTS = Path(__file__).parent / "clients"
 COLLECTIONS = ("HSET c:h f v", "RPUSH c:l a b", "SADD c:s m", "ZADD c:z 1.5 m", "XADD c:x 1-1 f v")
-"""Those that kv-0.3.0.txt shows."""
+"""Those that kv.txt shows."""
 
 
 def in_all_forms(name: str) -> bytes:

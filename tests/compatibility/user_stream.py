@@ -1,7 +1,4 @@
-"""`python -m tests.compatibility.user_stream` prints digests of the rows that random changes of users leave.
-
-The streams of `tests/machines/streams.py` have no such commands. This module runs with release 0.3.0 or later.
-"""
+"""Random changes of users, which the streams of `tests/machines/streams.py` lack. The baseline imports this too."""
 
 from __future__ import annotations
 
@@ -11,10 +8,10 @@ from typing import Any
 
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
-from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.users import ADMIN, CERTIFICATE, MONITOR, READ, WRITE
+from tests.compatibility.old_release import LEVELS, VERSION
 from tests.machines.support import Controllers, Replica
-from tests.wire import ADD_USER, ALLOW, AUTH, DENY, REMOVE_USER, SECRET, USERS
+from tests.wire import ADD_USER, ALLOW, AUTH, DENY, REMOVE_USER, SECRET
 
 
 def random_change(rng: random.Random) -> list[Any]:
@@ -38,18 +35,14 @@ def digest(seed: int) -> str:
     controllers = Controllers()
     copies: list[Replica[Any]] = [Replica(KvMachine(1)), Replica(CoordinatorMachine())]
     for replica in (controllers, *copies):
-        replica.machine.set_level(USERS_LEVEL)
+        replica.machine.set_level(LEVELS[VERSION])
     table = controllers.machine.users
     for _ in range(200):
         since = table.num
         controllers.run_one(controllers.client.command(*random_change(rng), shard=-1))
-        update = table.changes_since(since)  # up to release 0.4.0, the fields of the command
+        update = table.changes_since(since)
         for copy in copies:
-            assert copy.run_one(update if hasattr(update, "encode") else [USERS, *update])[0] == 0
+            assert copy.run_one(update)[0] == 0
         running.update(repr([sorted(replica.engine.rows.items()) for replica in (controllers, *copies)]).encode())
     assert table.num > 30
     return running.hexdigest()
-
-
-if __name__ == "__main__":
-    print(*map(digest, range(5)), sep="\n")

@@ -87,7 +87,7 @@ def test_four_groups_get_a_second_coordinator_group(tmp_path: Path) -> None:
             return {name: float(value) for name, _, value in lines}
 
     def run_old_client() -> None:
-        subprocess.run([sys.executable, "-c", CLIENT, address], env=old_environment("0.1.0"), check=True)
+        subprocess.run([sys.executable, "-c", CLIENT, address], env=old_environment(), check=True)
 
     with supervised(cluster):
         start(node)

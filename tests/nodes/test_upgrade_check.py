@@ -23,7 +23,7 @@ from raftkv.protocol.node_records import Node, NodeState
 )
 def test_an_old_node_blocks_the_upgrade_unless_it_is_decommissioned(reported, listed, is_refused):
     node, reconciler = Node(b"id", "a:7000", "", reported), Mock()
-    reconciler._observer.reports = [Mock(node=node, release="0.5.0", highest=4)]
+    reconciler._observer.reports = [Mock(node=node, release="0.6.0", highest=5)]
     reconciler._machine.nodes.table.nodes = {} if listed is None else {node.id: node._replace(state=listed)}
     with pytest.raises(BadRequest, match="a:7000 runs release 0") if is_refused else nullcontext():
-        Reconciler.check_level(reconciler, PRESENT.level(5))
+        Reconciler.check_level(reconciler, PRESENT.level(6))

@@ -66,8 +66,7 @@ class Resp:
 
         def runs_scripts() -> bool:
             reply = self.ask_once("eval", "return 1", 0)
-            is_late = TOO_LATE.match(str(reply)) or "all processes for scripts are in use" in str(reply)  # 0.2.0
-            assert reply == 1 or is_late, reply
+            assert reply == 1 or TOO_LATE.match(str(reply)), reply
             return reply == 1
 
         wait_until(runs_scripts)

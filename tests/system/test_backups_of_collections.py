@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.cli.clusters import run
-from tests.compatibility.old_release import old_command, old_environment
 from tests.salvage.on_disk import salvage
 from tests.system.backup_commands import begin, ctl, interrupt, stored
 from tests.system.cluster import Cluster, running
@@ -58,16 +56,3 @@ def test_collections_come_back_in_a_cluster_of_another_shape(made: tuple[Path, d
         with target.client() as kv:
             kv.delete("string")
         assert "the cluster is not empty" in ctl(target, "restore", folder / "backup").err
-
-
-@pytest.mark.release
-def test_release_0_2_0_gets_no_collections(made: tuple[Path, dict[str, Any]], tmp_path: Path) -> None:
-    old, backup = old_environment("0.2.0"), made[0] / "backup"
-    command = old_command("ctl", "restore", str(backup), "--check")
-    ran = subprocess.run(command, env=old, capture_output=True, check=False)
-    assert ran.returncode == 1 and b"can't read it: use that release or a later one" in ran.stderr
-    with running(Cluster(tmp_path, replicas=1, controllers=1), environment=old) as target:
-        for refused in (ctl(target, "restore", backup), ctl(target, "restore", backup, "--only", "")):
-            assert refused.code == 1 and "requires cluster version 2" in refused.err and "nothing was" in refused.err
-        assert stored(target) == {}
-        assert ctl(target, "restore", backup, "--only", "string").code == 0

@@ -12,11 +12,10 @@ from contextlib import closing
 import pytest
 
 from raftkv.storage.rocks.engine import RocksEngine
-from tests.compatibility.old_release import old_environment
 from tests.ports import free_port
 from tests.seeds import some
 from tests.system.cluster import Cluster, running
-from tests.system.damage import flip_value, problems, replace, start
+from tests.system.damage import flip_value, problems, start
 from tests.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
@@ -196,19 +195,3 @@ def test_the_intact_replica_says_to_keep_its_directory_after_a_rollback_of_anoth
         intact.start()
         assert intact.wait() == os.EX_CONFIG
         assert "keep this data directory" in intact.last_words() and "Traceback" not in intact.log()
-
-
-@pytest.mark.release
-def test_damage_beside_daemons_of_release_0_3_0(tmp_path):
-    cluster = Cluster(tmp_path, controllers=1, replicas=2, options=["--snapshot-entries", "1"])
-    with running(cluster, environment=old_environment("0.3.0")):
-        write_everywhere(cluster)
-        old, new = cluster.groups[1]
-        old.terminate()
-        crash_with_garbled_tail(new)
-        start(new, extra=["--election-timeout", "5s"])
-        old.start(environment=old_environment("0.3.0"))
-        assert cluster.ctl("lead", "1/0").code == 0
-        assert "not a Raft message" not in old.log()
-        assert b"UNVERIFIED: 1/0: it runs release 0.3.0" in cluster.ctl("verify").out
-        replace(cluster, new)  # with a snapshot that the receiver checks

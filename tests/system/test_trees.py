@@ -30,8 +30,6 @@ KEYS = 4_000
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     with running(Cluster(tmp_path_factory.mktemp("trees"), groups=2, controllers=1, coordinators=3)) as started:
-        with started.client() as kv:
-            wait_until(lambda: kv.ping() and kv._kv._cluster.router.level >= 3)
         yield started
 
 

@@ -1,13 +1,11 @@
-"""Journals together with imports, restores, migrations, failovers and upgrades, on real processes."""
+"""Journals together with imports, restores, migrations and failovers, on real processes."""
 
 import time
 
 import pytest
 
 import raftkv
-from tests.compatibility.old_release import old_environment
 from tests.system.cluster import Cluster, running
-from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.cluster]
 
@@ -21,9 +19,6 @@ def stored(kv):
 @pytest.fixture
 def cluster(tmp_path):
     with running(Cluster(tmp_path, groups=2, replicas=1, controllers=1, coordinators=1)) as started:
-        with started.client() as kv:
-            wait_until(lambda: kv.ping() and kv._kv._cluster.router.level >= 5)
-        wait_until(lambda: all(group[0].status()["level"] >= 5 for group in started.groups.values()))
         yield started
 
 
@@ -63,22 +58,3 @@ def test_imports_and_restores_are_undone_after_a_migration_and_a_crash(cluster, 
         assert list(kv.changes()) == []
         kv.delete("a/01")
         assert kv.undo("a/01").value == b"backed up"
-
-
-@pytest.mark.release
-def test_retain_asks_for_the_upgrade_and_works_after_it(tmp_path):
-    with running(Cluster(tmp_path, replicas=1, controllers=1), environment=old_environment("0.5.0")) as cluster:
-        for is_replaced in (False, True):
-            for process in cluster.processes * is_replaced:
-                process.terminate()
-                process.start()
-                process.wait_ready()
-            with cluster.client() as kv:
-                kv.put("a", "old")
-                with pytest.raises(raftkv.BadRequest, match=r"require cluster version 5.*`raftkv-ctl upgrade`"):
-                    kv.retain("a", 3_600)
-        assert cluster.ctl("upgrade").code == 0
-        with cluster.client() as kv:
-            kv.retain("a", 3_600)
-            kv.put("a", "new")
-            assert kv.undo("a").value == b"old"

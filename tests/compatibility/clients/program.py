@@ -1,6 +1,6 @@
-"""A client program written against release 0.1.0, which uses all of its SDK: `program.py CONTROLLERS CERT KEY CA`.
+"""`program.py CONTROLLERS CERT KEY CA` uses the keys, transactions, shard map and errors of the baseline's SDK.
 
-The cluster has two groups and some coordinators, and speaks no TLS. `python_uses.py` says what is missing here.
+The cluster has two groups and some coordinators, and speaks no TLS.
 """
 
 from __future__ import annotations
@@ -12,21 +12,12 @@ from collections.abc import Callable
 from typing import Any
 
 import raftkv
-from raftkv import __version__
-from raftkv.client.attempts import Attempts
-from raftkv.client.controllers import Controllers, Status
-from raftkv.client.kv import ExpiringValue, RaftKV, Value
-from raftkv.client.sync import SyncControllers, SyncRaftKV
-from raftkv.client.sync_transactions import SyncTransaction
-from raftkv.client.transactions import Transaction, TxnPhase
-from raftkv.client.txn_status import TxnStatus
-from raftkv.machines.shard_map import ShardMap
-from raftkv.machines.slots import shard_of
-from raftkv.protocol import errors
-from raftkv.protocol.errors import (
+from raftkv import (
     Aborted,
+    Attempts,
     BadRequest,
     BadShard,
+    BadTls,
     BadVersion,
     Busy,
     CasMismatch,
@@ -34,8 +25,10 @@ from raftkv.protocol.errors import (
     Conflict,
     ConnectFailed,
     ConnectionLost,
+    Controllers,
     DrainOver,
     Expired,
+    ExpiringValue,
     GroupExists,
     HandshakeRefused,
     Interrupted,
@@ -50,22 +43,34 @@ from raftkv.protocol.errors import (
     NotHolder,
     NotLeader,
     OutcomeUnknown,
+    RaftKV,
     RaftKVError,
     ReplicaMustBeReplaced,
     ServerError,
+    ShardMap,
     ShuttingDown,
+    Status,
     Superseded,
+    SyncControllers,
+    SyncRaftKV,
+    SyncTransaction,
     Timeout,
     TlsRefused,
     TooLarge,
     TooOld,
+    Transaction,
+    TxnPhase,
+    TxnStatus,
     Unavailable,
+    Value,
     VersionMismatch,
     WrongCluster,
     WrongGroup,
     WrongPeer,
+    __version__,
+    client_context,
+    shard_of,
 )
-from raftkv.protocol.tls import BadTls, client_context
 
 
 def raised(kind: type[BaseException], call: Callable[[], object]) -> Any:
@@ -407,7 +412,7 @@ def all_errors() -> None:
         assert {type(one.definite), type(one.final)} == {bool}
     assert (NotLeader().leader_address, WrongGroup(1).holder_gid, NotHolder().holder_gid) == (None, -1, -1)
     assert ShuttingDown().reason and TlsRefused("is shy").subject == "it"
-    assert issubclass(Superseded, MigrationRefused) and issubclass(Timeout, errors.Unavailable)
+    assert issubclass(Superseded, MigrationRefused) and issubclass(Timeout, Unavailable)
     for one, _ in made:
         for name in ATTRIBUTES.get(type(one).__name__, "").split():
             assert getattr(one, name) is not None, name

@@ -1,6 +1,5 @@
 #!/bin/bash
-# A script written against release 0.1.0, which uses all of its command line, in an empty folder. What it prints is that
-# of script.out, which the old release has written; `command_uses.py` says what is missing here.
+# A script that follows the baseline's manual, and runs in an empty folder. script.out is what it prints with the baseline.
 #
 # From outside: CERT, KEY and CA are TLS files, NOBODY is an address where nobody answers, SILENT one where somebody
 # listens and says nothing; and the ports from 32400 are free.

@@ -1,6 +1,6 @@
-"""application.py plus the features of release 0.3.0: permissions, a watch, a lock and job queues.
+"""application.py plus permissions, a watch, a lock and job queues.
 
-One instance runs on the SDK of 0.3.0 and one on today's. They share the watched prefix, the lock and the queues. Each
+One instance runs on the baseline's SDK and one on today's. They share the watched prefix, the lock and the queues. Each
 writes a report beside its history, because lost and repeated jobs show only in both reports together.
 """
 
@@ -56,8 +56,6 @@ class Cache:
 
 
 class FullApplication(Application):
-    THINK_S = 0.25
-
     def __init__(self, *arguments):
         super().__init__(*arguments)
         self._cache = Cache()

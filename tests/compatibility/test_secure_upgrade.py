@@ -1,6 +1,6 @@
-"""An operator upgrades a secure cluster of release 0.3.0, rolls it back and upgrades it again, under load.
+"""An operator upgrades a secure cluster of the baseline, rolls it back and upgrades it again, under load.
 
-The load of application_0_3_0.py uses permissions, a watch, a lock and collections, on the SDKs of both releases.
+The load of secure_application.py uses permissions, a watch, a lock and collections, on the SDKs of both releases.
 
 Don't run it beside other clusters. A gateway that is starved of CPU misses the deadline of Redis commands.
 """
@@ -8,7 +8,6 @@ Don't run it beside other clusters. A gateway that is starved of CPU misses the 
 import json
 import os
 import re
-import warnings
 from collections import Counter
 from contextlib import contextmanager
 
@@ -20,10 +19,9 @@ from raftkv.machines.slots import shard_of
 from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.tls import client_context
 from tests.cli.clusters import run
-from tests.compatibility import application_0_3_0
+from tests.compatibility import secure_application
 from tests.compatibility.application import connect, connect_redis
-from tests.compatibility.application_0_3_0 import BACKLOG, GUARDED, INDEX, JOBS, REVOKED_KEY, WATCHED
-from tests.compatibility.old_release import LEVELS
+from tests.compatibility.old_release import LEVELS, VERSION
 from tests.compatibility.procedure import (
     DATA,
     HOST,
@@ -39,16 +37,15 @@ from tests.compatibility.procedure import (
     status_of,
     version_number,
 )
+from tests.compatibility.secure_application import BACKLOG, GUARDED, INDEX, JOBS, REVOKED_KEY, WATCHED
 from tests.system.cluster import Cluster, running
 from tests.waiting import HANG_S, wait_until
 
 pytestmark = [pytest.mark.release, pytest.mark.timeout(2400)]
 
-OLD = "0.3.0"
 HASH = "app/hash"
 OLD_JOBS = [f"old-{number:060}" for number in range(2_000)]
 """About 128 kB, in collections whose pages have 1 KiB."""
-REDIS_DEADLINE_S = 4
 
 
 class SecureOperator(Operator):
@@ -59,31 +56,12 @@ class SecureOperator(Operator):
         self.settings = security_settings(cluster, pki / "admin.env")
         self.daemon_settings = security_settings(cluster, pki / "hosts" / HOST / "daemon.env")
         self.revoked = []
-        self._old_ports = {daemon.redis_port for daemon in cluster.processes}
-        self._step = "start"
 
     @contextmanager
     def step(self, name):
-        self._judge_redis_failures()
-        self._step = name
         with super().step(name):
             yield
-        self._judge_redis_failures()
-
-    def start(self, daemons, version=NEW, settings=(), options=()):
-        super().start(daemons, version, settings, options)
-        self._judge_redis_failures()
-        ports = {daemon.redis_port for daemon in daemons}
-        self._old_ports = self._old_ports - ports if version == NEW else self._old_ports | ports
-
-    def _judge_redis_failures(self):
-        """A gateway of 0.3.0 may time out, because it abandons and repeats each handshake that takes a second."""
-        while self.load.redis_failures:
-            failure = self.load.redis_failures.pop(0)
-            version = OLD if failure["port"] in self._old_ports else NEW
-            text = f"step {self._step!r}: a Redis command failed at a gateway of the {version} release: {failure}"
-            assert version == OLD and failure["after_s"] >= REDIS_DEADLINE_S, text
-            warnings.warn(text, stacklevel=1)
+        assert not self.load.redis_failures, name
 
     def add_user(self, name, version):
         """Return the connection settings of a new user who may write app/."""
@@ -103,7 +81,7 @@ class SecureOperator(Operator):
                 self.restart(machine, version, self.daemon_settings)
                 for login in self.revoked:
                     check_refused(self.cluster, login)
-        assert self.daemons() == {(version_number(version), LEVELS[OLD])}
+        assert self.daemons() == {(version_number(version), LEVELS[VERSION])}
 
     def daemons(self):
         """Return the releases and cluster versions of the daemons."""
@@ -136,30 +114,30 @@ def texts(elements):
 
 
 def set_up_users_and_collections(operator, app):
-    operator.type(f"raftkv-ctl allow app write {REVOKED_KEY}", OLD)
-    operator.type("raftkv-ctl secret root", OLD)
-    operator.type("raftkv-ctl allow root admin", OLD)
-    operator.type("raftkv-ctl auth on", OLD)
+    operator.type(f"raftkv-ctl allow app write {REVOKED_KEY}", VERSION)
+    operator.type("raftkv-ctl secret root", VERSION)
+    operator.type("raftkv-ctl allow root admin", VERSION)
+    operator.type("raftkv-ctl auth on", VERSION)
     with redis_of(operator.cluster, app) as node:
         node.set(REVOKED_KEY, "allowed")
         node.hset(HASH, mapping=DATA)
         node.rpush(BACKLOG, *OLD_JOBS)
         node.zadd(INDEX, {job: number % 1000 for number, job in enumerate(OLD_JOBS)})
-    operator.type(f"raftkv-ctl deny app write {REVOKED_KEY}", OLD)
+    operator.type(f"raftkv-ctl deny app write {REVOKED_KEY}", VERSION)
 
 
 def check_old_release_refuses(operator):
     machine = operator.machines[0]
     operator.stop(machine)
     for daemon in machine:
-        daemon.start(environment=release(OLD) | operator.daemon_settings)
+        daemon.start(environment=release(VERSION) | operator.daemon_settings)
     for daemon in machine:
         assert daemon.wait() == os.EX_CONFIG
-        assert f"cluster version {PRESENT.highest}, which this release, {OLD}, doesn't support" in daemon.log()
+        assert f"cluster version {PRESENT.highest}, which this release, {VERSION}, doesn't support" in daemon.log()
     operator.start(machine, NEW, operator.daemon_settings)
 
 
-def check_new_features(operator):
+def check_consistent_reads(operator):
     """The lock holders change all GUARDED keys in one transaction, so a consistent read finds them equal."""
 
     def check_ranges(reader):
@@ -242,37 +220,37 @@ def check_restore(folder, backups, app, revoked):
 @pytest.mark.parametrize("transport", ["tcp", "tls"])
 def test_no_request_fails_in_an_upgrade_a_rollback_and_a_second_upgrade(transport, tmp_path):
     pki, backups = tmp_path / "pki", tmp_path / "backups"
-    assert run("raftkv", "secure", str(pki), "--hosts", HOST, "--clients", "legacy", **release(OLD)).code == 0
+    assert run("raftkv", "secure", str(pki), "--hosts", HOST, "--clients", "legacy", **release(VERSION)).code == 0
     ssl = client_context(**certificate_in(pki)) if transport == "tls" else None
     cluster = Cluster(tmp_path / "cluster", groups=2, coordinators=3, redis="plain", ssl=ssl)
-    load = Load(cluster, OLD, application_0_3_0)
+    load = Load(cluster, secure_application)
     settings = security_settings(cluster, pki / "hosts" / HOST / "daemon.env") | {"RAFTKV_AUTH": "off"}
-    with running(cluster, environment=release(OLD) | settings):
+    with running(cluster, environment=release(VERSION) | settings):
         with cluster.client() as kv, cluster.admin() as admin:
             kv.put_many(DATA)
             operator = SecureOperator(cluster, load, ExpiringKeys(kv), pki)
             owners = admin.query().owners
         assert {owners[shard_of(key.encode(), len(owners))] for key in GUARDED} == {1, 2}
-        app, early, late = (operator.add_user(name, OLD) for name in ("app", "early", "late"))
-        load.settings = {OLD: app, NEW: app}
+        app, early, late = (operator.add_user(name, VERSION) for name in ("app", "early", "late"))
+        load.settings = {VERSION: app, NEW: app}
         set_up_users_and_collections(operator, app)
-        operator.revoke(early, OLD)
+        operator.revoke(early, VERSION)
         with load.running():
             with operator.step("backup"):
-                operator.type(f"raftkv-ctl backup {backups}", OLD)
-            operator.wait_until_healthy(OLD)
+                operator.type(f"raftkv-ctl backup {backups}", VERSION)
+            operator.wait_until_healthy(VERSION)
             operator.roll("rolling upgrade", NEW)
             operator.revoke(late, NEW)
-            operator.roll("rollback", OLD)
+            operator.roll("rollback", VERSION)
             check_old_data(cluster, app)
             operator.roll("forward again", NEW)
             with operator.step("raftkv-ctl upgrade"):
                 operator.type("raftkv-ctl upgrade")
                 assert operator.daemons() == {(raftkv.__version__, PRESENT.highest)}
-            with operator.step(f"{OLD} refuses the data"):
+            with operator.step(f"{VERSION} refuses the data"):
                 check_old_release_refuses(operator)
-            with operator.step("new features"):
-                check_new_features(operator)
+            with operator.step("consistent reads"):
+                check_consistent_reads(operator)
         load.check_history()
         check_reports(cluster, load)
         assert operator.type(f"raftkv-kv get {REVOKED_KEY}") == "allowed"
