@@ -17,10 +17,8 @@ from raftkv.protocol.durations import parse_duration
 NAMES = (
     "coordinator took over",
     "coordinator resolved a group",
-    "coordinator logged begin",
     "coordinator got a vote",
     "coordinator got all votes",
-    "coordinator logged decision",
     "coordinator answered",
     "coordinator got an acknowledgement",
     "coordinator got all acknowledgements",

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.protocol.levels import LONG_PAUSES_LEVEL
-
 ELECTION_TIMEOUT_MS_DEFAULT: Final = 500
 ELECTION_TIMEOUT_MS_MIN: Final = 100
 ELECTION_TIMEOUT_MS_MAX: Final = 5_000
@@ -49,8 +47,3 @@ def vote_work_s(shards: int) -> int:
 def pause_s(election_timeout_ms: int) -> float:
     """Return how long a backup or a snapshot may pause writes: as long as a failover would."""
     return max(PAUSE_S_MIN, 2 * election_timeout_ms / 1000)
-
-
-def requested_pause_s(election_timeout_ms: int, level: int) -> float:
-    """Return the longest pause that a daemon may request from others at this cluster version."""
-    return pause_s(election_timeout_ms) if level >= LONG_PAUSES_LEVEL else PAUSE_S_MIN

@@ -2,32 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
-from raftkv.backup.instant import take
-from raftkv.backup.requests import BackupClient
 from raftkv.daemons.shardkv import in_doubt
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import RegisterCoordinators
-from raftkv.sim.disk import Media, SimDisk
-from raftkv.sim.workloads.backup_workload import download
+from tests.daemons.coordinator.backups import backed_up
 from tests.daemons.coordinator.losses import OTHERS_GID, give_up, prepare
 from tests.daemons.coordinator.rig import TxnClient, TxnRig
 from tests.wire import TXN_DECIDE, TXN_VOTE
-
-
-async def backed_up(client: TxnClient) -> dict[bytes, bytes]:
-    process = client.clerk.process
-    assert process.loop is not None
-    disk = SimDisk(Media(client.rng, process.world.disk_profile), process.loop, lambda: None)
-    controllers = list(client.rig.cluster.groups[0].addresses.values())
-    async with (
-        BackupClient(controllers, rng=client.rng) as backups,
-        take(backups, asyncio.get_running_loop().time) as instant,
-    ):
-        return {pair.key: pair.value for _, pair in (await download(backups, instant, disk)).pairs()}
 
 
 @pytest.mark.long

@@ -10,32 +10,9 @@ import pytest
 from raftkv.client.ranges import pins
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import Router
-from raftkv.daemons.controller import role as controller
-from raftkv.daemons.coordinator.registration import Registration
-from raftkv.protocol.levels import VOTES_LEVEL
 from tests.sim.ablations import Ablation
 from tests.sim.range_ablations import RANGES
-from tests.sim.txn_ablations import WRONG, transacting
-
-
-def registers_below_its_version(patch: pytest.MonkeyPatch) -> None:
-    """As release 0.4.0 does."""
-    obstacle = Registration._own_obstacle
-    patch.setattr(Registration, "_own_obstacle", staticmethod(lambda reply, *_: obstacle(reply, VOTES_LEVEL, None)))
-
-
-def second_group_below_version_2(patch: pytest.MonkeyPatch) -> None:
-    """The group and the controllers each prevent that."""
-
-    async def may_register(self: Registration, *_: Any) -> bool:
-        return True
-
-    patch.setattr(Registration, "may_register", may_register)
-    controllers_register_any_group(patch)
-
-
-def controllers_register_any_group(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(controller, "_coordinator_gid", lambda command: None)
+from tests.sim.txn_ablations import transacting
 
 
 def retry_goes_to_another_group(patch: pytest.MonkeyPatch) -> None:
@@ -59,22 +36,6 @@ def any_group_makes_cuts(patch: pytest.MonkeyPatch) -> None:
 
 
 SEVERAL = {"groups": 3, "shards": 6, "coordinators": 1, "coordinator_groups": 4}
-RACING = {"users": 3, "raced": 1.0, "retried": 0.0, "think_s": 0.05}
-SLOW_STEPS = {"stall_at_step": 10.0, "reset": 2.0}
-OUTAGES = transacting(
-    "coordinator groups that start while a group is down",
-    SLOW_STEPS | {"kill_group": 10.0, "pause": 5.0},
-    cluster=SEVERAL | {"replicas": 1},
-    transactions=RACING,
-    virtual_seconds=15,
-)
-LOGGED = transacting(
-    "coordinator groups at cluster version 1",
-    SLOW_STEPS,
-    cluster=SEVERAL | {"level": 1},
-    transactions=RACING,
-    virtual_seconds=15,
-)
 FAILOVERS = transacting(
     "coordinator groups that fail during commits",
     {"crash_at_step": 10.0, "reset": 10.0, "kill_leader": 5.0},
@@ -89,9 +50,6 @@ SNAPSHOTS = replace(
 )
 
 COORDINATOR_ABLATIONS = {
-    "coordinator group registers below its version": Ablation(registers_below_its_version, OUTAGES, WRONG),
-    "second coordinator group below version 2": Ablation(second_group_below_version_2, LOGGED, WRONG),
-    "coordinator groups that start together both register": Ablation(controllers_register_any_group, LOGGED, WRONG),
     "retry goes to another coordinator group": Ablation(
         retry_goes_to_another_group, FAILOVERS, ("OneGroupDrivesACommit",)
     ),

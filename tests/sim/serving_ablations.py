@@ -7,15 +7,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.backup import instant
-from raftkv.client.members import Group, View
 from raftkv.client.ranges import pins
 from raftkv.client.rpc import replicas
 from raftkv.client.rpc.calls import Caller
 from raftkv.client.rpc.routing import Router
 from raftkv.client.txn.coordinators import Driver
 from raftkv.daemons.coordinator.cuts import Cuts
-from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.shardkv.in_doubt import InDoubtTransactions
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.protocol.node_records import COORDINATOR
@@ -24,7 +21,6 @@ from raftkv.sim.availability import Availability
 from raftkv.sim.outages import Outage
 from tests.patching import Patch, both
 from tests.sim.ablations import Ablation
-from tests.sim.backup_ablations import HISTORY, LISTS, late_decisions
 from tests.sim.coordinator_ablations import FAILOVERS
 from tests.sim.range_ablations import ANOMALIES, RANGES, late_at_group_1, prepared_transaction_pinned
 from tests.sim.txn_ablations import WRONG, transacting
@@ -87,7 +83,7 @@ def snapshot_stays(patch: pytest.MonkeyPatch) -> None:
 
 def cut_needs_all_coordinators(patch: pytest.MonkeyPatch) -> None:
     async def find_all(self: Cuts) -> dict[int, tuple[str, ...]]:
-        await self._all(self._defer_others(self._others(), 0), self._limit_s(), COORDINATOR)
+        await self._all(self._defer_others(self._others(), 0), self._limit_s, COORDINATOR)
         return dict(self._others())
 
     patch.setattr(Cuts, "_find_coordinators", find_all)
@@ -142,24 +138,6 @@ def left_out_commit_is_pinned(patch: pytest.MonkeyPatch) -> None:
     prepared_transaction_pinned(patch)
 
 
-def logged_commits_of_silent_coordinators(patch: pytest.MonkeyPatch) -> None:
-    """Not a safety rule: a commit from cluster version 1 may still be open, and its group cut off from the backup."""
-    look_at = instant.look_at
-
-    async def look_past_coordinators(client: Any, group: Group, polls: int = 1) -> View:
-        view = await look_at(client, group, polls)
-        return view._replace(answers={}) if group.role == COORDINATOR else view
-
-    patch.setattr(instant, "look_at", look_past_coordinators)
-    patch.setattr(TwoPhaseCommit, "_is_decided_by_votes", lambda *_: False)
-    late_decisions(patch)
-
-
-def backup_omits_a_needed_log(patch: pytest.MonkeyPatch) -> None:
-    logged_commits_of_silent_coordinators(patch)
-    patch.setattr(instant, "_check_coordinators", lambda *_: None)
-
-
 SERVING_ABLATIONS = {
     "cancelled attempts are forgotten": during(Outage._silent_leaders, cancelled_attempts_forgotten),
     "cancelled dials are forgotten": during(Outage._silent_leaders, cancelled_dials_forgotten),
@@ -171,9 +149,6 @@ SERVING_ABLATIONS = {
     "only the driver recovers votes": during(Outage._dead_coordinators, only_the_driver_recovers),
     "commit with an unknown outcome moves": Ablation(
         unknown_commit_moves, FAILOVERS, ("OneGroupDrivesACommit",), 50, groups_are_down_at_once
-    ),
-    "backup omits coordinators whose log it needs": Ablation(
-        backup_omits_a_needed_log, LISTS, HISTORY, 20, logged_commits_of_silent_coordinators
     ),
     "another group is asked for its record": during(
         Outage._dead_coordinators, other_group_is_asked_for_its_record, WRONG

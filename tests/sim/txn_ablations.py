@@ -16,24 +16,20 @@ import pytest
 from raftkv.client.transactions import Transaction
 from raftkv.client.txn.commit import Commit, _SeveralGroups
 from raftkv.daemons import map_follower
-from raftkv.daemons.coordinator import open_transactions, safe_point
+from raftkv.daemons.coordinator import safe_point
 from raftkv.daemons.coordinator import term as coordinator_daemon
 from raftkv.daemons.coordinator.broadcasts import StateRequests
-from raftkv.daemons.coordinator.fences import Fences
-from raftkv.daemons.coordinator.leader import Leader
 from raftkv.daemons.coordinator.open_transactions import OpenTransactions
 from raftkv.daemons.coordinator.voting import Ballot
 from raftkv.machines import coordinator
-from raftkv.machines.commands.coordinator import Decide, Settle
 from raftkv.machines.commands.transactions import TxnDecide
-from raftkv.machines.coordinator import CoordinatorMachine, TxnState
+from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.group import participants
 from raftkv.machines.group.locks import unpack_outcome
 from raftkv.machines.group.participants import Participants
 from raftkv.machines.results import EXPIRED
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Aborted, Expired, OutcomeUnknown, Timeout
-from raftkv.protocol.replies.transactions import State
 from raftkv.sim.scenario import Scenario
 from tests.machines.transaction_ablations import (
     decision_acknowledged_without_the_shard,
@@ -46,20 +42,6 @@ from tests.machines.transaction_ablations import (
 from tests.sim.ablations import Ablation, scenario
 
 
-def acknowledged_before_the_decision_is_logged(patch: pytest.MonkeyPatch) -> None:
-    log_decision = Leader.log_decision
-
-    async def answered_first(self: Leader, decision: Decide | Settle) -> TxnState:
-        txn = self.logged.by_txid.get(decision.txid)
-        if txn is not None and isinstance(decision, Decide):
-            for waiter in txn.waiters:
-                open_transactions.answer(waiter, TxnState.COMMITTED if decision.commit else TxnState.ABORTED, None)
-            txn.waiters = []
-        return await log_decision(self, decision)
-
-    patch.setattr(Leader, "log_decision", answered_first)
-
-
 def reads_not_rechecked(patch: pytest.MonkeyPatch) -> None:
     """A transaction that only reads is done when it has read."""
 
@@ -67,19 +49,6 @@ def reads_not_rechecked(patch: pytest.MonkeyPatch) -> None:
         pass
 
     patch.setattr(Transaction, "_check_reads", nothing)
-
-
-def abort_answered_without_logging_it(patch: pytest.MonkeyPatch) -> None:
-    """Groups that ask about a transaction which isn't decided are told that it is aborted."""
-
-    async def guessed(self: Fences, txids: Any) -> dict[bytes, State]:
-        records = {txid: self._leader.machine.record(self._leader.store.engine, txid) for txid in txids}
-        return {
-            txid: State.COMMITTED if record is not None and record.state == TxnState.COMMITTED else State.ABORTED
-            for txid, record in records.items()
-        }
-
-    patch.setattr(Fences, "states_of_prepared", guessed)
 
 
 def expired_taken_as_unknown(patch: pytest.MonkeyPatch) -> None:
@@ -208,10 +177,6 @@ STEPS = {"crash_at_step": 10.0, "stall_at_step": 6.0}
 LOSS = {"reset": 10.0, "clog": 3.0, "half_open": 3.0, "cut_client": 3.0}
 PLAIN = transacting("transactions", {"reset": 2.0})
 ISOLATING = transacting("transactions and leaders that are cut off", {"isolate_leader": 20.0, "clog": 4.0})
-LOGGED = {"level": 1}
-ISOLATING_LOGGED = transacting(
-    "logged decisions and leaders that are cut off", ISOLATING.nemesis.faults, cluster=LOGGED
-)
 STALE = transacting(
     "transactions that read at deposed leaders",
     {"isolate_leader": 20.0, "pause": 6.0},
@@ -221,8 +186,6 @@ LAGGING = transacting("transactions that one group hears of late", {"transfer": 
 MOVING = transacting("transactions and moves", STEPS | {"move": 20.0, "kill_leader": 3.0})
 LOSING = transacting("transactions and lost answers", LOSS | {"move": 6.0, "kill_leader": 3.0})
 LATE = transacting("transactions and late steps", {"stall_at_step": 16.0, "isolate_leader": 4.0, "clog": 4.0})
-MOVING_LOGGED = transacting("logged decisions and moves", MOVING.nemesis.faults, cluster=LOGGED)
-LATE_LOGGED = transacting("logged decisions and late steps", LATE.nemesis.faults, cluster=LOGGED)
 STALLED = transacting(
     "transactions that come late",
     {"stall_at_step": 20.0, "move": 2.0},
@@ -243,9 +206,6 @@ LOCKING = transacting(
 )
 
 TXN_ABLATIONS: dict[str, Ablation] = {
-    "ack before the decision is committed": Ablation(
-        acknowledged_before_the_decision_is_logged, ISOLATING_LOGGED, WRONG
-    ),
     "abort reported before its tombstone": Ablation(abort_reported_before_its_tombstone, ISOLATING, WRONG),
     "outcome swept before the safe point": Ablation(
         swept_without_a_safe_point, LAGGING, WRONG, beside=first_shard_hears_early
@@ -254,9 +214,8 @@ TXN_ABLATIONS: dict[str, Ablation] = {
     "lock released before the decision is applied": Ablation(lock_released_before_the_decision, PLAIN, WRONG),
     "reads not re-checked": Ablation(reads_not_rechecked, PLAIN, WRONG),
     "tombstone missing": Ablation(no_tombstone, STALLED, WRONG),
-    "abort answered without logging it": Ablation(abort_answered_without_logging_it, LATE_LOGGED, WRONG),
     "decision acknowledged by a group that lost the shard": Ablation(
-        decision_acknowledged_without_the_shard, MOVING_LOGGED, WRONG
+        decision_acknowledged_without_the_shard, MOVING, WRONG
     ),
     "locks not migrated": Ablation(locks_stay_behind, MOVING, WRONG),
     "one-group outcome not kept": Ablation(no_outcome_of_one_group, LOSING, WRONG),

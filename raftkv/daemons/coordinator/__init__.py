@@ -3,10 +3,10 @@
     role               dispatches requests
     term               assembles the leader's parts for one term, and polls the controllers for the shard map
     registration       decides when a new group may register
-    two_phase_commit   validates the leader's requests, and chooses the commit protocol
+    two_phase_commit   validates the leader's requests, and starts a ballot or a fence
     voting             commits that the votes alone decide, and their recovery
-    logged_commits     commits whose decision is in the coordinators' log
-    fences             makes the outcome of a transaction without a record final
+    fences             makes the outcome of a transaction final, with a record in the coordinators' log
+    logged_commits     resolves the transactions that old data holds in doubt
     takeover           a new leader's recovery of unfinished transactions
     lost_coordinators  resolves the transactions of coordinators that have lost their disks
     leader             the state and the steps that these share during one term
@@ -17,5 +17,5 @@
     cuts               takes snapshots across groups; commit_gate defers new commits meanwhile
     locations          maps shards to groups
 
-The state machine in `machines/coordinator.py` stores the records of fences and logged decisions.
+The state machine in `machines/coordinator.py` stores the records of fences and of old logged commits.
 """

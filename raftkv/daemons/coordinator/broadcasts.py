@@ -17,7 +17,7 @@ from raftkv.daemons.coordinator.outages import REFUSALS, Outages
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.tasks import Tasks
-from raftkv.machines.commands.transactions import TxnCommand, TxnDecide, TxnPrepare, TxnResolve, TxnVote
+from raftkv.machines.commands.transactions import TxnCommand, TxnDecide, TxnResolve, TxnVote
 from raftkv.machines.group.participants import FORGOTTEN, NOT_HERE, VOTED
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.txids import txid_ms
@@ -186,7 +186,7 @@ class Broadcast:
 
 
 class VoteRequests(Broadcast):
-    """A `TxnPrepare` or `TxnVote`. `on_vote` gets each group's yes, or its refusal.
+    """A `TxnVote`. `on_vote` gets each group's yes, or its refusal.
 
     `unvoted` has the parts whose shards haven't voted yes yet.
     """
@@ -195,7 +195,7 @@ class VoteRequests(Broadcast):
         self,
         groups: Groups,
         parts: list[Part],
-        request_for: Callable[[list[Part]], TxnPrepare | TxnVote],
+        request_for: Callable[[list[Part]], TxnVote],
         on_vote: Callable[[int | RaftKVError], None],
     ) -> None:
         unvoted = self.unvoted = {part.shard: part for part in parts}

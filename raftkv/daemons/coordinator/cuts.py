@@ -57,7 +57,7 @@ Ask = Callable[[], Awaitable[Any]]
 class Cuts:
     """The cuts of one leader. `others()` returns the addresses of the other coordinator groups, by gid.
 
-    `limit_s()` is the longest pause, and how long a cut waits for the groups while nothing is paused.
+    `limit_s` is the longest pause, and how long a cut waits for the groups while nothing is paused.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Cuts:
         calls: GroupCalls,
         others: Callable[[], Mapping[int, tuple[str, ...]]],
         rng: random.Random,
-        limit_s: Callable[[], float],
+        limit_s: float,
     ) -> None:
         self._groups = groups
         self._gate = gate
@@ -140,7 +140,7 @@ class Cuts:
         gids = await self._find_groups()
         others = await self._find_coordinators()
         began_s = self._loop.time()
-        step_s = min(PAUSE_S + PAUSE_ROUND_TRIPS * self._round_trips_s, self._limit_s())
+        step_s = min(PAUSE_S + PAUSE_ROUND_TRIPS * self._round_trips_s, self._limit_s)
         asked: list[int] = []
         try:
             try:
@@ -156,7 +156,7 @@ class Cuts:
                 now_s = self._loop.time()
                 self._next_s = max(self._next_s, began_s - CREDIT_S) + (1 + SPACING) * (now_s - began_s)
             confirms = {gid: SnapshotConfirm(cut, each.term, each.last_index) for gid, each in held.items()}
-            await self._all({gid: self._ask(gid, each) for gid, each in confirms.items()}, self._limit_s())
+            await self._all({gid: self._ask(gid, each) for gid, each in confirms.items()}, self._limit_s)
         except RaftKVError:
             for gid in asked:
                 self._groups.start(_quietly(self._ask(gid, SnapshotCancel(cut))), "cancel a cut")
@@ -168,7 +168,7 @@ class Cuts:
         locations = self._groups.locations
         assert locations.latest is not None
         expected = locations.by_group(range(locations.latest.shards))
-        answers = await self._answers({gid: self._ask(gid, SnapshotServed()) for gid in expected}, self._limit_s())
+        answers = await self._answers({gid: self._ask(gid, SnapshotServed()) for gid in expected}, self._limit_s)
         served = {gid: decode(ShardList, each) for gid, each in answers.items() if not isinstance(each, RaftKVError)}
         found = {shard for shards in served.values() for shard in shards}
         missing = [(shard, gid) for gid, shards in expected.items() for shard in shards if shard not in found]
@@ -181,7 +181,7 @@ class Cuts:
     async def _find_coordinators(self) -> dict[int, tuple[str, ...]]:
         """Return the other coordinator groups that respond."""
         others = {gid: at for gid, at in self._others().items() if gid not in self._silent}
-        answers = await self._answers(self._defer_others(others, 0), self._limit_s(), COORDINATOR)
+        answers = await self._answers(self._defer_others(others, 0), self._limit_s, COORDINATOR)
         for gid, answer in answers.items():
             if isinstance(answer, RaftKVError):
                 del others[gid]
@@ -202,7 +202,7 @@ class Cuts:
             if not await self._gate.drained():
                 raise Busy(_UNDRAINED)
 
-        defer_ms = round(1000 * min(2 * step_s, self._limit_s()))
+        defer_ms = round(1000 * min(2 * step_s, self._limit_s))
         self._gate.close_for(defer_ms / 1000)
         try:
             await self._all({0: own, **self._defer_others(others, defer_ms)}, step_s)

@@ -13,14 +13,12 @@ from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.replica.proposals import propose
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.commands.base import Command
-from raftkv.machines.commands.coordinator import Decide, Settle
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.group.participants import FORGOTTEN, YES
 from raftkv.machines.results import RETURNED, Result, raise_if_refused
 from raftkv.protocol import timeouts
 from raftkv.protocol.errors import Expired, RaftKVError
-from raftkv.protocol.levels import VOTES_LEVEL
 
 log = logging.getLogger("raftkv.daemons.transactions")
 
@@ -48,7 +46,7 @@ class Leader:
         self.locations = groups.locations
         self.failpoints = groups.failpoints
         self.logged = OpenTransactions(ended, groups.outages)
-        """The transactions that the coordinators' log decides, and fences."""
+        """The transactions that are fenced, or have another record in the coordinators' log."""
         self.voted = OpenTransactions(ended, groups.outages)
         """The transactions that their votes decide. A fence for one of them waits for that decision."""
         self.logged.on_recovered = self.voted.on_recovered = self.record_recovery
@@ -72,22 +70,11 @@ class Leader:
                 log.debug("%s: %s: %s", self.name, type(command).__name__, error)
                 backoff_s = await self.back_off(backoff_s, BACKOFF_S_MAX / 4)
 
-    async def log_decision(self, decision: Decide | Settle) -> TxnState:
-        """Log a decision, and return the transaction's final state: the first decision in the log wins."""
-        return logged_state(await self.propose_until_applied(decision))
-
     # ---- the shards
 
     async def send_decision(self, txn: OpenTransaction, commit: bool) -> dict[int, int]:
         """Send the decision to every shard until it acknowledges. Return the transaction's outcome in each."""
         return await states_of(self.groups, lambda shards: TxnDecide(txn.txid, commit, shards), txn.txid, txn.shards)
-
-    def is_forgotten(self, outcomes: Mapping[int, int]) -> bool:
-        """Whether a shard may have committed a fenced transaction, and dropped or lost its outcome since.
-
-        Tombstones don't rule that out: a fence also leaves them in shards that never took part.
-        """
-        return self.machine.level >= VOTES_LEVEL and FORGOTTEN in outcomes.values() and YES not in outcomes.values()
 
     def expire(self, txn: OpenTransaction) -> None:
         """Close a forgotten transaction, and report that its outcome is unknown."""
@@ -100,6 +87,14 @@ class Leader:
         """
         await asyncio.sleep(self.groups.jittered_s(backoff_s))
         return min(2 * backoff_s, longest_s)
+
+
+def is_forgotten(outcomes: Mapping[int, int]) -> bool:
+    """Whether a shard may have committed a fenced transaction, and dropped or lost its outcome since.
+
+    Tombstones don't rule that out: a fence also leaves them in shards that never took part.
+    """
+    return FORGOTTEN in outcomes.values() and YES not in outcomes.values()
 
 
 def logged_state(result: Result | RaftKVError) -> TxnState:

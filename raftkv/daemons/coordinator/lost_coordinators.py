@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 
 from raftkv.daemons.coordinator.broadcasts import BACKOFF_S_MAX, BACKOFF_S_MIN
-from raftkv.daemons.coordinator.leader import Leader
+from raftkv.daemons.coordinator.leader import Leader, is_forgotten
 from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.machines.coordinator import TxnState
 from raftkv.machines.group.participants import YES
@@ -59,7 +59,7 @@ class LostCoordinators:
         if txn.shards:
             outcomes = await leader.send_decision(txn, commit)
             commit |= YES in outcomes.values()  # late votes may have committed it
-            if not commit and leader.is_forgotten(outcomes):
+            if not commit and is_forgotten(outcomes):
                 leader.expire(txn)
                 return
         leader.logged.decided(txn, TxnState.COMMITTED if commit else TxnState.ABORTED, None)

@@ -49,8 +49,6 @@ class Outages:
     ) -> None:
         self.down: set[int] = set()
         self.parked: dict[Resendable, list[int]] = {}
-        self.can_search = False
-        """Whether all groups can list their shards, which those of release 0.1.0 can't."""
         self._locations = locations
         self._ask = ask
         self._start = start
@@ -120,7 +118,7 @@ class Outages:
         Such a group can't redirect the leader, although a migration from it may have finished, or one to it not begun.
         """
         while self.down:
-            gids = [gid for gid in self._locations.groups() if gid not in self.down and self.can_search]
+            gids = [gid for gid in self._locations.groups() if gid not in self.down]
             await asyncio.gather(*map(self._search_in, gids))
             await asyncio.sleep(SEARCH_S + SEARCH_S_PER_GROUP * len(gids))
 

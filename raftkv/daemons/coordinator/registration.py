@@ -1,7 +1,8 @@
-"""Decides when a new coordinator group may register (docs/decisions/0044-throughput.md).
+"""Delays the registration of a new coordinator group while another one may have a logged commit in doubt.
 
-Clients with different lists of coordinator groups send one txid to different groups. That is harmless only if the votes
-decide every commit: one group's fence would abort a transaction that another group's log has committed.
+Clients with different lists of coordinator groups send one txid to different groups. That is harmless if the votes
+decide the transaction. But one group's fence would abort a transaction that another group's log has committed
+(`logged_commits.py`). See docs/decisions/0044-throughput.md.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Sequence
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.daemons.options import DaemonOptions
 from raftkv.protocol.errors import RaftKVError
-from raftkv.protocol.levels import ONLY_ONE_COORDINATOR_GROUP, VOTES_LEVEL
+from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.replies.config import ConfigReply
 from raftkv.protocol.requests.cluster import GetStatus
 
@@ -28,41 +29,32 @@ class Registration:
         self._options = options
         self._calls = calls
 
-    async def may_register(self, reply: ConfigReply, level: int, level_waits_for: str | None) -> bool:
-        """`level` is this group's cluster version, and `level_waits_for` says why that is behind."""
-        obstacle = ""
-        if self._options.gid not in reply.coordinators:
-            obstacle = self._own_obstacle(reply, level, level_waits_for) or await self._others_obstacle(reply)
-            self._calls.close()
+    async def may_register(self, reply: ConfigReply) -> bool:
+        obstacle = "" if self._options.gid in reply.coordinators else await self._obstacle(reply)
         if obstacle and obstacle != self.waits_for:
             log.warning("%s: can't register yet: %s", self._options.name, obstacle)
         self.waits_for = obstacle
         return not obstacle
 
-    @staticmethod
-    def _own_obstacle(reply: ConfigReply, level: int, level_waits_for: str | None) -> str:
-        if reply.level.number < VOTES_LEVEL:
-            return ONLY_ONE_COORDINATOR_GROUP if reply.coordinators else ""
-        return f"it needs cluster version {VOTES_LEVEL} first, but {level_waits_for}" if level < VOTES_LEVEL else ""
-
-    async def _others_obstacle(self, reply: ConfigReply) -> str:
+    async def _obstacle(self, reply: ConfigReply) -> str:
         ready = await asyncio.gather(*(self._decides_by_votes(gid, at) for gid, at in reply.coordinators.items()))
+        self._calls.close()
         for gid, is_ready in zip(reply.coordinators, ready, strict=True):
             if not is_ready:
                 return (
-                    f"coordinator group {gid} must confirm that it has cluster version {VOTES_LEVEL}, and no earlier "
+                    f"coordinator group {gid} must confirm that it has cluster version {FLOOR.number}, and no earlier "
                     "transaction open; see `raftkv-ctl status`"
                 )
         return ""
 
     async def _decides_by_votes(self, gid: int, addresses: Sequence[str]) -> bool:
-        """Any replica can tell, because the cluster version never falls."""
+        """Whether the group has no logged commit open. Any replica at the floor can tell: none begins after that."""
 
         async def confirms(address: str) -> bool:
             try:
                 status = await self._calls.ask_replica(gid, address, GetStatus())
             except RaftKVError:
                 return False
-            return bool(status.get("level", 0) >= VOTES_LEVEL and not status.get("logged_commits"))
+            return bool(status["level"] >= FLOOR.number and not status["logged_commits"])
 
         return any(await asyncio.gather(*map(confirms, addresses)))

@@ -15,7 +15,6 @@ from raftkv.daemons.coordinator.term import LeaderTerm
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.machines.txids import is_txid, txid_ms
 from raftkv.protocol.errors import Busy, RaftKVError
-from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.replies.status import CoordinatorStatus, TransactionStatus
 from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.coordinators import (
@@ -158,9 +157,9 @@ class CoordinatorRole:
             return wire_state(txn.state)
         record = self.machine.record(replica.store.engine, txid)
         if record is not None:
-            if record.state == TxnState.FENCED and self.machine.level >= VOTES_LEVEL:
+            if record.state == TxnState.FENCED:
                 raise Busy("the transaction is being resolved")  # not pending: its votes may have committed it
             return wire_state(record.state)
-        if self.leader is None and self.machine.level >= VOTES_LEVEL:
+        if self.leader is None:
             raise replica.not_leader()
         return State.EXPIRED if self.machine.is_expired(txid) else State.UNKNOWN

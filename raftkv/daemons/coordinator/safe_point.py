@@ -17,10 +17,9 @@ ROUND_S = 20.0
 
 
 class SafePoint:
-    """The rounds of one leader. `all_vote` is set once no shard is at a group below level 2, which refuses them."""
+    """The rounds of one leader."""
 
     def __init__(self, groups: Groups) -> None:
-        self.all_vote = asyncio.Event()
         self._groups = groups
         self._is_started = False
 
@@ -38,5 +37,4 @@ class SafePoint:
             if shard_map.groups:
                 floors = await states_of(self._groups, partial(TxnSweep, safe_ms), b"", range(shard_map.shards))
                 safe_ms = min(floors.values())
-            self.all_vote.set()
             await asyncio.sleep(ROUND_S)

@@ -1,13 +1,13 @@
 """A new coordinator leader's recovery of the transactions that earlier leaders left unfinished.
 
 It resumes those that have a record in the coordinators' log. Then it asks each group for those that are prepared there,
-because the others have no record: either their votes decide them, or their leader crashed before it had logged BEGIN.
+because a transaction that its votes decide has no record.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 from raftkv.daemons.coordinator.broadcasts import BACKOFF_S_MAX, BACKOFF_S_MIN
 from raftkv.daemons.coordinator.fences import Fences
@@ -17,7 +17,6 @@ from raftkv.daemons.coordinator.open_transactions import OpenTransaction
 from raftkv.machines.commands.coordinator import TakeOver
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.replies.in_doubt import decode_resolve_reply
-from raftkv.protocol.replies.transactions import State
 
 log = logging.getLogger("raftkv.daemons.transactions")
 
@@ -45,7 +44,7 @@ class Takeover:
         """The groups for which `_resolve_group` has been started."""
 
     async def run(self) -> None:
-        """Log the takeover, which aborts the undecided transactions. Then resume all that haven't ended."""
+        """Log the takeover, which aborts undecided logged commits. Then resume the records that haven't ended."""
         leader = self._leader
         await leader.propose_until_applied(TakeOver())
         await leader.failpoints.reach("coordinator took over")
@@ -54,7 +53,7 @@ class Takeover:
             log.info("%s: taking over %d transactions", leader.name, len(unfinished))
         for txid, record in unfinished:
             txn = leader.logged.by_txid[txid] = OpenTransaction.inherited(txid, record.digest, record.shards)
-            leader.groups.start(self._commits.drive(txn, record.state), "take-over of a transaction")
+            leader.groups.start(self._fences.drive(txn, record.state), "take-over of a transaction")
         self.has_resumed = True
         self.resolve_groups()
 
@@ -80,23 +79,5 @@ class Takeover:
                 longest_s = BACKOFF_S_MAX / 4 if leader.locations.is_member(gid) else DEPARTED_BACKOFF_S_MAX
                 backoff_s = await leader.back_off(backoff_s, longest_s)
         await leader.failpoints.reach("coordinator resolved a group")
-        if not prepared:
-            return
-        for txid, state in (await self._states_with_retries(list(prepared))).items():
-            txn = leader.logged.by_txid.get(txid)
-            if state != State.BEGUN and (txn is None or not set(prepared[txid]) <= set(txn.shards)):
-                stray = OpenTransaction(txid, b"", prepared[txid], [], 0)
-                leader.groups.start(self._decide_stray(stray, state == State.COMMITTED), "stray transaction")
-
-    async def _states_with_retries(self, txids: Sequence[bytes]) -> dict[bytes, State]:
-        backoff_s = BACKOFF_S_MIN
-        while True:
-            try:
-                return await self._fences.states_of_prepared(txids)
-            except RaftKVError:
-                backoff_s = await self._leader.back_off(backoff_s, BACKOFF_S_MAX)
-
-    async def _decide_stray(self, txn: OpenTransaction, commit: bool) -> None:
-        """Send the decision to shards that have prepared a transaction, but that its record doesn't list."""
-        await self._leader.send_decision(txn, commit)
-        self._leader.record_recovery(txn.txid, commit)
+        if prepared:
+            await self._commits.decide(prepared)

@@ -6,7 +6,6 @@ controllers can publish the coordinators' addresses.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections import Counter
 
@@ -19,21 +18,15 @@ from raftkv.daemons.coordinator.registration import Registration
 from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.group_calls import GroupCalls, named_client
 from raftkv.daemons.map_follower import LONG_POLL_MS, MAP_TIME_STEP_MS, SWEEPS_PER_POLL, ControllerPolls
-from raftkv.daemons.replica.proposals import raise_level
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import RegisterCoordinators
 from raftkv.machines.commands.replicated import AdvanceClusterTime
 from raftkv.machines.coordinator import CoordinatorMachine, TxnState
 from raftkv.protocol import timeouts
-from raftkv.protocol.errors import Unavailable
-from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.replies.config import ConfigReply
 from raftkv.protocol.transport.channel import Channel
 
 log = logging.getLogger("raftkv.daemons.coordinator")
-
-GROUPS_WAIT_S = 0.5
-"""How long one poll waits for the groups to confirm their level."""
 
 
 class LeaderTerm:
@@ -49,17 +42,14 @@ class LeaderTerm:
     ) -> None:
         context = context.for_term()
         options, replica, _, tasks, rng, failpoints = context
-
-        def pause_limit_s() -> float:
-            return timeouts.requested_pause_s(options.election_timeout_ms, machine.level)
-
         hello, ssl = named_client(options, replica.store), options.client_ssl
         self._tasks = tasks
         groups = Groups(GroupCalls(hello, ssl=ssl), locations, tasks, rng, failpoints, options.gid, term)
         self.transactions = TwoPhaseCommit(Leader(options, replica, machine, groups, term, ended))
         self.follower = CoordinatorFollower(context, machine, locations, self.transactions)
         peers = GroupCalls(hello, "coordinator", ssl=ssl)
-        self.cuts = Cuts(groups, self.transactions.gate, peers, self.follower.other_groups, rng, pause_limit_s)
+        limit_s = timeouts.pause_s(options.election_timeout_ms)
+        self.cuts = Cuts(groups, self.transactions.gate, peers, self.follower.other_groups, rng, limit_s)
         tasks.start(self.follower.follow(), "map-follower")
 
     def close(self) -> None:
@@ -103,33 +93,20 @@ class CoordinatorFollower(ControllerPolls):
             earlier, _ = await self._query(channel, num, -1, 0)
             locations.take(earlier)
             transactions.map_changed()
-        transactions.outages.can_search = reply.level.number > 0
-        if reply.level.number >= VOTES_LEVEL:
-            transactions.safe_point.start()
+        transactions.safe_point.start()
         await self._follow_level(reply)
         await self._follow_users(channel, reply)
         if machine.sweep_pending or reply.map_time_ms - machine.map_time_ms >= MAP_TIME_STEP_MS:
             await self._log(AdvanceClusterTime(reply.map_time_ms))
         for _ in range(SWEEPS_PER_POLL):
-            if machine.level >= VOTES_LEVEL and machine.sweep_pending:
+            if machine.sweep_pending:
                 await self._log(AdvanceClusterTime(reply.map_time_ms))
         await self._remember(reply, {})
-        if not await self.registration.may_register(reply, machine.level, self._term.level_waits_for):
+        if not await self.registration.may_register(reply):
             return
         await self._tell_addresses(reply)  # this registers the group, too
         if self._told is None:
             await self._register(reply)
-
-    async def _prepare_level(self, reply: ConfigReply) -> None:
-        """Stay below level 2, where the votes are the commit, until the groups of all shards can cast such votes."""
-        if self._machine.level < VOTES_LEVEL <= reply.level.number:
-            try:
-                async with asyncio.timeout(GROUPS_WAIT_S):
-                    await self._transactions.safe_point.all_vote.wait()
-            except TimeoutError:
-                if not self._machine.level:  # members can be replaced meanwhile
-                    await raise_level(self._replica, self._store.release.level(VOTES_LEVEL - 1))
-                raise Unavailable(f"not all shards are served by groups at level {VOTES_LEVEL} yet") from None
 
     async def _register(self, reply: ConfigReply) -> None:
         """Tell the controllers the addresses of this group that --peers names, while the log doesn't say better."""

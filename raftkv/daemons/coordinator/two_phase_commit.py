@@ -1,7 +1,6 @@
-"""The coordinator leader's entry point for cross-group transactions: validates requests, and chooses the protocol.
+"""The coordinator leader's entry point for cross-group transactions: validates requests, and starts their work.
 
-From cluster version 2 on, the votes alone decide a commit (`voting.py`). In earlier versions, and for fences, the
-coordinators' log decides (`logged_commits.py`).
+The votes alone decide a commit (`voting.py`). A request for an outcome logs a fence (`fences.py`).
 """
 
 from __future__ import annotations
@@ -24,16 +23,13 @@ from raftkv.machines.results import raise_if_refused
 from raftkv.machines.rules import NOT_A_TXID, check_item_counts, refuse_parts
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.txids import is_txid
-from raftkv.protocol.errors import BadRequest, BadShard, Busy, RaftKVError
-from raftkv.protocol.levels import VOTES_LEVEL
+from raftkv.protocol.errors import BadRequest, BadShard, Busy
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.part_lists import encode_parts
 from raftkv.protocol.parts import Part
 
 WAITING_MAX = 1_024
 """How many transactions may wait for groups that are down. Recovery may exceed this, because it releases locks."""
-DOUBT_REQUESTS_MAX = 256
-"""How many DOUBT requests may be in progress. Groups send them to learn the outcomes of prepared transactions."""
 
 
 class TwoPhaseCommit:
@@ -49,16 +45,15 @@ class TwoPhaseCommit:
         self._voted = leader.voted
         self._lost = LostCoordinators(leader)
         self._fences = Fences(leader, self._lost)
-        self._commits = LoggedCommits(leader, self._fences, self._lost)
+        self._commits = LoggedCommits(leader, self._lost)
         self._takeover = Takeover(leader, self._commits, self._fences, self.recover)
-        self._doubt_requests = 0
         self.gate = CommitGate(lambda: len(self._voted.by_txid))
         self._voted.on_close = self.gate.note_end
         self._groups.start(self._lead(), "take-over")
 
     async def _lead(self) -> None:
         await self._takeover.run()
-        await self._commits.log_ends()
+        await self._fences.log_ends()
 
     def stop(self) -> None:
         """Answer waiting requests with OutcomeUnknown. The tasks of the term must have been cancelled before."""
@@ -103,7 +98,7 @@ class TwoPhaseCommit:
             if self._is_decided_by_votes(txid):
                 self.gate.admit(partial(self._ballot(txn).ask_for_votes, self._leader.votes_timeout_s(len(shards))))
             else:
-                self._groups.start(self._commits.commit(self._logged.admit(txn)), "commit")
+                self._groups.start(self._fences.resolve(self._logged.admit(txn)), "fence")
         txn.wait((client, request_id, True), digest)
         txn.client = client.origin
 
@@ -116,7 +111,7 @@ class TwoPhaseCommit:
         if txn is None:
             self._check_can_wait(shards, 0)
             txn = self._logged.admit(OpenTransaction(txid, b"", shards, [], 0))
-            self._groups.start(self._commits.resolve(txn), "fence")
+            self._groups.start(self._fences.resolve(txn), "fence")
         txn.wait((client, request_id, False))
 
     def doubt(self, client: ClientConnection, request_id: int, txids: Sequence[bytes]) -> None:
@@ -124,19 +119,7 @@ class TwoPhaseCommit:
         self.check_ready()
         for txid in txids:
             _check_txid(txid)
-        if self._doubt_requests >= DOUBT_REQUESTS_MAX:
-            raise Busy("too many queries about in-doubt transactions are in progress")
-        self._doubt_requests += 1
-        self._groups.start(self._answer_doubt(client, request_id, txids), "doubt")
-
-    async def _answer_doubt(self, client: ClientConnection, request_id: int, txids: Sequence[bytes]) -> None:
-        try:
-            states = await self._fences.states_of_prepared(txids)
-        except RaftKVError as error:
-            client.refuse(request_id, error)
-        else:
-            client.reply(request_id, [[txid, int(state)] for txid, state in states.items()])
-        self._doubt_requests -= 1
+        self._commits.doubt(client, request_id, txids)
 
     def recover(self, voters: Mapping[bytes, list[int]]) -> None:
         """Start the recovery of transactions for which a group holds votes. `voters` has all their shards, by txid."""
@@ -162,15 +145,14 @@ class TwoPhaseCommit:
         if len(self.outages.parked) >= WAITING_MAX or size_bytes > OPEN_BYTES_MAX // 2:
             raise Busy(f"group {down[0]} is unavailable, and too many transactions are waiting for it")
 
-    # ---- the choice of the protocol
-
     def _is_decided_by_votes(self, txid: bytes) -> bool:
-        """Whether the votes decide a commit that this leader doesn't drive yet.
+        """Whether to request votes for a commit that this leader doesn't drive yet.
 
-        The cluster version is in the log, as are all BEGINs of earlier leaders. So no transaction is decided both ways.
+        Otherwise the transaction may have an outcome already, which a fence finds: it has a record, is too old, or may
+        have gone to lost coordinators.
         """
         leader, machine = self._leader, self._leader.machine
-        if machine.level < VOTES_LEVEL or machine.is_expired(txid):
+        if machine.is_expired(txid):
             return False
         leader.replica.check_readable()
         return machine.record(leader.store.engine, txid) is None and not self._lost.may_be_retry(txid)

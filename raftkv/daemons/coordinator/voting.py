@@ -1,4 +1,4 @@
-"""One-round commit, from cluster version 2 on: the shards' votes alone decide a transaction.
+"""One-round commit: the shards' votes alone decide a transaction.
 
 The leader requests all votes, replies to the client after the last yes, and then notifies the shards. It logs nothing.
 A leader that finds a predecessor's votes *probes* the shards and reaches the same outcome.

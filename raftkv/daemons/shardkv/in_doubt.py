@@ -1,8 +1,8 @@
 """Resolves *in-doubt* transactions: those that this group has prepared and whose decision is overdue.
 
-The group's leader asks the coordinators, which reply from their log. The reply takes effect when it is applied from
-this group's own log. If the votes decide the transaction, the coordinators recover it and notify all its shards. This
-module must never commit or abort a transaction unilaterally.
+The group's leader asks the coordinators to recover the votes, and they notify all the transaction's shards. Old data
+may also hold a logged commit (`coordinator/logged_commits.py`), for which they reply with the state in their log. That
+reply takes effect through this group's own log. This module must never commit or abort a transaction unilaterally.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from raftkv.daemons.replica.proposals import submit
 from raftkv.machines.commands.transactions import TxnDecide
 from raftkv.machines.kv import KvMachine
 from raftkv.protocol.errors import RaftKVError, Unavailable
-from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL
 from raftkv.protocol.replies.in_doubt import decode_states_reply
 from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.coordinators import CoordinateDoubt, CoordinateRecover
@@ -123,8 +122,7 @@ class InDoubtTransactions:
 
         Recovery seals the votes, so it is safe even if the first group still drives these transactions.
         """
-        others = sorted(registered.keys() - {driver}) if self._machine.level >= MORE_COORDINATORS_LEVEL else []
-        *first, last = (driver, *others)
+        *first, last = (driver, *sorted(registered.keys() - {driver}))
         for gid in first:
             with suppress(RaftKVError):
                 await self._calls.ask(gid, registered[gid], request)

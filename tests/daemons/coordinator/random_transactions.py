@@ -168,9 +168,9 @@ def inject_fault(rig: TxnRig, hits: Counter[str]) -> None:
     scheduler.after(later_s, revive, victim)
 
 
-def run(seed: int, level: int) -> Counter[str]:
+def run(seed: int) -> Counter[str]:
     hits: Counter[str] = Counter()
-    with TxnRig(seed, shards=4, level=level) as rig:
+    with TxnRig(seed, shards=4) as rig:
         keys = rig.keys(KEYS)
         clients = [ListClient(rig, keys, hits) for _ in range(CLIENTS)]
         for key in keys:

@@ -8,7 +8,6 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
 import msgpack
-import pytest
 
 from raftkv.client.txn_status import TxnStatus
 from raftkv.daemons.coordinator.role import CoordinatorRole
@@ -19,7 +18,6 @@ from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Busy, OutcomeUnknown, RaftKVError, Unavailable
-from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.replies.transactions import State, decode_state_reply
 from raftkv.protocol.requests.base import Request
@@ -32,27 +30,13 @@ from tests.wire import CoordinateOp, ReadOp
 RETRYABLE = (Busy, Unavailable, OutcomeUnknown)
 Part = list[Any]
 
-LOGGED_LEVEL = VOTES_LEVEL - 1
-"""The highest cluster version at which the coordinators' log decides a transaction."""
-both_levels = pytest.mark.parametrize("level", [LOGGED_LEVEL, VOTES_LEVEL])
-
 
 class TxnRig(Rig):
     """Two groups that share the shards, three coordinators and one controller."""
 
-    def __init__(
-        self,
-        seed: int = 0,
-        *,
-        groups: int = 2,
-        shards: int = 10,
-        servers: int = 3,
-        level: int = VOTES_LEVEL,
-        **options: Any,
-    ) -> None:
-        super().__init__(servers, seed, groups=groups, shards=shards, coordinators=3, level=level, **options)
+    def __init__(self, seed: int = 0, *, groups: int = 2, shards: int = 10, servers: int = 3, **options: Any) -> None:
+        super().__init__(servers, seed, groups=groups, shards=shards, coordinators=3, **options)
         self.wait_until(lambda: bool(self.controllers_machine().coordinators), "the coordinators are registered")
-        self.wait_until(lambda: self.level_of(self.coordinators) == level, f"coordinators at level {level}")
 
     # ---- the cluster
 
@@ -180,6 +164,37 @@ class TxnRig(Rig):
             process.start()
 
 
+class LateGroupRig(TxnRig):
+    """The daemons of the `second` coordinator group haven't been started."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(coordinator_groups=2, **options)
+
+    def _start(self, join: bool) -> None:
+        cluster = self.cluster
+        self.second = cluster.groups.pop()
+        cluster.daemons = [process for process in cluster.daemons if process not in self.second.processes]
+        super()._start(join)
+
+    def start_second(self) -> None:
+        self.cluster.groups.append(self.second)
+        self.cluster.daemons += self.second.processes
+        for process in self.second.processes:
+            process.start()
+
+    @property
+    def registered(self) -> list[int]:
+        return list(self.controllers_machine().coordinators)
+
+    def wait_registered(self) -> None:
+        self.wait_until(lambda: self.registered == [1, 2], "both groups have registered")
+
+
+def kill(group: Group) -> None:
+    for process in group.processes:
+        process.kill()
+
+
 class RawRequest(Request):
     """Sends any body, even a malformed one."""
 
@@ -264,8 +279,6 @@ def check_outcome(rig: TxnRig, client: TxnClient, txid: bytes, keys: list[bytes]
     """Check that the outcome is the same everywhere and matches the client's `result`, and that no lock is left."""
     rig.wait_clean()
     state: State = client.do(client.outcome(txid))
-    if rig.level_of(rig.coordinators) < VOTES_LEVEL:
-        assert client.do(client.status(txid)) is state, "the coordinators have a record"
     assert state in (State.COMMITTED, State.ABORTED)
     assert (result is State.COMMITTED) == (state is State.COMMITTED), result
     assert client.do(client.values(keys)) == [b"new" if state is State.COMMITTED else None] * len(keys)

@@ -8,39 +8,29 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.protocol.levels import VOTES_LEVEL
 from tests.daemons.coordinator.ablations import (
     a_fence_is_settled_by_the_first_that_answers,
-    answer_before_the_decision_is_logged,
     nothing_is_taken_over,
-    one_vote_is_enough,
     the_first_yes_commits,
 )
 from tests.daemons.coordinator.random_transactions import run
-from tests.daemons.coordinator.rig import LOGGED_LEVEL
 from tests.patching import Patch, is_crash
 
 SEEDS = 12
 WRONG_OUTCOME = "half a transaction|not what its client was told|EndOnlyAfterAll"
 
 
-ABLATIONS: dict[str, tuple[Patch, int, str]] = {
-    "answer before the decision is logged": (answer_before_the_decision_is_logged, LOGGED_LEVEL, WRONG_OUTCOME),
-    "one vote is enough": (one_vote_is_enough, LOGGED_LEVEL, WRONG_OUTCOME),
-    "nothing is taken over": (nothing_is_taken_over, LOGGED_LEVEL, "no lock is left|tasks did not end"),
-    "a fence is settled by the first that answers": (
-        a_fence_is_settled_by_the_first_that_answers,
-        LOGGED_LEVEL,
-        WRONG_OUTCOME,
-    ),
-    "the first yes commits": (the_first_yes_commits, VOTES_LEVEL, WRONG_OUTCOME),
+ABLATIONS: dict[str, tuple[Patch, str]] = {
+    "nothing is taken over": (nothing_is_taken_over, "no lock is left|tasks did not end"),
+    "a fence is settled by the first that answers": (a_fence_is_settled_by_the_first_that_answers, WRONG_OUTCOME),
+    "the first yes commits": (the_first_yes_commits, WRONG_OUTCOME),
 }
-"""For each rule: its patch, the cluster version, and a pattern for the failure."""
+"""For each rule: its patch, and a pattern for the failure."""
 
 
 @pytest.mark.parametrize("rule", ABLATIONS)
 def test_the_patch_still_applies(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    switch_off, _, _ = ABLATIONS[rule]
+    switch_off, _ = ABLATIONS[rule]
     switch_off(monkeypatch)
 
 
@@ -48,10 +38,10 @@ def test_the_patch_still_applies(rule: str, monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("rule", ABLATIONS)
 def test_a_disabled_rule_is_detected(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    switch_off, level, failure = ABLATIONS[rule]
+    switch_off, failure = ABLATIONS[rule]
     switch_off(monkeypatch)
     with pytest.raises(AssertionError, match=failure) as noticed:
         for seed in range(2_000, 2_000 + SEEDS):
-            run(seed, level)
+            run(seed)
     assert not is_crash(noticed.value)
     print(noticed.value)

@@ -10,19 +10,18 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.protocol.levels import VOTES_LEVEL
-from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig
+from tests.daemons.coordinator.rig import TxnClient, TxnRig
 
 UNIT_S = 0.1
 COMMITS = 5
 
 
-def sequential_steps(kind: str, level: int, *, write: bool, slow_messages: bool) -> int:
+def sequential_steps(kind: str, *, write: bool, slow_messages: bool) -> int:
     """Count the sequential messages (two per round trip) or fsyncs of the fastest of several commits.
 
     The client already knows the leaders.
     """
-    with TxnRig(3, level=level) as rig:
+    with TxnRig(3) as rig:
         one, other = rig.keys(2)
         keys = [one, other] if kind == "two groups" else rig.keys(3)[::2]
         client = TxnClient(rig)
@@ -49,18 +48,17 @@ def sequential_steps(kind: str, level: int, *, write: bool, slow_messages: bool)
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("kind", "level", "write", "messages", "fsyncs"),
+    ("kind", "write", "messages", "fsyncs"),
     [
-        ("two groups", VOTES_LEVEL, True, 6, 1),  # round trips: to the coordinators, VOTE, replication
-        ("two groups", LOGGED_LEVEL, True, 8, 2),  # the same with PREPARE, plus the replication of DECIDE
-        ("one group", VOTES_LEVEL, True, 4, 1),
-        ("two groups", VOTES_LEVEL, False, 4, 0),  # round trips: to the groups, and their quorum rounds
-        ("one group", VOTES_LEVEL, False, 4, 0),
+        ("two groups", True, 6, 1),  # round trips: to the coordinators, VOTE, replication
+        ("one group", True, 4, 1),
+        ("two groups", False, 4, 0),  # round trips: to the groups, and their quorum rounds
+        ("one group", False, 4, 0),
     ],
 )
 def test_a_commit_waits_for_the_expected_messages_and_fsyncs(
-    kind: str, level: int, write: bool, messages: int, fsyncs: int
+    kind: str, write: bool, messages: int, fsyncs: int
 ) -> None:
-    """One round of consensus, but two across groups below cluster version 2, and none without writes."""
-    assert sequential_steps(kind, level, write=write, slow_messages=True) == messages
-    assert sequential_steps(kind, level, write=write, slow_messages=False) == fsyncs
+    """One round of consensus, and none without writes."""
+    assert sequential_steps(kind, write=write, slow_messages=True) == messages
+    assert sequential_steps(kind, write=write, slow_messages=False) == fsyncs

@@ -7,111 +7,17 @@ import pytest
 from raftkv.client.txn_status import TxnStatus
 from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import RaftKVError, Timeout
-from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
-from raftkv.protocol.replies.transactions import State
-from raftkv.sim.cluster import Group
-from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig
+from tests.daemons.coordinator.rig import LateGroupRig, kill
 
 pytestmark = pytest.mark.long
 
 
-class LateGroupRig(TxnRig):
-    """The daemons of the `second` coordinator group haven't been started."""
-
-    def __init__(self, level: int = PRESENT.highest) -> None:
-        super().__init__(level=level, coordinator_groups=2)
-
-    def _start(self, join: bool) -> None:
-        cluster = self.cluster
-        self.second = cluster.groups.pop()
-        cluster.daemons = [process for process in cluster.daemons if process not in self.second.processes]
-        super()._start(join)
-
-    def start_second(self) -> None:
-        self.cluster.groups.append(self.second)
-        self.cluster.daemons += self.second.processes
-        self.start_dead_of(self.second)
-
-    def start_dead_of(self, group: Group) -> None:
-        for process in group.processes:
-            if not process.running:
-                process.start()
-
-    @property
-    def registered(self) -> list[int]:
-        return list(self.controllers_machine().coordinators)
-
-    def wait_registered(self) -> None:
-        self.wait_until(lambda: self.registered == [1, 2], "both groups have registered")
-
-    def obstacle(self) -> str:
-        """Return why the second group still hasn't registered after a while."""
-        self.sleep(15.0)
-        assert self.registered == [1]
-        return self.second.leader().daemon.role.leader.follower.registration.waits_for
-
-    def upgrade(self) -> None:
-        for process in self.cluster.daemons:
-            process.kill()
-            process.release = PRESENT
-            process.start()
-        self.sleep(3.0)
-        admin = self.clerk()
-        admin.do(admin.controllers.raise_level(PRESENT.highest))
-
-
-def kill(group: Group) -> None:
-    for process in group.processes:
-        process.kill()
-
-
-def test_a_new_group_waits_until_all_shards_can_vote() -> None:
+def test_a_new_group_registers_although_a_shard_group_is_down() -> None:
     with LateGroupRig() as rig:
         kill(rig.cluster.serving_groups[1])
         rig.start_second()
-        assert "it needs cluster version 2 first, but not all shards are served" in rig.obstacle()
+        rig.wait_registered()
         rig.start_dead()
-        rig.wait_registered()
-        assert rig.level_of(rig.second) >= VOTES_LEVEL
-
-
-def test_a_second_group_waits_for_the_upgrade() -> None:
-    with LateGroupRig(LOGGED_LEVEL) as rig:
-        rig.start_second()
-        assert rig.obstacle() == "a second coordinator group needs cluster version 2; run `raftkv-ctl upgrade`"
-        rig.upgrade()
-        rig.wait_registered()
-
-
-def test_a_new_group_waits_for_one_that_lags_in_an_upgrade() -> None:
-    with LateGroupRig(LOGGED_LEVEL) as rig:
-        lagging = rig.coordinators.processes[0]
-        rig.cluster.daemons.remove(lagging)  # it keeps its release, and so holds its group back
-        rig.start_second()
-        rig.upgrade()
-        assert "coordinator group 1 must confirm that it has cluster version 2" in rig.obstacle()
-        assert rig.level_of(rig.second) == PRESENT.highest
-        rig.cluster.daemons.append(lagging)
-        rig.upgrade()
-        rig.wait_registered()
-
-
-def test_a_new_group_waits_for_a_commit_from_before_the_upgrade() -> None:
-    with LateGroupRig(LOGGED_LEVEL) as rig:
-        client, is_stalled = TxnClient(rig), True
-        keys = rig.keys()
-        for process in rig.coordinators.processes:
-            process.failpoints.arm("coordinator answered", lambda: 1e6 if is_stalled else 0.0)
-        assert client.do(client.commit(client.txid(), rig.part(dict.fromkeys(keys, b"new")))) is State.COMMITTED
-        rig.start_second()
-        rig.upgrade()
-        assert "no earlier transaction open" in rig.obstacle()
-        assert rig.level_of(rig.coordinators) == PRESENT.highest
-        is_stalled = False
-        kill(rig.coordinators)
-        rig.start_dead()
-        rig.wait_registered()
-        assert client.do(client.values(keys)) == [b"new", b"new"]
 
 
 def test_the_other_groups_work_while_one_is_down_and_all_work_once_it_is_declared_lost() -> None:

@@ -8,19 +8,13 @@ from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.controller import RegisterCoordinators
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, BadRequest
-from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.replies.transactions import State
 from raftkv.sim.invariants import GroupInvariants
-from raftkv.sim.process import DaemonProcess
 from raftkv.storage.memory import MemoryBacking
 from tests.daemons.coordinator.losses import OTHERS_GID, give_up, prepare
-from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels, check_outcome
+from tests.daemons.coordinator.old_data import write_logged_commit
+from tests.daemons.coordinator.rig import TxnClient, TxnRig, check_outcome, kill
 from tests.wire import TXN_DECIDE
-
-
-def lose(rig: TxnRig) -> None:
-    for process in rig.coordinators.processes:
-        process.kill()
 
 
 def bootstrap_again(rig: TxnRig) -> None:
@@ -38,35 +32,23 @@ def bootstrap_again(rig: TxnRig) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("is_committed", [True, False])
 def test_in_doubt_transactions_are_resolved_from_their_shards(is_committed: bool) -> None:
-    with TxnRig(level=LOGGED_LEVEL) as rig:
+    """The transaction is a logged commit of old data, so the lost log had its decision."""
+    with TxnRig() as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
-        txid = client.txid()
-
-        def cut_off(process: DaemonProcess) -> float:
-            rig.cut(rig.coordinators.hosts, rig.group_of_shard(shard_of(two, rig.shards)).hosts)
-            return 0.0
-
-        if is_committed:
-            rig.arm(rig.coordinators, "coordinator logged decision", cut_off)
-        else:
-            rig.arm(rig.coordinators, "coordinator got all votes", lambda process: 1e6)
-        task = client.clerk.spawn(client.commit(txid, rig.part({one: b"1", two: b"2"})))
-        rig.sleep(1.0)
-        assert task.done == is_committed
-        lose(rig)
+        txid, parts = write_logged_commit(rig, client, "partly committed" if is_committed else "prepared")
+        kill(rig.coordinators)
         for process in rig.coordinators.processes:
             rig.lose_segments_of(process)
-        rig.heal()
         rig.sleep(5.0)
         assert rig.locks_left(), "no coordinator can decide it"
         assert give_up(client) == (1 if is_committed else 2), "each group counts its own"
         bootstrap_again(rig)
         rig.wait_clean()
-        assert client.do(client.values([one, two])) == ([b"1", b"2"] if is_committed else [None, None])
+        assert client.do(client.values([one, two])) == ([b"new"] * 2 if is_committed else [None, None])
         shards = [shard_of(key, rig.shards) for key in (one, two)]
         assert client.do(client.resolve(txid, shards)) is (State.COMMITTED if is_committed else State.ABORTED)
-        again = client.do(client.commit(txid, rig.part({one: b"1", two: b"2"})))
+        again = client.do(client.commit(txid, parts))
         assert again is State.COMMITTED if is_committed else isinstance(again, Aborted)
         rig.sleep(1.0)
         parts = rig.part({one: b"3", two: b"4"})
@@ -77,13 +59,13 @@ def test_in_doubt_transactions_are_resolved_from_their_shards(is_committed: bool
 @pytest.mark.long
 @pytest.mark.parametrize("is_retried", [False, True])
 def test_an_acknowledged_commit_survives_although_no_shard_got_the_decision(is_retried: bool) -> None:
-    with TxnRig(level=VOTES_LEVEL) as rig:
+    with TxnRig() as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         txid, parts = client.txid(), rig.part(dict.fromkeys(keys, b"new"))
         rig.arm(rig.coordinators, "coordinator answered", lambda process: 1e6)
         assert client.do(client.commit(txid, parts)) is State.COMMITTED
-        lose(rig)
+        kill(rig.coordinators)
         rig.sleep(1.0)
         assert give_up(client) == 2, "both groups hold their votes"
         bootstrap_again(rig)
@@ -98,7 +80,7 @@ def test_an_acknowledged_commit_survives_although_no_shard_got_the_decision(is_r
 def test_live_coordinators_cannot_be_declared_lost() -> None:
     with TxnRig() as rig:
         client = TxnClient(rig)
-        lose(rig)
+        kill(rig.coordinators)
         rig.coordinators.processes[2].start()
         rig.sleep(1.0)
         with pytest.raises(BadRequest, match=r"coordinator group 1 responds at .*, so its disks are not all lost"):
@@ -124,13 +106,12 @@ def test_other_coordinators_resolve_the_transactions_of_lost_ones(is_committed: 
 
 
 @pytest.mark.long
-@both_levels
-def test_a_transaction_of_live_coordinators_is_left_to_them(level: int) -> None:
+def test_a_transaction_of_live_coordinators_is_left_to_them() -> None:
     """Another group of coordinators has prepared it, and may be about to commit it."""
-    with TxnRig(level=level) as rig:
+    with TxnRig() as rig:
         client = TxnClient(rig)
         txid, parts = prepare(rig, client)
-        lose(rig)
+        kill(rig.coordinators)
         give_up(client)
         bootstrap_again(rig)
         task = client.clerk.spawn(client.resolve(txid, [part[0] for part in parts]))

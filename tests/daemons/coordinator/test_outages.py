@@ -17,7 +17,6 @@ from raftkv.daemons.coordinator.two_phase_commit import TwoPhaseCommit
 from raftkv.daemons.group_calls import GroupCalls
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Busy, RaftKVError
-from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.replies.transactions import State
 from raftkv.sim.check.history import Status
 from raftkv.sim.cluster import Group
@@ -27,7 +26,7 @@ from tests.daemons.coordinator.ablations import (
     waiting_transactions_are_unlimited,
 )
 from tests.daemons.coordinator.random_transactions import ListClient, check
-from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels
+from tests.daemons.coordinator.rig import TxnClient, TxnRig
 from tests.patching import is_crash
 from tests.seeds import seeds
 from tests.wire import CoordinateOp
@@ -127,7 +126,7 @@ class Writer(ListClient):
 
 
 def run(seed: int, outage_s: float = 0.0) -> None:
-    with TxnRig(seed, groups=3, shards=6, level=LOGGED_LEVEL if seed % 5 == 4 else PRESENT.highest) as rig:
+    with TxnRig(seed, groups=3, shards=6) as rig:
         rng = rig.rng
         dead = rng.choice(rig.cluster.serving_groups)
         keys = [key for key in rig.keys(6) if rig.group_of_key(key) is not dead]
@@ -192,9 +191,8 @@ def commit(rig: TxnRig, client: TxnClient, keys: list[bytes], value: bytes = b"n
 
 
 @pytest.mark.long
-@both_levels
-def test_an_idle_leader_sends_only_health_checks(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    with TxnRig(servers=1, level=level) as rig:
+def test_an_idle_leader_sends_only_health_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    with TxnRig(servers=1) as rig:
         client = TxnClient(rig)
         dead = rig.cluster.serving_groups[1]
         take_down(rig, dead, "kill")
@@ -215,9 +213,8 @@ def test_an_idle_leader_sends_only_health_checks(level: int, monkeypatch: pytest
 
 
 @pytest.mark.long
-@both_levels
-def test_a_transaction_locks_no_keys_while_it_waits_for_a_dead_group(level: int) -> None:
-    with TxnRig(groups=3, servers=1, level=level) as rig:
+def test_a_transaction_locks_no_keys_while_it_waits_for_a_dead_group() -> None:
+    with TxnRig(groups=3, servers=1) as rig:
         client = TxnClient(rig)
         first, second, third = rig.keys(3)
         take_down(rig, rig.group_of_key(third), "kill")

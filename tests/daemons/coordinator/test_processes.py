@@ -18,7 +18,6 @@ from raftkv.daemons.group_calls import GroupCalls
 from raftkv.machines.slots import shard_of
 from raftkv.machines.txids import make_txid
 from raftkv.protocol.errors import Aborted, Busy, RaftKVError, Unavailable
-from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.replies.transactions import State, decode_state_reply
 from tests.cli.clusters import LocalCluster, run
@@ -79,17 +78,6 @@ def keys_of_two_groups(cluster: LocalCluster) -> tuple[bytes, bytes, bytes]:
     return asyncio.run(main())
 
 
-def wait_for_level(cluster: LocalCluster) -> None:
-    """Wait until the coordinators commit by the votes. In a new cluster they start at cluster version 0."""
-
-    async def level_at(address: str) -> int:
-        async with Controllers(cluster.controllers.split(",")) as controllers:
-            return int((await controllers.status_of(address))["level"])
-
-    addresses = cluster.status()["coordinators"]
-    wait_until(lambda: all(asyncio.run(level_at(address)) >= VOTES_LEVEL for address in addresses))
-
-
 def parts_of(value: bytes, *keys: bytes) -> list[list[Any]]:
     return [[shard_of(key, 10), [], [[key, value]]] for key in keys]
 
@@ -119,7 +107,6 @@ def test_the_outcome_survives_a_coordinator_crash_at_a_failpoint(
     """The leader crashes after the votes have decided, but before it reports the outcome."""
     arguments = ("raftkv", "local", "up", "--data-dir", str(cluster.data_dir), *SHAPE)
     cluster.controllers = run(*arguments, RAFTKV_FAILPOINTS=f"{step}=crash").out.decode().split()[-1]
-    wait_for_level(cluster)
     one, two, txid = keys_of_two_groups(cluster)
     parts = parts_of(b"v", one, two)
     if state is TxnStatus.ABORTED:

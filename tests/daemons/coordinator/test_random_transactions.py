@@ -13,23 +13,20 @@ import pytest
 from tests.daemons.coordinator.random_transactions import (
     run,
 )
-from tests.daemons.coordinator.rig import both_levels
 from tests.seeds import seeds
 
 NAME_BYTES = 16
 
 
 @seeds(1, 28, quick=False)
-@both_levels
-def test_transactions_are_strictly_serializable_under_random_faults(seed: int, level: int) -> None:
-    hits = run(seed, level)
+def test_transactions_are_strictly_serializable_under_random_faults(seed: int) -> None:
+    hits = run(seed)
     assert hits["several: True"] > 10 and hits["one shard: True"] > 10, hits
 
 
 @pytest.mark.release
-@both_levels
-def test_the_workload_reaches_aborts_retries_and_unknown_outcomes(level: int) -> None:
+def test_the_workload_reaches_aborts_retries_and_unknown_outcomes() -> None:
     hits: Counter[str] = Counter()
     for seed in range(1_000, 1_010):
-        hits += run(seed, level)
+        hits += run(seed)
     assert all(hits[name] for name in ("several: False", "again", "resolved", "several: None")), hits

@@ -1,6 +1,6 @@
 """Cross-group transactions, tested with raw requests to the production daemons in the simulator.
 
-`test_voting.py` has the tests that are specific to the commit rule of cluster version 2.
+`test_voting.py` has the tests that are specific to the commit rule, and `test_logged_commits.py` those of old data.
 """
 
 from __future__ import annotations
@@ -29,13 +29,12 @@ from raftkv.protocol.errors import (
     Unavailable,
     WrongGroup,
 )
-from raftkv.protocol.levels import VOTES_LEVEL
 from raftkv.protocol.limits import LOCK_WAIT_S_MAX
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.replies.transactions import State
-from raftkv.sim.cluster import COORDINATORS_GID, shards_of
+from raftkv.sim.cluster import shards_of
 from tests.acceptance.rigs import Raw, Task
-from tests.daemons.coordinator.rig import LOGGED_LEVEL, TxnClient, TxnRig, both_levels, check_outcome
+from tests.daemons.coordinator.rig import TxnClient, TxnRig, check_outcome
 from tests.wire import TXN_BEAT, TXN_COMMIT, TXN_DECIDE, TXN_LOCK, TXN_PREPARE, CoordinateOp, ReadOp
 
 pytestmark = pytest.mark.long
@@ -53,9 +52,8 @@ def error_of(work: Any, client: TxnClient) -> RaftKVError:
 # ---- commits
 
 
-@both_levels
-def test_a_commit_over_two_groups_is_applied_in_both(level: int) -> None:
-    with TxnRig(level=level) as rig:
+def test_a_commit_over_two_groups_is_applied_in_both() -> None:
+    with TxnRig() as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
         txid = client.txid()
@@ -66,7 +64,7 @@ def test_a_commit_over_two_groups_is_applied_in_both(level: int) -> None:
         assert client.do(client.commit(txid, parts)) is State.COMMITTED, "a retry gets the same answer"
         rig.wait_clean(2.0)
         reused = client.do(client.commit(txid, rig.part({one: b"3"})))
-        assert isinstance(reused, BadRequest) if level == LOGGED_LEVEL else reused is State.COMMITTED
+        assert reused is State.COMMITTED
         assert client.do(client.values([one, two])) == [b"1", b"2"]
         for key in (one, two):
             shard = shard_of(key, rig.shards)
@@ -78,9 +76,8 @@ def test_a_commit_over_two_groups_is_applied_in_both(level: int) -> None:
         rig.wait_equal()
 
 
-@both_levels
-def test_a_group_gets_one_request_for_all_its_shards(level: int) -> None:
-    with TxnRig(level=level) as rig:
+def test_a_group_gets_one_request_for_all_its_shards() -> None:
+    with TxnRig() as rig:
         client = TxnClient(rig)
         keys = rig.keys(40)
         reached = rig.arm(rig.cluster.serving_groups[0], "group got prepare", lambda process: 0.0, times=100)
@@ -89,13 +86,12 @@ def test_a_group_gets_one_request_for_all_its_shards(level: int) -> None:
         assert client.do(client.values(keys)) == [b"v"] * 40
 
 
-@both_levels
-def test_a_stale_read_is_a_conflict(level: int) -> None:
-    with TxnRig(level=level) as rig:
+def test_a_stale_read_is_a_conflict() -> None:
+    with TxnRig() as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
         client.do(client.clerk.kv.put(one, b"0"))
-        parts = rig.part({one: b"1", two: b"2"}, {one: 1, two: ABSENT_MARK if level >= 2 else 0})
+        parts = rig.part({one: b"1", two: b"2"}, {one: 1, two: ABSENT_MARK})
         assert client.do(client.commit(client.txid(), parts)) is State.COMMITTED
         again = client.do(client.commit(client.txid(), parts))
         assert isinstance(again, Conflict) and set(again.keys) <= {one, two} and again.keys
@@ -103,9 +99,8 @@ def test_a_stale_read_is_a_conflict(level: int) -> None:
         rig.wait_clean(2.0)
 
 
-@both_levels
-def test_conflicting_transactions_are_atomic(level: int) -> None:
-    with TxnRig(level=level) as rig:
+def test_conflicting_transactions_are_atomic() -> None:
+    with TxnRig() as rig:
         clients = [TxnClient(rig) for _ in range(6)]
         one, two = rig.keys()
         for turn in range(5):
@@ -145,20 +140,18 @@ def test_an_invalid_transaction_is_refused_before_it_is_logged() -> None:
         assert isinstance(error_of(client.resolve(client.txid(), [rig.shards]), client), BadShard)
 
 
-@both_levels
-def test_any_replica_reports_a_recorded_status_but_other_requests_need_the_leader(level: int) -> None:
-    with TxnRig(level=level) as rig:
+def test_any_replica_reports_a_recorded_status_but_other_requests_need_the_leader() -> None:
+    with TxnRig() as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
         txid = client.txid()
         client.do(client.commit(txid, rig.part({one: b"1", two: b"2"})))
         leader = rig.leader(rig.coordinators)
-        if level == VOTES_LEVEL:  # a commit leaves no record, but a fence does
-            rig.wait_clean(2.0)
-            follower = next(process for process in rig.coordinators.processes if process is not leader)
-            status = Raw(client.clerk, follower).request(Verb.COORDINATE, [CoordinateOp.STATUS, txid])
-            assert isinstance(error_of(status, client), NotLeader)
-            assert client.do(client.resolve(txid, [shard_of(one, rig.shards)])) is State.COMMITTED
+        rig.wait_clean(2.0)
+        follower = next(process for process in rig.coordinators.processes if process is not leader)
+        status = Raw(client.clerk, follower).request(Verb.COORDINATE, [CoordinateOp.STATUS, txid])
+        assert isinstance(error_of(status, client), NotLeader), "a commit leaves no record, but a fence does"
+        assert client.do(client.resolve(txid, [shard_of(one, rig.shards)])) is State.COMMITTED
         for process in rig.coordinators.processes:
             raw = Raw(client.clerk, process)
             assert client.do(raw.request(Verb.COORDINATE, [CoordinateOp.STATUS, txid])) == [State.COMMITTED]
@@ -173,9 +166,8 @@ def test_any_replica_reports_a_recorded_status_but_other_requests_need_the_leade
             assert isinstance(error_of(raw.request(Verb.COORDINATE, [9]), client), BadRequest)
 
 
-@both_levels
-def test_a_transaction_older_than_the_horizon_is_expired(level: int) -> None:
-    with TxnRig(level=level) as rig:
+def test_a_transaction_older_than_the_horizon_is_expired() -> None:
+    with TxnRig() as rig:
         client = TxnClient(rig)
         one, two = rig.keys()
         old = client.txid()
@@ -194,42 +186,34 @@ def test_a_transaction_older_than_the_horizon_is_expired(level: int) -> None:
 # ---- crashes
 
 COORDINATOR_STEPS = (
-    "coordinator logged begin",
     "coordinator got a vote",
     "coordinator got all votes",
-    "coordinator logged decision",
     "coordinator answered",
     "coordinator got an acknowledgement",
     "coordinator got all acknowledgements",
 )
-DECIDED = {LOGGED_LEVEL: COORDINATOR_STEPS[3:], VOTES_LEVEL: COORDINATOR_STEPS}
-"""The steps at which the transaction commits even if its leader crashes. Both votes are in flight at the first."""
-at_each_step = pytest.mark.parametrize(
-    ("level", "step"),
-    [(LOGGED_LEVEL, step) for step in COORDINATOR_STEPS]
-    + [(VOTES_LEVEL, step) for step in COORDINATOR_STEPS if "logged" not in step],
-)
+"""At each step the transaction commits even if its leader crashes. Both votes are in flight at the first."""
+at_each_step = pytest.mark.parametrize("step", COORDINATOR_STEPS)
 GROUP_STEPS = ("group got prepare", "group logged prepare", "group got decision", "group logged decision")
 
 
 @at_each_step
-def test_the_outcome_is_atomic_if_the_coordinator_leader_crashes(level: int, step: str) -> None:
-    with TxnRig(3, level=level) as rig:
+def test_the_outcome_is_atomic_if_the_coordinator_leader_crashes(step: str) -> None:
+    with TxnRig(3) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         reached = rig.crash_at(rig.coordinators, step)
         txid = client.txid()
         result = client.do(client.commit(txid, rig.part(dict.fromkeys(keys, b"new"))))
         rig.wait_until(lambda: len(reached) == 1, step, 2.0)
-        state = check_outcome(rig, client, txid, keys, result)
-        assert (state is State.COMMITTED) == (step in DECIDED[level])
+        assert check_outcome(rig, client, txid, keys, result) is State.COMMITTED
         other = dict.fromkeys(rig.keys(prefix=b"other"), b"new")
         assert client.do(client.commit(client.txid(), rig.part(other))) is State.COMMITTED, "later commits succeed"
 
 
 @at_each_step
-def test_the_outcome_is_atomic_if_the_next_leader_crashes_too(level: int, step: str) -> None:
-    with TxnRig(4, level=level) as rig:
+def test_the_outcome_is_atomic_if_the_next_leader_crashes_too(step: str) -> None:
+    with TxnRig(4) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         reached = rig.crash_at(rig.coordinators, step)
@@ -242,9 +226,8 @@ def test_the_outcome_is_atomic_if_the_next_leader_crashes_too(level: int, step: 
 
 
 @pytest.mark.parametrize("step", GROUP_STEPS)
-@both_levels
-def test_the_outcome_is_atomic_if_a_group_leader_crashes(step: str, level: int) -> None:
-    with TxnRig(5, level=level) as rig:
+def test_the_outcome_is_atomic_if_a_group_leader_crashes(step: str) -> None:
+    with TxnRig(5) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         reached = rig.crash_at(rig.cluster.serving_groups[1], step)
@@ -254,10 +237,9 @@ def test_the_outcome_is_atomic_if_a_group_leader_crashes(step: str, level: int) 
         assert len(reached) == 1
 
 
-@both_levels
-def test_no_lock_outlives_its_leader_by_more_than_a_second(level: int) -> None:
+def test_no_lock_outlives_its_leader_by_more_than_a_second() -> None:
     """The coordinator leader crashes after it has collected the votes. The second counts from the next election."""
-    with TxnRig(6, level=level) as rig:
+    with TxnRig(6) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         rig.crash_at(rig.coordinators, "coordinator got all votes")
@@ -268,9 +250,8 @@ def test_no_lock_outlives_its_leader_by_more_than_a_second(level: int) -> None:
         assert rig.wait_clean() < 1.0
 
 
-@both_levels
-def test_a_group_without_a_majority_aborts_within_the_deadline(level: int) -> None:
-    with TxnRig(7, level=level) as rig:
+def test_a_group_without_a_majority_aborts_within_the_deadline() -> None:
+    with TxnRig(7) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         group = rig.group_of_shard(shard_of(keys[1], rig.shards))
@@ -286,13 +267,11 @@ def test_a_group_without_a_majority_aborts_within_the_deadline(level: int) -> No
         check_outcome(rig, client, txid, keys, task.result)
 
 
-@both_levels
-def test_a_decided_commit_survives_a_power_loss_of_all_coordinators(level: int) -> None:
-    with TxnRig(8, level=level) as rig:
+def test_a_decided_commit_survives_a_power_loss_of_all_coordinators() -> None:
+    with TxnRig(8) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
-        step = "coordinator logged decision" if level == LOGGED_LEVEL else "coordinator got all votes"
-        stalled = rig.arm(rig.coordinators, step, lambda process: 30.0)
+        stalled = rig.arm(rig.coordinators, "coordinator got all votes", lambda process: 30.0)
         txid = client.txid()
         task = client.clerk.spawn(client.commit(txid, rig.part(dict.fromkeys(keys, b"new"))))
         rig.wait_until(lambda: len(stalled) == 1, "it is decided")
@@ -304,31 +283,11 @@ def test_a_decided_commit_survives_a_power_loss_of_all_coordinators(level: int) 
         assert check_outcome(rig, client, txid, keys, task.result) is State.COMMITTED
 
 
-def test_a_partitioned_leader_cannot_commit() -> None:
-    with TxnRig(9, level=LOGGED_LEVEL) as rig:
-        client = TxnClient(rig)
-        keys = rig.keys()
-        leader = rig.leader(rig.coordinators)
-        rest = [host for host in rig.coordinators.hosts if host != leader.host]
-        stalled = rig.arm(rig.coordinators, "coordinator got all votes", lambda process: 0.5)
-        txid = client.txid()
-        task = client.clerk.spawn(client.commit(txid, rig.part(dict.fromkeys(keys, b"new"))))
-        rig.wait_until(lambda: len(stalled) == 1, "all votes are there")
-        rig.cut([leader.host], rest)
-        rig.wait_until(lambda: rig.coordinators.leader() not in (None, leader), "another one leads")
-        rig.sleep(1.0)
-        assert not [left for left in rig.locks_left() if left.startswith("g")]
-        rig.heal()
-        rig.finish(task, 30.0)
-        assert check_outcome(rig, client, txid, keys, task.result) is State.ABORTED
+# ---- resolve
 
 
-# ---- resolve, doubt
-
-
-@both_levels
-def test_resolving_an_unknown_transaction_aborts_it_permanently(level: int) -> None:
-    with TxnRig(level=level) as rig:
+def test_resolving_an_unknown_transaction_aborts_it_permanently() -> None:
+    with TxnRig() as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         parts = rig.part(dict.fromkeys(keys, b"new"))
@@ -343,9 +302,8 @@ def test_resolving_an_unknown_transaction_aborts_it_permanently(level: int) -> N
         check_outcome(rig, client, txid, keys, None)
 
 
-@both_levels
-def test_resolve_finds_a_single_group_commit(level: int) -> None:
-    with TxnRig(level=level) as rig:
+def test_resolve_finds_a_single_group_commit() -> None:
+    with TxnRig() as rig:
         client = TxnClient(rig)
         key = rig.keys(1)[0]
         shard = shard_of(key, rig.shards)
@@ -377,9 +335,8 @@ def test_resolve_survives_a_leader_crash(step: str, committed: bool) -> None:
         assert client.do(client.status(txid)) is expected
 
 
-@both_levels
-def test_resolve_waits_for_a_commit_in_progress(level: int) -> None:
-    with TxnRig(level=level) as rig:
+def test_resolve_waits_for_a_commit_in_progress() -> None:
+    with TxnRig() as rig:
         client, other = TxnClient(rig), TxnClient(rig)
         keys = rig.keys()
         parts = rig.part(dict.fromkeys(keys, b"new"))
@@ -394,36 +351,6 @@ def test_resolve_waits_for_a_commit_in_progress(level: int) -> None:
         rig.finish_all(tasks, 5.0)
         assert [task.result for task in tasks] == [State.COMMITTED] * 3
         check_outcome(rig, client, txid, keys, State.COMMITTED)
-
-
-@both_levels
-def test_a_group_asks_the_coordinators_about_an_in_doubt_transaction(level: int) -> None:
-    """The transaction is prepared with the coordinators' gid, but they have no record of it."""
-    with TxnRig(level=level) as rig:
-        client = TxnClient(rig)
-        key = rig.keys(1)[0]
-        gid = rig.group_of_shard(shard_of(key, rig.shards)).gid
-        txid = client.txid()
-        command = [TXN_PREPARE, txid, COORDINATORS_GID, 1 << 20, rig.part({key: b"never"})]
-        assert client.do(client.txn(gid, command)) == [0, 1]
-        assert rig.locks_left()
-        assert 2.0 < rig.wait_clean(10.0) < 7.0
-        assert client.do(client.status(txid)) is State.ABORTED
-        assert client.do(client.values([key])) == [None]
-
-
-def test_doubt_reports_recorded_states_and_aborts_unknown_transactions() -> None:
-    with TxnRig(level=LOGGED_LEVEL) as rig:
-        client = TxnClient(rig)
-        keys = rig.keys()
-        rig.arm(rig.coordinators, "coordinator got all votes", lambda process: 0.5)
-        begun, unknown = client.txid(), client.txid()
-        task = client.clerk.spawn(client.commit(begun, rig.part(dict.fromkeys(keys, b"new"))))
-        rig.sleep(0.2)
-        doubt = [CoordinateOp.DOUBT, [begun, unknown]]
-        assert client.do(client.coordinate_with_retries(doubt)) == [[begun, State.BEGUN], [unknown, State.ABORTED]]
-        rig.finish(task, 5.0)
-        assert client.do(client.coordinate_with_retries(doubt)) == [[begun, State.COMMITTED], [unknown, State.ABORTED]]
 
 
 # ---- locks
@@ -668,30 +595,9 @@ def test_a_group_refuses_commands_for_shards_that_it_does_not_serve() -> None:
             assert isinstance(error_of(client.txn(gid, bad), client), BadRequest)
 
 
-@pytest.mark.parametrize(
-    "step", ["coordinator logged begin", "coordinator got all votes", "coordinator logged decision"]
-)
-def test_a_commit_survives_a_shard_migration(step: str) -> None:
-    with TxnRig(11, level=LOGGED_LEVEL) as rig:
-        client = TxnClient(rig)
-        keys = rig.keys()
-        shard = shard_of(keys[0], rig.shards)
-        to = rig.group_of_shard(shard_of(keys[1], rig.shards)).gid
-        stalled = rig.arm(rig.coordinators, step, lambda process: 3.0)
-        txid = client.txid()
-        task = client.clerk.spawn(client.commit(txid, rig.part(dict.fromkeys(keys, b"new"))))
-        rig.wait_until(lambda: len(stalled) == 1, step)
-        client.do(client.clerk.controllers.move(shard, to))
-        leader = rig.leader(next(group for group in rig.cluster.serving_groups if group.gid == to))
-        rig.wait_until(lambda: shards_of(leader).serves(shard), "it has moved")
-        rig.finish(task, 10.0)
-        assert check_outcome(rig, client, txid, keys, task.result) is State.COMMITTED
-
-
-@both_levels
-def test_a_new_leader_resolves_a_transaction_prepared_in_a_departed_group(level: int) -> None:
+def test_a_new_leader_resolves_a_transaction_prepared_in_a_departed_group() -> None:
     """It is resolved where the shards went, or at the group that has left."""
-    with TxnRig(12, level=level) as rig:
+    with TxnRig(12) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         leaving = rig.group_of_shard(shard_of(keys[0], rig.shards)).gid
@@ -705,13 +611,11 @@ def test_a_new_leader_resolves_a_transaction_prepared_in_a_departed_group(level:
         rig.sleep(0.2)
         rig.start_dead()
         rig.finish(task, 30.0)
-        expected = State.ABORTED if level == LOGGED_LEVEL else State.COMMITTED
-        assert check_outcome(rig, client, txid, keys, task.result) is expected
+        assert check_outcome(rig, client, txid, keys, task.result) is State.COMMITTED
 
 
-@both_levels
-def test_shards_declared_lost_need_not_acknowledge_the_decision(level: int) -> None:
-    with TxnRig(14, level=level) as rig:
+def test_shards_declared_lost_need_not_acknowledge_the_decision() -> None:
+    with TxnRig(14) as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         stalled = rig.arm(rig.coordinators, "coordinator got all votes", lambda process: 1.0)
@@ -723,9 +627,7 @@ def test_shards_declared_lost_need_not_acknowledge_the_decision(level: int) -> N
         rig.finish(task, 5.0)
         assert task.result is State.COMMITTED
         rig.sleep(5.0)
-        assert len(rig.locks_left()) == (3 if level == LOGGED_LEVEL else 1), (
-            "open at each coordinator, or at the leader"
-        )
+        assert len(rig.locks_left()) == 1, "the leader still drives it"
         gids = [group.gid for group in rig.cluster.serving_groups]
         client.do(client.clerk.controllers.leave(gids, force=True))
         rig.wait_clean(5.0)
@@ -743,10 +645,9 @@ def test_coordinators_can_start_before_any_group_has_joined() -> None:
 # ---- limits
 
 
-@both_levels
-def test_the_number_of_open_transactions_is_limited(monkeypatch: pytest.MonkeyPatch, level: int) -> None:
+def test_the_number_of_open_transactions_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(open_transactions, "OPEN_MAX", 2)
-    with TxnRig(level=level) as rig:
+    with TxnRig() as rig:
         client = TxnClient(rig)
         rig.arm(rig.coordinators, "coordinator got all votes", lambda process: 1.0, times=100)
         tasks = []
@@ -760,9 +661,8 @@ def test_the_number_of_open_transactions_is_limited(monkeypatch: pytest.MonkeyPa
         assert all(task.result is State.COMMITTED for task in tasks), "the others were told to retry"
 
 
-@both_levels
-def test_a_thousand_transactions_leak_no_state_or_tasks(level: int) -> None:
-    with TxnRig(level=level) as rig:
+def test_a_thousand_transactions_leak_no_state_or_tasks() -> None:
+    with TxnRig() as rig:
         client = TxnClient(rig)
 
         async def many() -> int:
@@ -773,23 +673,23 @@ def test_a_thousand_transactions_leak_no_state_or_tasks(level: int) -> None:
                 committed += sum(state is State.COMMITTED for state in await asyncio.gather(*works))
             return committed
 
+        rig.sleep(15.0)  # the tasks of the daemons' start end
         assert client.do(many(), 120.0) == 1000
         rig.wait_clean(3.0)
         leader = rig.leader(rig.coordinators)
         assert leader.daemon is not None
         driver = rig.driver(leader)
-        assert driver is not None and not driver.in_progress and not driver._commits._ended
+        assert driver is not None and not driver.in_progress and not driver._fences._ended
         assert driver._logged.size_bytes == driver._voted.size_bytes == 0
-        lasting = ["take-over"] if level == LOGGED_LEVEL else ["safe point", "take-over"]
+        lasting = ["safe point", "take-over"]
         assert sorted(task.get_name() for task in rig.tasks_of_term()) == lasting
         of_storage = ("disk space", "log-mark", "scrub")
         tasks = [task for task in leader.daemon._tasks._tasks if task.get_name() not in of_storage]
         assert len(tasks) < 4 + len(lasting)
 
 
-@both_levels
-def test_a_leader_that_steps_down_reports_an_unknown_outcome(level: int) -> None:
-    with TxnRig(level=level) as rig:
+def test_a_leader_that_steps_down_reports_an_unknown_outcome() -> None:
+    with TxnRig() as rig:
         client = TxnClient(rig)
         keys = rig.keys()
         stalled = rig.arm(rig.coordinators, "coordinator got all votes", lambda process: 20.0)

@@ -1,8 +1,7 @@
-"""The commit rule of cluster version 2, simulated: a transaction commits once all its shards have logged a yes."""
+"""The commit rule, simulated: a transaction commits once all its shards have logged a yes."""
 
 from __future__ import annotations
 
-import asyncio
 import gc
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -22,7 +21,6 @@ from raftkv.machines.group.participants import VOTED
 from raftkv.machines.rows import KIND_OUTCOME
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Aborted, Conflict, Expired
-from raftkv.protocol.levels import PRESENT, VOTES_LEVEL
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.replies.transactions import State
@@ -31,8 +29,8 @@ from raftkv.raft.entry import EntryKind
 from raftkv.sim.cluster import COORDINATORS_GID, Group, shards_of
 from raftkv.sim.process import DaemonProcess
 from tests.acceptance.rigs import Raw
-from tests.daemons.coordinator.rig import LOGGED_LEVEL, Part, TxnClient, TxnRig, both_levels, check_outcome
-from tests.wire import BEGIN, DECIDE, TXN_DECIDE, TXN_PREPARE, TXN_VOTE, CoordinateOp
+from tests.daemons.coordinator.rig import Part, TxnClient, TxnRig, check_outcome, kill
+from tests.wire import TXN_DECIDE, TXN_VOTE, CoordinateOp
 
 FOREVER_S = 1e6
 
@@ -54,11 +52,6 @@ def warm_client(rig: TxnRig) -> TxnClient:
 
 def stall(rig: TxnRig, step: str, stall_s: float = FOREVER_S, times: int = 1) -> list[str]:
     return rig.arm(rig.coordinators, step, lambda process: stall_s, times)
-
-
-def kill(group: Group) -> None:
-    for process in group.processes:
-        process.kill()
 
 
 def locks_at(rig: TxnRig, group: Group) -> int:
@@ -140,10 +133,9 @@ def in_sequence(entries: list[Round]) -> int:
 
 
 @pytest.mark.long
-@both_levels
 @pytest.mark.parametrize("groups", [2, 3])
-def test_a_client_waits_for_one_round_of_consensus_and_for_two_below_version_2(groups: int, level: int) -> None:
-    with TxnRig(groups=groups, level=level) as rig:
+def test_a_client_waits_for_one_round_of_consensus(groups: int) -> None:
+    with TxnRig(groups=groups) as rig:
         client = TxnClient(rig)
         keys = rig.keys(2 * groups)
         parts = rig.part(dict.fromkeys(keys, b"new"))
@@ -158,15 +150,11 @@ def test_a_client_waits_for_one_round_of_consensus_and_for_two_below_version_2(g
         awaited = list(rounds.done)
         assert all(command[1] == txid for entry in awaited for command in entry.commands)
         for group in rig.cluster.serving_groups:
-            assert rounds.operations(group) == [[TXN_VOTE if level == VOTES_LEVEL else TXN_PREPARE]]
-        if level == VOTES_LEVEL:
-            assert in_sequence(awaited) == 1
-            rig.wait_clean()
-            assert rounds.operations(rig.coordinators) == [], "the coordinators log nothing afterwards either"
-            assert all(rounds.operations(group) == [[TXN_VOTE], [TXN_DECIDE]] for group in rig.cluster.serving_groups)
-        else:
-            assert in_sequence(awaited) == 2
-            assert rounds.operations(rig.coordinators) == [[BEGIN], [DECIDE]]
+            assert rounds.operations(group) == [[TXN_VOTE]]
+        assert in_sequence(awaited) == 1
+        rig.wait_clean()
+        assert rounds.operations(rig.coordinators) == [], "the coordinators log nothing afterwards either"
+        assert all(rounds.operations(group) == [[TXN_VOTE], [TXN_DECIDE]] for group in rig.cluster.serving_groups)
 
 
 @pytest.mark.long
@@ -406,68 +394,6 @@ def test_a_vote_request_follows_a_migrated_shard() -> None:
         client.do(client.clerk.controllers.move(shard, target.gid))
         rig.wait_until(lambda: shards_of(rig.leader(target)).serves(shard), "move", 0.9)
         assert check_outcome(rig, client, txid, keys, rig.finish(task, 2.0)) is State.COMMITTED
-
-
-# ---- the upgrade
-
-
-@pytest.mark.long
-def test_coordinators_stay_below_version_2_until_all_groups_have_reached_it() -> None:
-    with TxnRig(level=LOGGED_LEVEL) as rig:
-        client = warm_client(rig)
-        results: dict[bytes, tuple[list[bytes], Any]] = {}
-        is_over = False
-
-        async def load() -> None:
-            while not is_over:
-                txid, keys, parts = new_txn(rig, client, b"%d-" % len(results))
-                results[txid] = keys, await client.commit(txid, parts)
-                await asyncio.sleep(0.1)
-
-        def upgrade(process: DaemonProcess) -> None:
-            process.kill()
-            process.release = PRESENT
-            process.start()
-
-        def commits_are_logged() -> bool:
-            before = len(results)
-            rig.sleep(2.0)
-            txids = list(results)[before + 1 :]
-            engine = rig.leader(rig.coordinators).daemon._store.engine  # type: ignore[union-attr]
-            machine = rig.coordinator_machine(rig.leader(rig.coordinators))
-            assert len(txids) > 5 and all(results[txid][1] is State.COMMITTED for txid in txids)
-            (is_logged,) = {machine.record(engine, txid) is not None for txid in txids}
-            return is_logged
-
-        ready, behind = rig.cluster.serving_groups
-        straggler = behind.processes[0]
-        for process in rig.cluster.daemons:
-            if process is not straggler:
-                upgrade(process)
-        client.do(client.clerk.controllers.query())
-        task = client.clerk.spawn(load())
-        rig.sleep(1.0)
-        client.do(client.clerk.controllers.raise_level(VOTES_LEVEL))
-        rig.wait_until(lambda: rig.level_of(ready) == VOTES_LEVEL, "group at level 2")
-        rig.sleep(1.0)
-        assert commits_are_logged()
-        assert rig.level_of(behind) == rig.level_of(rig.coordinators) == LOGGED_LEVEL
-        leader = rig.leader(rig.coordinators).daemon
-        assert leader is not None and "not all shards are served by groups at" in leader.status()["level_waits_for"]
-        deposed = rig.leader(rig.coordinators)
-        rig.isolate(deposed)
-        rig.wait_until(lambda: not deposed.replica.is_leader, "a leader that steps down")
-        assert leader.status()["level_waits_for"] is None
-        rig.heal()
-        upgrade(straggler)
-        rig.wait_until(lambda: rig.level_of(rig.coordinators) == VOTES_LEVEL, "coordinators at level 2", 10.0)
-        assert rig.level_of(behind) == VOTES_LEVEL
-        assert not commits_are_logged()
-        is_over = True
-        rig.finish(task, 1.0)
-        rig.wait_clean()
-        for keys, result in results.values():
-            assert client.do(client.values(keys)) == [b"new" if result is State.COMMITTED else None] * 2
 
 
 # ---- garbage
