@@ -6,7 +6,6 @@ import asyncio
 import base64
 import os
 import socket
-import stat
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -76,8 +75,7 @@ class NodePipes:
         self._output = os.dup(_STDOUT)
         os.dup2(_STDERR, _STDOUT)
         os.set_blocking(self._output, False)
-        # A node of 0.5.0 or earlier starts this release if it was upgraded in place. It has no sockets to lend.
-        self._input = socket.socket(fileno=os.dup(_STDIN)) if stat.S_ISSOCK(os.fstat(_STDIN).st_mode) else None
+        self._input = socket.socket(fileno=os.dup(_STDIN))
 
     def attach(self, daemon: Daemon, stopping: asyncio.Event) -> None:
         """Send the daemon's status from now on, and set `stopping` when the node closes its pipe."""
@@ -93,8 +91,7 @@ class NodePipes:
 
         def send_status() -> None:
             if daemon.serving:
-                status = replica_status(daemon)
-                self._send(ChildMessage(status._replace(wants_redis=False) if self._input is None else status))
+                self._send(ChildMessage(replica_status(daemon)))
                 loop.call_later(STATUS_S, send_status)
 
         loop.add_reader(_STDIN, on_input)
@@ -102,13 +99,12 @@ class NodePipes:
 
     def _receive(self) -> list[socket.socket] | None:
         """Return the sockets in the node's next message; None if it has closed its end."""
-        if self._input is not None:
-            with suppress(ConnectionError):
-                data, descriptors, _, _ = socket.recv_fds(self._input, 1, SOCKETS_MAX)
-                for each in descriptors:
-                    os.set_inheritable(each, False)
-                if data:
-                    return [socket.socket(fileno=each) for each in descriptors]
+        with suppress(ConnectionError):
+            data, descriptors, _, _ = socket.recv_fds(self._input, 1, SOCKETS_MAX)
+            for each in descriptors:
+                os.set_inheritable(each, False)
+            if data:
+                return [socket.socket(fileno=each) for each in descriptors]
         return None
 
     def tell_end(self, text: str) -> None:

@@ -21,7 +21,7 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.protocol.errors import BadVersion, Malformed, RaftKVError, from_wire, show_value
-from raftkv.protocol.frames import KIND, decode_body, encode_frame, exact_fields
+from raftkv.protocol.frames import KIND, decode_body, encode_frame
 from raftkv.protocol.levels import GROUND, PRESENT
 from raftkv.protocol.limits import (
     GID_MAX,
@@ -95,14 +95,13 @@ class Hello:
     `cluster_id` has 16 bytes, or none while it is unknown. `store_id`, the id of the data directory, has 16 bytes, or
     none for a client. `gid` is 0 for a daemon without a group, and `replica` -1 for a client. The `purpose` is "peer"
     if the connection is for Raft messages, and "client" if it is for requests. `peers` are the replica ids with which
-    the daemon was started. With `formed` the daemon knows its group's membership, and `stores` has its pairs (replica,
-    store id).
+    the daemon was started. With `formed` the daemon knows its group's membership.
 
     `level` is that of the group, and `highest` the highest level that the daemon's `release` knows. `number` is the one
     by which Raft knows the daemon, or -1 while it belongs to no group; `replica` is its place. `address` is where
     others reach it, and `boot` a random id of its process. To its peers it also tells the latest committed `membership`
-    that it knows, and the id of the store that is `meant`, since another one may be at that address. Release 0.1.0
-    leaves out all that are named in this paragraph.
+    that it knows, and the id of the store that is `meant`, since another one may be at that address. A client may
+    leave out all that are named in this paragraph.
 
     A replica says that it `breaks_leases` if its election timeout is shorter than a lease needs. The field is sent only
     if it is true.
@@ -118,7 +117,6 @@ class Hello:
     store_id: bytes = b""
     purpose: str = "client"
     formed: bool = False
-    stores: list[tuple[int, bytes]] | tuple[tuple[int, bytes], ...] = ()
     peers: list[int] | tuple[int, ...] = ()
     level: int = 0
     highest: int = PRESENT.highest
@@ -160,8 +158,7 @@ def credentials_in(array: list[Any]) -> Any:
 def request_in(array: list[Any]) -> list[Any] | None:
     """Return the first request that a client has sent inside its hello, if any. Raise Malformed.
 
-    A daemon that supports cluster version 3 handles it after its hello reply; earlier ones ignore it. A separate frame
-    would not do, because releases before 0.3.0 refuse one that arrives together with the hello.
+    The daemon handles it after its hello reply.
     """
     encoded = array[HELLO_ITEMS + 2] if len(array) > HELLO_ITEMS + 2 else None
     return decode_body(encoded, True) if type(encoded) is bytes else None
@@ -174,7 +171,7 @@ def encode_hello_reply(hello: Hello) -> bytes:
 def _hello_array(kind: int, hello: Hello) -> list[object]:
     return [
         kind, hello.version, hello.cluster_id, hello.role, hello.gid, hello.replica, hello.store_id,
-        hello.purpose, hello.formed, [list(store) for store in hello.stores], list(hello.peers),
+        hello.purpose, hello.formed, [], list(hello.peers),
         hello.level, hello.highest, hello.release, hello.number, hello.address, hello.boot,
         b"" if hello.membership is None else hello.membership.encode(), hello.meant,
         *([True] if hello.breaks_leases else []),
@@ -196,7 +193,7 @@ def decode_hello(array: list[Any]) -> Hello:
         raise BadVersion(PROTOCOL_VERSION, version)
     if len(array) < HELLO_ITEMS and len(array) != HELLO_ITEMS_OF_LEVEL_0:
         raise Malformed(f"handshake with {len(array)} items instead of {HELLO_ITEMS}")
-    cluster_id, role, gid, replica, store_id, purpose, formed, stores, peers = array[2:11]
+    cluster_id, role, gid, replica, store_id, purpose, formed, _, peers = array[2:11]
     _require(_is_id(cluster_id), "handshake: bad cluster id", cluster_id)
     _require(type(role) is str and role in ROLES, "handshake: bad role", role)
     _require(_in_range(gid, 0, GID_MAX), "handshake: bad group id", gid)
@@ -204,10 +201,6 @@ def decode_hello(array: list[Any]) -> Hello:
     _require(_is_id(store_id), "handshake: bad store id", store_id)
     _require(type(purpose) is str and purpose in PURPOSES, "handshake: bad purpose", purpose)
     _require(type(formed) is bool, "handshake: bad flag", formed)
-    _require(type(stores) is list and len(stores) <= MEMBERS_MAX, "handshake: bad stores", stores)
-    for store in stores:
-        its_replica, its_id = exact_fields(store, 2)
-        _require(_in_range(its_replica, 0, REPLICA_MAX) and _is_id(its_id), "handshake: bad store", store)
     _require(type(peers) is list and len(peers) <= MEMBERS_MAX, "handshake: bad peers", peers)
     _require(all(_in_range(peer, 0, REPLICA_MAX) for peer in peers), "handshake: bad peers", peers)
     of_level_0 = 0, 0, GROUND.release, -1, "", b"", b"", b""
@@ -226,8 +219,7 @@ def decode_hello(array: list[Any]) -> Hello:
     breaks_leases = len(array) > HELLO_ITEMS and array[HELLO_ITEMS] is True
     return Hello(
         version, cluster_id, role, gid, replica, store_id, purpose, formed,
-        [(member, store) for member, store in stores], peers, level, highest, release, number, address, boot,
-        membership, meant, breaks_leases,
+        peers, level, highest, release, number, address, boot, membership, meant, breaks_leases,
     )  # fmt: skip
 
 

@@ -141,7 +141,7 @@ class Permit(NamedTuple):
 
 
 class PermitChange(NamedTuple):
-    """One decision that replaces all permits. It needs cluster version 4."""
+    """One decision that replaces all permits."""
 
     reason: str
     permits: tuple[Permit, ...]

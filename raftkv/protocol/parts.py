@@ -17,7 +17,7 @@ WireItem = bytes | list[bytes | int] | None
     nil                              delete the key
     value                            store the value
     [value, ttl_ms, expires_ms]      store a value that expires; its time to live counts from the commit
-    [operations, digest]             change a collection, and expect replies with this digest; from cluster version 2
+    [operations, digest]             change a collection, and expect replies with this digest
 """
 Read = tuple[bytes, Number]
 """A key, and the version at which it was read."""
@@ -34,7 +34,7 @@ class ScannedRange(NamedTuple):
 
 
 class Part(Record):
-    """What a transaction reads and writes in one shard, each key at most once. `ranges` need cluster version 3."""
+    """What a transaction reads and writes in one shard, each key at most once."""
 
     shard: ShardNumber
     reads: list[Read]

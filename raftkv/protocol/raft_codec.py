@@ -49,9 +49,8 @@ TIMEOUT_NOW: Final = 26
 READ_INDEX_REQUEST: Final = 27
 READ_INDEX_REPLY: Final = 28
 DOUBTFUL_VOTE_REPLY: Final = 29
-"""Only for peers that support cluster version 3. It is a separate kind because decoders reject appended fields."""
+"""It is a separate kind because decoders reject appended fields."""
 LOG_END_REQUEST: Final = 30
-"""Only for peers that support cluster version 4."""
 LOG_END_REPLY: Final = 31
 
 RAFT_KINDS: Final = range(REQUEST_VOTE, LOG_END_REPLY + 1)

@@ -6,10 +6,8 @@ from raftkv.client.admin import joins
 from raftkv.client.rpc import routing
 from raftkv.daemons.join_addresses import JoinAddresses
 from raftkv.daemons.map_follower import MapFollower
-from raftkv.machines.addresses import Groups
 from raftkv.machines.control.directory import Directory
-from raftkv.machines.shard_map import ShardMap
-from tests.patching import Patch, returning, setting
+from tests.patching import returning, setting
 
 
 async def do_nothing(*arguments: object) -> None:
@@ -17,18 +15,13 @@ async def do_nothing(*arguments: object) -> None:
 
 
 def ignore_own_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Decode the controllers' replies as release 0.5.0 does."""
     decode = routing._fetched
     monkeypatch.setattr(routing, "_fetched", lambda body: decode(body[:10]))
 
 
-def publishing_only(to_daemons: bool) -> Patch:
+def own_addresses_not_published(monkeypatch: pytest.MonkeyPatch) -> None:
     publish = JoinAddresses.publish
-
-    def replacement(self: JoinAddresses, latest: ShardMap, is_daemon: bool) -> tuple[ShardMap, Groups]:
-        return publish(self, latest, is_daemon) if is_daemon == to_daemons else (latest, {})
-
-    return setting(JoinAddresses, "publish", replacement)
+    monkeypatch.setattr(JoinAddresses, "publish", lambda self, latest, is_daemon: publish(self, latest, False))
 
 
 addresses_not_reported = setting(MapFollower, "_tell_initial_addresses", do_nothing)

@@ -12,9 +12,8 @@ from raftkv.daemons.shardkv.migration.moves import Moves
 from raftkv.machines.commands.migration import ImportChunk
 from raftkv.machines.group import exports
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.requests.migration import ShardPages, ShardPull
+from raftkv.protocol.requests.migration import ShardChanges, ShardPages, ShardPull
 from tests.acceptance.sharded_rig import ShardedRig
-from tests.wire import ShardOp
 
 MB = 1_000_000
 SHARD = 0
@@ -146,7 +145,7 @@ def test_slow_fetches_rarely_overlap(monkeypatch):
 
     async def ask_slowly(self, gid, body):
         reply = await ask(self, gid, body)
-        if type(body) is ShardPull or (type(body) is ShardPages and not body.since):
+        if type(body) is ShardPages and not body.since:
             queued.append(link.locked())
             async with link:
                 await asyncio.sleep(2)
@@ -197,20 +196,23 @@ def test_the_copy_pauses_before_a_disk_is_full(is_leader):
 
 
 @pytest.mark.long
-def test_a_source_of_an_earlier_release_is_asked_for_single_pages(monkeypatch):
+def test_a_destination_of_0_6_0_gets_single_pages(monkeypatch):
     ask, sent = Moves._ask, set()
 
-    async def ask_old_release(self, gid, body):
-        sent.add(body.op())
-        reply = await ask(self, gid, body)
-        return reply[:5] if body.op() in (ShardOp.PULL, ShardOp.CHANGES) else reply
+    async def ask_for_one_page(self, gid, body):
+        if type(body) is not ShardPages:
+            return await ask(self, gid, body)
+        copy = body.shard, body.to_gid, body.config_num, body.attempt, body.list_id
+        body = ShardChanges(*copy, body.since, body.cursor) if body.since else ShardPull(*copy, body.cursor)
+        sent.add(type(body))
+        return [[await ask(self, gid, body)], 0]
 
-    monkeypatch.setattr(Moves, "_ask", ask_old_release)
+    monkeypatch.setattr(Moves, "_ask", ask_for_one_page)
     with MovingRig(1) as rig:
         rig.move()
         rig.wait_arrived()
         rig.check_values()
-    assert ShardOp.PULL in sent and ShardOp.PAGES not in sent
+    assert sent == {ShardPull, ShardChanges}
 
 
 @pytest.mark.long

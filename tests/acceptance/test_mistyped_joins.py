@@ -25,7 +25,7 @@ from tests.acceptance.join_ablations import (
     do_nothing,
     earlier_owners_not_tried,
     ignore_own_addresses,
-    publishing_only,
+    own_addresses_not_published,
     responding_addresses_corrected,
 )
 from tests.acceptance.kv_rig import Rig
@@ -193,14 +193,10 @@ def test_group_that_cannot_raise_its_version_is_found(monkeypatch):
         assert rig.query().groups[2] == OWN
 
 
-@pytest.mark.parametrize("level", [4, 5])
-def test_leave_cancels_the_join_and_a_gid_alone_joins_again(level):
-    with JoinRig(level=level) as rig:
+def test_leave_cancels_the_join_and_a_gid_alone_joins_again():
+    with JoinRig() as rig:
         rig.ctl(join_line(WRONG_HOSTS))
         rig.check_keys()
-        if level == 4:
-            with pytest.raises(GroupExists, match="needs cluster version 5: run `raftkv-ctl Upgrade`"):
-                rig.ctl(join_line(OWN))
         rig.ctl("Leave 2")
         rig.check_keys()
         rig.ctl("Plan Join 2")
@@ -212,18 +208,7 @@ def test_leave_cancels_the_join_and_a_gid_alone_joins_again(level):
             rig.ctl("Join 3")
 
 
-def test_released_client_reads_after_mistyped_ports(monkeypatch):
-    ignore_own_addresses(monkeypatch)
-    with JoinRig() as rig:
-        rig.join_at(WRONG_PORTS)
-        rig.wait_for_migration()
-        rig.check_keys()
-
-
-@pytest.mark.parametrize("is_released", [False, True])
-def test_published_ports_that_only_clients_reach_are_kept(is_released, monkeypatch):
-    if is_released:
-        ignore_own_addresses(monkeypatch)
+def test_published_ports_that_only_clients_reach_are_kept():
     with JoinRig() as rig:
         rig.publish_ports()
         rig.ctl(join_line(PUBLISHED))
@@ -233,9 +218,8 @@ def test_published_ports_that_only_clients_reach_are_kept(is_released, monkeypat
         health = rig.health()
         assert rig.query().groups[2] == PUBLISHED and not health.problems and "Join" not in str(health.warnings)
         rig.ctl("Leave 2")
-        if not is_released:
-            rig.ctl("Join 2")
-            assert rig.joined_with() == PUBLISHED
+        rig.ctl("Join 2")
+        assert rig.joined_with() == PUBLISHED
 
 
 def test_typo_is_corrected_to_published_ports():
@@ -320,14 +304,9 @@ ABLATIONS = {
         "group 2",
     ),
     "daemons get the joined addresses": (
-        publishing_only(to_daemons=False),
-        lambda _: test_leave_cancels_the_join_and_a_gid_alone_joins_again(5),
+        own_addresses_not_published,
+        lambda _: test_leave_cancels_the_join_and_a_gid_alone_joins_again(),
         "did not end within 60 s",  # the coordinators never reach group 2
-    ),
-    "released clients get the joined addresses": (
-        publishing_only(to_daemons=True),
-        test_released_client_reads_after_mistyped_ports,
-        "group 2",
     ),
     "a new group reports no addresses": (
         addresses_not_reported,

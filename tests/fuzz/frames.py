@@ -72,7 +72,7 @@ def with_proof(**fields):
 
 ROOT, APP = (encode_hello(Hello(credentials=Password(name, SECRET))) for name in TABLE.users)
 NODE = with_proof()
-PEER = with_proof(role="shardkv", purpose="peer", stores=[(0, bytes(16))], peers=[0], membership=MEMBERSHIP)
+PEER = with_proof(role="shardkv", purpose="peer", peers=[0], membership=MEMBERSHIP)
 PROOFS = [FrameParser().feed(handshake)[1][1] for handshake in (NODE, PEER)]
 OTHER_COMMANDS = (
     [op.SET, 0, b"k", b"v", 1, 0],

@@ -87,7 +87,7 @@ class RedisProxy:
                 problem = problem or found
         if not addresses:
             return None
-        return problem or "none responds that has --redis-listen, and release 0.5.0 or later"
+        return problem or "none responds that has --redis-listen"
 
     async def _open(self, address: str) -> Channel:
         return await Channel.open(address, self._hello(), ssl=self._shared.client_ssl, timeout_s=TIMEOUT_S)

@@ -165,7 +165,7 @@ class DeclareLost(AdminCommand, tag=75):
 
 
 class RegisterCoordinators(ControlCommand, tag=72):
-    """Store the addresses of a coordinator group. From cluster version 1 on, `SetGroupAddresses` does that."""
+    """Store the addresses of a coordinator group. `SetGroupAddresses` has replaced it; old logs have it."""
 
     label = "register"
 

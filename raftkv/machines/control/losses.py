@@ -1,7 +1,7 @@
 """The controllers' records of groups that have lost all their disks and that an operator has declared lost.
 
 A configuration that declares groups lost has a *loss* record, which lists what was lost with them. The record is stored
-outside the encoded shard map, because clients of release 0.1.0 couldn't decode a map that contained it.
+outside the encoded shard map, whose format is frozen.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ class Auth(NamedTuple):
 
 
 class ConfigReply(NamedTuple):
-    """A controller's answer to a request for the shard map (CONFIG). Earlier releases omit the later items.
+    """A controller's answer to a request for the shard map (CONFIG).
 
         [encoded_map, map_time_ms, last_ended_leave, [[gid, [address …]] …], [level, release that it needs],
          [address …], [[gid, [address …]] …], losses, restore, [users_num, auth_mode], own addresses]

@@ -64,7 +64,7 @@ class SlowRequest(TypedDict):
     """A request that took `total_us` in this daemon, which is the sum of the next five times.
 
     `key` is its first key, if it `has_key`. `error` is the name of the error in its reply, if any. `read_us` is
-    the part of `disk_us` that was spent on reads, since release 0.5.0.
+    the part of `disk_us` that was spent on reads.
     """
 
     age_ms: int

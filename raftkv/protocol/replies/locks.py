@@ -55,7 +55,7 @@ class Holder(NamedTuple):
 
 class HeldLock(NamedTuple):
     """A lock or election. Without a `holder`, `watchers` has the addresses of a few clients that watch the key and
-    may write it: a live holder of release 0.3.0 is such a client."""
+    may write it, one of which may be the holder."""
 
     name: bytes
     is_election: bool

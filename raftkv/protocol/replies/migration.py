@@ -1,9 +1,9 @@
 """The replies to the requests of a shard migration (`requests/migration.py`).
 
-A page is [index, rows, cursor, final, clock_ms, true]; earlier releases omit the last items. A row is [key suffix,
-bytes or nil]. Once the shard is frozen, a page of changes has `final`: [revision, last-delete revision, minimum
-timestamp in ms, cluster time in ms]. `clock_ms` is then the shard's clock, which determines when keys expire, or 0 if
-no key has an expiry.
+A page is [index, rows, cursor, final, clock_ms, true]. Its last item invites a destination of release 0.6.0 to send
+PAGES. A row is [key suffix, bytes or nil]. Once the shard is frozen, a page of changes has `final`: [revision,
+last-delete revision, minimum timestamp in ms, cluster time in ms]. `clock_ms` is then the shard's clock, which
+determines when keys expire, or 0 if no key has an expiry.
 
 This module must never do I/O or interpret a row.
 """
@@ -30,7 +30,7 @@ Row = tuple[bytes, bytes | None]
 
 
 class ShardPage(NamedTuple):
-    """A page of a moving shard's rows, as PULL and CHANGES return it.
+    """A page of a moving shard's rows, as PAGES, PULL and CHANGES return it.
 
     `read_index` is the log index of the state that was read. `cursor` is where the next page begins, None at the end.
     """
@@ -40,7 +40,6 @@ class ShardPage(NamedTuple):
     cursor: bytes | None
     final: tuple[int, int, int, int] | None = None
     clock_ms: int = 0
-    offers_batches: bool = False
 
 
 class PageBatch(NamedTuple):
@@ -69,11 +68,8 @@ def decode_list_reply(body: Any) -> int:
 
 
 def decode_page_reply(body: Any) -> ShardPage:
-    """Decode the answer to a PULL or a CHANGES, but ignore items that a later release has appended. Raise Malformed."""
-    if type(body) is not list or len(body) < 3:
-        raise Malformed("invalid page of shard data")
-    defaults: list[Any] = [None, 0, False]
-    index, rows, cursor, final, clock_ms, offers_batches = [*body, *defaults[len(body) - 3 :]][:6]
+    """Decode a page, but ignore items that a later release has appended. Raise Malformed."""
+    index, rows, cursor, final, clock_ms = first_fields(body, 5)
     _require(_is_number(index, 1, NUMBER_MAX), "index", index)
     _require(_are_rows(rows), "rows", rows)
     _require(cursor is None or (type(cursor) is bytes and 0 < len(cursor) <= CURSOR_BYTES_MAX), "cursor", cursor)
@@ -81,7 +77,7 @@ def decode_page_reply(body: Any) -> ShardPage:
         good = type(final) is list and len(final) == _FINAL_ITEMS
         _require(good and all(_is_number(count, 0, NUMBER_MAX) for count in final), "counters", final)
     _require(_is_number(clock_ms, 0, NUMBER_MAX), "clock", clock_ms)
-    return ShardPage(index, list(map(tuple, rows)), cursor, final and tuple(final), clock_ms, offers_batches is True)
+    return ShardPage(index, list(map(tuple, rows)), cursor, final and tuple(final), clock_ms)
 
 
 def decode_batch_reply(body: Any) -> PageBatch:

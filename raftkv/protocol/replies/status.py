@@ -1,7 +1,7 @@
 """The fields of a daemon's reply to STATUS and HEALTH. `StatusReply` is the whole reply; the other types are its parts.
 
-Clients of all releases read the reply, so fields are only ever added. A field is optional if another role, an unformed
-replica or an older release omits it. A tuple arrives at the client as a list.
+Clients of all releases read the reply, so fields are only ever added. A field is optional if another role or an
+unformed replica omits it. A tuple arrives at the client as a list.
 
 These types are internal. The public `raftkv.Status` is a plain dict.
 """
@@ -17,7 +17,7 @@ class PeerStatus(TypedDict):
     match: int
     state: str
     last_heard_ms_ago: int
-    behind_ms: NotRequired[int]  # since 0.2.0
+    behind_ms: int
     addr: str | None
 
 
@@ -63,9 +63,9 @@ class RaftStatus(TypedDict, total=False):
     first_index: int
     log_bytes: int
     voters: list[int]  # replica IDs
-    membership: MembershipStatus  # since 0.2.0
+    membership: MembershipStatus
     snapshots_installed: int
-    snapshot_rejections: int  # since 0.4.0
+    snapshot_rejections: int
     peers: dict[str, PeerStatus]  # by replica ID; empty except on the leader
 
 
@@ -83,11 +83,11 @@ class RoleStatus(TypedDict):
 class ControllerStatus(RoleStatus, total=False):
     """The controller role's part of the reply."""
 
-    backup_age_ms: int | None  # since 0.2.0
-    restoring: bool  # since 0.2.0
+    backup_age_ms: int | None
+    restoring: bool
     coordinators: list[tuple[int, list[str]]]  # (gid, addresses)
-    groups: list[tuple[int, list[str]]]  # since 0.6.0; (gid, addresses) in the latest configuration that it has applied
-    bypassed: list[tuple[int, list[str], list[str]]]  # since 0.6.0; (gid, unresponsive addresses, its own)
+    groups: list[tuple[int, list[str]]]  # (gid, addresses) in the latest configuration that it has applied
+    bypassed: list[tuple[int, list[str], list[str]]]  # (gid, unresponsive addresses, its own)
 
 
 MoveStatus = TypedDict(
@@ -125,23 +125,23 @@ class LockStatus(TypedDict):
     kind: str
     keys: list[bytes]
     age_ms: int
-    voters: NotRequired[list[int]]  # all shards of the transaction, if this one has voted yes; since 0.4.0
-    client: NotRequired[ClientStatus | None]  # leader only, if it has granted or renewed an explicit lock; since 0.6.0
+    voters: list[int]  # all shards of the transaction, if this one has voted yes
+    client: ClientStatus | None  # leader only, if it has granted or renewed an explicit lock
 
 
 class ShardKvStatus(RoleStatus, total=False):
     """The shardkv role's part of the reply."""
 
-    level_waits_for: str | None  # why the group can't raise its cluster version yet; since 0.2.0
-    load: list[tuple[int, int, int]]  # (served shard, reads, writes); see `Shard`; since 0.4.0
+    level_waits_for: str | None  # why the group can't raise its cluster version yet
+    load: list[tuple[int, int, int]]  # (served shard, reads, writes); see `Shard`
     migrations: list[MoveStatus]
-    outgoing: list[tuple[int, int]]  # (shard that is to leave, its estimated bytes); leader only; since 0.4.0
+    outgoing: list[tuple[int, int]]  # (shard that is to leave, its estimated bytes); leader only
     prepared: int
-    in_doubt: list[tuple[int, int]]  # (coordinators' gid, number of transactions); since 0.2.0
+    in_doubt: list[tuple[int, int]]  # (coordinators' gid, number of transactions)
     locks: list[LockStatus]
     explicit_locks: int
     waiting_for_locks: int
-    retention: list[tuple[int, int]]  # (checksum of retention rules, served shards with exactly these); since 0.6.0
+    retention: list[tuple[int, int]]  # (checksum of retention rules, served shards with exactly these)
 
 
 class TransactionStatus(TypedDict):
@@ -151,7 +151,7 @@ class TransactionStatus(TypedDict):
     state: str
     shards: list[int]
     age_ms: int
-    client: NotRequired[ClientStatus | None]  # only at the leader that has received the commit; since 0.6.0
+    client: ClientStatus | None  # only at the leader that has received the commit
 
 
 class CoordinatorStatus(RoleStatus, total=False):
@@ -160,7 +160,7 @@ class CoordinatorStatus(RoleStatus, total=False):
     level_waits_for: str | None  # as in ShardKvStatus
     transactions: list[TransactionStatus]
     open: int
-    logged_commits: int  # the open transactions that began below cluster version 2; since 0.5.0
+    logged_commits: int  # the open transactions that began below cluster version 2
     in_progress: int
 
 
@@ -184,10 +184,10 @@ class HealthReply(TypedDict):
     replica: int
     state: str  # the Raft role, or "unformed"
     leader: int | None  # a replica ID
-    admission: NotRequired[str | None]  # why an unformed replica hasn't been admitted; since 0.2.0
+    admission: NotRequired[str | None]  # why an unformed replica hasn't been admitted
     not_ready: list[tuple[str, str]]  # (readiness check, problem)
-    level: NotRequired[int]  # the cluster version; since 0.2.0
-    auth: NotRequired[AuthStatus]  # since 0.3.0
+    level: int  # the cluster version
+    auth: AuthStatus
 
 
 class StatusReply(HealthReply, RaftStatus, ControllerStatus, ShardKvStatus, CoordinatorStatus):
@@ -197,22 +197,22 @@ class StatusReply(HealthReply, RaftStatus, ControllerStatus, ShardKvStatus, Coor
     waits_for: NotRequired[list[int]]  # the replica IDs that an unformed replica hasn't heard from
     address: str
     redis: str | None  # the Redis gateway's address
-    zone: NotRequired[str | None]  # the daemon's --zone; since 0.4.0
-    node_directory: NotRequired[str]  # only if a node runs the daemon: the name of its directory; since 0.4.0
+    zone: str | None  # the daemon's --zone
+    node_directory: NotRequired[str]  # only if a node runs the daemon: the name of its directory
     version: str
-    code: NotRequired[str]  # whether the daemon is compiled or interpreted; since 0.2.0
-    halt: NotRequired[int]  # the number of the write barrier; since 0.2.0
-    levels: NotRequired[list[str]]  # the first release of each supported cluster version; since 0.2.0
+    code: str  # whether the daemon is compiled or interpreted
+    halt: int  # the number of the write barrier
+    levels: list[str]  # the first release of each supported cluster version
     pid: int
     uptime_s: float
     cluster_id: str
     store_id: str
     members: dict[str, str | None]  # addresses by replica ID
-    foreign: NotRequired[str | None]  # a warning that daemons of another cluster connect here; since 0.2.0
-    doubles: NotRequired[list[str]]  # a warning for each replica that two processes claim to be; since 0.2.0
-    damaged: NotRequired[str | None]  # the damaged file; since 0.4.0
-    checked_bytes: NotRequired[int]  # read by integrity checks; since 0.4.0
-    election_timeout_ms: NotRequired[int]  # since 0.6.0
-    takes_redis: NotRequired[bool]  # whether other nodes may forward their Redis clients here; since 0.5.0
-    free_bytes: NotRequired[int]  # on the data directory's file system; since 0.5.0
+    foreign: str | None  # a warning that daemons of another cluster connect here
+    doubles: list[str]  # a warning for each replica that two processes claim to be
+    damaged: str | None  # the damaged file
+    checked_bytes: int  # read by integrity checks
+    election_timeout_ms: int
+    takes_redis: NotRequired[bool]  # whether other nodes may forward their Redis clients here
+    free_bytes: NotRequired[int]  # on the data directory's file system
     certificate_expiry: NotRequired[tuple[int, str]]  # (Unix time, which certificate); only with TLS

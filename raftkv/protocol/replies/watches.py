@@ -14,7 +14,7 @@ RESUMES: Final = 64
 """The client accepts a key as a page's `more`, and resumes the listing after it. Such a page may be empty: it ends
 where the engine would have to skip too many deleted rows."""
 STREAMS: Final = 256
-"""The client accepts interim replies to this poll. Release 0.3.0 ignores the flag."""
+"""The client accepts interim replies to this poll."""
 
 PUT: Final = 0
 TTL: Final = 1

@@ -58,7 +58,7 @@ class BackupPrepare(BackupRequest, tag=3):
 class BackupDescribe(BackupRequest, tag=4):
     """Reply: [] until the copy is made, then [held shards, store ID, size of the stream, [[file, size, crc32] …]].
 
-    Since release 0.6.0, the gids of the coordinator groups whose logs decide a prepared transaction follow.
+    The gids of the coordinator groups whose logs decide a prepared transaction follow.
     """
 
 
@@ -74,4 +74,4 @@ class BackupDrop(BackupRequest, tag=6):
 
 
 class BackupDigest(BackupRequest, tag=7):
-    """Check all files, and hash the copy. Reply: [a `DigestState`, its value]. Since release 0.4.0."""
+    """Check all files, and hash the copy. Reply: [a `DigestState`, its value]."""

@@ -1,4 +1,4 @@
-"""INSPECT requests: operators' questions to one daemon. Since release 0.4.0.
+"""INSPECT requests: operators' questions to one daemon.
 
 Nothing is logged, so no cluster version is needed. Any replica answers from its own state, except that only a group's
 leader answers about named locks. `replies/inspection.py` and `replies/locks.py` have the replies.
@@ -68,7 +68,7 @@ class InspectClients(InspectRequest, tag=4):
 
 
 class InspectEvents(InspectRequest, tag=8):
-    """List the events that are at most `age_ms_max` old. Reply: an `EventsReply`. Since release 0.5.0."""
+    """List the events that are at most `age_ms_max` old. Reply: an `EventsReply`."""
 
     label = "events"
 

@@ -40,7 +40,7 @@ class ShardList(CopyRequest, tag=1):
 
 
 class ShardPull(CopyRequest, tag=2):
-    """Reply: a `ShardPage` of all rows."""
+    """Reply: a `ShardPage` of all rows. Only release 0.6.0 sends this and `ShardChanges`."""
 
     list_id: Positive
     cursor: Cursor
@@ -58,7 +58,7 @@ class ShardPages(CopyRequest, tag=6):
     """Fetch pages until they hold `size_bytes`: those of a PULL if `since` is 0, and otherwise those of CHANGES.
 
     With `throttle` the source slows the writes to the shard. Reply: [pages, its clients' queueing delay in percent of
-    the tolerated one]. Releases before 0.4.0 lack this, so it is sent only after a page that `offers_batches`.
+    the tolerated one].
     """
 
     list_id: Positive

@@ -102,7 +102,7 @@ class SetRepair(NodesRequest, AdminRequest, tag=8):
 
 
 class Drain(NodesRequest, AdminRequest, tag=9):
-    """Grant or renew a node's permit to stop. Reply: why it must wait; empty once it has the permit. Since 0.5.0."""
+    """Grant or renew a node's permit to stop. Reply: why it must wait; empty once it has the permit."""
 
     node: str
 
@@ -111,13 +111,13 @@ class Drain(NodesRequest, AdminRequest, tag=9):
 
 
 class DialBack(NodesRequest, tag=10):
-    """Have a follower open a new connection to its leader. Reply: why that failed; else empty. Since 0.5.0."""
+    """Have a follower open a new connection to its leader. Reply: why that failed; else empty."""
 
     needs_key = True
 
 
 class ForwardRedis(NodesRequest, tag=11):
-    """After the reply, the connection is a tunnel for this Redis client (`daemons/redis/tunnel.py`). Since 0.5.0."""
+    """After the reply, the connection is a tunnel for this Redis client (`daemons/redis/tunnel.py`)."""
 
     needs_key = True
 
@@ -125,7 +125,7 @@ class ForwardRedis(NodesRequest, tag=11):
 
 
 class RaiseReplicas(NodesRequest, AdminRequest, tag=12):
-    """Since 0.5.0."""
+    """Raise the number of replicas of every group."""
 
     label = "scale"
 

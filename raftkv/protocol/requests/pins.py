@@ -1,4 +1,4 @@
-"""PIN requests, with which a group keeps a state for snapshots (docs/decisions/0031-ranges.md). From cluster version 3.
+"""PIN requests, with which a group keeps a state for snapshots (docs/decisions/0031-ranges.md).
 
 The coordinators' leader makes a *cut* through all groups with SERVED, HOLD, and CONFIRM or CANCEL. Clients send OPEN
 and RELEASE.

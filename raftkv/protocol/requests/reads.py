@@ -1,7 +1,6 @@
 """READ requests to a shard group. `daemons/shardkv/reads.py` answers them.
 
-A read fails with `Locked` if its result depends on a prepared, undecided transaction. Release 0.1.0 knows only GET,
-SCAN, OUTCOME and CHECK.
+A read fails with `Locked` if its result depends on a prepared, undecided transaction.
 """
 
 from __future__ import annotations
@@ -23,10 +22,10 @@ NO_FLAGS: Final = 0
 FOLLOWER_OK: Final = 1
 """A follower may answer, too. It first asks its leader for the read index."""
 KEYS_ONLY: Final = 2
-"""A scan's values may be sent empty. Release 0.1.0 sends them regardless."""
+"""A scan's values may be sent empty."""
 UNCONFIRMED: Final = 4
 """The leader may answer without confirming that it still leads. The value may be stale, so the client has to validate
-it. Releases before 0.3.0 ignore this flag and the next."""
+it."""
 TELL_CONTENDED: Final = 8
 """A GET or GETS accepts [true, possibly stale answer] for a key that transactions queue for."""
 TYPED: Final = 32
@@ -81,7 +80,7 @@ class Get(KeyRead, tag=1):
 
 
 class Query(KeyRead, tag=10):
-    """Read a collection (`machines/collections/operations.py`). Reply: [version, encoded replies]. Since 0.3.0."""
+    """Read a collection (`machines/collections/operations.py`). Reply: [version, encoded replies]."""
 
     label = "read"
 
@@ -92,7 +91,7 @@ class Query(KeyRead, tag=10):
 
 
 class ReadNodes(KeyRead, tag=11):
-    """Reply: the first few of these pages of a collection, or Conflict if it isn't at `version`. Since 0.3.0."""
+    """Reply: the first few of these pages of a collection, or Conflict if it isn't at `version`."""
 
     label = "read"
 
@@ -128,7 +127,7 @@ class Check(KeysRead, tag=4):
 
 
 class Versions(KeysRead, tag=14):
-    """Reply: the versions of the keys. From cluster version 3."""
+    """Reply: the versions of the keys."""
 
     label = "check"
 
@@ -157,7 +156,7 @@ class PageRead(PrefixRead):
 class Scan(PageRead, tag=2):
     """Reply: [[[key, value, version] …], more], where `more` is a bool, or the key after which to resume.
 
-    A pair that expires also has the two times of a GET, but not from release 0.1.0.
+    A pair that expires also has the two times of a GET.
     """
 
 
@@ -168,7 +167,7 @@ class ScanShards(PageRead, tag=5):
 
 
 class RangeRead(PrefixRead):
-    """Concerns the keys of `shards` from `low` up to but excluding `high`. From cluster version 3."""
+    """Concerns the keys of `shards` from `low` up to but excluding `high`."""
 
     low: Bound
     high: Bound | None
@@ -183,7 +182,7 @@ class RangeRead(PrefixRead):
 class Range(RangeRead, tag=12):
     """Reply: a `RangePage` of the merged keys, or their number. Unknown range flags are refused.
 
-    With `delimiters`, it has only the first key of each name (`machines/key_ranges.py`). From cluster version 4.
+    With `delimiters`, it has only the first key of each name (`machines/key_ranges.py`).
     """
 
     max_pairs: Positive
@@ -214,7 +213,7 @@ def _cap_page(request: PageRead | Range | ReadJournal) -> None:
     request.max_bytes = min(request.max_bytes, SCAN_BYTES_MAX)
 
 
-# ---- journals, from cluster version 5
+# ---- journals
 
 
 class ReadRules(PrefixRead, tag=15):
@@ -269,7 +268,7 @@ class ReadOutcome(ReadRequest, tag=3):
 
 
 class Queue(ReadRequest, tag=9):
-    """Take advisory locks on `keys`, or release those of `txid` if there are none. Since release 0.3.0.
+    """Take advisory locks on `keys`, or release those of `txid` if there are none.
 
     Keys of later groups may follow the group's own. Reply: as to a GETS once the locks are granted. Until then it is
     the txid of a lock holder, and the client retries.
@@ -292,7 +291,7 @@ class ReadShards(ReadRequest, tag=7, forbid_unknown_fields=False):
 
 
 class PinnedRead(Request):
-    """Read from the snapshot that `token` names (`pins.py`), and renew it. From cluster version 3.
+    """Read from the snapshot that `token` names (`pins.py`), and renew it.
 
     It is sent as `read` with the flag PINNED, followed by the token.
     """

@@ -838,7 +838,7 @@ def _options(cache_bytes: int, write_buffer_bytes: int, level0_files_max: int) -
 
 
 def _set_format(options: rocksdict.Options, table: rocksdict.BlockBasedOptions) -> None:
-    """Set the format of the files to that of release 0.1.0, which must be able to open them.
+    """Pin the format of the files: salvage parses them, and snapshots send them to replicas of the previous release.
 
     These are defaults of RocksDB 9.8, which another version may change.
     """

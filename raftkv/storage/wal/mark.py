@@ -1,7 +1,7 @@
 """The file `wal/MARK`: what recovery needs to know about the end of the log, and can't learn from the log itself.
 
 Format (big-endian): crc32 of the rest u32, offset u64, last index u64, doubtful u8. Further bytes are ignored. The file
-is replaced atomically. It may lag behind the log, so releases before 0.4.0 can ignore it.
+is replaced atomically. It may lag behind the log, or be missing in the data of an early release.
 """
 
 from __future__ import annotations

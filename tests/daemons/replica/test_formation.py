@@ -17,7 +17,7 @@ def fresh(replica: int, store_id: bytes) -> Hello:
 def formed(replica: int, stores: dict[int, bytes]) -> Hello:
     hello = fresh(replica, stores[replica])
     hello.formed = True
-    hello.stores = sorted(stores.items())
+    hello.membership = Membership(tuple(sorted(stores)), (), tuple(sorted(stores.items())))
     return hello
 
 

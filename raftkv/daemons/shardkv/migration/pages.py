@@ -38,9 +38,8 @@ from raftkv.protocol.replies.migration import (
     PageBatch,
     ShardPage,
     decode_batch_reply,
-    decode_page_reply,
 )
-from raftkv.protocol.requests.migration import ShardChanges, ShardPages, ShardPull, ShardRequest
+from raftkv.protocol.requests.migration import ShardPages, ShardRequest
 
 PAGE_QUEUE_S = 0.06
 """How long pages may queue in the log, or two round trips if that is more. A client that arrives waits as long."""
@@ -185,14 +184,8 @@ class Copier:
         shard, incarnation, progress = todo
         gid = progress.source_gid
         copy = shard, self._gid, *incarnation, progress.list_id
-        if move.source_batches:
-            since, throttle = progress.since if progress.passes else 0, move.urgency is Urgency.THROTTLING
-            batch = decode_batch_reply(await self._ask(gid, ShardPages(*copy, since, cursor, size_bytes, throttle)))
-        else:
-            request = ShardChanges(*copy, progress.since, cursor) if progress.passes else ShardPull(*copy, cursor)
-            page = decode_page_reply(await self._ask(gid, request))
-            move.source_batches = page.offers_batches
-            batch = PageBatch([page], 0.0)
+        since, throttle = progress.since if progress.passes else 0, move.urgency is Urgency.THROTTLING
+        batch = decode_batch_reply(await self._ask(gid, ShardPages(*copy, since, cursor, size_bytes, throttle)))
         self._source_pressures[gid] = batch.pressure, self._loop.time()
         return batch
 

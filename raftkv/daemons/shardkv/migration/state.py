@@ -49,8 +49,6 @@ class Move:
         """When the source's change list was last renewed, in loop time."""
         self.frozen = 0
         """The ID of the change list with which the source has frozen the shard; 0 if that isn't known."""
-        self.source_batches = False
-        """Whether the source's leader has said that it supports PAGES."""
         self.urgency = Urgency.YIELDING
         self.may_freeze = False
         """Whether the last pass was short."""
@@ -86,7 +84,7 @@ class Move:
     def interrupted(self) -> None:
         """Forget what an error may have outdated. A blocked migration must not keep the source's writes throttled."""
         self.frozen = self.last_pass_bytes = 0
-        self.source_batches = self.may_freeze = False
+        self.may_freeze = False
         self.urgency = Urgency.YIELDING
 
     def bytes_per_s(self, now: float) -> int:
