@@ -429,14 +429,13 @@ class Daemon:
         config_num = self.machine.config_num if isinstance(self.machine, KvMachine) else None
         lag_probe = None if self.member is None else self.member.lag_probe
         waits_for = ", ".join(f"{peer} at {self.options.peers[peer]}" for peer in self._peers.bootstrap.missing())
-        obstacle = self._peers.versions.floor_obstacle()
-        return [
-            *certificate_checks(self.options.certificate_expiry),
-            *([] if obstacle is None else [Check("version", obstacle)]),
-            *readiness(
-                self.replica, waits_for, self._loop.time(), config_num, self._peers.bootstrap.admission, lag_probe
-            ),
-        ]
+        admission = self._peers.bootstrap.admission
+        checks = readiness(self.replica, waits_for, self._loop.time(), config_num, admission, lag_probe)
+        if obstacle := self._peers.versions.floor_obstacle():
+            checks.insert(0, Check("version", obstacle))
+        elif self.member is not None and not self.member.is_serving:
+            checks.append(Check("version", self._why_idle()))
+        return [*certificate_checks(self.options.certificate_expiry), *checks]
 
     @property
     def serving(self) -> bool:

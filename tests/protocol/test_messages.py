@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 from raftkv.protocol import limits, messages
 from raftkv.protocol.errors import BadVersion, Malformed, NotLeader, WrongPeer
 from raftkv.protocol.frames import decode_body
-from raftkv.protocol.levels import GROUND
 from raftkv.protocol.messages import Hello, Verb
 from raftkv.protocol.replies.config import Auth, ClusterVersion, ConfigReply, decode_config_reply
 from raftkv.protocol.replies.losses import Loss, Losses
@@ -97,11 +96,6 @@ def test_another_version_is_told_apart_before_anything_else_is_read() -> None:
         (6, b"x" * 17),
         (7, "fun"),
         (8, 1),
-        (9, None),
-        (9, [[0]]),
-        (9, [[0, b"x"]]),
-        (9, [["0", b"a" * 16]]),
-        (9, [[0, b"a" * 16]] * 257),
         (10, {}),
         (10, [-1]),
         (10, [True]),
@@ -171,14 +165,13 @@ def test_bad_requests_and_replies(decode: Callable[[list[Any]], Any], array: lis
         decode(array)
 
 
-def test_the_answer_to_a_config_of_any_release() -> None:
+def test_the_answer_to_a_config_may_have_later_fields() -> None:
     lost = [[70, [3], [1, 2], [[4, 1]], "a later field"], [[3, 9]], [[1, 60]], "a later field"]
     losses = Losses(Loss(70, [3], [1, 2], [(4, 1)]), {3: 9}, {1: 60})
     whole = [b"map", 5, 2, [[1, ["t:1", "t:2"]], [7, []]], [3, "0.9.0", "later"], ["c:1"], [[4, ["g:1"]]], lost]
     whole += [[2, b"backup", b"mark", 99, 1, "a later field"], [8, 2, "a later field"], "a later field"]
-    ground = ClusterVersion(GROUND.number, GROUND.release)
     groups: dict[int, tuple[str, ...]] = {1: ("t:1", "t:2"), 7: ()}
-    assert decode_config_reply(whole[:9]) == ConfigReply(
+    assert decode_config_reply(whole) == ConfigReply(
         b"map",
         5,
         2,
@@ -188,12 +181,8 @@ def test_the_answer_to_a_config_of_any_release() -> None:
         {4: ("g:1",)},
         losses,
         Restore(2, b"backup", b"mark", 99, 1),
+        Auth(8, 2),
     )
-    assert decode_config_reply(whole) == decode_config_reply(whole[:9])._replace(auth=Auth(8, 2))
-    assert decode_config_reply(whole[:5]) == ConfigReply(b"map", 5, 2, groups, ClusterVersion(3, "0.9.0"))
-    assert decode_config_reply(whole[:4]) == ConfigReply(b"map", 5, 2, groups, ground)
-    assert decode_config_reply(whole[:3]) == ConfigReply(b"map", 5, 2, {}, ground)
-    assert decode_config_reply(whole[:2]) == ConfigReply(b"map", 5, 0, {}, ground)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 from itertools import product
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -17,11 +17,8 @@ from raftkv.backup.throttle import Throttle
 from raftkv.client.watch.events import Changes
 from raftkv.daemons.coordinator.cuts import Cuts
 from raftkv.daemons.options import DaemonOptions
-from raftkv.daemons.replica.writes import WriteQueue
 from raftkv.protocol import timeouts
 from raftkv.protocol.errors import Timeout, Unavailable
-from raftkv.protocol.levels import PRESENT
-from raftkv.protocol.replies.status import StatusReply
 from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.transport.progress import STALL_S
 from raftkv.sim.cluster import redis_address
@@ -34,14 +31,14 @@ pytestmark = pytest.mark.long
 MIB = 1 << 20
 
 
-def wan(seed: int = 0, level: int = PRESENT.highest, coordinator_groups: int = 1, **options: Any) -> TxnRig:
+def wan(seed: int = 0, coordinator_groups: int = 1, **options: Any) -> TxnRig:
     """Return a cluster with the longest election timeout."""
 
     def configure(daemon: DaemonOptions) -> DaemonOptions:
         redis = redis_address(daemon.listen) if daemon.role == "shardkv" else None
         return replace(daemon, election_timeout_ms=5_000, heartbeat_interval_ms=250, redis_listen=redis, **options)
 
-    rig = TxnRig(seed, level=level, coordinator_groups=coordinator_groups, daemon_options=configure)
+    rig = TxnRig(seed, coordinator_groups=coordinator_groups, daemon_options=configure)
     rig.wait_until(lambda: len(rig.controllers_machine().coordinators) == coordinator_groups, "coordinators", 60)
     return rig
 
@@ -144,40 +141,11 @@ def test_first_cut_succeeds_at_a_round_trip_of_500_ms(coordinator_groups: int, m
     assert len(cuts) == 1
 
 
-def test_snapshot_pauses_at_most_a_second_below_cluster_version_5(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Earlier releases refuse a longer pause as malformed."""
-    pauses_ms, hold_until = [], WriteQueue.hold_until
-
-    def record(self: WriteQueue, until_ms: int) -> None:
-        pauses_ms.append(until_ms - self._now_ms())
-        hold_until(self, until_ms)
-
-    async def read(clerk: Clerk) -> None:
-        async with clerk.kv.snapshot():
-            pass
-
-    monkeypatch.setattr(WriteQueue, "hold_until", record)
-    with wan(level=4) as rig:
-        rig.network.profile.latency_s = 0.125
-        reader = rig.clerk(30)
-        reader.do(read(reader), 60)
-        assert max(pauses_ms) == 1_000
-
-
 def test_backup_succeeds_at_a_round_trip_of_500_ms() -> None:
     with wan() as rig:
         rig.network.profile.latency_s = 0.25
         clerk = rig.clerk()
         assert clerk.do(back_up(rig, clerk), 120)
-
-
-def test_backup_allows_an_earlier_release_only_its_short_barrier() -> None:
-    client = BackupClient(["c0:7000"])
-    current, earlier = cast(StatusReply, {"election_timeout_ms": 5_000}), cast(StatusReply, {})
-    client.adapt_to([current])
-    assert client.answer_s == 8
-    client.adapt_to([current, earlier])
-    assert client.answer_s == 0.8
 
 
 # ---- thin links

@@ -91,8 +91,6 @@ def _why_rejecting(replica: Replica) -> str | None:
 def _why_behind(replica: Replica, now_s: float) -> str | None:
     if replica.snapshots.installing:
         return "a snapshot is being installed"
-    if replica.store.level.number < replica.store.release.lowest:
-        return f"it has not reached cluster version {replica.store.release.lowest} yet"
     since_s = replica.applier.behind_since_s
     if since_s is None or now_s - since_s <= BEHIND_S_MAX:
         return None

@@ -9,10 +9,9 @@ from msgspec import Meta
 
 from raftkv.protocol.errors import Malformed
 from raftkv.protocol.fields import Gid, Number
-from raftkv.protocol.levels import GROUND
 from raftkv.protocol.messages import RELEASE_CHARACTERS_MAX
-from raftkv.protocol.replies.losses import NOTHING_LOST, Losses
-from raftkv.protocol.replies.restores import NO_RESTORE, Restore
+from raftkv.protocol.replies.losses import Losses
+from raftkv.protocol.replies.restores import Restore
 from raftkv.protocol.typed import decode
 
 
@@ -48,14 +47,14 @@ class ConfigReply(NamedTuple):
 
     encoded_map: bytes
     map_time_ms: Number
-    last_ended_leave: Number = 0
-    coordinators: Mapping[Gid, tuple[str, ...]] = {}
-    level: ClusterVersion = ClusterVersion(GROUND.number, GROUND.release)
-    controllers: tuple[str, ...] = ()
-    locations: Mapping[Gid, tuple[str, ...]] = {}
-    losses: Losses = NOTHING_LOST
-    restore: Restore = NO_RESTORE
-    auth: Auth = Auth(0, 0)
+    last_ended_leave: Number
+    coordinators: Mapping[Gid, tuple[str, ...]]
+    level: ClusterVersion
+    controllers: tuple[str, ...]
+    locations: Mapping[Gid, tuple[str, ...]]
+    losses: Losses
+    restore: Restore
+    auth: Auth
 
 
 def decode_config_reply(body: Any) -> ConfigReply:

@@ -14,7 +14,6 @@ from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.protocol.credentials import ClusterKey, Password, hash_secret
 from raftkv.protocol.error_texts import STALE_FORWARDER
 from raftkv.protocol.errors import BadRequest, Denied, Locked, NotAuthenticated, Unavailable, Unconfirmed
-from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.gateway import GatewayQuestion
@@ -84,13 +83,6 @@ def test_auth_on_does_not_close_an_existing_cluster_and_says_so() -> None:
         rig.wait_ready()
         assert rig.do(rig.admin.users()).mode == "off"
     assert rig.log.count("--auth on applies only to a new cluster") == 1
-
-
-def test_there_are_no_users_below_their_cluster_version() -> None:
-    with SecureRig("off", servers=1, level=USERS_LEVEL - 1) as rig:
-        error = rig.ask(rig.open(rig.controllers.processes[0]), rig.control(SECRET, "u", bytes(32), False))
-        assert "upgrade" in str(error)
-        assert rig.ask(rig.open(rig.servers[0]), GET) == [None, 0, 0]
 
 
 @pytest.mark.long

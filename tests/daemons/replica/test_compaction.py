@@ -96,14 +96,11 @@ def test_a_bulk_load_that_ends_during_a_flush_is_followed_by_another_flush() -> 
     run_virtual(scenario())
 
 
-@pytest.mark.parametrize(
-    ("free_bytes", "level", "is_deferred"), [(1 << 40, 1, True), (1, 1, False), (1 << 40, 0, False)]
-)
-def test_a_bulk_deletion_defers_compactions_if_that_is_safe(free_bytes: int, level: int, is_deferred: bool) -> None:
+@pytest.mark.parametrize(("free_bytes", "is_deferred"), [(1 << 40, True), (1, False)])
+def test_a_bulk_deletion_defers_compactions_if_that_is_safe(free_bytes: int, is_deferred: bool) -> None:
     async def scenario() -> None:
         replica, tasks = Cut(10_000), Tasks(lambda name, error: pytest.fail(name))
         replica.store.free_bytes = lambda: free_bytes
-        replica.store.level = SimpleNamespace(number=level)
         replica.store.engine.set_loading = lambda is_loading, compresses: replica.modes.append(
             is_loading and compresses
         )
@@ -170,7 +167,6 @@ def test_import_that_slows_down_keeps_compactions_deferred() -> None:
     async def scenario() -> None:
         replica, tasks = Cut(10_000), Tasks(lambda name, error: pytest.fail(name))
         replica.store.free_bytes = lambda: 1 << 40
-        replica.store.level = SimpleNamespace(number=3)
         replica.store.engine.set_loading = lambda is_loading, compresses: replica.modes.append(
             is_loading and compresses
         )

@@ -60,7 +60,7 @@ class Group:
         connection = Connection()
         hello = Hello(
             role="controller", replica=place, store_id=store, purpose="peer", formed=number >= 0, number=number,
-            address=address or f"new:{place}", boot=store[:8], level=1, highest=1,
+            address=address or f"new:{place}", boot=store[:8], level=1,
         )  # fmt: skip
 
         async def dial() -> None:
@@ -196,7 +196,7 @@ def test_of_two_empty_daemons_for_one_place_the_second_is_told_of_the_first(monk
 
 @pytest.mark.parametrize(
     ("leader", "boot", "sent_back"),
-    [(2, STORES[2][1][:8], [b"frame"]), (1, STORES[2][1][:8], []), (2, b"an older", []), (2, b"", [])],
+    [(2, STORES[2][1][:8], [b"frame"]), (1, STORES[2][1][:8], []), (2, b"an older", [])],
 )
 def test_only_its_leader_is_answered_on_the_leaders_link(leader: int, boot: bytes, sent_back: list[bytes]) -> None:
     group = Group(FOUNDED)

@@ -68,8 +68,7 @@ def test_a_stalled_engine_makes_a_replica_fall_behind(monkeypatch: pytest.Monkey
     asyncio.run(run())
 
 
-@pytest.mark.parametrize(("leaders_version", "advice"), [(3, "raftkv-ctl lead"), (4, "the leader is restoring")])
-def test_doubtful_follower_asks_only_a_leader_that_knows_the_request(leaders_version, advice) -> None:
+def test_doubtful_follower_asks_its_leader_for_the_end_of_the_log() -> None:
     async def run() -> None:
         rig = Rig(voters=3)
         await rig.start()
@@ -78,12 +77,11 @@ def test_doubtful_follower_asks_only_a_leader_that_knows_the_request(leaders_ver
         rig.replica.stop()
         rig.store.close()
         await rig.start(is_doubtful=True)
-        rig.replica.peers = rig.replica.peers._replace(supports=lambda peer, version: version <= leaders_version)
         rig.sent.clear()
         rig.replica.step(AppendEntries(1, 1, 0, 0, (), 0, 2))
         await rig.until(lambda: rig.sent)
-        assert any(isinstance(message, LogEndRequest) for _, message in rig.sent) == (leaders_version == 4)
-        assert advice in problems(rig)["disk"]
+        assert any(isinstance(message, LogEndRequest) for _, message in rig.sent)
+        assert "the leader is restoring" in problems(rig)["disk"]
 
     asyncio.run(run())
 

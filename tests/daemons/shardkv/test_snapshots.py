@@ -250,19 +250,6 @@ def test_one_group_needs_no_coordinators_but_several_do():
             take(clerk)
 
 
-def test_earlier_cluster_version_refuses_what_it_cannot_guarantee():
-    with Rig(1, 1, level=2) as rig:
-        clerk = rig.clerk()
-        kv = clerk.kv
-        clerk.do(kv.put_many(PAIRS))
-        for call in (kv.snapshot().__aenter__(), contents(kv, reverse=True), kv.run_transaction(contents)):
-            with pytest.raises(BadRequest, match=r"require cluster version 3.*raftkv-ctl upgrade"):
-                clerk.do(call)
-        assert clerk.do(kv.count(b"k", start=b"k05", end=b"k20")) == 15
-        assert clerk.do(kv.delete_prefix(b"", start=b"k05", end=b"k38")) == 33
-        assert list(clerk.do(contents(kv, after=b"k02"))) == [b"k03", b"k04", b"k38", b"k39"]
-
-
 # ---- transactions
 
 

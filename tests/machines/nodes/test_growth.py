@@ -51,14 +51,6 @@ def test_a_single_node_gets_more_coordinator_groups_and_keeps_them():
     assert coordinators(model.settle()) == [1, 2]
 
 
-def test_no_coordinator_group_is_added_below_version_4():
-    model = Model(3, 4)
-    model.level = 3
-    assert coordinators(model.settle()) == [1]
-    model.level = 4
-    assert coordinators(model.settle()) == [1, 2]
-
-
 @pytest.mark.parametrize(("replicas_max", "expected"), [(5, [1]), (6, [1]), (7, [1, 2])])
 @pytest.mark.long
 def test_coordinator_groups_leave_room_for_a_repair(replicas_max, expected):
