@@ -41,6 +41,7 @@ def idle_listener() -> Any:
     return SimpleNamespace(
         role_changed=lambda role, term: None,
         applied=lambda: None,
+        level_appended=lambda: None,
         has_watchers=lambda: True,
         imported_bytes=lambda: 0,
         is_exporting=lambda: False,

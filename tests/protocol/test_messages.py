@@ -213,8 +213,10 @@ def test_the_answer_to_a_config_may_have_later_fields() -> None:
     ],
 )
 def test_what_is_no_answer_to_a_config(body: Any) -> None:
+    valid = [b"map", 5, 0, [], [5, "0.6.0"], [], [], [None, [], []], [0, b"", b"", 0, 0], [0, 0]]
+    decode_config_reply(valid)
     with pytest.raises(Malformed):
-        decode_config_reply(body)
+        decode_config_reply([*body, *valid[len(body) :]] if body and len(body) > 1 else body)
 
 
 @pytest.mark.long
