@@ -1,110 +1,78 @@
-"""`python -m tests.compatibility.make_data` makes the data directories of release 0.1.0, data/*.tar.xz.
+"""`python -m tests.compatibility.make_data VERSION` records the data directories of a release, and a backup.
 
-It is kept to show what is in them, and for the day on which they have to hold something more. Everything here runs as
-the old release: its daemons, its command line, its SDK. `expected.json` in each directory says what a later release has
-to find there, as far as it can't be written down in the tests.
+Everything here runs as that release: its daemons, its command line and its SDK. Each cluster is killed with its groups'
+state partly in the engines and partly in the logs, and with three things unfinished:
+
+- A transaction is committed, and no group has its decision.
+- Another one is prepared in only one of its two groups.
+- A shard is being copied.
+
+Add a release's new kinds of data to `fill`, and their checks to `opened.py`. Never record an earlier release again.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import secrets
 import signal
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable
+import threading
 from pathlib import Path
 from random import Random
 from typing import Any
 
 from raftkv.client.sync import SyncControllers, SyncRaftKV
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import CommitUnknown
 from tests.compatibility.data import (
-    BASE_PORTS,
     EXPECTED_FILE,
     FOLDER,
     LAST_WRITE,
     SEED,
+    RecordedCluster,
+    as_json,
+    ask_all,
     claimed,
-    controllers_of,
+    stored,
 )
-from tests.compatibility.old_release import become_the_old_release
+from tests.compatibility.old_release import LEVELS, become_the_old_release
 from tests.system.resp import Resp
+from tests.waiting import wait_until
+
+USERS_LEVEL = LOCKS_LEVEL = COLLECTIONS_LEVEL = 2
+NODES_LEVEL = 3
+JOURNALS_LEVEL = 5
+
+SHARDS = 4
+DAY_S = 86_400
+ENVIRONMENT = {
+    "RAFTKV_FAILPOINTS": "group got decision=stall:3600,group asked in doubt=stall:3600",
+    "RAFTKV_MOVE_BYTES_PER_S": "20000",
+    "RAFTKV_SNAPSHOT_ENTRIES": "50",
+    "RAFTKV_ELECTION_TIMEOUT": "2",
+}
+"""No group logs a decision, and the shard with the key `large` needs a minute to migrate."""
 
 
-class OldCluster:
-    """One that `raftkv local` keeps in a directory."""
-
-    def __init__(self, name: str, folder: Path, *shape: str) -> None:
-        self.name = name
-        self.data_dir = folder / name
-        self.shape = [*shape, "--base-port", str(BASE_PORTS[name])]
-        self.controllers = controllers_of(name)
-
-    def local(self, command: str, *options: str, **environment: str) -> str:
-        return subprocess.run(
-            [sys.executable, "-m", "raftkv", "local", command, "--data-dir", str(self.data_dir), *options],
-            env={**os.environ, **environment}, check=True, capture_output=True, text=True,
-        ).stdout  # fmt: skip
-
-    def up(self, **environment: str) -> None:
-        """Start it, or what is dead of it; only what is started now hears of the environment."""
-        self.local("up", *self.shape, **environment)
-
-    def processes(self, role: str) -> list[dict[str, Any]]:
-        processes = json.loads(self.local("status", "-o", "json"))["processes"]
-        return [process for process in processes if role in ("all", process["role"])]
-
-    def kill(self, role: str = "all") -> None:
-        pids = [process["pid"] for process in self.processes(role) if process["pid"]]
-        for pid in pids:
-            os.kill(pid, signal.SIGKILL)
-        wait_until(lambda: not any(process["pid"] for process in self.processes(role)))
-
-    def kv(self, seed: int | None = None) -> SyncRaftKV:
-        return SyncRaftKV(self.controllers, timeout_s=30, rng=None if seed is None else Random(seed))
-
-    def __enter__(self) -> OldCluster:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.kill()
-
-    def pack(self, expected: dict[str, Any]) -> None:
-        """Without what only people read. GNU tar keeps the holes of the logs, most of which is not written yet."""
-        (self.data_dir / EXPECTED_FILE).write_text(json.dumps(expected))
-        archive = FOLDER / f"{self.name}.tar.xz"
-        archive.parent.mkdir(exist_ok=True)
-        subprocess.run(
-            ["tar", "--sparse", "--owner=0", "--group=0", "--numeric-owner", "--exclude=LOG", "--exclude=LOG.old.*",
-             "--exclude=./logs", "--exclude=local.lock", "-C", str(self.data_dir), "-cJf", str(archive), "."],
-            env={**os.environ, "XZ_OPT": "-9e"}, check=True,
-        )  # fmt: skip
-        print(f"{archive}: {archive.stat().st_size:,} bytes")
+def create(cluster: RecordedCluster) -> None:
+    """A node's groups have one replica, so that no other replica can hide a loss."""
+    if cluster.is_node:
+        key = Path(cluster.login["cluster_key"])
+        key.touch(0o600)
+        key.write_text(secrets.token_hex(32))
+        cluster.start(**ENVIRONMENT)
+        cluster.run("ctl", stdin=f"init --replicas 1 --groups 2 --shards {SHARDS}\nrepair off --after 7m\n")
+    else:
+        cluster.start("--shards", str(SHARDS), "--redis", "--base-port", str(cluster.base_port), **ENVIRONMENT)
 
 
-def wait_until(is_so: Callable[[], bool], timeout_s: float = 20.0) -> None:
-    deadline_s = time.monotonic() + timeout_s
-    while not is_so():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.05)
-
-
-def stored(kv: SyncRaftKV, prefix: bytes = b"") -> list[list[Any]]:
-    """[key, value, version], as text in which each character is a byte."""
-    return [[key.decode("latin-1"), found.value.decode("latin-1"), found.version] for key, found in kv.scan(prefix)]
-
-
-def write_everything(kv: SyncRaftKV) -> None:
-    """Values of all kinds, in all shards."""
+def write_strings(kv: SyncRaftKV) -> None:
     for number in range(100):
         kv.put(b"many:%03d" % number, b"value %d" % number)
+    kv.put(b"many:\x00\xff\t\n key", bytes(range(256)))
     kv.put(b"empty", b"")
-    kv.put(b"binary", bytes(range(256)))
-    kv.put(b"\x00\xff\t\n key", b"a key of any bytes")
     kv.put(b"", b"the empty key")
     kv.put(b"large", b"0123456789abcdef" * (1 << 16))
     for part in (b"a", b"b", b"c"):
@@ -115,111 +83,172 @@ def write_everything(kv: SyncRaftKV) -> None:
         kv.put(key, b"x")
         kv.delete(key)
     kv.put(b"deleted and back", b"y", if_version=0)
+    kv.put(b"expires:tomorrow", b"x", ttl_s=DAY_S)
+    kv.put(b"expired", b"x", ttl_s=0.2)
+    wait_until(lambda: kv.get(b"expired") is None)
 
 
-def stopped(cluster: OldCluster) -> None:
-    """Three groups, one of which has left; the logs are compacted, so most is in the engines alone."""
-    cluster.up(RAFTKV_SNAPSHOT_ENTRIES="50")
-    with cluster.kv() as kv, cluster.kv(SEED) as retried, SyncControllers(cluster.controllers, timeout_s=30) as map_:
-        write_everything(kv)
-        map_.leave([3])
-        subprocess.run(
-            [sys.executable, "-m", "raftkv", "ctl", "--controllers", ",".join(cluster.controllers), "wait"], check=True
-        )
-        with Resp(int(cluster.processes("shardkv")[0]["redis"].rpartition(":")[2])) as redis:
-            assert [redis.ask("INCR", "counter") for _ in range(3)] == [1, 2, 3]
-            assert redis.ask("INCRBY", "counter", 39) == 42
-            assert redis.ask("SET", "redis:expires", "x", "EX", 86_400) == b"OK"
-        with kv.transaction() as txn:
-            for number in range(10):
-                txn.put(b"txn:%d" % number, b"together")
-            committed = txn.txid.hex()
-        given_up = kv.transaction().begin()
-        given_up.put(b"txn:0", b"never")
-        given_up.abort()
+def write_with_redis(redis: Resp, level: int) -> list[str]:
+    """Return the commands that read the data back."""
+    writes = ["INCRBY counter 42", f"SET redis:expires x EX {2 * DAY_S}", "SELECT 1", "SET name one", "SELECT 0"]
+    reads = ["GET counter", "SELECT 1", "GET name", "DBSIZE", "SELECT 0"]
+    if level >= COLLECTIONS_LEVEL:
+        for size, count in (("small", 3), ("paged", 200)):
+            names = [f"{number:03}" * 10 for number in range(count)]
+            writes += [
+                f"HSET hash:{size} " + " ".join(f"{name} {name[:3]}" for name in names),
+                f"LPUSH list:{size} " + " ".join(names),
+                f"SADD set:{size} " + " ".join(names),
+                f"ZADD zset:{size} " + " ".join(f"{name[2]} {name}" for name in names),
+                *(f"XADD stream:{size} * field {name}" for name in names[:50]),
+                f"RPOP list:{size}",
+                f"EXPIRE hash:{size} {DAY_S}",
+            ]
+            reads += [f"HGETALL hash:{size}", f"LRANGE list:{size} 0 -1", f"SMEMBERS set:{size}"]
+            reads += [f"ZRANGE zset:{size} 0 -1 WITHSCORES", f"XRANGE stream:{size} - +"]
+    for command in writes:
+        assert not isinstance(reply := redis.ask(*command.split()), Exception), (command, reply)
+    return reads
+
+
+def write_locks(kv: SyncRaftKV) -> dict[str, int]:
+    """Return the last fencing token of a lock that is free, and of one that is held."""
+    for _ in range(3):
+        with kv.lock("lock:free", ttl_s=DAY_S) as free:
+            pass
+    return {"lock:free": free.fence, "lock:held": kv.lock("lock:held", ttl_s=DAY_S).__enter__().fence}
+
+
+def write_journal(kv: SyncRaftKV) -> list[Any]:
+    kv.retain("retained:", 7 * DAY_S)
+    for value in ("first", "second", "third"):
+        kv.put("retained:overwritten", value)
+    kv.put("retained:deleted", "kept")
+    kv.delete("retained:deleted")
+    return list(kv.changes("retained:"))
+
+
+def write_users(admin: SyncControllers) -> dict[str, str]:
+    """Return their secrets."""
+    found = {name: admin.new_secret(name).secret for name in ("app", "root")}
+    admin.allow("app", ["read", "write"], "many:")
+    admin.allow("root", ["read", "write", "admin"])
+    return found
+
+
+def fill(cluster: RecordedCluster, level: int, kv: SyncRaftKV, admin: SyncControllers) -> dict[str, Any]:
+    """Write every kind of data that the release has, and return what it reports of them."""
+    expected: dict[str, Any] = {}
+    write_strings(kv)
+    with Resp(cluster.redis_port()) as redis:
+        reads = write_with_redis(redis, level)
+        expected["redis"] = ask_all(redis, reads)
+        keys = ["expires:tomorrow", "redis:expires", "hash:small", "hash:paged", "counter"]
+        expected["ttls"] = {key: redis.ask("TTL", key) for key in keys}
+    if level >= LOCKS_LEVEL:
+        expected["fences"] = write_locks(kv)
+    if level >= JOURNALS_LEVEL:
+        expected["changes"] = write_journal(kv)
+    if level >= USERS_LEVEL:
+        expected["secrets"] = write_users(admin)
+        if cluster.is_node:
+            admin.set_auth("on")
+        expected["auth"], _, expected["users"] = admin.users()
+    if cluster.is_node:
+        expected["nodes"] = cluster.node_table()
+    with cluster.client(rng=Random(SEED)) as retried:
         retried.append(*LAST_WRITE)
-        kv.put(b"expires:tomorrow", b"x", ttl_s=86_400)
-        kv.put(b"expired", b"x", ttl_s=0.2)
-        wait_until(lambda: kv.get(b"expired") is None)
-        kv.put(b"locked", b"before")
-        pairs = stored(kv)
-        kv.put(b"expires:soon", b"x", ttl_s=8)
-        kv.transaction().begin().lock(b"locked")  # nobody ends it
-        cluster.local("down")
-    cluster.pack({"pairs": pairs, "committed": committed})
+    return expected
 
 
-def killed(cluster: OldCluster) -> None:
-    """Everything dies at once, and three things of both groups are unfinished.
+def key_in(shard: int, name: str) -> bytes:
+    keys = (f"{name}:{number}".encode() for number in range(1000))
+    return next(key for key in keys if shard_of(key, SHARDS) == shard)
 
-    - A transaction is committed, and no group has heard of it.
-    - Another one has all votes, and no decision.
-    - A shard is being copied.
-    """
-    # A decision reaches the groups' leaders, and is never logged there; the shard needs a minute.
-    cluster.up(
-        RAFTKV_FAILPOINTS="group got decision=stall:3600,group asked in doubt=stall:3600",
-        RAFTKV_MOVE_BYTES_PER_S="20000",
-    )
-    with cluster.kv() as kv, SyncControllers(cluster.controllers, timeout_s=30) as map_:
-        write_everything(kv)
-        owners = map_.query().owners
-        moving = shard_of(b"large", len(owners))
-        source, target = owners[moving], 3 - owners[moving]
-        for name in (b"committed", b"undecided"):
-            for gid in (source, target):
-                kv.put(key_of(name, gid, owners), b"before")
-        pairs = stored(kv)
-        map_.move(moving, target)
-        wait_until(lambda: is_copying(map_, cluster, moving))
-        with kv.transaction() as txn:  # its client is told that it is committed
-            for gid in (source, target):
-                txn.put(key_of(b"committed", gid, owners), b"after")
-            committed = txn.txid.hex()
-        cluster.kill("coordinator")
-        cluster.up(RAFTKV_FAILPOINTS="coordinator got all votes=crash")
-        undecided = commit_in_vain(cluster, [key_of(b"undecided", gid, owners) for gid in (source, target)])
-        assert is_copying(map_, cluster, moving)
+
+def record(cluster: RecordedCluster, level: int, has_backup: bool) -> dict[str, Any]:
+    create(cluster)
+    cluster.wait_for_version(level)
+    with cluster.client() as kv, cluster.admin() as admin:
+        expected = fill(cluster, level, kv, admin)
+        shard_map, moving = admin.query(), shard_of(b"large", SHARDS)
+        source = shard_map.owners[moving]
+        target = 3 - source
+        for name in ("committed", "undecided"):
+            expected[name] = [key_in(shard, name) for shard in (moving, shard_map.owners.index(target))]
+            for key in expected[name]:
+                kv.put(key, b"before")
+        expected |= {"pairs": stored(kv), "moving": moving, "source": source, "target": target}
+        if has_backup:
+            cluster.run("ctl", "backup", str(cluster.folder / "backup"))
+            (cluster.folder / "export.jsonl").write_text(cluster.run("kv", "export", "many:", "--format", "jsonl"))
+
+        def reports_of(gid: int) -> list[dict[str, Any]]:
+            return [admin.status_of(address) for address in shard_map.groups[gid]]
+
+        def is_copying() -> bool:
+            moves = [move for report in reports_of(target) for move in report["migrations"]]
+            return any(move["phase"] == "copy" and move["bytes"] for move in moves)
+
+        def has_prepared(gid: int, count: int) -> bool:
+            return all(report["prepared"] == count for report in reports_of(gid))
+
+        admin.move(moving, target)
+        wait_until(is_copying)
+        committed, undecided = kv.transaction().begin(), kv.transaction().begin()
+        for name, txn in (("committed", committed), ("undecided", undecided)):
+            expected[f"{name}_txid"] = txn.txid.hex()
+            for key in expected[name]:
+                txn.put(key, b"after")
+        committed.commit()
+        wait_until(lambda: has_prepared(source, 1) and has_prepared(target, 1))
+        assert is_copying()
+        for pid, arguments in cluster.processes().items():
+            if "shardkv" in arguments and arguments[arguments.index("--gid") + 1] == str(target):
+                os.kill(pid, signal.SIGSTOP)
+        threading.excepthook = lambda _: None  # the commit fails when its client is closed
+        threading.Thread(target=undecided.commit, daemon=True).start()
+        wait_until(lambda: has_prepared(source, 2))
         cluster.kill()
-    keys = {
-        name: [key_of(name.encode(), gid, owners).decode() for gid in (1, 2)] for name in ("committed", "undecided")
-    }
-    txids = {"committed_txid": committed, "undecided_txid": undecided}
-    cluster.pack({"pairs": pairs, "moving": moving, "source": source, "target": target, **keys, **txids})
+    return as_json(expected)
 
 
-def key_of(name: bytes, gid: int, owners: tuple[int, ...]) -> bytes:
-    """The first key of that name in a shard that the group owns."""
-    keys = (b"%b:%d" % (name, number) for number in range(1000))
-    return next(key for key in keys if owners[shard_of(key, len(owners))] == gid)
+def pack(cluster: RecordedCluster, expected: dict[str, Any]) -> None:
+    """Omit what only people read. GNU tar keeps the holes of the logs, most of which is not written yet."""
+    (cluster.folder / EXPECTED_FILE).write_text(json.dumps(expected))
+    archive = FOLDER / f"{cluster.name}.tar.xz"
+    subprocess.run(
+        ["tar", "--sparse", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--exclude=LOG",
+         "--exclude=LOG.old.*", "--exclude=./logs", "--exclude=local.lock", "-C", cluster.folder, "-cJf", archive, "."],
+        env={**os.environ, "XZ_OPT": "-9e"}, check=True,
+    )  # fmt: skip
+    print(f"{archive}: {archive.stat().st_size:,} bytes")
 
 
-def is_copying(map_: SyncControllers, cluster: OldCluster, shard: int) -> bool:
-    """Whether some of the shard is at its new group, and not all."""
-    reports = [map_.status_of(process["addr"]) for process in cluster.processes("shardkv")]
-    moves = [move for report in reports for move in report["migrations"]]
-    return any(move["shard"] == shard and move["phase"] == "copy" and move["bytes"] for move in moves)
+def check_recovery(cluster: RecordedCluster, expected: dict[str, Any]) -> None:
+    """The release itself must resolve the transactions as the tests expect."""
+    cluster.start()
+    with cluster.client() as kv:
+        for name, value in (("committed", b"after"), ("undecided", b"before")):
+            assert [kv.get(key.encode()).value for key in expected[name]] == [value, value]
 
 
-def commit_in_vain(cluster: OldCluster, keys: list[bytes]) -> str:
-    """The id of a transaction whose client waits in vain: its coordinators die."""
-    with SyncRaftKV(cluster.controllers, timeout_s=2) as kv:
-        txn = kv.transaction().begin()
-        for key in keys:
-            txn.put(key, b"after")
-        try:
-            txn.commit()
-        except CommitUnknown:
-            return txn.txid.hex()
-    raise AssertionError("the transaction has ended")
+def main(version: str) -> None:
+    level = LEVELS[version]
+    kinds = ["killed", "node"] if level >= NODES_LEVEL else ["killed"]
+    for kind in kinds:
+        name = f"{version}-{kind}"
+        assert not (FOLDER / f"{name}.tar.xz").exists(), f"{name} is already recorded"
+        with claimed(name), tempfile.TemporaryDirectory() as folder:
+            cluster = RecordedCluster(name, Path(folder))
+            try:
+                expected = record(cluster, level, has_backup=kind == kinds[-1])
+                pack(cluster, expected)
+                check_recovery(cluster, expected)
+            finally:
+                cluster.kill()
 
 
 if __name__ == "__main__":
-    become_the_old_release("tests.compatibility.make_data")
-    with tempfile.TemporaryDirectory() as temporary:
-        for make, shape in (
-            (stopped, ("--groups", "3", "--coordinators", "1", "--shards", "10", "--redis")),
-            (killed, ("--groups", "2", "--coordinators", "1", "--shards", "4")),
-        ):
-            with claimed(make.__name__), OldCluster(make.__name__, Path(temporary), *shape) as cluster:
-                make(cluster)
+    become_the_old_release("tests.compatibility.make_data", sys.argv[1])
+    main(sys.argv[1])

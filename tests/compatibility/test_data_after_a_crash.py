@@ -1,63 +1,90 @@
-"""What release 0.1.0 had stored when all of it was killed, amid two transactions and a move, opens whole."""
+"""What each release had stored when it was killed, amid two transactions and a migration, opens whole.
+
+That holds even if the new daemons are killed while they raise their groups to the floor, or if some start late.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
+from collections import Counter
+from collections.abc import Callable, Iterable
 
 import pytest
 
-from tests.compatibility.opened import OpenedCluster, opened, wait_until
-from tests.system.cluster import Cluster, running
+from raftkv.cli.local.cluster import daemon_arguments, require_state
+from raftkv.cli.local.state import LocalProcess
+from raftkv.daemons.failpoints import FLOOR_NAMES
+from raftkv.protocol.levels import FLOOR, PRESENT
+from tests.compatibility.data import KILLED
+from tests.compatibility.opened import OpenedCluster, check_whole, opened, shares_ports
+from tests.waiting import wait_until
+
+pytestmark = shares_ports
+
+BELOW_FLOOR = [name for name in KILLED if PRESENT.first.index(name.partition("-")[0]) < FLOOR.number]
 
 
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[OpenedCluster]:
-    with opened("killed") as cluster:
-        yield cluster
+def each_of(names: Iterable[str], *, in_ci: Iterable[str]) -> pytest.MarkDecorator:
+    cases = [pytest.param(name, marks=() if name in in_ci else pytest.mark.release) for name in names]
+    return pytest.mark.parametrize("name", cases)
 
 
-def holders(cluster: OpenedCluster, shard: int) -> set[int]:
-    """The groups some replica of which says that it has that shard."""
-    asked = [(gid, address) for gid, addresses in cluster.map.query().groups.items() for address in addresses]
-    return {gid for gid, address in asked if shard in dict(cluster.map.status_of(address)["shards"])}
+def start_daemons(cluster: OpenedCluster, is_wanted: Callable[[LocalProcess], bool], **environment: str) -> None:
+    """Unlike `raftkv local up`, this can omit daemons, and doesn't wait for them."""
+    state = require_state(cluster.folder)
+    for process in filter(is_wanted, state.processes):
+        cluster.spawn(process.name, daemon_arguments(cluster.folder, state, process), **environment)
 
 
-def test_nothing_is_lost(cluster: OpenedCluster) -> None:
-    in_doubt = {key.encode() for name in ("committed", "undecided") for key in cluster.expected[name]}
-    expected = {key: pair for key, pair in cluster.pairs.items() if key not in in_doubt}
-    assert len(expected) == 108
-    assert {key: pair for key, pair in cluster.stored().items() if key not in in_doubt} == expected
+def crash_at(cluster: OpenedCluster, step: str) -> None:
+    """Run the cluster until the step has killed a majority of each group. Then kill the rest."""
+    failpoint = {"RAFTKV_FAILPOINTS": f"{step}=crash"}
+    if cluster.is_node:
+        cluster.start(**failpoint)
+        log, names = cluster.folder / "logs" / "node.log", cluster.expected["nodes"]["directories"]
+
+        def has_crashed(name: str) -> bool:
+            return any(name in line and f"failpoint: {step}" in line for line in log.read_text().splitlines())
+
+        wait_until(lambda: all(map(has_crashed, names)), pause_s=0.2)
+    else:
+        start_daemons(cluster, lambda _: True, **failpoint)
+
+        def is_over() -> bool:
+            margins: Counter[str] = Counter()
+            for log in cluster.folder.glob("logs/*.log"):
+                margins[log.stem.rpartition("-")[0]] += 1 if f"failpoint: {step}" in log.read_text() else -1
+            return min(margins.values()) > 0
+
+        wait_until(is_over, pause_s=0.2)
+    cluster.kill()
 
 
-def test_transactions_are_whole(cluster: OpenedCluster) -> None:
-    for name, value, outcome in (("committed", b"after", "committed"), ("undecided", b"before", "aborted")):
-        assert [cluster.value(key) for key in cluster.expected[name]] == [value, value]
-        assert cluster.kv.txn_status(bytes.fromhex(cluster.expected[f"{name}_txid"])) == outcome
+@pytest.mark.parametrize("name", KILLED)
+def test_directory_opens_whole_at_the_floor_and_can_be_upgraded(name: str) -> None:
+    with opened(name) as cluster:
+        cluster.start()
+        check_whole(cluster)
+        before = cluster.stored()
+        cluster.upgrade()
+        assert cluster.stored() == before
 
 
-def test_the_move_is_completed(cluster: OpenedCluster) -> None:
-    moving, target = cluster.expected["moving"], cluster.expected["target"]
-    assert cluster.ctl("wait", "--timeout", "120").code == 0
-    assert cluster.map.query().owners[moving] == target
-    wait_until(lambda: holders(cluster, moving) == {target})
-    wait_until(lambda: cluster.ctl("status").code == 0)
+@each_of(BELOW_FLOOR, in_ci=["0.1.0-killed", "0.5.0-node"])
+def test_kill_at_each_step_of_the_raise_loses_nothing(name: str) -> None:
+    with opened(name) as cluster:
+        for step in FLOOR_NAMES:
+            crash_at(cluster, step)
+        cluster.start()
+        check_whole(cluster)
 
 
-def test_it_is_backed_up_after_an_upgrade_and_restores(cluster: OpenedCluster, tmp_path: Path) -> None:
-    """From here on the cluster is at the highest level."""
-    backups = str(tmp_path / "backups")
-    refused = "backups require cluster version 1, and the cluster has version 0: run `raftkv-ctl Upgrade`"
-    assert refused in cluster.ctl("backup", backups).err
-    assert cluster.ctl("upgrade", "--timeout", "120").code == 0
-    assert cluster.ctl("backup", backups).code == 0
-    with running(Cluster(tmp_path / "new", replicas=1, controllers=1, shards=3)) as new, new.client() as kv:
-        assert cluster.ctl("restore", backups, "--controllers", new.controller_addresses[0]).code == 0
-        restored = {key: found.value for key, found in kv.scan()}
-    assert restored == {key: value for key, (value, _) in cluster.stored().items()}
-    assert len(restored) == 112
-
-
-def test_writes_go_on_in_every_shard(cluster: OpenedCluster) -> None:
-    for key, (_, version) in cluster.pairs.items():
-        assert cluster.kv.put(key, b"new") > version
+@each_of([name for name in BELOW_FLOOR if name.endswith("-killed")], in_ci=["0.3.0-killed"])
+def test_replicas_that_were_dead_during_the_raise_catch_up(name: str) -> None:
+    with opened(name) as cluster:
+        start_daemons(cluster, lambda process: process.id != 1, RAFTKV_SNAPSHOT_ENTRIES="20")
+        check_whole(cluster)
+        before = cluster.stored()
+        start_daemons(cluster, lambda process: process.id == 1)
+        cluster.wait_for_version(FLOOR.number)
+        cluster.run_when_ready("ctl", "verify")
+        assert cluster.stored() == before

@@ -1,52 +1,31 @@
-"""The data directories of earlier releases are salvaged, and those releases refuse a salvaged backup."""
+"""The recorded data directories of every release can be salvaged."""
 
 from __future__ import annotations
 
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.compatibility.data import unpack
-from tests.compatibility.old_release import old_command, old_environment
-from tests.salvage.on_disk import pairs_in, salvage, unchanged
-from tests.system.cluster import Cluster, running
+from tests.compatibility.data import KILLED, RECORDINGS, unpack
+from tests.salvage.on_disk import pairs_in, salvage
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("name", ["stopped", "killed"])
-def test_the_recorded_directories_of_0_1_0(name: str, tmp_path: Path) -> None:
+@pytest.mark.long
+@pytest.mark.parametrize("name", RECORDINGS)
+def test_salvage_finds_every_key(name: str, tmp_path: Path) -> None:
     data, backup = tmp_path / "data", tmp_path / "backup"
     expected = unpack(name, data)
     pairs = {key.encode("latin-1"): value.encode("latin-1") for key, value, _ in expected["pairs"]}
-    if name == "killed":
+    if name in KILLED:
         pairs |= {key.encode(): b"after" for key in expected["committed"]}
-        pairs |= {key.encode(): b"before" for key in expected["undecided"]}
     else:
         pairs[b"expires:soon"] = b"x"  # its time does not pass while the cluster is stopped
-    for directory in data.glob("*-2"):  # a majority is enough
+    for directory in [*data.glob("*-2"), *data.glob("backup")]:  # a majority is enough
         shutil.rmtree(directory)
     report = salvage(data, to=backup)
     assert report["problems"] == [] and report["complete"]
-    assert pairs_in(backup) == pairs
-
-
-@pytest.mark.release
-def test_the_directories_of_0_2_0_which_refuses_the_backup(tmp_path: Path) -> None:
-    old, backup = old_environment("0.2.0"), tmp_path / "backup"
-    pairs = {b"key%d" % number: b"%d" % number for number in range(40)}
-    with running(Cluster(tmp_path / "data", groups=2, replicas=1, controllers=1), environment=old) as cluster:
-        with cluster.client() as kv:
-            for key, value in pairs.items():
-                kv.put(key, value)
-        cluster.groups[1][0].kill()
-        assert cluster.groups[2][0].terminate() == 0
-    with unchanged(cluster.folder):
-        report = salvage(cluster.folder, to=backup)
-    assert report["problems"] == [] and report["complete"]
-    assert pairs_in(backup) == pairs
-    ran = subprocess.run(
-        old_command("ctl", "restore", str(backup), "--check"), env=old, capture_output=True, check=False
-    )
-    assert ran.returncode == 1 and b"can't read it: use that release or a later one" in ran.stderr
+    found = pairs_in(backup)
+    collections = {command.split()[1].encode() for command, _ in expected.get("redis", ()) if ":" in command}
+    assert found.keys() == pairs.keys() | collections
+    assert {key: found[key] for key in pairs} == pairs
