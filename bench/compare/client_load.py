@@ -2,7 +2,7 @@
 
     python client_load.py '{"controllers": […], "tls": [CERT, KEY, CA], "redis": PORT, "pairs": N, "seconds": S}'
 
-Prints one JSON object of figures. It imports nothing of the repository, and also runs with releases before 0.3.0.
+Prints one JSON object of figures. It imports nothing of the repository.
 """
 
 from __future__ import annotations
@@ -13,8 +13,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from raftkv.client.sync import SyncRaftKV
-from raftkv.protocol.tls import client_context
+from raftkv import SyncRaftKV, client_context
 
 VALUE = bytes(100)
 KEYS = [b"key:%d" % number for number in range(100)]
@@ -54,12 +53,10 @@ def measure(kv, redis_port, pairs, seconds):
         txn.put(KEYS[1], first.value)
 
     figures["transaction loop"], figures["transaction CPU"] = repeat(lambda _: kv.run_transaction(swap), seconds)
-    if hasattr(kv, "get_many"):
-        figures["get_many CPU"] = repeat(lambda _: kv.get_many(KEYS), seconds)[1]
+    figures["get_many CPU"] = repeat(lambda _: kv.get_many(KEYS), seconds)[1]
 
     loaded = {b"bulk:%d" % number: VALUE for number in range(pairs)}
-    if hasattr(kv, "put_many"):
-        figures["put_many"] = pairs * repeat(lambda _: kv.put_many(loaded), seconds)[0]
+    figures["put_many"] = pairs * repeat(lambda _: kv.put_many(loaded), seconds)[0]
 
     def scan(_):
         assert sum(1 for _ in kv.scan(b"bulk:")) == pairs
@@ -67,16 +64,8 @@ def measure(kv, redis_port, pairs, seconds):
     figures["scan CPU"] = repeat(scan, seconds)[1] / pairs
 
     counter, sums = b"counter:%d" % os.getpid(), []
-
-    def add_one(txn):
-        found = txn.get(counter)
-        total = 1 + (int(found.value) if found else 0)
-        txn.put(counter, b"%d" % total)
-        return total
-
-    add = (lambda: kv.incr(counter)) if hasattr(kv, "incr") else (lambda: kv.run_transaction(add_one))
     figures["puts by threads"] = in_threads(lambda key: kv.put(key, VALUE), seconds)
-    figures["counter by threads"] = in_threads(lambda _: sums.append(add()), seconds)
+    figures["counter by threads"] = in_threads(lambda _: sums.append(kv.incr(counter)), seconds)
     assert sorted(sums) == list(range(1, len(sums) + 1)), "an increment was lost or repeated"
     return figures
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import re
 import shutil
 import tempfile
 import time
@@ -384,15 +383,13 @@ async def _liveness(
 
 
 def _elections(cluster: ChaosCluster) -> str:
-    """From the logs, which outlive the processes. Old releases word some of these lines differently."""
+    """From the logs, which outlive the processes."""
     logs = [daemon.log() for daemon in cluster.daemons + cluster.others]
     starts = sum(log.count(" is ready on ") for log in logs)
     won = sum(log.count(": leader in term ") for log in logs)
-    installed = sum(
-        len(re.findall(r"installed snapshot at index|snapshot at index \d+ is installed", log)) for log in logs
-    )
-    arrived = sum(len(re.findall(r"(?:now serves|: migrated) shard | has arrived from group ", log)) for log in logs)
-    dropped = sum(len(re.findall(r"(?:: the|discarding \w+ partial) copy of shard \d+ from", log)) for log in logs)
+    installed = sum(log.count(": installed snapshot at index ") for log in logs)
+    arrived = sum(log.count(" now serves shard ") for log in logs)
+    dropped = sum(log.count(" is discarding its partial copy of shard ") for log in logs)
     return (
         f"daemons became ready {starts} times, {won} elections were won, {installed} snapshots installed; shards "
         f"arrived {arrived} times, and {dropped} copies of one were given up"

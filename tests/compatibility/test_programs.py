@@ -10,20 +10,18 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from tests.cli.clusters import BIN, LocalCluster, clean_environment
+from tests.compatibility.data import claimed
 from tests.compatibility.old_release import VERSION, old_environment
 from tests.compatibility.transcripts import CLIENTS, is_same
 from tests.nobody import NOBODY
 from tests.protocol.certificates import Authority, Files, needs_openssl
 
 IS_OLD = os.environ.get("RAFTKV_TEST_RELEASE") == VERSION
-CLAIM_PORT = 32_409
-"""script.sh prints its ports, so they are fixed. A test run binds this one to claim those from 32,400 to 32,699."""
 
 pytestmark = pytest.mark.xdist_group("programs")  # groups start first, and the script takes minutes
 
@@ -56,9 +54,7 @@ def test_program_passes_its_assertions(tmp_path: Path, certificate: Files) -> No
 @pytest.mark.timeout(1800)  # some 170 programs, one after the other
 @needs_openssl
 def test_script_prints_the_same(tmp_path: Path, certificate: Files) -> None:
-    with socket.socket() as claim, socket.create_server(("127.0.0.1", 0)) as silent:
-        while not binds(claim):
-            time.sleep(0.2)
+    with claimed("script"), socket.create_server(("127.0.0.1", 0)) as silent:
         variables = clean_environment(
             PATH=os.pathsep.join([str(BIN), os.environ["PATH"]]),
             NOBODY=NOBODY,
@@ -72,14 +68,6 @@ def test_script_prints_the_same(tmp_path: Path, certificate: Files) -> None:
             LocalCluster(tmp_path / "cluster", ()).down("--wipe")
     print((tmp_path / "errors").read_text())
     check_output(CLIENTS / "script.out", done.stdout)
-
-
-def binds(claim: socket.socket) -> bool:
-    try:
-        claim.bind(("127.0.0.1", CLAIM_PORT))
-    except OSError:
-        return False
-    return True
 
 
 def check_output(path: Path, output: str) -> None:

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.logs import read_logs, replay
 from tests.compatibility.old_release import LEVELS, ROOT, VERSION, old_environment, old_source
 from tests.compatibility.user_stream import digest
 from tests.machines.streams import state_digest
@@ -40,12 +39,3 @@ def test_changes_of_users_leave_the_same_rows() -> None:
     program = "from tests.compatibility.user_stream import digest; [print(digest(s)) for s in range(5)]"
     expected = printed_by_baseline(program)
     assert [digest(seed) for seed in range(5)] == expected and len(set(expected)) == 5
-
-
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
-def test_recorded_log_entries_have_the_same_results_and_change_the_same_rows(version: str) -> None:
-    logs = read_logs(version)
-    assert len(logs) > 100
-    for log in logs:
-        for number, (found, expected) in enumerate(zip(replay(log), log.effects, strict=True), 1):
-            assert found == expected, f"entry {number} of {log.origin}: {log.entries[number - 1]}"

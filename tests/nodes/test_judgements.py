@@ -73,7 +73,7 @@ def test_activity_of_a_real_process():
         "no DNS",
         "own resolver",
         "follower",
-        "0.4.0",
+        "no answers",
     ],
 )
 def test_leader_hands_over_only_if_the_fault_is_its_own(findings, successors):

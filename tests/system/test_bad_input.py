@@ -26,6 +26,7 @@ from raftkv.protocol.errors import (
     WrongCluster,
     WrongPeer,
 )
+from raftkv.protocol.levels import PRESENT
 from raftkv.protocol.limits import FRAME_BYTES_MAX
 from raftkv.protocol.messages import (
     KIND_REFUSED,
@@ -186,7 +187,7 @@ def test_foreign_peers_and_clients_are_refused(shared_cluster: Cluster) -> None:
     def peer(**changes: object) -> Hello:
         fields: dict[str, object] = {
             "cluster_id": cluster_id, "role": "shardkv", "gid": 1, "replica": 1, "store_id": b"s" * 16,
-            "purpose": "peer", "formed": True, "peers": [0, 1],
+            "purpose": "peer", "formed": True, "peers": [0, 1], "highest": PRESENT.highest,
         }  # fmt: skip
         return Hello(**{**fields, **changes})  # type: ignore[arg-type]
 

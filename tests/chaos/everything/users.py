@@ -10,7 +10,6 @@ from functools import partial
 import hiredis
 
 from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, OutcomeUnknown, RaftKVError, Unavailable
-from raftkv.protocol.levels import PRESENT
 from raftkv.sim.auth.revocations import ANONYMOUS, PROBER, Revocations
 from raftkv.sim.workloads.redis_user import ERRORS
 from tests.chaos.everything.gateway import Connection
@@ -40,7 +39,6 @@ class Users:
 
     async def set_up(self):
         async with self._stage.cluster.operator(ADMIN_TIMEOUT_S) as admin:
-            await until_done(admin.raise_level, PRESENT.highest)  # it is 0 if a controller was late for the bootstrap
             await until_done(admin.new_secret, "admin")
             await until_done(admin.allow, "admin", "admin")
             self._stage.login = {"user": WORKER, "password": (await until_done(admin.new_secret, WORKER)).secret}

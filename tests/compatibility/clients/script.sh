@@ -274,23 +274,23 @@ pids=()
 for form in 'readindex --log-level debug --log-format text' 'lease --log-level info --log-format json'; do
     common="--snapshot-entries 1000 --snapshot-bytes 1000000 --cache-bytes 10000000 --reads $form $tls"
     mode=$([ "${form%% *}" = lease ] && echo cluster || echo plain)
-    start c controller --id 0 --listen $at:32600 --peers 0=$at:32600 --data-dir c --advertise $at:32600 \
-        --metrics-listen $at:32610 --shards 2 $common
-    start g shardkv --gid 1 --id 0 --listen $at:32601 --peers 0=$at:32601 --data-dir g --advertise $at:32601 \
-        --metrics-listen $at:32611 --controllers $at:32600 --move-bytes-per-s 1000000 --redis-listen $at:32621 \
+    start c controller --id 0 --listen $at:32400 --peers 0=$at:32400 --data-dir c --advertise $at:32400 \
+        --metrics-listen $at:32410 --shards 2 $common
+    start g shardkv --gid 1 --id 0 --listen $at:32401 --peers 0=$at:32401 --data-dir g --advertise $at:32401 \
+        --metrics-listen $at:32411 --controllers $at:32400 --move-bytes-per-s 1000000 --redis-listen $at:32421 \
         --redis-mode "$mode" $common
-    start t coordinator --gid 1 --id 0 --listen $at:32602 --peers 0=$at:32602 --data-dir t --advertise $at:32602 \
-        --metrics-listen $at:32612 --controllers $at:32600 $common
+    start t coordinator --gid 1 --id 0 --listen $at:32402 --peers 0=$at:32402 --data-dir t --advertise $at:32402 \
+        --metrics-listen $at:32412 --controllers $at:32400 $common
     case $mode in
     plain)
-        run raftkv-ctl join 1:$at:32601 --controllers $at:32600 $tls
-        run raftkv-kv put secret 1 --controllers $at:32600 $tls
-        quiet patiently raftkv bench $short --controllers $at:32600 $tls
-        quiet patiently raftkv top --controllers $at:32600 $tls
+        run raftkv-ctl join 1:$at:32401 --controllers $at:32400 $tls
+        run raftkv-kv put secret 1 --controllers $at:32400 $tls
+        quiet patiently raftkv bench $short --controllers $at:32400 $tls
+        quiet patiently raftkv top --controllers $at:32400 $tls
         ;;
     cluster)
-        run raftkv-kv get secret --controllers $at:32600 $tls
-        quiet patiently raftkv health --listen $at:32601 --timeout 5 $tls
+        run raftkv-kv get secret --controllers $at:32400 $tls
+        quiet patiently raftkv health --listen $at:32401 --timeout 5 $tls
         quiet raftkv health --listen "$NOBODY" --timeout 1
         ;;
     esac
@@ -299,17 +299,17 @@ done
 
 export RAFTKV_TLS_CERT=$CERT RAFTKV_TLS_KEY=$KEY RAFTKV_TLS_CA=$CA RAFTKV_ID=0 RAFTKV_SNAPSHOT_ENTRIES=1000 \
     RAFTKV_SNAPSHOT_BYTES=1000000 RAFTKV_CACHE_BYTES=10000000 RAFTKV_READS=readindex RAFTKV_LOG_LEVEL=warning \
-    RAFTKV_LOG_FORMAT=text RAFTKV_CONTROLLERS=$at:32600
+    RAFTKV_LOG_FORMAT=text RAFTKV_CONTROLLERS=$at:32400
 # by_variables NAME PORT COMMAND
 by_variables() {
     export RAFTKV_LISTEN=$at:$2 RAFTKV_PEERS=0=$at:$2 RAFTKV_DATA_DIR=$1 RAFTKV_ADVERTISE=$at:$2 \
         RAFTKV_METRICS_LISTEN=$at:$(($2 + 10))
     start "$1" "$3"
 }
-RAFTKV_SHARDS=2 by_variables c 32600 controller
-RAFTKV_GID=1 RAFTKV_MOVE_BYTES_PER_S=1000000 RAFTKV_REDIS_LISTEN=$at:32621 RAFTKV_REDIS_MODE=plain \
-    by_variables g 32601 shardkv
-RAFTKV_GID=1 by_variables t 32602 coordinator
+RAFTKV_SHARDS=2 by_variables c 32400 controller
+RAFTKV_GID=1 RAFTKV_MOVE_BYTES_PER_S=1000000 RAFTKV_REDIS_LISTEN=$at:32421 RAFTKV_REDIS_MODE=plain \
+    by_variables g 32401 shardkv
+RAFTKV_GID=1 by_variables t 32402 coordinator
 run raftkv-kv get secret
 run raftkv-ctl query
 RAFTKV_TIMEOUT=5 quiet patiently raftkv health
@@ -321,7 +321,7 @@ for name in $(compgen -e RAFTKV_); do
 done
 
 cat >config.toml <<END
-controllers = ["$at:32600"]
+controllers = ["$at:32400"]
 timeout = 5
 output = "json"
 tls_cert = "$CERT"
@@ -329,7 +329,7 @@ tls_key = "$KEY"
 tls_ca = "$CA"
 
 [daemon]
-controllers = ["$at:32600"]
+controllers = ["$at:32400"]
 snapshot_entries = 1000
 snapshot_bytes = 1000000
 cache_bytes = 10000000
@@ -343,9 +343,9 @@ tls_ca = "$CA"
 END
 export RAFTKV_CONFIG=$PWD/config.toml
 for level in warning error; do
-    start c controller --id 0 --listen $at:32600 --peers 0=$at:32600 --data-dir c --log-level $level
-    start g shardkv --gid 1 --id 0 --listen $at:32601 --peers 0=$at:32601 --data-dir g --log-level $level
-    start t coordinator --id 0 --listen $at:32602 --peers 0=$at:32602 --data-dir t --log-level $level
+    start c controller --id 0 --listen $at:32400 --peers 0=$at:32400 --data-dir c --log-level $level
+    start g shardkv --gid 1 --id 0 --listen $at:32401 --peers 0=$at:32401 --data-dir g --log-level $level
+    start t coordinator --id 0 --listen $at:32402 --peers 0=$at:32402 --data-dir t --log-level $level
     run raftkv-kv get secret
     stop
 done
