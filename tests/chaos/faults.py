@@ -31,8 +31,6 @@ PAUSE_S = (0.1, 10.0)
 STALL_S = (0.2, 5.0)
 STEP_S_MAX = 8.0
 """So long somebody may take to come by a step of a transaction."""
-STEPS = [name for name in NAMES if name not in ("coordinator logged begin", "coordinator logged decision")]
-"""The failpoints that a transaction can reach from level 2 on, where the coordinators don't log it."""
 MAP_TIMEOUT_S = 15.0
 ARRIVAL_S_MAX = 20.0
 """A change of the map counts as under way until its shards have arrived, or for so long."""
@@ -280,7 +278,7 @@ def _at_a_step(scene: Scene, action: str) -> tuple[list[Daemon], str]:
     """SIGKILL and start all coordinators, or all of a group, so that each acts like that at a step of transactions; who
     was meant, and the step."""
     gid = scene.rng.choice([COORDINATORS, scene.any_gid()]) if scene.cluster.coordinators else scene.any_gid()
-    step = scene.rng.choice([name for name in STEPS if name.startswith("group") == (gid > 0)])
+    step = scene.rng.choice([name for name in NAMES if name.startswith("group") == (gid > 0)])
     group = scene.cluster.groups[gid]
     for daemon in group:
         daemon.kill()
