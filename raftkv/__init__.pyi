@@ -6,9 +6,7 @@ from raftkv.client.connecting import connect as connect
 from raftkv.client.connecting import connect_async as connect_async
 from raftkv.client.controllers import Controllers as Controllers
 from raftkv.client.controllers import Status as Status
-from raftkv.client.kv import ExpiringValue as ExpiringValue
 from raftkv.client.kv import RaftKV as RaftKV
-from raftkv.client.kv import Value as Value
 from raftkv.client.losses import Forecast as Forecast
 from raftkv.client.members import MemberChange as MemberChange
 from raftkv.client.recipes.kept_key import KeptKey as KeptKey
@@ -32,6 +30,8 @@ from raftkv.client.users import Grant as Grant
 from raftkv.client.users import UserChange as UserChange
 from raftkv.client.users import UserInfo as UserInfo
 from raftkv.client.users import Users as Users
+from raftkv.client.values import ExpiringValue as ExpiringValue
+from raftkv.client.values import Value as Value
 from raftkv.client.values import Values as Values
 from raftkv.client.watch.events import Change as Change
 from raftkv.client.watch.events import Changes as Changes

@@ -1,7 +1,6 @@
 """The client SDK: routing, retries, exactly-once writes and transactions.
 
-These modules define the public API (imported from `raftkv`; see docs/using/python.md). Programs import them and pickles
-name them, so their paths never change.
+These modules define the public API, which programs import from `raftkv` (docs/using/python.md).
 
     connecting         `connect` and `connect_async`
     kv                 `RaftKV`: the asyncio key-value client; values has its results, and argument validation

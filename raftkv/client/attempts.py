@@ -4,7 +4,7 @@
 2. After a conflict, the next attempt first queues for advisory locks on the keys that the previous attempt wrote. Keys
    that are only read are not queued for, because that would serialize their readers.
 3. After `OPTIMISTIC_MAX` failures, an attempt takes explicit locks on all its keys, ordered by shard and key. These
-   also block plain writes and older clients. The transaction keeps the age of its first attempt with explicit locks,
+   also block plain writes. The transaction keeps the age of its first attempt with explicit locks,
    and younger transactions yield to older ones, so no transaction starves. A lock needs the write permission: if one
    is denied, only the written keys are locked, and writers of the other keys can still make the attempt fail.
 
@@ -23,12 +23,11 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from raftkv.client.rpc.calls import log
-from raftkv.client.rpc.cluster import Cluster
+from raftkv.client.rpc.cluster import Cluster, ReadAt
 from raftkv.client.rpc.deadlines import task_deadline
-from raftkv.client.transactions import ReadAt, Transaction, TxnPhase
+from raftkv.client.transactions import Transaction, TxnPhase
 from raftkv.protocol.error_texts import is_out_of_space
 from raftkv.protocol.errors import Aborted, Busy, Conflict, Denied, TooOld, Unavailable
-from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import TXN_KEYS_MAX
 from raftkv.protocol.requests.reads import TELL_CONTENDED, UNCONFIRMED
 
@@ -59,7 +58,6 @@ class Attempts:
         """The keys that the last attempt wrote, ascending."""
         self._prefixes: list[bytes] = []
         """The prefixes of the ranges that the last attempt scanned."""
-        self._can_queue = True
         self._can_lock_reads = True
         self._can_take_snapshot = True
         self._lockable: tuple[bytes, ...] = (b"",)
@@ -93,9 +91,8 @@ class Attempts:
             await self._fall_back_to_snapshot(txn)
         elif self._failures >= OPTIMISTIC_MAX and (self._keys or self._prefixes):
             await self._lock(txn)
-        elif self._will_queue(txn) and not await txn._queue_for(sorted({*self._written, *self._prefixes})):
-            self._can_queue = False
-            await self._pause()
+        elif self._will_queue(txn):
+            await txn._queue_for(sorted({*self._written, *self._prefixes}))
         self._ran = True
 
     async def failed(self, txn: Transaction, error: Conflict | Aborted) -> None:
@@ -126,10 +123,7 @@ class Attempts:
 
     def _needs_snapshot(self) -> bool:
         """Whether locks can't protect what the last attempt has read, and a snapshot can."""
-        if self._prefixes:
-            return True
-        can_lock = all(key.startswith(self._lockable) for key in self._keys)
-        return not can_lock and self._cluster.router.level >= RANGES_LEVEL
+        return bool(self._prefixes) or not all(key.startswith(self._lockable) for key in self._keys)
 
     async def _fall_back_to_snapshot(self, txn: Transaction) -> None:
         try:
@@ -151,7 +145,7 @@ class Attempts:
 
     def _will_queue(self, txn: Transaction) -> bool:
         """Whether an attempt takes advisory locks. Those of `next` don't: their callers might never release them."""
-        return bool(txn._flags and self._written) and self._can_queue and self._failures < OPTIMISTIC_MAX
+        return bool(txn._flags and self._written) and self._failures < OPTIMISTIC_MAX
 
     async def _pause(self) -> None:
         pause_s = min(PAUSE_S_MAX, PAUSE_S_MIN * 2 ** min(self._failures, 10))

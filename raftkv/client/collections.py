@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import msgpack
 
-from raftkv.client.ranges.scan import Pair, key_range
+from raftkv.client.ranges.groups import Pair
+from raftkv.client.ranges.scan import key_range
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.values import Collection, Value, as_key, decode_value
 from raftkv.machines.collections import operations as op
@@ -20,7 +21,6 @@ from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import Operate
 from raftkv.machines.records import Found
 from raftkv.protocol.errors import Conflict, TooLarge
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
 from raftkv.protocol.limits import TXN_BYTES_MAX
 from raftkv.protocol.requests.reads import NO_FLAGS, TRACED, TYPED, UNCONFIRMED, Get, KeyRead, Query, ReadNodes
 from raftkv.protocol.requests.watches import WatchChange
@@ -67,13 +67,6 @@ class Collections:
 
     # ---- reads
 
-    async def are_supported(self) -> bool:
-        """Whether the cluster version allows collections."""
-        await self._kv.shard_count()
-        if self._cluster.router.level < COLLECTIONS_LEVEL:  # it may have been upgraded since
-            await self._cluster.router.renew_map_time(self._cluster.call("cluster version"))
-        return self._cluster.router.level >= COLLECTIONS_LEVEL
-
     def scan(self, prefix: bytes, *, after: bytes | None = None) -> AsyncGenerator[list[Pair], None]:
         """Like `RaftKV.scan`, but in batches, and with collections."""
         return self._kv._scanner(key_range(prefix, after=after), is_typed=True).batches(None)
@@ -87,7 +80,7 @@ class Collections:
         return found
 
     async def traced(self, key: bytes) -> Found:
-        """Read a key as `Reads.traced` does. Releases before 0.3.0 send a higher bound."""
+        """Read a key as `Reads.traced` does."""
         return await self._read("get", key, lambda shard: Get(TYPED | TRACED, shard, key), _found)
 
     async def query(self, key: bytes, operations: list[Operation]) -> tuple[int, list[Any]]:

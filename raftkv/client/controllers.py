@@ -70,7 +70,6 @@ from raftkv.protocol.errors import (
     StatusWithheld,
     Unavailable,
 )
-from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.member_messages import MemberOp
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.base import Request
@@ -90,23 +89,6 @@ from raftkv.protocol.users import CERTIFICATE, Mode, bits_of
 
 if TYPE_CHECKING:
     import ssl
-
-__all__ = [
-    "DRAIN",
-    "GIVE_UP",
-    "JOIN",
-    "LEAVE",
-    "LEAVE_DRAINED",
-    "LIFT",
-    "MOVE",
-    "Controllers",
-    "Status",
-]
-"""Programs import all of these from here, wherever they are defined."""
-
-JOIN, LEAVE, MOVE, GIVE_UP, DRAIN, LIFT, LEAVE_DRAINED = (
-    kind.number() for kind in (Join, Leave, Move, ForceLeave, BeginLastLeave, CancelLastLeave, FinishLastLeave)
-)
 
 STATUS_AT_ONCE = 64
 """How many daemons are asked at the same time."""
@@ -275,24 +257,11 @@ class Controllers:
         return await self._change(f"loss of {forecast.role} {', '.join(map(str, gids))}", loss, "leave")
 
     async def held_shards(self, gid: int, addresses: Sequence[str]) -> HeldShards:
-        """Return the shards that a group currently holds, according to its leader. `addresses` are its replicas.
-
-        Raise BadRequest if the leader runs release 0.1.0, which doesn't support this request.
-        """
+        """Return the shards that a group currently holds, according to its leader. `addresses` are its replicas."""
         route = Route(LATEST, Replicas("shardkv", gid, tuple(addresses), self._cluster.rng))
         call = self._cluster.call(f"shards of group {gid}")
-        try:
-            return await self._cluster.caller.ask(
-                call,
-                partial(fixed_route, route),
-                ReadShards(NO_FLAGS, shard=0),
-                partial(_decoded, HeldShards, "a shard list request"),
-            )
-        except Malformed:
-            raise BadRequest(
-                f"group {gid} runs a release that can't list its shards; upgrade its daemons first, then raise the "
-                "cluster version with `raftkv-ctl Upgrade`"
-            ) from None
+        decode = partial(_decoded, HeldShards, "a shard list request")
+        return await self._cluster.caller.ask(call, partial(fixed_route, route), ReadShards(NO_FLAGS, shard=0), decode)
 
     async def move(self, shard: int, gid: int) -> int:
         """Move one shard to a group. Return the new configuration number. Raise BadShard or NoSuchGroup."""
@@ -324,7 +293,7 @@ class Controllers:
     async def _controller_addresses(self) -> tuple[str, ...]:
         """Return the controllers' current addresses. The given ones may be outdated, or nodes that only redirect."""
         call = self._cluster.call("query")
-        return (await self._cluster.router.fetch(call, LATEST)).controllers or tuple(self._cluster.addresses)
+        return (await self._cluster.router.fetch(call, LATEST)).controllers
 
     async def status(self) -> dict[str, Status | RaftKVError]:
         """Return each controller's status by address, or the error for a controller that doesn't respond."""
@@ -409,11 +378,7 @@ class Controllers:
 
     async def health_of(self, address: str) -> Status:
         """Like `status_of`, but needs no login. Without `monitor`, it has only the identity and readiness."""
-        call = self._cluster.call("status")
-        parse_address(address)
-        channel = await self._cluster.pool.get(address, timeout_s=call.timeout_s)
-        request = GetHealth() if channel.server_hello.highest >= USERS_LEVEL else GetStatus()
-        return _status(await self._ask_one(call, address, request))
+        return _status(await self._ask_one(self._cluster.call("status"), address, GetHealth()))
 
     # ---- users
 

@@ -39,8 +39,7 @@ NOT_LEADER, UNAVAILABLE = 1, 10
 CODE = 0  # its position in a command's result
 HIGHEST_LEVEL = 6
 HELLO_HIGHEST = 12  # its position in a hello
-HELLO_REQUEST_LEVEL = 3
-"""A daemon that supports this cluster version answers a request inside the hello (`messages.request_in`)."""
+FLOOR_LEVEL = 5
 
 READ_ATTEMPT_S = 1.0
 WRITE_ATTEMPT_S = 2.0
@@ -85,7 +84,7 @@ class Link:
         user's name and secret.
 
         `read` is a request to send inside the hello, which saves a round trip; `reply` is then its reply. It
-        must change nothing, because the server receives it before its role and group have been checked.
+        must change nothing, because the server receives it before its role, group and release have been checked.
         """
         host, port = split_address(address)
         self.address = address
@@ -107,10 +106,10 @@ class Link:
                     self.cluster_id = its_id
                 case _:
                     raise ValueError("unexpected server, or handshake refused")
+            if len(answer) <= HELLO_HIGHEST or answer[HELLO_HIGHEST] < FLOOR_LEVEL:
+                raise ValueError("the server's release is too old")
             if read:
-                read_s = attempt_timeout_s(timeout_s, False)
-                has_read = len(answer) > HELLO_HIGHEST and answer[HELLO_HIGHEST] >= HELLO_REQUEST_LEVEL
-                self.reply = self._receive(read_s) if has_read else self.exchange(read, read_s)
+                self.reply = self._receive(attempt_timeout_s(timeout_s, False))
         except BaseException:
             self.sock.close()
             raise

@@ -30,14 +30,14 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
 from raftkv.client import writes
 from raftkv.client.batches import BatchWriter, BulkWrite, ByKey, Pairs, chunks, items_of
 from raftkv.client.ranges.deleting import PrefixDeletion
+from raftkv.client.ranges.groups import PAGE_BYTES_MAX
 from raftkv.client.ranges.names import Name, delimiters_of, name_batches
-from raftkv.client.ranges.scan import FIRST_PAGES_AT_ONCE, PAGE_BYTES_MAX, Scanner, Tally, key_range, strings_in
+from raftkv.client.ranges.scan import FIRST_PAGES_AT_ONCE, Scanner, Tally, key_range, strings_in
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, ClusterView, bad_reply
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import (
-    ExpiringValue,
     Keys,
     Value,
     Values,
@@ -50,15 +50,13 @@ from raftkv.client.values import (
     expiring,
 )
 from raftkv.machines.commands.base import NO_SESSION
-from raftkv.machines.commands.keys import Append, AppendIf, Cas, Clear, Delete, KeyWrite, Overwrite, Put, PutExpiring
+from raftkv.machines.commands.keys import Clear, KeyWrite
 from raftkv.machines.key_ranges import KeyRange
-from raftkv.machines.revisions import ABSENT_MARK
 from raftkv.machines.slots import key_bytes, shard_of
 from raftkv.protocol.credentials import ClusterKey, credentials_of
 from raftkv.protocol.error_texts import CLEARS_RETAINED
 from raftkv.protocol.errors import BadRequest, VersionMismatch, WrongType
 from raftkv.protocol.frames import first_fields
-from raftkv.protocol.levels import INCR_LEVEL, TTL_CAP_LEVEL, TTL_WRITES_LEVEL
 from raftkv.protocol.requests.reads import FOLLOWER_OK, NO_FLAGS, TYPED, Exists, Get, Gets, KeysRead, ReadRequest
 
 if TYPE_CHECKING:
@@ -78,14 +76,6 @@ if TYPE_CHECKING:
     from raftkv.client.watch.stream import Watch
 
 T = TypeVar("T")
-
-__all__ = ["APPEND", "APPEND_IF", "CAS", "DELETE", "PUT", "PUT_EXPIRING", "ExpiringValue", "RaftKV", "Value"]
-"""Programs import all of these from here, wherever they are defined."""
-
-PUT, APPEND, DELETE, CAS, PUT_EXPIRING, APPEND_IF = (
-    kind.number() for kind in (Put, Append, Delete, Cas, PutExpiring, AppendIf)
-)
-
 
 KEYS_OF_REQUEST = 512
 KEYS_AT_ONCE = 64
@@ -197,16 +187,15 @@ class RaftKV:
         If `if_version` is given, the key must be at that version (0 means absent); otherwise raise VersionMismatch.
 
         The value expires `ttl_s` seconds after the write, or at the `expires_ms` of a value that was read. `keep_ttl`
-        keeps the key's current expiry, if it still exists, and requires cluster version (level) 4. With none of these
-        the value never expires, even if the previous one had an expiry.
+        keeps the key's current expiry, if it still exists. With none of these the value never expires, even if the
+        previous one had an expiry.
         """
         return await self._write(*writes.put(key, value, if_version, ttl_s, expires_ms, keep_ttl))
 
     async def append(self, key: bytes | str, suffix: bytes | str, *, if_version: int | None = None) -> int:
         """Atomically append `suffix` to the value, keeping its expiry. Return the new version.
 
-        A missing key is created with the value `suffix`. `if_version` is as in `put`, and requires cluster version
-        (level) 1.
+        A missing key is created with the value `suffix`. `if_version` is as in `put`.
         """
         return await self._write(*writes.append(key, suffix, if_version))
 
@@ -226,26 +215,14 @@ class RaftKV:
 
         If the key would have no TTL afterwards, or a longer one than `max_ttl_s`, it gets that. Use this for a rate
         limit, whose counter must always expire.
-
-        Below cluster version (level) 2, or 4 with `ttl_s`, or 5 with `max_ttl_s`, this runs a transaction, which is
-        slower and may raise CommitUnknown.
         """
-        name, command, result_type = writes.incr(key, by, ttl_s, max_ttl_s)
-        call = self._cluster.call(name, command.key, is_write=True)
-        with self._cluster.span(name, command.key):
-            shard = await self._shard_of(call, command.key)
-            level = TTL_CAP_LEVEL if max_ttl_s is not None else INCR_LEVEL if ttl_s is None else TTL_WRITES_LEVEL
-            if call.first is not None or self._cluster.router.level >= level:
-                # BadRequest: the group hasn't reached the controllers' level yet, and no attempt can have applied.
-                with contextlib.suppress(BadRequest):
-                    return await self._cluster.write(call, shard, command, result_type)
-            return await self.run_transaction(lambda txn: txn.incr(key, by, ttl_s=ttl_s, max_ttl_s=max_ttl_s))
+        return await self._write(*writes.incr(key, by, ttl_s, max_ttl_s))
 
     async def expire(self, key: bytes | str, ttl_s: float | timedelta | None, *, if_version: int | None = None) -> int:
         """Atomically set the key to expire in `ttl_s` seconds, or never if `ttl_s` is None. Return its new version.
 
         The value is not transferred, however large it is. Raise VersionMismatch if the key doesn't exist or isn't at
-        `if_version`. Requires cluster version (level) 1.
+        `if_version`.
         """
         return await self._write(*writes.expire(key, ttl_s, if_version))
 
@@ -344,8 +321,7 @@ class RaftKV:
 
         `start` is an inclusive lower bound, and `end` an exclusive upper bound. `after` continues an earlier scan after
         that key, in either direction. Pages are fetched lazily, and the client may make other requests during the scan.
-        This is not atomic: for a consistent result, scan in a `snapshot` or a transaction. `reverse` requires cluster
-        version (level) 3.
+        This is not atomic: for a consistent result, scan in a `snapshot` or a transaction.
 
         Keys that hold collections are left out, and don't count towards `limit`. `skipped` is called with each of them.
         With `keys_only` they are included, and values may be empty.
@@ -421,7 +397,7 @@ class RaftKV:
         keys = key_range(prefix, start, end)
         scanner = self._scanner(keys, keys_only=True)
         with self._cluster.span("delete_prefix", keys.prefix):
-            return await PrefixDeletion(self._cluster, scanner, self.transaction, self.delete, progress).run()
+            return await PrefixDeletion(self._cluster, scanner, self.delete, progress).run()
 
     async def copy(
         self,
@@ -438,9 +414,9 @@ class RaftKV:
         Return the number of copied keys, which is 0 if there is no source. Unless `overwrite` is true, raise
         TargetExists if one of the new keys exists. Raise BadRequest if one prefix begins with the other.
 
-        This is a transaction, so it raises TooLarge beyond 5,000 keys or 8 MiB, and `recursive` requires cluster
-        version (level) 3. With `batches` there is no such limit, but only each batch is atomic. Repeat the call to
-        resume it: targets that equal their sources are skipped. `progress` is then as in `count`.
+        This is a transaction, so it raises TooLarge beyond 5,000 keys or 8 MiB. With `batches` there is no such limit,
+        but only each batch is atomic. Repeat the call to resume it: targets that equal their sources are skipped.
+        `progress` is then as in `count`.
         """
         from raftkv.client.ranges.copying import Copy
 
@@ -469,7 +445,7 @@ class RaftKV:
 
         The snapshot is taken when the block is entered, and includes every write that was acknowledged before. With
         several groups that briefly pauses writes, and needs coordinators. A read raises SnapshotLost if a replica that
-        holds the snapshot has restarted. Requires cluster version (level) 3.
+        holds the snapshot has restarted.
         """
         from raftkv.client.snapshots import Snapshot
 
@@ -481,7 +457,7 @@ class RaftKV:
         """Record what each change of the keys with `prefix` replaces, and keep that for `keep_s`. This needs `admin`.
 
         None deletes the rule and its records. Return whether the rule existed. Only changes after the call can be
-        undone. This is not atomic: after OutcomeUnknown, repeat it. Requires cluster version (level) 5.
+        undone. This is not atomic: after OutcomeUnknown, repeat it.
         """
         from raftkv.client.undo.rules import retain
 
@@ -654,7 +630,7 @@ class RaftKV:
         """Delete all keys of a shard that begin with `prefix`, except those that begin with `spared`.
 
         This is atomic for any number of keys, except that keys locked by transactions are deleted afterwards, and
-        that retained keys are deleted in batches. Requires cluster version (level) 1.
+        that retained keys are deleted in batches.
         """
         prefix, spared = key_bytes(prefix, "prefix"), key_bytes(spared, "spared")
         call = self._cluster.call("clear", prefix or None, is_write=True)
@@ -676,7 +652,7 @@ class RaftKV:
             ranges.append(key_range(prefix, start=prefix_end(spared)))
         for keys in ranges:
             scanner = self._scanner(keys, keys_only=True)
-            await PrefixDeletion(self._cluster, scanner, self.transaction, self.delete, None).run(shard)
+            await PrefixDeletion(self._cluster, scanner, self.delete, None).run(shard)
 
     async def scan_shard(
         self,
@@ -810,10 +786,7 @@ class RaftKV:
         key = command.key
         call = self._cluster.call(name, key, is_write=True)
         with self._cluster.span(name, key):
-            shard = await self._shard_of(call, key)
-            if type(command) is Overwrite and call.first is None:
-                await self._cluster.require_level(call, TTL_WRITES_LEVEL, "writes with keep_ttl outside transactions")
-            return await self._cluster.write(call, shard, command, result_type)
+            return await self._cluster.write(call, await self._shard_of(call, key), command, result_type)
 
     def _read(self, call: Call, request: ReadRequest, decode: Callable[[Any], T]) -> Coroutine[Any, Any, T]:
         cluster, shard = self._cluster, request.shard
@@ -844,10 +817,7 @@ class RaftKV:
                 return decode(body)
 
             call, shard = self._cluster.call(name, some[0]), shard_of(some[0], shard_map.shards)
-            try:
-                answers = await self._read(call, kind(NO_FLAGS, shard, some), answers_in)
-            except BadRequest:  # release 0.1.0 doesn't know this request
-                answers = []
+            answers = await self._read(call, kind(NO_FLAGS, shard, some), answers_in)
             # A group leaves out the keys that it would have to wait for, has no longer, or can't fit into the reply.
             answers += await gather_ordered((read_one(key) for key in some[len(answers) :]), KEYS_AT_ONCE)
             found.update(zip(some, answers, strict=True))
@@ -881,16 +851,14 @@ class RaftKV:
 
 
 def _trace(body: Any) -> tuple[bool, int]:
-    """Return the result of `RaftKV.trace`, made from the reply to a get.
-
-    For an absent key, servers of release 0.1.0 only say at which revision any key of the shard was deleted last. So
-    there the number also changes when another key is deleted.
-    """
+    """Return the result of `RaftKV.trace`, made from the reply to a get."""
     found, version = decode_value(body)
     if found is not None:
         return True, version
     _, _, deletion = first_fields(body, 3)
-    return False, deletion if type(deletion) is int else version & ~ABSENT_MARK
+    if type(deletion) is not int:
+        raise bad_reply("a get")
+    return False, deletion
 
 
 def _values(body: object) -> list[Value | None]:

@@ -78,8 +78,8 @@ class Members:
     """The members of a group as one replica knows them.
 
     `index` is the place of this membership in the group's log: another membership has a higher one. It is -1 if the
-    replica doesn't say, because it runs release 0.1.0 or belongs to no group yet. `waiting` has the place and address
-    of each daemon with an empty directory that waits to be admitted.
+    replica belongs to no group yet. `waiting` has the place and address of each daemon with an empty directory that
+    waits to be admitted.
     """
 
     members: tuple[Member, ...]
@@ -215,10 +215,9 @@ class View(NamedTuple):
 def members_of(answer: StatusReply) -> Members:
     """Return the members of a group as the status of one of its replicas tells them."""
     said = answer.get("membership")
-    if said is None:  # release 0.1.0: numbers are places, and those that have been removed are still in `members`
-        named = {int(place): str(address) for place, address in answer["members"].items()}
-        voters = answer.get("voters") or named
-        return Members(tuple(Member(place, place, named[place]) for place in sorted(named) if place in voters))
+    if said is None:  # an unformed replica knows only the peers with which it was started
+        named = sorted((int(place), str(address)) for place, address in answer["members"].items())
+        return Members(tuple(Member(place, place, address) for place, address in named))
     plan = said["plan"]
     return Members(
         tuple(

@@ -11,11 +11,11 @@ from __future__ import annotations
 import copy
 import os
 import random
-from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Literal, Self, TypeVar, overload
 
 from raftkv.client import writes
 from raftkv.client.batches import BulkWrite, ByKey, Pairs, chunks, items_of
@@ -23,11 +23,11 @@ from raftkv.client.blocking.runner import Runner
 from raftkv.client.blocking.scans import blocking_items, blocking_scan
 from raftkv.client.blocking.shortcut import Shortcut, value_in
 from raftkv.client.controllers import Controllers, Status
-from raftkv.client.kv import RaftKV, Value
+from raftkv.client.kv import RaftKV
 from raftkv.client.members import MemberChange
 from raftkv.client.ranges.scan import key_range
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, is_tracing
-from raftkv.client.values import Values, as_key, as_keys, expiring
+from raftkv.client.values import Value, Values, as_key, as_keys, expiring
 from raftkv.protocol.errors import Interrupted, RaftKVError
 from raftkv.protocol.member_messages import MemberOp
 
@@ -141,16 +141,15 @@ class SyncRaftKV:
         If `if_version` is given, the key must be at that version (0 means absent); otherwise raise VersionMismatch.
 
         The value expires `ttl_s` seconds after the write, or at the `expires_ms` of a value that was read. `keep_ttl`
-        keeps the key's current expiry, if it still exists, and requires cluster version (level) 4. With none of these
-        the value never expires, even if the previous one had an expiry.
+        keeps the key's current expiry, if it still exists. With none of these the value never expires, even if the
+        previous one had an expiry.
         """
         return self._write(writes.put(key, value, if_version, ttl_s, expires_ms, keep_ttl))
 
     def append(self, key: bytes | str, suffix: bytes | str, *, if_version: int | None = None) -> int:
         """Atomically append `suffix` to the value, keeping its expiry. Return the new version.
 
-        A missing key is created with the value `suffix`. `if_version` is as in `put`, and requires cluster version
-        (level) 1.
+        A missing key is created with the value `suffix`. `if_version` is as in `put`.
         """
         return self._write(writes.append(key, suffix, if_version))
 
@@ -170,18 +169,14 @@ class SyncRaftKV:
 
         If the key would have no TTL afterwards, or a longer one than `max_ttl_s`, it gets that. Use this for a rate
         limit, whose counter must always expire.
-
-        Below cluster version (level) 2, or 4 with `ttl_s`, or 5 with `max_ttl_s`, this runs a transaction, which is
-        slower and may raise CommitUnknown.
         """
-        write = writes.incr(key, by, ttl_s, max_ttl_s)
-        return self._write(write, lambda: self._kv.incr(key, by, ttl_s=ttl_s, max_ttl_s=max_ttl_s))
+        return self._write(writes.incr(key, by, ttl_s, max_ttl_s))
 
     def expire(self, key: bytes | str, ttl_s: float | timedelta | None, *, if_version: int | None = None) -> int:
         """Atomically set the key to expire in `ttl_s` seconds, or never if `ttl_s` is None. Return its new version.
 
         The value is not transferred, however large it is. Raise VersionMismatch if the key doesn't exist or isn't at
-        `if_version`. Requires cluster version (level) 1.
+        `if_version`.
         """
         return self._write(writes.expire(key, ttl_s, if_version))
 
@@ -255,8 +250,7 @@ class SyncRaftKV:
 
         `start` is an inclusive lower bound, and `end` an exclusive upper bound. `after` continues an earlier scan after
         that key, in either direction. Pages are fetched lazily, and the client may make other requests during the scan.
-        This is not atomic: for a consistent result, scan in a `snapshot` or a transaction. `reverse` requires cluster
-        version (level) 3.
+        This is not atomic: for a consistent result, scan in a `snapshot` or a transaction.
 
         Keys that hold collections are left out, and don't count towards `limit`. `skipped` is called with each of them.
         With `keys_only` they are included, and values may be empty.
@@ -328,9 +322,9 @@ class SyncRaftKV:
         Return the number of copied keys, which is 0 if there is no source. Unless `overwrite` is true, raise
         TargetExists if one of the new keys exists. Raise BadRequest if one prefix begins with the other.
 
-        This is a transaction, so it raises TooLarge beyond 5,000 keys or 8 MiB, and `recursive` requires cluster
-        version (level) 3. With `batches` there is no such limit, but only each batch is atomic. Repeat the call to
-        resume it: targets that equal their sources are skipped. `progress` is then as in `count`.
+        This is a transaction, so it raises TooLarge beyond 5,000 keys or 8 MiB. With `batches` there is no such limit,
+        but only each batch is atomic. Repeat the call to resume it: targets that equal their sources are skipped.
+        `progress` is then as in `count`.
         """
         call = partial(self._kv.copy, source, target, recursive=recursive, overwrite=overwrite, batches=batches)
         return self._runner.run(call(progress=self._runner.in_caller(progress)))
@@ -357,7 +351,7 @@ class SyncRaftKV:
 
         The snapshot is taken when the block is entered, and includes every write that was acknowledged before. With
         several groups that briefly pauses writes, and needs coordinators. A read raises SnapshotLost if a replica that
-        holds the snapshot has restarted. Requires cluster version (level) 3.
+        holds the snapshot has restarted.
         """
         from raftkv.client.sync_snapshots import SyncSnapshot
 
@@ -367,7 +361,7 @@ class SyncRaftKV:
         """Record what each change of the keys with `prefix` replaces, and keep that for `keep_s`. This needs `admin`.
 
         None deletes the rule and its records. Return whether the rule existed. Only changes after the call can be
-        undone. This is not atomic: after OutcomeUnknown, repeat it. Requires cluster version (level) 5.
+        undone. This is not atomic: after OutcomeUnknown, repeat it.
         """
         return self._runner.run(self._kv.retain(prefix, keep_s))
 
@@ -551,12 +545,12 @@ class SyncRaftKV:
     ) -> None:
         self.close()
 
-    def _write(self, write: writes.Write[T], general: Callable[[], Coroutine[Any, Any, T]] | None = None) -> T:
+    def _write(self, write: writes.Write[T]) -> T:
         if not is_tracing():
-            return self._shortcut.write(write, general)
+            return self._shortcut.write(write)
         name, command, _ = write
         with self._kv._cluster.span(name, command.key):
-            return self._shortcut.write(write, general)
+            return self._shortcut.write(write)
 
 
 class SyncControllers:

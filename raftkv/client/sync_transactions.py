@@ -104,7 +104,7 @@ class SyncTransaction:
         """Store a value at commit. Raise TooLarge if the value or the transaction exceeds its size limit.
 
         `ttl_s` is measured from the commit. Otherwise `ttl_s`, `expires_ms` and `keep_ttl` are as in the client's
-        `put`. `keep_ttl` reads the key, and works at any cluster version.
+        `put`. `keep_ttl` reads the key.
         """
         key = self._read(key) if keep_ttl else key
         self._locally(self._txn.put(key, value, ttl_s=ttl_s, expires_ms=expires_ms, keep_ttl=keep_ttl))
@@ -155,7 +155,7 @@ class SyncTransaction:
 
         The commit fails if another client has inserted, changed or deleted a key in the range; with `limit`, up to the
         last key returned. All pairs are fetched at the start, and count towards the transaction's 10,000 keys; beyond
-        that, raise TooLarge. Requires cluster version (level) 3.
+        that, raise TooLarge.
         """
         keys = key_range(prefix, start, end, after, reverse)
         pairs = self._in_loop(self._txn._scan(keys, ScanOptions(limit, reverse, keys_only)))

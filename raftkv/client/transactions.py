@@ -28,10 +28,10 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from raftkv.client.ranges.scan import Pair, check_limit, key_range, strings_in
+from raftkv.client.ranges.groups import Pair
+from raftkv.client.ranges.scan import check_limit, key_range, strings_in
 from raftkv.client.rpc.calls import log
-from raftkv.client.rpc.cluster import NO_SPAN, Cluster, bad_reply, is_tracing
-from raftkv.client.rpc.cluster import ReadAt as ReadAt
+from raftkv.client.rpc.cluster import NO_SPAN, Cluster, ReadAt, bad_reply, is_tracing
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
@@ -301,10 +301,7 @@ class Transaction:
         async def ask(some: list[bytes]) -> list[tuple[bytes, Value | None, int]]:
             call, shard = self._call("get", some[0]), shard_of(some[0], self._shards)
             flags = self._flags & TELL_CONTENDED | TYPED
-            try:
-                found = await self._read_at(call, Gets(flags, shard, some), _array)
-            except BadRequest:  # release 0.1.0 doesn't know this request
-                return []
+            found = await self._read_at(call, Gets(flags, shard, some), _array)
             return [(key, *self._decode(key, one)) for key, one in zip(some, found, strict=False)]
 
         requests = split_by_group(wanted, lambda key: owners[shard_of(key, self._shards)], KEYS_AT_ONCE)
@@ -351,7 +348,7 @@ class Transaction:
         """Store a value at commit. Raise TooLarge if the value or the transaction exceeds its size limit.
 
         `ttl_s` is measured from the commit. Otherwise `ttl_s`, `expires_ms` and `keep_ttl` are as in the client's
-        `put`. `keep_ttl` reads the key, and works at any cluster version.
+        `put`. `keep_ttl` reads the key.
         """
         key, value = as_key(key), as_value(value)
         if keep_ttl:
@@ -436,7 +433,7 @@ class Transaction:
 
         The commit fails if another client has inserted, changed or deleted a key in the range; with `limit`, up to the
         last key returned. All pairs are fetched at the start, and count towards the transaction's 10,000 keys; beyond
-        that, raise TooLarge. Requires cluster version (level) 3.
+        that, raise TooLarge.
         """
         pairs = await self._scan(key_range(prefix, start, end, after, reverse), ScanOptions(limit, reverse, keys_only))
         for pair in pairs if keys_only else strings_in(pairs, skipped or (lambda key: None)):
@@ -522,10 +519,10 @@ class Transaction:
         held.check()
         self._guards[held] = None
 
-    async def _queue_for(self, keys: list[bytes]) -> bool:
-        """Wait for advisory locks on the keys. Return False if a group's release has no such locks."""
+    async def _queue_for(self, keys: list[bytes]) -> None:
+        """Wait for advisory locks on the keys."""
         self._advisory = AdvisoryLocks(self._cluster, self._txid)
-        return await self._advisory.acquire(keys, self.timeout_s)
+        await self._advisory.acquire(keys, self.timeout_s)
 
     async def commit(self) -> None:
         """Apply all writes atomically.

@@ -23,12 +23,11 @@ from raftkv.machines.commands.controller import ControlCommand, SetSecret, UserC
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.credentials import Password, hash_secret, new_secret
 from raftkv.protocol.errors import BadRequest, NoAnswer, NotAuthenticated, RaftKVError, Unavailable, Unconfirmed
-from raftkv.protocol.levels import PRESENT, USERS_LEVEL
 from raftkv.protocol.limits import HANDSHAKE_S_MAX
 from raftkv.protocol.replies.config import ConfigReply, decode_config_reply
 from raftkv.protocol.replies.status import StatusReply
 from raftkv.protocol.request_codec import encode
-from raftkv.protocol.requests.cluster import LATEST_CONFIG, GetHealth, GetStatus, ListUsers
+from raftkv.protocol.requests.cluster import LATEST_CONFIG, GetHealth, ListUsers
 from raftkv.protocol.users import Mode, Outcome, name_problem, names_of
 
 ANSWER_TIMEOUT_S = 1.0
@@ -97,20 +96,9 @@ async def standing(client: Client) -> ConfigReply:
     return await cluster.caller.ask(cluster.call("query"), route, LATEST_CONFIG, decode_config_reply)
 
 
-def check_level(level: int) -> None:
-    """Raise BadRequest unless this cluster version has users."""
-    if level < USERS_LEVEL:
-        raise BadRequest(
-            f"users require cluster version {USERS_LEVEL}, and the cluster has version {level}; run `raftkv-ctl "
-            f"upgrade` once all daemons run release {PRESENT.level(USERS_LEVEL).release} or later"
-        )
-
-
 async def list_users(cluster: Cluster) -> Users:
-    """Return the user table. It is empty below the cluster version that has users."""
+    """Return the user table."""
     call = cluster.call("users")
-    if (await cluster.router.fetch(call, LATEST)).level < USERS_LEVEL:
-        return Users("off", 0, ())
     route = cluster.router.controllers_route
     return await cluster.caller.ask(call, route, ListUsers(), _decode_users)
 
@@ -175,13 +163,13 @@ class Rollout:
 
     @classmethod
     async def begin(cls, client: Client, name: str | None = None) -> Rollout:
-        """Prepare for a change of the user `name`. Raise BadRequest below the cluster version that has users.
+        """Prepare for a change of the user `name`.
 
         The caller may revoke its own access, and then can't learn of members and departed groups any more. So if `name`
         may be the caller, they are found now.
         """
         rollout = cls(client)
-        check_level(await rollout._list_replicas())
+        await rollout._list_replicas()
         pool = client._cluster.pool
         by_certificate = pool.credentials is None and pool.ssl is not None
         if (by_certificate and name) or (isinstance(pool.credentials, Password) and pool.credentials.user == name):
@@ -189,7 +177,7 @@ class Rollout:
         return rollout
 
     async def check_keys(self) -> None:
-        """Raise unless all daemons respond, have a cluster key in common, and are at a version that has users."""
+        """Raise unless all daemons respond, and have a cluster key in common."""
         answers = await self._survey({})
         silent = [f"{address} ({error})" for address, error in answers.items() if isinstance(error, RaftKVError)]
         if silent:
@@ -200,8 +188,6 @@ class Rollout:
             raise BadRequest(f"no cluster key at {_some(keyless)}; restart all daemons with --cluster-key first")
         if not set.intersection(*keys.values()):
             raise BadRequest("the daemons have no cluster key in common; give them all the same --cluster-key file")
-        if behind := [address for address, each in statuses.items() if _is_below_level(each)]:
-            raise BadRequest(f"cluster version below {USERS_LEVEL} at {_some(behind)}; run `raftkv-ctl upgrade` first")
 
     async def wait(self, change: UserChange, *, revokes: bool) -> UserChange:
         """Wait until all replicas have table `change.table`. Return the change, with the replicas that don't.
@@ -231,13 +217,11 @@ class Rollout:
             raise Unconfirmed(change.lagging, change.secret)
         return change
 
-    async def _list_replicas(self) -> int:
-        """Return the cluster version."""
+    async def _list_replicas(self) -> None:
         fetched = await self._cluster.router.fetch(self._cluster.call("query"), LATEST)
         groups = [*fetched.shard_map.groups.values(), *fetched.coordinators.values()]
         self._map = fetched.shard_map
-        self._listed = [*(fetched.controllers or self._cluster.addresses), *_flat(groups)]
-        return fetched.level
+        self._listed = [*fetched.controllers, *_flat(groups)]
 
     async def _list_again(self) -> None:
         """A group that joins after this call logs the new table before it gets a shard."""
@@ -292,9 +276,8 @@ class Rollout:
 
 async def _health(pool: Pool, address: str) -> StatusReply:
     channel = await pool.get(address, timeout_s=HANDSHAKE_S_MAX)
-    request = GetHealth() if channel.server_hello.highest >= USERS_LEVEL else GetStatus()
     try:
-        body = await channel.request(*encode(request), timeout_s=ANSWER_TIMEOUT_S)
+        body = await channel.request(*encode(GetHealth()), timeout_s=ANSWER_TIMEOUT_S)
     except NoAnswer:
         channel.abort("no answer")  # the connection may be half-open
         raise
@@ -332,15 +315,9 @@ def _table_of(answer: Answer) -> int:
     return int(answer.get("auth", {}).get("table", -1)) if isinstance(answer, dict) else -1
 
 
-def _is_below_level(status: StatusReply) -> bool:
-    return status.get("state") != UNFORMED and status.get("level", 0) < USERS_LEVEL
-
-
 def _describe(address: str, answer: Answer) -> str:
     if isinstance(answer, RaftKVError):
         return f"{address} ({brief(answer)})"
-    if _is_below_level(answer):
-        return f"{address} (below cluster version {USERS_LEVEL})"
     return f"{address} (at user table {_table_of(answer)})"
 
 

@@ -125,10 +125,6 @@ class Keys(set[bytes]):
         return repr(set(self))
 
 
-# Programs import both from there, and pickles name that module: those of this release are read by earlier ones, too.
-Value.__module__ = ExpiringValue.__module__ = "raftkv.client.kv"
-
-
 def as_key(key: bytes | str, what: str = "a key") -> bytes:
     """Return the key as bytes; a str is encoded as UTF-8. Raise TooLarge, or a TypeError that names `what`."""
     if type(key) is not bytes:

@@ -19,7 +19,8 @@ from raftkv.bench.plan import BadPlan, Plan, Series, Tally, add_series
 from raftkv.bench.processes import Measured
 from raftkv.bench.report import Report
 from raftkv.bench.scenarios import Client, World
-from raftkv.client.kv import RaftKV, Value
+from raftkv.client.kv import RaftKV
+from raftkv.client.values import Value
 from raftkv.machines.shard_map import ShardMap
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import Busy, CommitUnknown, OutcomeUnknown, Timeout, TooLarge

@@ -65,9 +65,6 @@ NO_FALLBACK = "sys.modules['raftkv.cli.programs'] = None\n"
 class Cluster(FakeCluster):
     """A scripted cluster that has INCR."""
 
-    def config_extras(self) -> list[Any]:
-        return [[], [], [levels.PRESENT.highest, ""]]
-
     def _apply(self, op: int, key: bytes, args: list[Any]) -> list[Any]:
         if op == INCR:
             return [0, args[0], 1]

@@ -37,6 +37,8 @@ from raftkv.protocol.messages import (
     encode_reply,
     request_in,
 )
+from raftkv.protocol.replies.losses import NOTHING_LOST, encode_losses
+from raftkv.protocol.replies.restores import NO_RESTORE
 from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.reads import (
     COUNT_ONLY,
@@ -199,7 +201,7 @@ class FakeServer:
         if leader is not self:
             raise errors.NotLeader(leader.address if leader is not None else None)
         if asked.verb == Verb.CONFIG:
-            return [self.cluster.shard_map.encode(), self.cluster.map_time_ms, *self.cluster.config_extras()]
+            return self.cluster.config(self.cluster.shard_map)
         if asked.verb == Verb.CONTROL:
             return self.cluster.control(asked.command)
         if asked.verb == Verb.WRITE:
@@ -364,9 +366,10 @@ class FakeCluster:
         page = keys[: read.max_pairs]
         return [[[key, *self.data[key]] for key in page], len(keys) > len(page)]
 
-    def config_extras(self) -> list[Any]:
-        """What a CONFIG reply has after map and time."""
-        return [0, self.coordinator_groups(), [LEVEL.number, LEVEL.release], self.addresses, []]
+    def config(self, shard_map: ShardMap) -> list[Any]:
+        """The reply to a CONFIG, with this map."""
+        state = [0, self.coordinator_groups(), [LEVEL.number, LEVEL.release], self.addresses, []]
+        return [shard_map.encode(), self.map_time_ms, *state, encode_losses(NOTHING_LOST), NO_RESTORE, [0, 0]]
 
     def coordinator_groups(self) -> list[Any]:
         """The registered coordinator groups, as [gid, addresses]."""

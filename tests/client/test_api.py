@@ -7,12 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from itertools import product
 
-import msgpack
 import pytest
 
 import raftkv
 from raftkv.client.batches import BulkWrite
-from raftkv.machines.commands.keys import DeleteSlice
 from raftkv.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.client.clients import Awaited, blocking, kv  # noqa: F401
 from tests.waiting import HANG_S, wait_until
@@ -155,15 +153,7 @@ def test_expired_keys_are_absent(kv):
     assert kv.incr("e:2") == 1
 
 
-@pytest.fixture(params=["version 3", "version 2"])
-def both_versions(request, monkeypatch):
-    if request.param == "version 2":
-        monkeypatch.setattr("raftkv.client.ranges.scan.Scanner.has_ranges", False)
-
-
-@pytest.mark.usefixtures("both_versions")
 def test_range_scans_agree_with_a_filter(kv, monkeypatch):
-    monkeypatch.setattr("raftkv.client.ranges.scan.PAGE_PAIRS_MAX", 2)
     monkeypatch.setattr("raftkv.client.ranges.groups.RANGE_PAIRS_MAX", 2)
     longest = b"a".ljust(KEY_BYTES_MAX, b"\xff")
     bounds = [b"", b"\0", b"a", b"a\0", b"a\xff", longest, b"b", b"{t", b"{t}", b"{t}2", b"{u}", b"\xff"]
@@ -181,7 +171,6 @@ def test_range_scans_agree_with_a_filter(kv, monkeypatch):
         stored(kv, limit=1e3)
 
 
-@pytest.mark.usefixtures("both_versions")
 def test_delete_prefix_does_not_count_keys_that_another_client_deleted(kv, monkeypatch):
     keys = [f"{{t}}{number}" for number in range(5)]
     kv.put_many(dict.fromkeys(keys, ""))
@@ -207,13 +196,6 @@ def test_counts_and_deletions_continue_over_many_slices(kv):
     assert kv.count("m") == kv.delete_prefix("m", progress=totals.append) == totals[-1] == len(keys)
     assert totals == sorted(set(totals)) and len(totals) > 5
     assert list(stored(kv)) == [b"l", b"n"]
-
-
-def test_delete_prefix_uses_transactions_in_a_group_that_rejects_slices(blocking, monkeypatch):
-    blocking.put_many({f"k{number}": "" for number in range(20)})
-    unknown_number = 30
-    monkeypatch.setattr(DeleteSlice, "encode", lambda self: msgpack.packb([unknown_number, *self.to_array()[1:]]))
-    assert (blocking.delete_prefix("k"), blocking.count()) == (20, 0)
 
 
 def test_delete_prefix_waits_for_a_locked_key(blocking):

@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 from raftkv.client import attempts
-from raftkv.client.kv import RaftKV, Value
+from raftkv.client.kv import RaftKV
 from raftkv.client.rpc import replicas
 from raftkv.client.transactions import Transaction
 from raftkv.client.txn_status import TxnStatus
+from raftkv.client.values import Value
 from raftkv.machines.txids import make_txid, txid_ms
 from raftkv.protocol import errors
 from raftkv.protocol.errors import Aborted, BadRequest, CommitUnknown, Conflict, Expired, Timeout, Unavailable
@@ -387,7 +388,7 @@ def test_status_follows_a_redirect_to_a_new_coordinator(monkeypatch: pytest.Monk
 
     async def run(cluster: TxnCluster) -> None:
         followers = [server.address for server in cluster.coordinators[1:]]
-        monkeypatch.setattr(cluster, "config_extras", lambda: [0, [[COORDINATORS, followers]]])
+        monkeypatch.setattr(cluster, "coordinator_groups", lambda: [[COORDINATORS, followers]])
         async with client(cluster) as kv:
             assert await kv.txn_status(make_txid(cluster.map_time_ms, b"rrandom8")) is TxnStatus.UNKNOWN
 
@@ -397,7 +398,7 @@ def test_status_follows_a_redirect_to_a_new_coordinator(monkeypatch: pytest.Monk
 @pytest.mark.parametrize("listed", [5, [5], [[1]], [["x", []]], [[9, "h:1"]], [[9, [5]]]])
 def test_a_list_of_coordinators_that_makes_no_sense(listed: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     async def run(cluster: TxnCluster) -> None:
-        monkeypatch.setattr(cluster, "config_extras", lambda: [0, listed])
+        monkeypatch.setattr(cluster, "coordinator_groups", lambda: listed)
         async with client(cluster) as kv:
             with pytest.raises(errors.ServerError):
                 await kv.get(A)

@@ -7,7 +7,7 @@ import pytest
 import raftkv
 from raftkv.client import batches
 from raftkv.protocol.messages import Verb
-from tests.client.fakes import drop, on_verb, refusing, with_cluster
+from tests.client.fakes import drop, refusing, with_cluster
 from tests.client.txn_fakes import SHARDS, TxnCluster, key_at
 from tests.virtual import run_virtual
 
@@ -15,6 +15,10 @@ A, B = key_at(0), key_at(1)  # at groups 1 and 2
 BULK_CALLS = pytest.mark.parametrize(
     ("name", "argument", "result"), [("put_many", {A: b"new", B: b"new"}, b"new"), ("delete_prefix", b"", None)]
 )
+
+
+def on_writes(rule):
+    return lambda asked: asked.verb in (Verb.TXN, Verb.WRITE) and rule(asked)
 
 
 def with_old_values(test):
@@ -30,7 +34,7 @@ def with_old_values(test):
 @pytest.mark.parametrize("rule", [drop, refusing(raftkv.Unavailable("no quorum")), refusing(raftkv.Locked(bytes(16)))])
 def test_failure_halfway_is_an_unknown_outcome(name, argument, result, rule):
     async def run(cluster, kv):
-        cluster.everywhere(2, on_verb(Verb.TXN, rule))
+        cluster.everywhere(2, on_writes(rule))
         with pytest.raises(raftkv.OutcomeUnknown, match=f"part of {name} ") as raised:
             await getattr(kv, name)(argument)
         assert raised.type is raftkv.OutcomeUnknown and isinstance(raised.value.__cause__, raftkv.RaftKVError)
@@ -65,15 +69,19 @@ def test_failure_before_the_first_write_is_a_timeout(name, argument, result):
 @BULK_CALLS
 def test_cancellation_is_reported_and_leaves_no_task(name, argument, result):
     async def run(cluster, kv):
-        cluster.everywhere(2, on_verb(Verb.TXN, drop))
+        cluster.everywhere(2, on_writes(drop))
         task = asyncio.create_task(getattr(kv, name)(argument))
         await asyncio.sleep(1)
         assert kv.unsettled_writes(task) == [name]
         task.cancel()
         await asyncio.wait([task])
-        sent = len(cluster.asked(Verb.TXN))
+        sent = cluster.asked(Verb.TXN) + cluster.asked(Verb.WRITE)
         await asyncio.sleep(60)
-        assert task.cancelled() and not kv.unsettled_writes() and len(cluster.asked(Verb.TXN)) == sent
+        assert (
+            task.cancelled()
+            and not kv.unsettled_writes()
+            and cluster.asked(Verb.TXN) + cluster.asked(Verb.WRITE) == sent
+        )
         assert cluster.value(A) == result
 
     with_old_values(run)

@@ -6,7 +6,7 @@ import pytest
 
 import raftkv
 from raftkv.client.collections import Collections
-from raftkv.client.ranges import scan
+from raftkv.client.ranges.groups import RANGE_PAIRS_MAX
 from raftkv.machines.collections import operations as op
 from tests.client.clients import blocking, kv, other  # noqa: F401
 from tests.waiting import HANG_S
@@ -63,9 +63,8 @@ def test_a_transaction_that_has_seen_a_collection_depends_on_it(blocking, other)
         txn.commit()
 
 
-@pytest.mark.parametrize("page_pairs", [2, scan.PAGE_PAIRS_MAX])
+@pytest.mark.parametrize("page_pairs", [2, RANGE_PAIRS_MAX])
 def test_scan_reports_the_collections_in_the_range_that_it_has_passed(kv, other, monkeypatch, page_pairs):
-    monkeypatch.setattr(scan, "PAGE_PAIRS_MAX", page_pairs)
     monkeypatch.setattr("raftkv.client.ranges.groups.RANGE_PAIRS_MAX", page_pairs)
     for key in "abdeg":
         other.rpush(f"{{t}}{key}", "x")

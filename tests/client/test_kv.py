@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.kv import RaftKV, Value
+from raftkv.client.kv import RaftKV
 from raftkv.client.rpc import retry
 from raftkv.client.rpc.sessions import WINDOW
+from raftkv.client.values import Value
 from raftkv.machines.records import RangePage
 from raftkv.protocol import errors
 from raftkv.protocol.errors import OutcomeUnknown, RaftKVError, Timeout, Unavailable
@@ -76,7 +77,7 @@ def test_every_operation() -> None:
 
 
 def test_which_of_many_keys_exist() -> None:
-    """Each group is asked once. What it leaves out, or if it doesn't know the request, is read key by key."""
+    """Each group is asked once. What it leaves out is read key by key."""
     keys = [key_of(gid, n) for n in range(20) for gid in (1, 2)]
     there = set(keys[::3])
 
@@ -88,14 +89,11 @@ def test_which_of_many_keys_exist() -> None:
             asked.reply([asked.body[4][0] in there])
         return is_asked(asked)
 
-    def know_nothing(asked: Asked) -> bool:
-        return is_asked(asked) and refusing(errors.BadRequest("unknown"))(asked)
-
     async def run(cluster: FakeCluster) -> None:
         async with client(cluster) as kv:
             for key in there:
                 await kv.put(key, b"x")
-            for rule, requests in ((None, 2), (answer_one, 2 + 19 + 19), (know_nothing, 2 + 20 + 20)):
+            for rule, requests in ((None, 2), (answer_one, 2 + 19 + 19)):
                 if rule is not None:
                     cluster.everywhere(1, rule)
                     cluster.everywhere(2, rule)

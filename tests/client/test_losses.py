@@ -27,7 +27,7 @@ from raftkv.protocol.errors import (
     WrongCluster,
 )
 from raftkv.protocol.messages import Verb
-from tests.client.fakes import Asked, FakeCluster, on_verb, refusing, with_cluster
+from tests.client.fakes import Asked, FakeCluster, on_verb, with_cluster
 from tests.virtual import run_virtual
 from tests.wire import ReadOp
 
@@ -220,9 +220,6 @@ def test_a_group_says_which_shards_it_has() -> None:
             found = await controllers.held_shards(1, addresses)
             assert found == HeldShards(7, [HeldShard(3, EXPORTING, 2, 6), HeldShard(4, SERVING, 0, 0)])
             with pytest.raises(ServerError, match="a shard list request"):
-                await controllers.held_shards(1, addresses)
-            leader.rules[0] = refusing(Malformed("READ: unknown operation 7"))
-            with pytest.raises(BadRequest, match="group 1 runs a release that can't list its shards"):
                 await controllers.held_shards(1, addresses)
 
     with_cluster(run)

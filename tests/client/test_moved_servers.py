@@ -21,7 +21,7 @@ KEY = next(key for key in (b"key%d" % number for number in range(100)) if shard_
 
 
 class MovingCluster(FakeCluster):
-    """Its controllers say where they live, as those of the present release do."""
+    """Its groups and controllers can move to other addresses."""
 
     async def _another(self, role: str, gid: int, replica: int) -> FakeServer:
         server = FakeServer(self, role, gid, replica)

@@ -13,7 +13,6 @@ from raftkv.client.recipes.kept_key import LOST_AT, UNDO_S
 from raftkv.client.recipes.lock import INSPECT_AFTER_S
 from raftkv.machines.collections import operations as op
 from raftkv.protocol.errors import BadRequest, LockLost, LockTimeout, OutcomeUnknown, Unavailable
-from tests.acceptance.kv_rig import Rig
 from tests.client.lock_rig import TTL_S, Holder, replicated, rig, spy  # noqa: F401
 from tests.virtual import now
 
@@ -61,19 +60,6 @@ def test_misuse_is_refused(rig):
     with pytest.raises(BadRequest, match="only once"):
         holder.clerk.do(holder.held.__aenter__())
     holder.held.check()
-
-
-def test_cluster_version_0_is_refused_before_the_key_is_written():
-    with Rig(1, 0, level=0) as old:
-        clerk = old.clerk()
-        with pytest.raises(BadRequest, match=r"lock 'name' requires release 0\.2\.0 or later and cluster version 1"):
-            clerk.do(clerk.kv.lock("name").__aenter__())
-        assert clerk.do(clerk.kv.get("name")) is None
-
-
-def test_a_client_with_an_outdated_cluster_version_can_lock(rig):
-    rig.other.kv._cluster.router.level = 0
-    rig.holder(clerk=rig.other).release()
 
 
 # ---- waiting

@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
-from raftkv.client.kv import RaftKV, Value
+from raftkv.client.kv import RaftKV
 from raftkv.client.sync import SyncRaftKV
 from raftkv.client.sync_transactions import SyncTransaction
 from raftkv.client.transactions import Transaction
+from raftkv.client.values import Value
 from raftkv.protocol.errors import CasMismatch, Timeout
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.requests.reads import UNCONFIRMED

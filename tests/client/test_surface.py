@@ -12,7 +12,6 @@ import pytest
 
 import raftkv
 from raftkv.protocol import errors
-from tests.compatibility.python_uses import public_names
 
 ASYNCIO_ONLY = {
     "RaftKV": "attempts clear_shard retries scan_shard scan_shards shard_count trace unsettled_writes",
@@ -106,10 +105,10 @@ def test_stub_and_package_export_the_same_objects():
         assert getattr(raftkv, alias.asname) is getattr(import_module(module), alias.name)
 
 
-def test_every_error_and_every_name_of_earlier_releases_is_exported():
+def test_every_error_is_exported():
     kinds = [found for found in vars(errors).values() if isinstance(found, type) and issubclass(found, Exception)]
-    for name, found in [*((kind.__name__, kind) for kind in kinds), *(each[1:] for each in public_names())]:
-        assert getattr(raftkv, name) is found
+    for kind in kinds:
+        assert getattr(raftkv, kind.__name__) is kind
     assert set(raftkv.__all__) <= set(dir(raftkv))
     with pytest.raises(AttributeError, match="module 'raftkv' has no attribute 'conect'"):
         raftkv.conect()

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from raftkv.client import transactions
-from raftkv.client.kv import Value
 from raftkv.client.rpc import replicas
 from raftkv.client.transactions import TxnPhase
 from raftkv.client.txn import locking
+from raftkv.client.values import Value
 from raftkv.machines.group.locks import LOCK_MS
 from raftkv.machines.txids import make_txid
 from raftkv.protocol import errors

@@ -27,7 +27,6 @@ from raftkv.protocol import errors
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.replies.transactions import State
 from raftkv.protocol.requests.reads import Check, Exists, Get, Gets, KeysRead, Queue, Range
-from raftkv.raft.entry import Entry, EntryKind
 from raftkv.storage.engine import Overlay
 from tests.client.fakes import LEVEL, Asked, FakeCluster, FakeServer, with_cluster
 from tests.machines.support import Replica, config_command, map_time_command, read_key
@@ -82,8 +81,8 @@ class TxnCluster(FakeCluster):
         """Every group takes the map; all of them the map time."""
         for gid in self.gids:
             if gid not in self.machines:
-                replica = self.machines[gid] = Replica(KvMachine(gid))
-                replica.apply(Entry.make(1, 0, EntryKind.LEVEL, 0, LEVEL.encode()))
+                self.machines[gid] = Replica(KvMachine(gid))
+                self.machines[gid].machine.set_level(LEVEL.number)
             assert self.machines[gid].run_one(config_command(self.shard_map))[0] == 0
         self.tick(0)
 

@@ -1,7 +1,7 @@
 """Prepares a node for a stop: waits until its groups can spare it, takes its permit, and moves its leaders away.
 
 `machines/nodes/permits.py` has the rules. The controllers apply them when they grant the permit. This client applies
-them again to what the replicas say now, because reports are seconds old, and cluster version 3 has no permits.
+them again to what the replicas say now, because reports are seconds old.
 """
 
 from __future__ import annotations
@@ -13,11 +13,9 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv.client.admin import nodes
 from raftkv.client.admin.status import STATUS_TIMEOUT_S, Poller
-from raftkv.client.rpc.routing import LATEST
 from raftkv.machines.nodes.operations import is_named
 from raftkv.machines.nodes.permits import why_needed
 from raftkv.protocol.errors import BadRequest, Busy, OutcomeUnknown, RaftKVError, Unavailable, show_value
-from raftkv.protocol.levels import PERMITS_LEVEL
 from raftkv.protocol.node_records import CONTROLLERS
 from raftkv.protocol.replies.nodes import Overview, ReplicaSummary
 
@@ -33,8 +31,8 @@ class MustStay(Exception):
 
 async def drain(
     client: Controllers, node: str, timeout_s: float, on_wait: Callable[[str], None] = lambda reason: None
-) -> bool:
-    """Return once the node with this address or ID may be stopped, and whether it has a permit.
+) -> None:
+    """Return once the node with this address or ID may be stopped, and has a permit for that.
 
     Raise MustStay after `timeout_s`, or BadRequest if there is no such node. `on_wait` gets each reason for waiting.
     """
@@ -43,19 +41,18 @@ async def drain(
         async with asyncio.timeout(timeout_s):
             while True:
                 try:
-                    level = (await client._cluster.router.fetch(client._cluster.call("drain"), LATEST)).level
-                    obstacle = await _step(client, node, has_permits=level >= PERMITS_LEVEL)
+                    obstacle = await _step(client, node)
                 except (Unavailable, Busy, OutcomeUnknown) as error:
                     obstacle = str(error)
                 if not obstacle:
-                    return level >= PERMITS_LEVEL
+                    return
                 reason = obstacle
                 on_wait(reason)
                 await asyncio.sleep(POLL_S)
     raise MustStay(f"{node} must not be stopped yet: {reason}")
 
 
-async def _step(client: Controllers, name: str, *, has_permits: bool) -> str | None:
+async def _step(client: Controllers, name: str) -> str | None:
     """Return what the node is waiting for; None if it may stop."""
     overview = await nodes.overview(client)
     named = [each for each in overview.nodes if is_named(each.node, name)]
@@ -66,7 +63,7 @@ async def _step(client: Controllers, name: str, *, has_permits: bool) -> str | N
     ids, own = [each.node.id for each in named], [replica for each in named for replica in each.replicas]
     if overview.policy.replicas == 1 and why_needed(overview, ids):
         raise MustStay(f"{name} can't be stopped without an outage, because each group has only one replica")
-    obstacle = why_needed(overview, ids) or (await nodes.ask_for_permit(client, name) if has_permits else None)
+    obstacle = why_needed(overview, ids) or await nodes.ask_for_permit(client, name)
     if obstacle := obstacle or why_needed(await _confirmed(client, overview, ids), ids):
         return obstacle
     leaders = _leaders(own)

@@ -10,27 +10,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from raftkv.client.members import coordinator_groups
 from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.rpc.routing import LATEST
-from raftkv.protocol.errors import BadRequest, Denied, NotAuthenticated, RaftKVError, Unavailable
-from raftkv.protocol.levels import EVENTS_LEVEL, PRESENT
-from raftkv.protocol.requests.inspection import InspectEvents, InspectRequest
+from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, Unavailable
+from raftkv.protocol.requests.inspection import InspectRequest
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
 
 
-_NO_EVENTS = f"runs a release before {PRESENT.first[EVENTS_LEVEL]}, which keeps no events"
-
-
 async def inspect(client: Controllers, address: str, request: InspectRequest, *, timeout_s: float) -> Any:
     """Return the reply of the daemon at `address`, which is a dict. The request is not retried.
 
-    Raise Unavailable if the daemon doesn't respond, and BadRequest if its release doesn't know the question.
+    Raise Unavailable if the daemon doesn't respond.
     """
     call = client._cluster.call(request.label, timeout_s=timeout_s)
-    if isinstance(request, InspectEvents):  # an older daemon might audit it as a denied request
-        hello = (await client._cluster.pool.get(address, timeout_s=timeout_s)).server_hello
-        if hello.highest < EVENTS_LEVEL:
-            raise BadRequest(_NO_EVENTS)
     reply = await client._ask_one(call, address, request)
     if type(reply) is not dict:
         raise bad_reply(f"a {request.label} request")
@@ -75,7 +67,7 @@ async def find_groups(client: Controllers, timeout_s: float | None = None) -> li
     """Return all groups of the cluster. Raise the error if the controllers have no quorum."""
     found = await client._cluster.router.fetch(client._cluster.call("query", timeout_s=timeout_s), LATEST)
     groups = [Group(str(gid), addresses) for gid, addresses in sorted(found.shard_map.groups.items())]
-    groups.append(Group("controller", found.controllers or tuple(client._cluster.addresses)))
+    groups.append(Group("controller", found.controllers))
     return groups + [Group(each.name, each.addresses) for each in coordinator_groups(found.coordinators)]
 
 
@@ -107,8 +99,4 @@ async def inspect_groups(
 
 
 def _reason(error: RaftKVError) -> str:
-    if str(error) == _NO_EVENTS:
-        return _NO_EVENTS
-    if isinstance(error, BadRequest) and "does not support request type" in str(error):
-        return "runs a release before 0.4.0, which can't answer this"
     return "did not respond" if isinstance(error, Unavailable) else f"refused: {error}"

@@ -29,11 +29,6 @@ async def correction(client: Queried, cluster: Cluster, groups: Mapping[int, Seq
         dropped = [address for address in config.groups[gid] if address not in addresses]
         if not dropped or await find_member(cluster.pool, gid, dropped, HANDSHAKE_S_MAX):
             return None
-        if latest.level < CorrectJoin.since:
-            raise GroupExists(gid).because(
-                f"correcting its addresses needs cluster version {CorrectJoin.since}: run `raftkv-ctl Upgrade` first, "
-                "or let the group leave and join again"
-            )
         if member := await find_member(cluster.pool, gid, addresses, HANDSHAKE_S_MAX):
             reached.append((gid, member.server_hello.address))
     return CorrectJoin(*NO_SESSION, changed, config.num, reached) if changed else None

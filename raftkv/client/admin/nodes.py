@@ -61,10 +61,7 @@ async def raise_replicas(client: Controllers, replicas: int) -> None:
 
 async def decommission(client: Controllers, node: str, *others: str, cancel: bool = False) -> list[bytes]:
     """Start to empty the nodes with these addresses or IDs, and return their IDs. They leave the overview when done."""
-    leaving = list(await _ask_leader(client, Decommission(Departure(node, cancel, others))))
-    for other in others:  # release 0.4.0 ignores them in the first request
-        leaving += await _ask_leader(client, Decommission(Departure(other, cancel)))
-    return list(dict.fromkeys(leaving))
+    return list(dict.fromkeys(await _ask_leader(client, Decommission(Departure(node, cancel, others)))))
 
 
 async def ask_for_permit(client: Controllers, node: str) -> str:
@@ -186,8 +183,6 @@ async def _ask_leader(client: Controllers, request: NodesRequest) -> Any:
 
 
 def _explained(error: BadRequest, who: str) -> RaftKVError:
-    if "expected NodesOp" in str(error):
-        return BadRequest(f"{who} runs release 0.4.0, which lacks this command; upgrade all nodes first")
     if "does not support request type" not in str(error):
         return error
     return BadRequest(f"{who} runs without `raftkv node`, so its cluster has no nodes; see `raftkv-ctl status`")

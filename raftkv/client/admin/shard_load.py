@@ -54,10 +54,6 @@ class Layout(NamedTuple):
             return f"group {gid} is not serving yet"
         return ""
 
-    def outdated(self, gid: int) -> list[str]:
-        """Return the addresses of a group's replicas whose release reports neither load nor sizes."""
-        return [at for at in self.groups.get(gid, ()) if (answer := self.answers.get(at)) and "load" not in answer]
-
 
 async def poll_layout(client: Controllers, timeout_s: float, silent: Collection[str] = ()) -> Layout:
     """Poll all replicas but the `silent` ones. Raise RaftKVError if no controller responds, or the user is refused."""

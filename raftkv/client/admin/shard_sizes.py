@@ -90,7 +90,7 @@ class SizeScan:
         leader = layout.leaders[gid]
         answers = {at: answer for at in layout.groups[gid] if (answer := layout.answers.get(at)) and "load" in answer}
         addresses = sorted(answers, key=lambda at: (answers[at] is leader, -answers[at].get("applied_index", 0)))
-        failure = f"group {gid} runs a release before 0.4.0"
+        failure = f"group {gid} is not serving yet"
         for shard in shards:
             while addresses and shard not in self.sizes:
                 try:

@@ -116,6 +116,6 @@ async def _of_group(client: Asked, group: Group, polls: int) -> list[DaemonRelea
 def _release(place: str, address: str, answer: StatusReply | None, view: View) -> DaemonRelease:
     if answer is None:
         return DaemonRelease(place, address, refuses=address in view.refusals, is_managed=view.is_managed)
-    levels = tuple(map(str, answer.get("levels", (GROUND.release,))))  # release 0.1.0 says nothing of them
+    levels = tuple(map(str, answer["levels"]))
     waits_for = answer.get("level_waits_for")
-    return DaemonRelease(place, address, str(answer["version"]), int(answer.get("level", 0)), levels, waits_for)
+    return DaemonRelease(place, address, str(answer["version"]), int(answer["level"]), levels, waits_for)

@@ -7,7 +7,8 @@ from typing import Any, TypeVar
 
 from raftkv.client.blocking.runner import Runner
 from raftkv.client.kv import RaftKV
-from raftkv.client.ranges.scan import Pair, strings_in
+from raftkv.client.ranges.groups import Pair
+from raftkv.client.ranges.scan import strings_in
 from raftkv.client.rpc.cluster import is_tracing
 from raftkv.client.values import as_key
 from raftkv.machines.key_ranges import KeyRange

@@ -25,7 +25,6 @@ from raftkv.client.values import Value, decode_value
 from raftkv.machines.results import RETURNED
 from raftkv.protocol.credentials import ClusterKey
 from raftkv.protocol.errors import Interrupted, OutcomeUnknown, ServerError, Unavailable, show
-from raftkv.protocol.levels import INCR_LEVEL
 from raftkv.protocol.runtime.signal_errors import Suppress, is_from_signal_handler
 from raftkv.protocol.runtime.unpatched import green_library, select
 from raftkv.protocol.transport.connection import keep_alive
@@ -109,8 +108,8 @@ class Shortcut:
             raise
         return value
 
-    def write(self, write: Write[T], general: Callable[[], Coroutine[Any, Any, T]] | None = None) -> T:
-        """Apply a write exactly once. `general` is the same request of the asyncio client, if that does more."""
+    def write(self, write: Write[T]) -> T:
+        """Apply a write exactly once."""
         name, command, result_type = write
         key = command.key
         first, started, thread = FirstAttempt(name, key), monotonic(), self._check_caller()
@@ -118,9 +117,7 @@ class Shortcut:
         session = result = None
         try:
             inside.add(thread)
-            is_ready = router.is_map_time_fresh(started) and (
-                command.since < INCR_LEVEL or router.level >= command.since
-            )
+            is_ready = router.is_map_time_fresh(started)
             config_num = self._prepare(first, started, any_replica=False) if is_ready else None
             if config_num is not None and _is_open(self._busy[first]):
                 session = sessions.of_shard(first.shard)
@@ -132,7 +129,7 @@ class Shortcut:
                 if result is not None and type(result[RETURNED]) is result_type:
                     value: T = result[RETURNED]
                 else:
-                    value = self._hand_over(first, started, general or (lambda: self._kv._write(*write)))
+                    value = self._hand_over(first, started, lambda: self._kv._write(*write))
             finally:
                 if session is not None:
                     session.end_of(first)

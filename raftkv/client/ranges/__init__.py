@@ -1,7 +1,7 @@
 """Requests for all keys in a range.
 
 scan       fetches and merges the pages of all shards
-groups     scans and counts whole groups, from cluster version 3
+groups     scans and counts whole groups
 names      lists the names one level below a prefix
 pins       takes a snapshot, and routes its reads
 deleting   deletes the keys with a prefix

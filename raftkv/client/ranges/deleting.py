@@ -1,6 +1,6 @@
 """`delete_prefix`: deletes the keys of each shard in slices, in all groups concurrently, and counts them exactly.
 
-From cluster version 3, servers find the keys (`DeleteSlice`). Below it, each page of a scan becomes a transaction.
+The servers find the keys (`DeleteSlice`).
 """
 
 from __future__ import annotations
@@ -9,21 +9,16 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from raftkv.client.batches import BulkWrite
-from raftkv.client.ranges.groups import PAGE_BYTES_MAX, REQUESTS_AT_ONCE, Pair
+from raftkv.client.ranges.groups import PAGE_BYTES_MAX, REQUESTS_AT_ONCE
 from raftkv.client.ranges.scan import FIRST_PAGES_AT_ONCE, Page, Scanner, Tally
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import DeleteSlice
-from raftkv.protocol.errors import Aborted, BadRequest, Conflict
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.limits import SLICE_KEYS_MAX
-
-if TYPE_CHECKING:
-    from raftkv.client.transactions import Transaction
 
 FEW_KEYS = SLICE_KEYS_MAX // FIRST_PAGES_AT_ONCE
 """Shards with at most this many keys get small slices, several of which a leader logs together."""
@@ -32,20 +27,18 @@ SLICES_PER_GROUP = 5
 
 
 class PrefixDeletion:
-    """One call of `RaftKV.delete_prefix`. `scanner` lists the keys; `transaction` and `delete` are the client's."""
+    """One call of `RaftKV.delete_prefix`. `scanner` lists the keys; `delete` is the client's."""
 
     def __init__(
         self,
         cluster: Cluster,
         scanner: Scanner,
-        transaction: Callable[[], Transaction],
         delete: Callable[[bytes], Awaitable[bool]],
         progress: Callable[[int], object] | None,
     ) -> None:
         self._cluster = cluster
         self._scanner = scanner
         self._prefix = scanner.prefix
-        self._transaction = transaction
         self._delete = delete
         self._call = cluster.call("delete_prefix", is_write=True)
         self._bulk = BulkWrite(self._call.name)
@@ -53,15 +46,9 @@ class PrefixDeletion:
 
     async def run(self, only: int | None = None) -> int:
         """Delete the keys in all shards, or in the shard `only`."""
-        scanner = self._scanner
         with self._bulk, self._cluster.unsettled(self._call):
-            groups = await scanner.by_group()  # this also fetches the cluster version
-            if only is not None:
-                await self._delete_in_group([only])
-            elif scanner.has_ranges:
-                await gather_ordered(map(self._delete_in_group, groups), REQUESTS_AT_ONCE)
-            else:
-                await scanner.visit(await scanner.shards(), self._delete_page)
+            groups = await self._scanner.by_group() if only is None else [[only]]
+            await gather_ordered(map(self._delete_in_group, groups), REQUESTS_AT_ONCE)
         return self._tally.total
 
     async def _delete_in_group(self, shards: list[int]) -> None:
@@ -99,13 +86,9 @@ class PrefixDeletion:
                 raise bad_reply("a write")
             return int(deleted)
 
-        try:
-            async with slots or contextlib.nullcontext():
-                self._begin()
-                deleted = await self._bulk.step(write)
-        except BadRequest:  # the group hasn't reached the controllers' version yet, and no attempt can have applied
-            await self._scanner.visit([shard], self._delete_page)
-            return None
+        async with slots or contextlib.nullcontext():
+            self._call.unknown = self._bulk.has_begun = True
+            deleted = await self._bulk.step(write)
         await self._tally.add(deleted)
         await self._delete_singly(locked)
         return None if resume == high else resume
@@ -113,25 +96,7 @@ class PrefixDeletion:
     def _is_in_range(self, key: object) -> bool:
         return type(key) is bytes and self._scanner.keys.holds(key)
 
-    async def _delete_page(self, pairs: list[Pair]) -> None:
-        async def delete_together() -> int:
-            # The versions make the count exact: the commit fails if another client has deleted one of the keys.
-            with contextlib.suppress(Conflict, Aborted):
-                async with self._transaction() as txn:
-                    for key, found in pairs:
-                        await txn._note_version(key, found.version)
-                        await txn.delete(key)
-                return len(pairs)
-            return 0
-
-        self._begin()
-        deleted = await self._bulk.step(delete_together)
-        await (self._tally.add(deleted) if deleted else self._delete_singly([key for key, _ in pairs]))
-
     async def _delete_singly(self, keys: list[bytes]) -> None:
         """Delete keys with a request each, which waits for the key's lock."""
         deletes = (self._bulk.step(partial(self._delete, key)) for key in keys)
         await self._tally.add(sum(await gather_ordered(deletes, REQUESTS_AT_ONCE)))
-
-    def _begin(self) -> None:
-        self._call.unknown = self._bulk.has_begun = True

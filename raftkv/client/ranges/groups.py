@@ -1,4 +1,4 @@
-"""Scans and counts with RANGE, which reads many shards of a group in one request. It needs cluster version 3.
+"""Scans and counts with RANGE, which reads many shards of a group in one request.
 
 Each request names its shards, and its reply those that it didn't cover, which continue under a cursor of their own. So
 a shard that migrates between two pages neither loses nor repeats a key.

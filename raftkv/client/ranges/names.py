@@ -1,6 +1,6 @@
 """Lists the names one level below a prefix, for `ls`. `machines/key_ranges.py` defines names and subtrees.
 
-From cluster version 4, each group skips the subtrees. Below it, the client restarts a short scan after each subtree.
+Each group skips the subtrees. Several groups may return the same name, so a scan with a limit may have to continue.
 """
 
 from __future__ import annotations
@@ -12,12 +12,9 @@ from raftkv.client.ranges.scan import Scanner, check_limit
 from raftkv.client.values import as_key
 from raftkv.machines.key_ranges import KeyRange, subtree_of
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.levels import NAMES_LEVEL
 from raftkv.protocol.requests.reads import DELIMITER_BYTES_MAX
 
 DELIMITERS = (b"/", b":")
-SCAN_KEYS = 256
-"""How many keys one scan reads below cluster version 4."""
 
 
 class Name(NamedTuple):
@@ -47,8 +44,7 @@ async def name_batches(
 ) -> AsyncGenerator[list[Name], None]:
     """Yield up to `limit` names above `after`, below the prefix of a scanner for keys only, in byte order."""
     check_limit(limit)
-    prefix, servers_skip = scanner.prefix, await scanner.level() >= NAMES_LEVEL
-    scanner.delimiters = delimiters if servers_skip else ()
+    prefix, scanner.delimiters = scanner.prefix, delimiters
     last: Name | None = None
     if after is not None and after >= prefix:
         if not after.startswith(prefix):
@@ -60,7 +56,7 @@ async def name_batches(
             if low is None:
                 return
             scanner.keys = KeyRange(prefix, low)
-        keys_max, scanned = limit if servers_skip else SCAN_KEYS, 0
+        keys_max, scanned = limit, 0
         async for batch in await scanner.begin(keys_max):
             scanned += len(batch)
             names = [name for name in {Name.of(key, prefix, delimiters): 0 for key, _ in batch} if name != last][:limit]

@@ -12,7 +12,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from raftkv.client.ranges.scan import require_ranges
 from raftkv.client.rpc.calls import Route
 from raftkv.client.rpc.cluster import Cluster, bad_reply
 from raftkv.client.rpc.deadlines import set_task_deadline
@@ -155,7 +154,6 @@ class Pins:
 
 async def pin(cluster: Cluster, timeout_s: float | None = None) -> Pins:
     """Take a snapshot. One group that serves all shards can do that alone, unless a transaction is prepared there."""
-    await require_ranges(cluster, "snapshots", timeout_s)
     call, router = cluster.call("snapshot", timeout_s=timeout_s), cluster.router
     shard_map = await router.shard_map(call)
     if not router.coordinator_gids:

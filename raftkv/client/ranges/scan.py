@@ -1,21 +1,25 @@
-"""Range scans and counts: `Scanner` sends their requests, and selects the method by the cluster version.
+"""Range scans and counts: `Scanner` sends their requests, for whole groups (`groups.py`) or for pages of single shards.
 
-From version 3, `groups.py` reads whole groups. Below it, `merged` holds one page per shard, and fetches the next page
-when that one is consumed. Memory use never depends on the number of keys.
+Memory use never depends on the number of keys.
 """
 
 from __future__ import annotations
 
 import asyncio
-import heapq
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
-from raftkv.client.ranges.groups import HELD_BYTES_MAX as HELD_BYTES_MAX
-from raftkv.client.ranges.groups import PAGE_BYTES_MAX as PAGE_BYTES_MAX
-from raftkv.client.ranges.groups import PAGE_BYTES_MIN, RangeScan, Reply, Span, count_ranges, decode_range
-from raftkv.client.ranges.groups import Pair as Pair
+from raftkv.client.ranges.groups import (
+    HELD_BYTES_MAX,
+    PAGE_BYTES_MAX,
+    Pair,
+    RangeScan,
+    Reply,
+    Span,
+    count_ranges,
+    decode_range,
+)
 from raftkv.client.rpc.cluster import Cluster, ReadAt, bad_reply
 from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
@@ -25,12 +29,9 @@ from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
 from raftkv.protocol.errors import BadRequest
 from raftkv.protocol.frames import first_fields
-from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.limits import KEY_BYTES_MAX, PAGES_SHARDS_MAX
 from raftkv.protocol.requests.reads import COUNT_ONLY, KEYS_ONLY, REVERSE, TYPED, Range, Scan, ScanShards
 
-PAGE_PAIRS_MAX = 512
-"""The limit of one shard's page."""
 FIRST_PAGES_AT_ONCE = 16
 """How many requests for first pages are in flight at the same time."""
 
@@ -44,92 +45,6 @@ class Page(NamedTuple):
 
     pairs: list[Pair]
     last_key: bytes | None
-
-
-FetchPage = Callable[[int, bytes | None, int, int], Awaitable[Page]]
-"""Fetches one page: fetch(shard, after_key or None, pairs_max, bytes_max)."""
-FetchFirst = Callable[[bytes | None, int], Awaitable[dict[int, Page]]]
-"""Fetches first pages of several shards at once: fetch_first(after_key or None, pairs_max). It may leave shards out."""
-
-
-class _Cursor:
-    """How far the merge has come in one shard: the page that it holds, and its position in that."""
-
-    __slots__ = ("last_key", "pairs", "position", "shard")
-
-    def __init__(self, shard: int, page: Page) -> None:
-        self.shard = shard
-        self.pairs, self.last_key = page
-        self.position = 0
-
-
-async def merged(
-    fetch: FetchPage,
-    shards: Sequence[int],
-    limit: int | None = None,
-    after: bytes | None = None,
-    fetch_first: FetchFirst | None = None,
-    counts_collections: bool = True,
-    end: bytes | None = None,
-) -> AsyncGenerator[list[Pair], None]:
-    """Yield the shards' pairs in key order: at most `limit`, between `after` and `end`. No key is in two shards.
-
-    They come in batches. A batch ends before each fetch, so an error never drops pairs that could be yielded.
-    Without `counts_collections`, only strings count towards `limit`.
-    """
-    if limit == 0 or not shards:
-        return
-    pairs_max = PAGE_PAIRS_MAX if limit is None else min(PAGE_PAIRS_MAX, limit)
-    bytes_max = max(PAGE_BYTES_MIN, min(PAGE_BYTES_MAX, HELD_BYTES_MAX // len(shards)))
-
-    async def next_page(shard: int, last_key: bytes | None) -> Page:
-        """Return the next page that has any pairs, or the last one."""
-        wanted = pairs_max
-        while True:
-            page = await fetch(shard, last_key, wanted, bytes_max)
-            if page.pairs or page.last_key is None:
-                return page
-            last_key, wanted = page.last_key, PAGE_PAIRS_MAX  # or a small limit would cost a request per collection
-
-    known = {} if fetch_first is None else await fetch_first(after, pairs_max)
-
-    async def first(shard: int) -> _Cursor:
-        page = known.pop(shard, None)
-        if page is None or (not page.pairs and page.last_key is not None):
-            page = await next_page(shard, after if page is None else page.last_key)
-        return _Cursor(shard, page)
-
-    cursors = await gather_ordered((first(shard) for shard in shards), FIRST_PAGES_AT_ONCE)
-    heap = [(key, cursor.shard, cursor) for cursor in cursors for key, _ in cursor.pairs[:1]]
-    del cursors
-    heapq.heapify(heap)
-    left = limit if limit is not None else -1
-    batch: list[Pair] = []
-    while heap:
-        key, shard, cursor = heap[0]
-        if end is not None and key >= end:
-            break
-        _, value = pair = cursor.pairs[cursor.position]
-        batch.append(pair)
-        if counts_collections or type(value) is not Collection:
-            left -= 1
-        else:
-            pairs_max = PAGE_PAIRS_MAX
-        if left == 0:
-            break
-        cursor.position += 1
-        if cursor.position == len(cursor.pairs) and cursor.last_key is not None:
-            yield batch
-            batch = []
-            cursor.pairs, cursor.last_key = await next_page(shard, cursor.last_key)
-            cursor.position = 0
-        if cursor.position < len(cursor.pairs):
-            next_key, _ = cursor.pairs[cursor.position]
-            heapq.heapreplace(heap, (next_key, shard, cursor))
-        else:
-            heapq.heappop(heap)
-    if batch:
-        yield batch
 
 
 def strings_in(batch: list[Pair], skipped: Callable[[bytes], object] | None) -> Iterator[Pair]:
@@ -191,12 +106,6 @@ def check_limit(limit: int | None) -> None:
         raise BadRequest(f"the limit must not be negative, not {limit}")
 
 
-async def require_ranges(cluster: Cluster, what: str, timeout_s: float | None = None) -> None:
-    """Raise BadRequest below cluster version 3. `what` names the feature, in the plural."""
-    if cluster.router.level < RANGES_LEVEL:
-        await cluster.require_level(cluster.call("cluster version", timeout_s=timeout_s), RANGES_LEVEL, what)
-
-
 class Scanner:
     """Fetches the pages of a range of `keys`. With `keys_only` their values may be empty.
 
@@ -223,7 +132,7 @@ class Scanner:
         self._flags = KEYS_ONLY if keys_only else TYPED if is_typed else 0
         self._on_reply = on_reply
         self.delimiters: tuple[bytes, ...] = ()
-        """If set, the servers return only the first key of each name. That needs cluster version 4."""
+        """If set, the servers return only the first key of each name."""
 
     async def batches(self, limit: int | None, reverse: bool = False) -> AsyncGenerator[list[Pair], None]:
         """Yield the pairs of `RaftKV.scan` in batches."""
@@ -233,30 +142,9 @@ class Scanner:
     async def begin(self, limit: int | None, reverse: bool = False) -> AsyncIterator[list[Pair]]:
         """Like `batches`, but the iterator needn't be closed."""
         check_limit(limit)
-        if self.keys.is_empty:
-            return merged(self.page, [], 0)
-        spans = await self._spans()
-        if reverse:
-            await require_ranges(self._cluster, "reverse scans")
-        if self.has_ranges:
-            fetch = partial(self._range, REVERSE if reverse else 0)
-            return RangeScan(fetch, spans, limit, self._flags != TYPED, bool(reverse))
-        shards = await self.shards()
-
-        async def first_pages(last: bytes | None, pairs_max: int) -> dict[int, Page]:
-            return await self.first_pages(shards, last, pairs_max) if len(shards) > 1 else {}
-
-        return merged(self.page, shards, limit, self.after, first_pages, self._flags != TYPED, self.keys.high)
-
-    @property
-    def has_ranges(self) -> bool:
-        """Whether the servers know RANGE. With authentication, older ones would answer it with Denied."""
-        return self._cluster.router.level >= RANGES_LEVEL
-
-    async def level(self) -> int:
-        """Return the cluster version, as of the cached shard map."""
-        await self._cluster.router.shard_map(self._call())
-        return self._cluster.router.level
+        spans = [] if self.keys.is_empty else await self._spans()
+        fetch = partial(self._range, REVERSE if reverse else 0)
+        return RangeScan(fetch, spans, limit, self._flags != TYPED, bool(reverse))
 
     @property
     def after(self) -> bytes | None:
@@ -277,28 +165,7 @@ class Scanner:
         if only is not None:
             spans = [span._replace(shards=sorted(only.intersection(span.shards))) for span in spans]
             spans = [span for span in spans if span.shards]
-        if self.has_ranges:
-            await count_ranges(partial(self._range, COUNT_ONLY), spans, tally.add)
-        else:
-            await self.visit(
-                sorted([shard for span in spans for shard in span.shards]), lambda pairs: tally.add(len(pairs))
-            )
-
-    async def visit(self, shards: Sequence[int], visitor: Callable[[list[Pair]], Awaitable[None]]) -> None:
-        """Pass each page of these shards to `visitor`, in no order."""
-
-        async def walk(shard: int, page: Page | None) -> None:
-            after = self.after
-            while True:
-                pairs, after = self.within_bounds(page or await self.page(shard, after, PAGE_PAIRS_MAX, PAGE_BYTES_MAX))
-                if pairs:
-                    await visitor(pairs)
-                if after is None:
-                    return
-                page = None
-
-        first = await self.first_pages(shards, self.after, PAGE_PAIRS_MAX) if len(shards) > 1 else {}
-        await gather_ordered((walk(shard, first.pop(shard, None)) for shard in shards), FIRST_PAGES_AT_ONCE)
+        await count_ranges(partial(self._range, COUNT_ONLY), spans, tally.add)
 
     async def _spans(self) -> list[Span]:
         return [Span(some, self.keys.low, self.keys.high) for some in await self.by_group()]
@@ -331,10 +198,7 @@ class Scanner:
 
         async def ask(some: list[int]) -> dict[int, Page]:
             request = ScanShards(self._flags, some[0], prefix, after, pairs_max, bytes_max, some)
-            try:
-                return await self._read(self._call(), request, lambda body: _pages(body, some, prefix, after))
-            except BadRequest:  # release 0.1.0 doesn't know this request
-                return {}
+            return await self._read(self._call(), request, lambda body: _pages(body, some, prefix, after))
 
         found: dict[int, Page] = {}
         for pages in await gather_ordered((ask(some) for some in requests), FIRST_PAGES_AT_ONCE):
@@ -379,7 +243,7 @@ def _pages(body: Any, shards: Sequence[int], prefix: bytes, after: bytes | None)
 
 
 def _page(body: Any, prefix: bytes, after: bytes | None) -> Page:
-    """Decode one page of a scan. Raise an error unless its keys ascend from `after` on: the merge relies on that."""
+    """Decode one page of a scan. Raise an error unless its keys ascend from `after` on."""
     items, more = first_fields(body, 2)
     if type(items) is not list or type(more) not in (bool, bytes):
         raise bad_reply("a scan")

@@ -21,7 +21,7 @@ from raftkv.client.settings import age_text
 from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_map import NO_GROUP
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import BadRequest, Busy, Denied, Malformed, RaftKVError, Unavailable
+from raftkv.protocol.errors import Busy, Denied, Malformed, RaftKVError, Unavailable
 from raftkv.protocol.replies.locks import HOLD_INTERVAL_S, SETTLE_S, HeldLock, Process, Stop, decode_lock, safe_text
 from raftkv.protocol.requests.inspection import InspectHold, InspectHolder, InspectLocks, InspectRequest
 
@@ -73,7 +73,7 @@ async def keep_describing(cluster: Cluster, key: bytes, holder_id: str, process:
         return InspectHold(shard, key, holder_id, int(1000 * (loop.time() - acquired_s)), *process)
 
     while True:
-        with contextlib.suppress(RaftKVError):  # a leader of an earlier release refuses, but may be upgraded
+        with contextlib.suppress(RaftKVError):
             await _ask_about(cluster, cluster.call("lock", key), key, hold)
         await asyncio.sleep(HOLD_INTERVAL_S)
 
@@ -102,7 +102,7 @@ async def list_locks(cluster: Cluster, prefix: bytes, search_s: float) -> list[G
             call.wait_s = wait_s
             try:
                 reply = await _ask(cluster, call, min(pending), search)
-            except (Unavailable, Busy, BadRequest, Denied) as error:  # Denied: only an admin's request is relayed
+            except (Unavailable, Busy, Denied) as error:  # Denied: only an admin's request is relayed
                 return GroupLocks(gid, locks, stopped, error)
             match reply:
                 case {"shards": list(shards), "stopped": int(stop)} if 0 <= stop <= max(Stop):

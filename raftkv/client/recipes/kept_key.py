@@ -124,7 +124,6 @@ class KeptKey:
         return self
 
     async def _start(self) -> None:
-        await self._check_level()
         try:
             await self._acquire()
         except (RaftKVError, asyncio.CancelledError):
@@ -161,19 +160,6 @@ class KeptKey:
     @property
     def _overdue(self) -> str:
         return f"it was not renewed within {self.ttl_s * LOST_AT:.3g} s"
-
-    async def _check_level(self) -> None:
-        """Raise BadRequest at cluster version 0, where the key could be created, but neither renewed nor released."""
-        cluster = self._store._cluster
-        await cluster.router.shard_map(cluster.call(self._noun, self.key))
-        if not cluster.router.level:  # this may be outdated, so ask the group with a write that changes nothing
-            try:
-                with contextlib.suppress(VersionMismatch):
-                    await self._store.delete(self.key, if_version=0)
-            except BadRequest as error:
-                raise BadRequest(
-                    f"{self._name} requires release 0.2.0 or later and cluster version 1; upgrade the cluster ({error})"
-                ) from None
 
     async def _acquire(self) -> None:
         await self._read()  # the put would delete a collection with all its elements
@@ -315,7 +301,7 @@ class KeptKey:
         except (Denied, NotAuthenticated) as error:
             self._lose(f"access was revoked: {error}")
         except RaftKVError:
-            pass  # for example, the servers' release has no watches
+            pass  # the renewals still notice a loss
 
     @contextlib.asynccontextmanager
     async def _renewing(self) -> AsyncIterator[None]:

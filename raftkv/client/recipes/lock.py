@@ -119,11 +119,7 @@ class Lock(KeptKey):
         call.wait_s = wait_s + TICK_SLACK_S
         shard = shard_of(self.key, (await cluster.router.shard_map(call)).shards)
         request = WatchTurn(NO_FLAGS, self.key, shard, max(0, int(wait_s * 1000)))
-        try:
-            is_no_lock = await cluster.caller.ask(call, lambda call: cluster.router.route(call, shard), request, _flag)
-        except BadRequest:  # a release before 0.3.0
-            await asyncio.sleep(RETRY_S)
-            return
+        is_no_lock = await cluster.caller.ask(call, lambda call: cluster.router.route(call, shard), request, _flag)
         if is_no_lock:
             await self._inspect()
 

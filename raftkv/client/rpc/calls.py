@@ -33,7 +33,6 @@ from raftkv.protocol.errors import (
     TlsRefused,
 )
 from raftkv.protocol.frames import decode_body
-from raftkv.protocol.levels import RELAYING_LEVEL
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S, DIAL_TIMEOUT_S
 from raftkv.protocol.messages import decode_reply
 from raftkv.protocol.request_codec import encode, in_relay
@@ -345,8 +344,7 @@ class Caller:
 
     def _note_failure(self, replicas: Replicas, address: str, error: RaftKVError, now: float, *, relayed: bool) -> None:
         if isinstance(error, NotLeader):
-            channel = self.pool.ready(address)
-            can_relay = channel is not None and channel.server_hello.highest >= RELAYING_LEVEL
+            can_relay = self.pool.ready(address) is not None
             replicas.not_leader(address, error.leader_address, now, can_relay=can_relay)
         elif isinstance(error, (ConnectFailed, NoAnswer)):  # a lost connection is inconclusive: the next dial decides
             replicas.failed(address, now, silent=isinstance(error, NoAnswer))

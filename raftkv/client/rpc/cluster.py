@@ -159,16 +159,6 @@ class Cluster:
 
         return tracing.ending(tracing.start(self, name, prefix))
 
-    async def require_level(self, call: Call, level: int, what: str) -> None:
-        """Raise BadRequest below this cluster version. `what` names the feature, in the plural."""
-        if self.router.level < level:  # it may have been upgraded since
-            await self.router.renew_map_time(call)
-        if self.router.level < level:
-            raise BadRequest(
-                f"{what} require cluster version {level}, and the cluster has version {self.router.level}; run "
-                "`raftkv-ctl upgrade` once all daemons run a release that supports it"
-            )
-
     async def write(self, call: Call, shard: int, command: SessionCommand, result_type: type[T]) -> T:
         """Fill in the command's header, execute it exactly once, and return its result, which must be a `result_type`.
 

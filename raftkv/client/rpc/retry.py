@@ -30,6 +30,7 @@ from raftkv.protocol.errors import (
     Unavailable,
     show,
 )
+from raftkv.protocol.transport.channel import OutdatedServer
 
 BACKOFF_S_MIN = 0.02
 BACKOFF_S_MAX = 0.25
@@ -323,6 +324,8 @@ def brief(error: RaftKVError) -> str:
         return "not the leader"
     if isinstance(error, NoAnswer):
         return "no answer"
+    if isinstance(error, OutdatedServer):
+        return f"release {error.release} is too old; see `raftkv manual upgrades`"
     if isinstance(error, ConnectFailed):
         text = error.problem
     else:

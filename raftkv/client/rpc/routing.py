@@ -39,7 +39,8 @@ from raftkv.protocol.errors import (
 )
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.group_ids import COORDINATOR, SHARDKV, GroupId
-from raftkv.protocol.levels import MORE_COORDINATORS_LEVEL
+from raftkv.protocol.levels import FLOOR
+from raftkv.protocol.replies.config import ClusterVersion
 from raftkv.protocol.requests.cluster import GetConfig, Locations
 from raftkv.protocol.typed import decode
 
@@ -88,15 +89,15 @@ class Fetched(NamedTuple):
 
     shard_map: ShardMap
     map_time_ms: int
-    coordinators: Mapping[int, tuple[str, ...]] = {}
+    coordinators: Mapping[int, tuple[str, ...]]
     """The addresses of each group of coordinators, by gid; empty if no group has registered."""
-    controllers: tuple[str, ...] = ()
-    """The controllers' current addresses; empty if a controller of an earlier release has answered."""
-    locations: Mapping[int, tuple[str, ...]] = {}
+    controllers: tuple[str, ...]
+    """The controllers' current addresses."""
+    locations: Mapping[int, tuple[str, ...]]
     """The addresses of groups that have left the map and have moved since they joined, by gid."""
-    level: int = 0
+    level: int
     """The controllers' cluster version, which the groups follow."""
-    own_addresses: Mapping[int, tuple[str, ...]] = {}
+    own_addresses: Mapping[int, tuple[str, ...]]
     """The members' addresses, by gid, of groups that the controller hasn't reached where they joined."""
 
 
@@ -280,9 +281,12 @@ class Router:
         return self.coordinator_gids
 
     def live_coordinators(self, gid: int) -> int:
-        """Return `gid` or, while that coordinator group is down, the next one that isn't."""
+        """Return `gid` or, while that coordinator group is down, the next one that isn't.
+
+        Below the floor, another group might not know the transaction's outcome, and would resolve it differently.
+        """
         group = self._coordinators.get(gid)
-        if self.level < MORE_COORDINATORS_LEVEL or (group is not None and not group.is_down):
+        if self.level < FLOOR.number or (group is not None and not group.is_down):
             return gid
         for other in sorted(self._coordinators, key=lambda other: (other < gid, other)):
             if not self._coordinators[other].is_down:
@@ -483,7 +487,7 @@ class Router:
             await gather_ordered([self._ask_owner(group, latest, missing) for group in others], len(others))
 
     async def _ask_owner(self, group: Replicas, latest: ShardMap, missing: set[int]) -> None:
-        served = await served_shards(self._caller, Route(latest.num, group), missing, self.level)
+        served = await served_shards(self._caller, Route(latest.num, group), missing)
         assert self._map is not None
         if self._map.num == latest.num:
             for shard in served:
@@ -660,31 +664,25 @@ def _is_unreachable(call: Call, group: Replicas) -> bool:
 
 def _fetched(body: Any) -> Fetched:
     """Decode a controller's answer to a request for the shard map. Raise ServerError if it has another form."""
-    encoded_map, map_time_ms = first_fields(body, 2)
+    encoded_map, map_time_ms, _, coordinators, level, controllers, locations = first_fields(body, 7)
     if type(encoded_map) is not bytes or type(map_time_ms) is not int:
         raise ServerError(ServerError.code, "its CONFIG reply does not contain a shard map and a cluster time")
-    left_out: list[object] = [[]] * 8
-    coordinators, level, controllers, locations, _, _, _, own_addresses = [*body[3:], *left_out][:8]
     try:
         if type(controllers) is not list or not all(type(address) is str for address in controllers):
             raise ValueError("the controllers' addresses are not an array of strings")
-        (number,) = first_fields(level, 1)
         return Fetched(
             ShardMap.decode(encoded_map),
             map_time_ms,
             _locations(coordinators),
             tuple(controllers),
             _locations(locations),
-            number if type(number) is int else 0,
-            _locations(own_addresses),
+            decode(ClusterVersion, level).number,
+            _locations(body[10]) if len(body) > 10 else {},  # sent only if there are any
         )
-    except ValueError as error:
+    except (ValueError, Malformed) as error:
         raise ServerError(ServerError.code, str(error)) from None
 
 
 def _locations(groups: Any) -> dict[int, tuple[str, ...]]:
-    """Return the addresses of groups by gid, without those that have none. Raise ValueError if malformed."""
-    try:
-        return {gid: addresses for gid, addresses in decode(Locations, groups) if addresses}
-    except Malformed as error:
-        raise ValueError(str(error)) from None
+    """Return the addresses of groups by gid, without those that have none. Raise Malformed."""
+    return {gid: addresses for gid, addresses in decode(Locations, groups) if addresses}

@@ -14,13 +14,12 @@ from typing import Any, NamedTuple
 from raftkv.client.rpc.calls import Caller, Route, fixed_route
 from raftkv.client.rpc.deadlines import set_task_deadline
 from raftkv.client.rpc.retry import Call
-from raftkv.client.tasks import gather_ordered
 from raftkv.machines.shard_states import ShardState
-from raftkv.protocol.errors import RaftKVError, WrongGroup
+from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.group_ids import GroupId
 from raftkv.protocol.limits import ID_BYTES
 from raftkv.protocol.requests.coordinators import CoordinateStatus
-from raftkv.protocol.requests.reads import NO_FLAGS, ReadOutcome, ReadShards
+from raftkv.protocol.requests.reads import NO_FLAGS, ReadShards
 
 PAUSE_S_MIN = 0.5
 PAUSE_S_MAX = 2.0
@@ -29,7 +28,6 @@ ANSWER_S = 2.0
 """How long a search waits for each group."""
 SILENCE_S = 20.0
 """A search closes a shared connection only after this long without a reply, because the other requests may be slow."""
-PROBES_AT_ONCE = 16
 UNUSED_TXID = bytes(ID_BYTES)
 
 
@@ -78,32 +76,13 @@ class Searches:
             self._pauses[group] = _Pause(loop.time() + pause_s, pause_s)
 
 
-async def served_shards(caller: Caller, route: Route, shards: Collection[int], level: int) -> list[int]:
-    """Return those of `shards` that a group serves; none if it doesn't answer. `level` is the cluster version."""
-    if level:
-        with contextlib.suppress(RaftKVError, TypeError, ValueError):
-            call, request = search_call(caller), ReadShards(NO_FLAGS, shard=0)
-            _, held = await caller.ask(call, partial(fixed_route, route), request, list)
-            return [shard for shard, state, *_ in held if state == ShardState.SERVING and shard in shards]
-        return []
-
-    served: list[int] = []
-
-    async def route_until_refused(call: Call) -> Route:
-        if type(call.last_error) is WrongGroup:
-            raise call.last_error
-        return route
-
-    async def probe(shard: int) -> None:
-        """Release 0.1.0 can't list its shards, but it refuses a read of one that it doesn't serve."""
-        with contextlib.suppress(WrongGroup):
-            request = ReadOutcome(NO_FLAGS, shard, UNUSED_TXID)
-            await caller.ask(search_call(caller), route_until_refused, request, _ignore)
-            served.append(shard)
-
-    with contextlib.suppress(RaftKVError):
-        await gather_ordered(map(probe, sorted(shards)), PROBES_AT_ONCE)
-    return served
+async def served_shards(caller: Caller, route: Route, shards: Collection[int]) -> list[int]:
+    """Return those of `shards` that a group serves; none if it doesn't answer."""
+    with contextlib.suppress(RaftKVError, TypeError, ValueError):
+        call, request = search_call(caller), ReadShards(NO_FLAGS, shard=0)
+        _, held = await caller.ask(call, partial(fixed_route, route), request, list)
+        return [shard for shard, state, *_ in held if state == ShardState.SERVING and shard in shards]
+    return []
 
 
 async def probe_coordinators(caller: Caller, route: Route) -> None:

@@ -15,7 +15,7 @@ from raftkv.client.rpc.cluster import Cluster
 from raftkv.client.rpc.retry import Call
 from raftkv.client.values import Value, decode_values
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.errors import BadRequest, Locked, RaftKVError
+from raftkv.protocol.errors import Locked, RaftKVError
 from raftkv.protocol.limits import ADVISORY_KEYS_MAX, LOCK_WAIT_S_MAX
 from raftkv.protocol.request_codec import encode
 from raftkv.protocol.requests.reads import ALREADY_QUEUED, NO_FLAGS, Queue
@@ -34,8 +34,8 @@ class AdvisoryLocks:
         self._asked: dict[int, tuple[Route, list[int]]] = {}
         """The groups that may hold locks, by gid: the route to each, and the shards of its keys."""
 
-    async def acquire(self, keys: Sequence[bytes], timeout_s: float) -> bool:
-        """Wait for the keys, group by group in ascending order. Return False if a group's release has no such locks.
+    async def acquire(self, keys: Sequence[bytes], timeout_s: float) -> None:
+        """Wait for the keys, group by group in ascending order.
 
         Raise Locked if the wait takes longer than `timeout_s`, or Timeout.
         """
@@ -49,20 +49,15 @@ class AdvisoryLocks:
         requested: list[asyncio.Future[None]] = []
         for position, located in enumerate(groups, start=1):
             remote = [key for later in groups[position:] for key in later]
-            try:
-                while isinstance(found := await self._ask(call, [*located, *remote], list(located.values())), bytes):
-                    call.last_error = Locked(found)
-                    if not call.has_time(asyncio.get_running_loop().time()):
-                        raise call.last_error
-            except BadRequest:  # before release 0.3.0
-                self._asked.pop(call.asked_gid, None)
-                return False
+            while isinstance(found := await self._ask(call, [*located, *remote], list(located.values())), bytes):
+                call.last_error = Locked(found)
+                if not call.has_time(asyncio.get_running_loop().time()):
+                    raise call.last_error
             self.values.update(zip(located, found, strict=False))
             if remote and not found:
                 requested.append(self._request_values(call, list(located)))
         for answered in requested:
             await answered
-        return True
 
     def note_commit(self, shards: Collection[int]) -> None:
         """Note that a commit over these shards has succeeded. Their groups release the locks when they apply it."""

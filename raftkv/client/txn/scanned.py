@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raftkv.client.ranges.groups import Pair, Reply
-from raftkv.client.ranges.scan import Scanner, require_ranges
+from raftkv.client.ranges.scan import Scanner
 from raftkv.client.rpc.cluster import Cluster, ReadAt, bad_reply
 from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
@@ -76,7 +76,6 @@ async def list_range(
 
     With a limit, the transaction depends on the range only up to the last key that it sees.
     """
-    await require_ranges(cluster, "scans in transactions", timeout_s)
     limit, reverse, keys_only = options
     replies: list[Reply] = []
     scanner = Scanner(

@@ -12,7 +12,6 @@ from raftkv.client.rpc.routing import split_by_group
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.txn.scanned import CHECKS_AT_ONCE
 from raftkv.machines.slots import shard_of
-from raftkv.protocol.levels import RANGES_LEVEL
 from raftkv.protocol.requests.reads import NO_FLAGS, Check, KeysRead, Versions
 
 KEYS_OF_REQUEST = 1_024
@@ -21,7 +20,7 @@ KEYS_OF_REQUEST = 1_024
 async def current_versions(
     cluster: Cluster, read: ReadAt, new_call: Callable[[], Call], keys: Sequence[bytes], shards: int
 ) -> dict[bytes, int]:
-    """Return the version of each key, with one request for many shards of a group where the cluster supports that.
+    """Return the version of each key, with one request for many shards of a group.
 
     A group leaves out the keys from the first one that is locked or has migrated. Those are asked shard by shard.
     """
@@ -32,7 +31,7 @@ async def current_versions(
         versions = await read(new_call(), kind(NO_FLAGS, shard_of(some[0], shards), some), decode)
         found.update(zip(some, versions, strict=False))
 
-    if cluster.router.level >= RANGES_LEVEL and len(keys) > 1:
+    if len(keys) > 1:
         owners = (await cluster.router.shard_map(new_call())).owners
         requests = split_by_group(keys, lambda key: owners[shard_of(key, shards)], KEYS_OF_REQUEST)
         await gather_ordered([ask(Versions, some) for _, some in requests], CHECKS_AT_ONCE)

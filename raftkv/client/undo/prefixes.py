@@ -19,7 +19,7 @@ from raftkv.client.rpc.cluster import bad_reply
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.undo.changes import Reader, Time, as_unix_us, check_floor, first_request, now_us, shards_of
 from raftkv.client.undo.cut import AFTER, Cut, History, blob
-from raftkv.client.undo.rules import Journal, read_rules, require_journals, select
+from raftkv.client.undo.rules import Journal, read_rules, select
 from raftkv.client.undo.steps import REMOVALS, ReadTime, Step
 from raftkv.client.values import Value, as_key, decode_values, expiring
 from raftkv.machines.revisions import ABSENT_MARK
@@ -262,7 +262,6 @@ class Planning:
             raise BadRequest("the end of the period is before its start")
 
     async def __aenter__(self) -> UndoPlan:
-        await require_journals(self._kv)
         self._database = sqlite3.connect("", check_same_thread=False)  # the blocking client changes threads
         try:
             plan = UndoPlan(self._kv, self._database, self._prefix, self._since_us, self._until_us)

@@ -18,7 +18,6 @@ from raftkv.client.tasks import gather_ordered
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.machines.commands.keys import Retain
 from raftkv.protocol.errors import BadRequest, Busy, NotRetained, TooLarge, show
-from raftkv.protocol.levels import JOURNALS_LEVEL
 from raftkv.protocol.limits import PAGES_SHARDS_MAX, RETAINED_PREFIX_BYTES_MAX, RETENTION_MS_MAX, RETENTION_MS_MIN
 from raftkv.protocol.replies.journals import RuleState, ShardRules
 from raftkv.protocol.requests.reads import NO_FLAGS, ReadRules
@@ -65,16 +64,11 @@ def decoded(kind: type[T], body: Any) -> T:
         raise bad_reply("a read of a journal") from None
 
 
-async def require_journals(kv: RaftKV) -> None:
-    await kv._cluster.require_level(kv._cluster.call("cluster version"), JOURNALS_LEVEL, "retention rules")
-
-
 async def retain(kv: RaftKV, prefix: bytes, keep_s: float | timedelta | None) -> bool:
     """See `RaftKV.retain`, and `machines/group/journals.py` for the two rounds."""
     keep_ms = 0 if keep_s is None else _as_keep_ms(keep_s)
     if len(prefix) > RETAINED_PREFIX_BYTES_MAX:
         raise TooLarge("a retained prefix", RETAINED_PREFIX_BYTES_MAX)
-    await require_journals(kv)
     cluster, shards = kv._cluster, range(await kv.shard_count())
     whole = cluster.call("retain", prefix or None, is_write=True)
 
@@ -107,7 +101,6 @@ def _as_keep_ms(keep_s: float | timedelta) -> int:
 
 async def read_rules(kv: RaftKV, prefix: bytes, shards: Sequence[int]) -> dict[bytes, States]:
     """Return the rules that overlap the prefix in any of these shards, by their prefixes."""
-    await require_journals(kv)
     owners = (await kv._cluster.router.shard_map(kv._cluster.call("retention rules"))).owners
     found: dict[bytes, States] = {}
 

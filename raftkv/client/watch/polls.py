@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from raftkv.client.rpc.calls import Route, fixed_route
 from raftkv.client.rpc.cluster import Cluster, bad_reply
@@ -20,13 +20,12 @@ from raftkv.client.watch.cursors import Cursor
 from raftkv.client.watch.events import Change
 from raftkv.machines.collections.events import EVENTS
 from raftkv.machines.collections.operations import TYPE_NAMES
-from raftkv.protocol.errors import BadRequest, Busy, HandshakeRefused, Unavailable
+from raftkv.protocol.errors import Busy, HandshakeRefused, Unavailable
 from raftkv.protocol.frames import first_fields
 from raftkv.protocol.replies.watches import COLLECTION, CURRENT, DELETE, EXPIRE, GONE, PUT, RESET, RESUMES, STREAMS, TTL
 from raftkv.protocol.requests.reads import FOLLOWER_OK
-from raftkv.protocol.requests.watches import WatchPoll, WatchRequest, WatchStart
+from raftkv.protocol.requests.watches import WatchPoll, WatchStart
 
-T = TypeVar("T")
 Unlisted = list[tuple[int, bytes | None]]
 """The shards whose pairs a watch still has to list, each with the key after which to continue."""
 
@@ -82,7 +81,7 @@ class Polls:
         self._own: dict[int, Replicas] = {}
         """For each group that is read from any replica, a view in which "the leader" is the last one that answered."""
         self._useful: dict[int, str] = {}
-        """For each group, the replica that `_ask_each` asks first: the last one whose reply was useful."""
+        """For each group, the replica that `poll_each` asks first: the last one that had the changes."""
         self.wait_s = min(WAIT_S_MAX, cluster.timeout_s / 4)
         self.timeout_s = self.wait_s + min(FAILOVER_S, max(OTHER_REPLICA_S, cluster.timeout_s / 2))
 
@@ -97,12 +96,7 @@ class Polls:
             shard = shards.bit_length() - 1
             request = WatchStart(self._flags, self._prefix, shard)
             decode = partial(_started, shard, shards)
-            found: Cursor | None
-            try:
-                found = await cluster.caller.ask(call, partial(cluster.router.route, shard=shard), request, decode)
-            except BadRequest:
-                found = await self._ask_each(call.asked_gid, request, decode, lambda _: True)
-            assert found is not None
+            found = await cluster.caller.ask(call, partial(cluster.router.route, shard=shard), request, decode)
             if call.asked_gid in cursors:  # these shards have arrived since the group's first answer
                 known = cursors[call.asked_gid]
                 arrivals = {new: found.position for new in range(shard + 1) if found.shards >> new & 1}
@@ -133,18 +127,29 @@ class Polls:
             flags = own_flags | FOLLOWER_OK if route.replicas is self._own.get(gid) else own_flags
             return WatchPoll(flags, self._prefix, int(wait_s * 1000), state.ticket, *state.cursor.to_wire(), unlisted)
 
-        try:
-            reply = await self._cluster.caller.ask(call, partial(self._group_route, gid), attempt, _reply)
-            if reply.status != GONE:
-                return reply
-        except BadRequest:
-            pass
-        return await self.poll_each(state, unlisted)
+        reply = await self._cluster.caller.ask(call, partial(self._group_route, gid), attempt, _reply)
+        return reply if reply.status != GONE else await self.poll_each(state, unlisted)
 
     async def poll_each(self, state: PollState, unlisted: Unlisted) -> Reply:
         """Poll the group's replicas in turn; each waits for changes only until its next tick. This needs no leader."""
-        poll = WatchPoll(self._flags, self._prefix, BRIEF_WAIT_MS, state.ticket, *state.cursor.to_wire(), unlisted)
-        return await self._ask_each(state.gid, poll, _reply, lambda reply: reply.status != GONE) or Reply(GONE)
+        cluster, gid, flags = self._cluster, state.gid, self._flags | FOLLOWER_OK
+        poll = WatchPoll(flags, self._prefix, BRIEF_WAIT_MS, state.ticket, *state.cursor.to_wire(), unlisted)
+        route = await cluster.router.group_route(self.call(), gid)
+        has_reply = False
+        for address in sorted(route.replicas.addresses, key=lambda each: each != self._useful.get(gid)):
+            alone = Route(route.config_num, Replicas("shardkv", gid, (address,), cluster.rng))
+            call = self.call(OTHER_REPLICA_S)
+            call.wait_s = TICK_SLACK_S
+            with contextlib.suppress(Unavailable, Busy, HandshakeRefused):
+                # Without `any_replica`, a replica that is between leaders would redirect the request.
+                reply = await cluster.caller.ask(call, partial(fixed_route, alone), poll, _reply, any_replica=True)
+                if reply.status != GONE:
+                    self._useful[gid] = address
+                    return reply
+                has_reply = True
+        if not has_reply:
+            raise self.call().unavailable(f"no replica of group {gid} answered")
+        return Reply(GONE)
 
     async def _group_route(self, gid: int, call: Call) -> Route:
         route = await self._cluster.router.group_route(call, gid)
@@ -154,36 +159,6 @@ class Polls:
         if own is None or own.addresses != route.replicas.addresses:
             own = self._own[gid] = Replicas("shardkv", gid, route.replicas.addresses, self._cluster.rng)
         return Route(route.config_num, own)
-
-    async def _ask_each(
-        self, gid: int, request: WatchRequest, decode: Callable[[Any], T], is_useful: Callable[[T], bool]
-    ) -> T | None:
-        """Ask the group's replicas in turn for a useful reply. Raise BadRequest if none that responds knows watches."""
-        cluster = self._cluster
-        route = await cluster.router.group_route(self.call(), gid)
-        request.flags |= FOLLOWER_OK
-        refusal, has_reply = None, False
-        for address in sorted(route.replicas.addresses, key=lambda each: each != self._useful.get(gid)):
-            alone = Route(route.config_num, Replicas("shardkv", gid, (address,), cluster.rng))
-            call = self.call(OTHER_REPLICA_S)
-            call.wait_s = TICK_SLACK_S
-            try:
-                with contextlib.suppress(Unavailable, Busy, HandshakeRefused):
-                    # Without `any_replica`, a replica that is between leaders would redirect the request.
-                    reply = await cluster.caller.ask(
-                        call, partial(fixed_route, alone), request, decode, any_replica=True
-                    )
-                    if is_useful(reply):
-                        self._useful[gid] = address
-                        return reply
-                    has_reply = True
-            except BadRequest as error:
-                refusal = error
-        if has_reply:
-            return None
-        if refusal is None:
-            raise self.call().unavailable(f"no replica of group {gid} answered")
-        raise BadRequest(f"watches need release 0.3.0 or later in group {gid} ({refusal})")
 
 
 def _started(shard: int, wanted: int, body: Any) -> Cursor:

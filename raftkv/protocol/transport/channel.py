@@ -28,6 +28,7 @@ from raftkv.protocol.errors import (
     WrongPeer,
 )
 from raftkv.protocol.frames import KIND, exact_fields
+from raftkv.protocol.levels import FLOOR
 from raftkv.protocol.limits import CONNECT_TIMEOUT_S
 from raftkv.protocol.messages import (
     KIND_HELLO_REPLY,
@@ -45,6 +46,22 @@ from raftkv.protocol.transport.progress import Progress
 
 if TYPE_CHECKING:
     import ssl
+
+
+class OutdatedServer(HandshakeRefused):
+    """The daemon at `address` doesn't support the cluster version `FLOOR`. No request has been sent to it."""
+
+    def __init__(self, address: str, release: str) -> None:
+        super().__init__(address, release)
+        self.address = address
+        self.release = release
+
+    def __str__(self) -> str:
+        return (
+            f"{self.address} runs release {self.release}, which is too old; upgrade that cluster to {FLOOR.release} "
+            "and run its `raftkv-ctl upgrade` first, or stop all daemons and install this release; see "
+            "`raftkv manual upgrades`"
+        )
 
 
 class Channel:
@@ -90,7 +107,7 @@ class Channel:
         """Connect and exchange hellos. `dial` describes `timeout_s` and `on_stall`.
 
         Raise ConnectFailed if no connection can be made, or the server's hello doesn't come in time. If the server
-        refuses, raise its error.
+        refuses, raise its error, and if its release is too old, OutdatedServer.
         """
         channel = cls(address)
         hello_reply = channel._hello_reply
@@ -105,6 +122,9 @@ class Channel:
             on_stall=on_stall,
         )
         channel.server_hello = hello_reply.result()
+        if channel.server_hello.highest < FLOOR.number:
+            channel.abort()
+            raise OutdatedServer(address, channel.server_hello.release)
         channel.opened_s = channel._loop.time()
         return channel
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftkv.client.rpc.retry import Call, brief
 from raftkv.client.watch.cursors import Cursor
@@ -17,7 +17,7 @@ from raftkv.client.watch.polls import Polls, PollState, Reply, Unlisted
 from raftkv.client.watch.stream import Watch, _Feed
 from raftkv.machines.group.history import ENTRY_POSITIONS, LARGE_BYTES_MIN
 from raftkv.protocol.errors import NotLeader
-from raftkv.protocol.requests.watches import WatchRequest
+from raftkv.protocol.replies.watches import GONE
 from raftkv.sim.probes import Probes
 from raftkv.sim.process import DaemonProcess, ObservedKvMachine
 from raftkv.sim.watch.oracle import GroupLog, Oracle
@@ -26,7 +26,6 @@ from raftkv.sim.watch.sequences import Sequence
 if TYPE_CHECKING:
     from raftkv.sim.cluster import Cluster
 
-T = TypeVar("T")
 
 RECORD_BYTES_MAX: Final = 32
 """What a record takes at most, besides its key and value."""
@@ -70,21 +69,16 @@ class ObservedPolls(Polls):
 
     async def poll_each(self, state: PollState, unlisted: Unlisted) -> Reply:
         self._note(state)
-        return await super().poll_each(state, unlisted)
+        reply = await super().poll_each(state, unlisted)
+        if reply.status != GONE:
+            self.simulation.probes.hit("watch continued at another replica")
+        return reply
 
     def _note(self, state: PollState) -> Sent:
         if isinstance(state, _Feed) and state._sleepers:
             self.simulation.probes.hit("watch shared a poll")
         sent = self.sent[state.gid, state.cursor[:3]] = Sent(len(self.calls), self.machines(state.gid))
         return sent
-
-    async def _ask_each(
-        self, gid: int, request: WatchRequest, decode: Callable[[Any], T], is_useful: Callable[[T], bool]
-    ) -> T | None:
-        reply = await super()._ask_each(gid, request, decode, is_useful)
-        if reply is not None:
-            self.simulation.probes.hit("watch continued at another replica")
-        return reply
 
     def machines(self, gid: int) -> dict[DaemonProcess, tuple[ObservedKvMachine, int]]:
         router = self._cluster.router

@@ -17,7 +17,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
-from raftkv.client.kv import RaftKV, Value
+from raftkv.client.kv import RaftKV
+from raftkv.client.values import Value
 from raftkv.protocol.errors import CasMismatch, RaftKVError, VersionMismatch
 from raftkv.sim.probes import Probes
 from raftkv.sim.scenario import ExpiryPlan, draw

@@ -89,7 +89,6 @@ class PrefixUser:
             scanner.keys_max = round(draw(rng, self._plan.page_keys))
             await step(scanner)
             self._cluster.recorder.completed += 1
-            self._cluster.probes.hit(f"prefix request {'with' if scanner.has_ranges else 'before'} RANGE")
 
     def _new_keys(self, number: int) -> list[bytes]:
         keys = [b"%s%d.%d" % (self._prefix, self._rng.randrange(100), next(self._numbers)) for _ in range(number)]
@@ -99,7 +98,7 @@ class PrefixUser:
     async def _scan(self, scanner: Scanner) -> None:
         rng = self._rng
         after, limit = rng.choice([None, None, rng.choice(self._keys)]), rng.choice([None, None, rng.randint(1, 20)])
-        reverse = scanner.has_ranges and rng.random() < 0.5
+        reverse = rng.random() < 0.5
         scanner.keys = key_range(self._prefix, after=after, reverse=reverse)
         found = [(key, value.value) async for batch in scanner.batches(limit, reverse) for key, value in batch]
         expected = sorted([(key, key) for key in self._keys if scanner.keys.holds(key)], reverse=reverse)[:limit]
@@ -117,7 +116,7 @@ class PrefixUser:
 
     async def _delete(self, scanner: _SmallPages) -> None:
         kv = self._kv
-        deletion = _SmallSlices(kv._cluster, scanner, kv.transaction, kv.delete, None)
+        deletion = _SmallSlices(kv._cluster, scanner, kv.delete, None)
         deletion.keys_max = scanner.keys_max
         deleted, _ = await gather_ordered([deletion.run(), self._lock_briefly()], 2)
         self._expect("the deletion", self._prefix, deleted, len(self._keys))

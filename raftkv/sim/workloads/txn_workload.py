@@ -19,10 +19,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from raftkv.client.kv import RaftKV, Value
+from raftkv.client.kv import RaftKV
 from raftkv.client.transactions import Transaction, TxnPhase
 from raftkv.client.txn.coordinators import Driver
 from raftkv.client.txn_status import TxnStatus
+from raftkv.client.values import Value
 from raftkv.protocol.errors import Aborted, OutcomeUnknown, RaftKVError
 from raftkv.protocol.replies.transactions import State
 from raftkv.sim.check.history import History, Operation, Status, Step

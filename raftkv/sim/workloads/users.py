@@ -9,7 +9,8 @@ import random
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
-from raftkv.client.kv import RaftKV, Value
+from raftkv.client.kv import RaftKV
+from raftkv.client.values import Value
 from raftkv.machines.commands.base import NO_SESSION
 from raftkv.protocol.errors import BadRequest, CasMismatch, RaftKVError, VersionMismatch
 from raftkv.sim.check.history import Kind, Output

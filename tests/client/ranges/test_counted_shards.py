@@ -1,15 +1,11 @@
-"""A count can be restricted to some shards, as for DBSIZE in Redis Cluster mode, at any cluster version."""
+"""A count can be restricted to some shards, as for DBSIZE in Redis Cluster mode."""
 
-import pytest
-
-from raftkv.client.ranges.scan import Scanner, Tally, key_range
+from raftkv.client.ranges.scan import Tally, key_range
 from raftkv.machines.slots import shard_of
 from tests.acceptance.kv_rig import Rig
 
 
-@pytest.mark.parametrize("has_ranges", [True, False])
-def test_count_covers_only_the_given_shards_and_range(has_ranges: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Scanner, "has_ranges", has_ranges)
+def test_count_covers_only_the_given_shards_and_range() -> None:
     keys = [b"%02d" % number for number in range(40)]
     with Rig(1, 0) as rig:
         clerk = rig.clerk()

@@ -20,7 +20,7 @@ from raftkv.client.ranges.groups import (
     decode_range,
 )
 from raftkv.client.values import Value
-from raftkv.protocol.errors import ServerError
+from raftkv.protocol.errors import ServerError, Unavailable
 from raftkv.protocol.requests.reads import REVERSE
 from tests.virtual import run_virtual
 
@@ -103,6 +103,25 @@ def test_long_scan_fetches_several_pages_at_once_if_the_network_is_slow(
     groups = Groups(spread(1400, 8), pairs_max=100)
     assert len(groups.scan([list(range(8))])) == 1400
     assert [len(requests) for requests in groups.rounds.values()] == expected
+
+
+def test_failed_page_ends_the_scan_after_the_pairs_before_it() -> None:
+    groups, got = Groups(spread(8, 2), pairs_max=2), []
+
+    async def fetch(span: Span, pairs_max: int, bytes_max: int) -> Reply:
+        if span.shards == [1] and span.low:
+            raise Unavailable("gone")
+        return await groups.fetch(span, pairs_max, bytes_max)
+
+    async def run() -> None:
+        with pytest.raises(Unavailable):
+            async for batch in RangeScan(fetch, [Span([0], b""), Span([1], b"")], None, True, False):
+                assert len(asyncio.all_tasks()) == 1, "the consumer may stop at any batch"
+                got.extend(int(key) for key, _ in batch)
+        assert len(asyncio.all_tasks()) == 1
+
+    run_virtual(run())
+    assert got == [0, 1, 2, 3]
 
 
 def test_the_pages_of_a_round_share_a_bound() -> None:

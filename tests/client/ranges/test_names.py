@@ -1,4 +1,4 @@
-"""`ls` against a model, on the real daemons in simulation, at each cluster version that has its own method."""
+"""`ls` against a model, on the real daemons in simulation."""
 
 import asyncio
 import random
@@ -7,12 +7,10 @@ import re
 import pytest
 
 from raftkv.client.collections import Collections
-from raftkv.client.ranges import names
 from raftkv.client.ranges.scan import Scanner
 from raftkv.machines.collections import operations as op
 from raftkv.machines.group import range_reads
 from raftkv.protocol.errors import BadRequest
-from raftkv.protocol.levels import NAMES_LEVEL
 from tests.daemons.coordinator.rig import TxnRig
 
 pytestmark = pytest.mark.long
@@ -29,10 +27,9 @@ async def listed(kv, *prefix, **options):
     return [name async for name in kv.ls(*prefix, **options)]
 
 
-@pytest.mark.parametrize(("level", "seed"), [(2, 1), (3, 2), (NAMES_LEVEL, 3), (NAMES_LEVEL, 4)])
-def test_ls_agrees_with_a_model(level, seed, monkeypatch):
+@pytest.mark.parametrize("seed", [3, 4])
+def test_ls_agrees_with_a_model(seed, monkeypatch):
     rng = random.Random(seed)
-    monkeypatch.setattr(names, "SCAN_KEYS", 7)
     monkeypatch.setattr(range_reads, "SEEKS_MAX", 3 if seed % 2 else 256)
     monkeypatch.setattr("raftkv.daemons.shardkv.purges.Purges.applied", lambda _: None)  # expired rows stay
 
@@ -61,21 +58,19 @@ def test_ls_agrees_with_a_model(level, seed, monkeypatch):
                     assert await listed(kv, prefix, delimiter=delimiter, after=after, limit=limit) == rest[:limit]
                 assert await listed(kv, prefix, delimiter=delimiter, after=after) == rest
 
-    with TxnRig(seed, servers=1, level=level) as rig:
+    with TxnRig(seed, servers=1) as rig:
         clerk = rig.clerk()
         clerk.do(check(clerk.kv), 600)
 
 
-@pytest.mark.parametrize(("level", "requests_max"), [(3, 2 * 2 * 21), (NAMES_LEVEL, 2)])
-def test_requests_do_not_depend_on_the_keys_below_the_names(level, requests_max, monkeypatch):
-    monkeypatch.setattr(names, "SCAN_KEYS", 4)
+def test_requests_do_not_depend_on_the_keys_below_the_names(monkeypatch):
     send, requests = Scanner._range, []
     monkeypatch.setattr(Scanner, "_range", lambda *arguments: requests.append(1) or send(*arguments))
-    with TxnRig(servers=1, level=level) as rig:
+    with TxnRig(servers=1) as rig:
         clerk = rig.clerk()
         clerk.do(clerk.kv.put_many({f"{name:02}/{number}": "v" for name in range(20) for number in range(200)}), 600)
         assert clerk.do(listed(clerk.kv), 60) == [b"%02d/" % name for name in range(20)]
-        assert len(requests) <= requests_max
+        assert len(requests) <= 2
         for delimiter in ("", "x" * 65):
             with pytest.raises(BadRequest, match="a delimiter must have 1 to 64 bytes"):
                 clerk.do(listed(clerk.kv, delimiter=delimiter), 60)

@@ -28,7 +28,7 @@ class WithHistory(FakeCluster):
         (source,) = set(self.gids) - {gid}
         earlier, self.shard_map = self.make_map(1, (source,) * 4), self.make_map(2, (gid,) * 4)
         self.holders = dict.fromkeys(range(4), source)
-        self.everywhere(0, lambda asked: asked.body[0] == 1 and not asked.reply([earlier.encode(), 1_000]))
+        self.everywhere(0, lambda asked: asked.body[0] == 1 and not asked.reply(self.config(earlier)))
 
 
 def client(cluster, timeout_s=10.0, seed=1):

@@ -177,7 +177,7 @@ def test_a_group_that_has_left_is_asked_while_it_holds_a_shard() -> None:
         def config(asked: Asked) -> bool:
             if asked.server is not cluster.leaders[0]:
                 return False
-            asked.reply([maps[asked.body[0]].encode(), 1_000])
+            asked.reply(cluster.config(maps[asked.body[0]]))
             return True
 
         def at_holder(asked: Asked) -> bool:
@@ -397,7 +397,7 @@ def test_an_earlier_owner_is_asked_when_the_owner_is_unreachable() -> None:
         def config(asked: Asked) -> bool:
             if asked.server is not cluster.leaders[0]:
                 return False
-            asked.reply([maps[asked.body[0]].encode(), 1_000])
+            asked.reply(cluster.config(maps[asked.body[0]]))
             return True
 
         def at_holder(asked: Asked) -> bool:
@@ -430,7 +430,7 @@ def test_a_client_returns_to_the_owner_from_earlier_owners_that_are_gone(fate, t
         cluster.shard_map = maps[-1] = maps[3]
 
         def config(asked):
-            asked.reply([maps[asked.body[0]].encode(), 1_000])
+            asked.reply(cluster.config(maps[asked.body[0]]))
             return True
 
         cluster.everywhere(0, on_verb(Verb.CONFIG, config))
@@ -512,7 +512,7 @@ def test_a_newer_map_overrides_a_search_in_earlier_maps() -> None:
             if asked.body[0] == 1:
                 held.append(asked)
             else:
-                asked.reply([cluster.shard_map.encode(), 1_000])
+                asked.reply(cluster.config(cluster.shard_map))
             return True
 
         cluster.shard_map = second
@@ -525,7 +525,7 @@ def test_a_newer_map_overrides_a_search_in_earlier_maps() -> None:
                 await asyncio.sleep(0.005)
             cluster.shard_map = latest
             await kv._cluster.router.renew_map_time(kv._cluster.call("see map 3"))
-            held[0].reply([old.encode(), 1_000])
+            held[0].reply(cluster.config(old))
             assert await write == 1
 
     with_cluster(run)
@@ -541,7 +541,7 @@ def test_the_error_names_a_dead_holder_whichever_group_was_asked_last(timeout_s:
         def config(asked: Asked) -> bool:
             if asked.server is not cluster.leaders[0]:
                 return False
-            asked.reply([(first_map if asked.body[0] == 1 else latest).encode(), 1_000])
+            asked.reply(cluster.config(first_map if asked.body[0] == 1 else latest))
             return True
 
         cluster.everywhere(0, on_verb(Verb.CONFIG, config))
@@ -582,7 +582,7 @@ def test_the_error_names_the_owner_rather_than_an_intermediate_owner() -> None:
         def config(asked: Asked) -> bool:
             if asked.server is not cluster.leaders[0]:
                 return False
-            asked.reply([maps.get(asked.body[0], latest).encode(), 1_000])
+            asked.reply(cluster.config(maps.get(asked.body[0], latest)))
             return True
 
         cluster.everywhere(0, on_verb(Verb.CONFIG, config))

@@ -12,12 +12,12 @@ from typing import Any, NamedTuple, final
 
 from raftkv.client.attempts import run_transaction
 from raftkv.client.collections import Collections
-from raftkv.client.kv import RaftKV, Value
+from raftkv.client.kv import RaftKV
 from raftkv.client.rpc.deadlines import Deadline, set_task_deadline
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.transactions import Transaction
 from raftkv.client.txn.commit import Commit
-from raftkv.client.values import Collection
+from raftkv.client.values import Collection, Value
 from raftkv.daemons.redis.execution.edits import PageCache
 from raftkv.daemons.redis.execution.guesses import Guesses
 from raftkv.daemons.redis.execution.jobs import FunctionJob, WatchJob, WorkerJob

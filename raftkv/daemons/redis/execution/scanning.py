@@ -13,7 +13,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
 from raftkv.client.kv import RaftKV
-from raftkv.client.ranges.scan import Pair, Tally, key_range
+from raftkv.client.ranges.groups import Pair
+from raftkv.client.ranges.scan import Tally, key_range
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.values import Collection, Value
 from raftkv.daemons.redis.execution.cursors import Cursors, ScanPosition

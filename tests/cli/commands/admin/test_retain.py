@@ -8,7 +8,9 @@ from contextlib import closing
 import pytest
 
 from raftkv.cli.commands.data.undo import deletions
+from raftkv.client.kv import RaftKV
 from raftkv.protocol.errors import Unavailable
+from raftkv.protocol.requests.reads import ReadRules
 from tests.cli.commands.secured import Simulated
 
 pytestmark = pytest.mark.long
@@ -49,13 +51,17 @@ def test_denials_name_the_permission_of_the_whole_command(cluster):
 
 @pytest.mark.parametrize("hangs", [False, True])
 def test_a_deletion_does_not_depend_on_its_hint(cluster, monkeypatch, hangs):
-    async def fail(*_):
+    read = RaftKV._read
+
+    async def fail_for_rules(kv, call, request, decode):
+        if type(request) is not ReadRules:
+            return await read(kv, call, request, decode)
         await asyncio.sleep(3600 * hangs)
         raise Unavailable("no leader")
 
     cluster.ok("retain a 1h")
     monkeypatch.setattr(deletions, "_is_attended", lambda *_: True)
-    monkeypatch.setattr("raftkv.client.undo.rules.require_journals", fail)
+    monkeypatch.setattr(RaftKV, "_read", fail_for_rules)
     for line in ("put a 1", "delete a", "put a 1", "delete --prefix a --yes"):
         assert vars(cluster.ctl(line, program="kv", ctrl_c_s=3)) == {"code": 0, "out": "OK\n", "err": ""}
 

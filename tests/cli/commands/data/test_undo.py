@@ -241,7 +241,7 @@ def test_batches_print_their_resuming_command_first(in_process, blocking, monkey
 
 
 def test_a_script_reads_no_rules_for_its_deletions(cli, stored, monkeypatch):
-    monkeypatch.delattr("raftkv.client.undo.rules.require_journals")
+    monkeypatch.delattr("raftkv.client.undo.rules.ReadRules")
     assert cli("delete app/a\ndelete --prefix app/ --yes\n") == (0, "OK\nOK\n", "")
 
 
