@@ -21,6 +21,7 @@ from raftkv.protocol.addresses import format_address, is_any_host, parse_address
 from raftkv.protocol.errors import BadRequest, NotLeader, RaftKVError, TlsRefused
 from raftkv.protocol.node_records import GroupId
 from raftkv.protocol.replies.nodes import NOT_INITIALIZED
+from raftkv.protocol.transport.channel import OutdatedServer
 
 if TYPE_CHECKING:
     import ssl
@@ -59,7 +60,7 @@ def health(listen: str, timeout_s: float, tls_cert: str | None, tls_key: str | N
     address = format_address(_dialled(host), port)
     try:
         answer = asyncio.run(_ask(address, timeout_s, client_ssl(tls_cert, tls_key, tls_ca)))
-    except TlsRefused as error:  # its text is a sentence about the daemon
+    except (TlsRefused, OutdatedServer) as error:  # these texts are sentences about the daemon
         raise LocalFailure(f"health: {error}", exit_code_of(error)) from None
     except NotLeader as error:  # only a node without a controller redirects this request
         if error.leader_address is None:

@@ -1,6 +1,6 @@
 """Finds slips: input that is valid, but probably comes from an unset variable or was meant for a Unix shell.
 
-Released scripts may rely on such input, so it runs with a warning that names the explicit form. The interactive shell
+Existing scripts may rely on such input, so it runs with a warning that names the explicit form. The interactive shell
 asks first, and the setting `protected` refuses the worst kinds. This module never contacts a server.
 """
 

@@ -12,7 +12,7 @@ from raftkv.backup.manifest import GroupFiles, Manifest
 from raftkv.machines.collections import operations as op
 from raftkv.machines.collections.operations import Operation, encode_operations
 from raftkv.machines.kv import KvMachine
-from raftkv.protocol.levels import COLLECTIONS_LEVEL
+from raftkv.protocol.levels import PRESENT
 from tests.machines.support import Client, Replica, kv_replica, one_group
 from tests.wire import OPERATE
 
@@ -47,7 +47,7 @@ class Source:
 
     def __init__(self) -> None:
         self.replica: Replica[KvMachine] = kv_replica(config=one_group(shards=self.SHARDS))
-        self.replica.machine.set_level(COLLECTIONS_LEVEL)
+        self.replica.machine.set_level(PRESENT.highest)
         self.client = Client(1, shards=self.SHARDS)
 
     def operate(self, key: bytes, *operations: Operation) -> list[Any]:
@@ -57,7 +57,7 @@ class Source:
 
     def contents(self) -> Contents:
         groups = (GroupFiles("shardkv", 1, 0, "", ()),)
-        return Contents(Manifest("", COLLECTIONS_LEVEL, 1, 0, 0, (1,) * self.SHARDS, groups), [self.replica.engine])
+        return Contents(Manifest("", PRESENT.highest, 1, 0, 0, (1,) * self.SHARDS, groups), [self.replica.engine])
 
     def saved(self, key: bytes) -> SavedCollection:
         (saved,) = [pair for _, pair in self.contents().pairs() if pair.key == key]

@@ -8,11 +8,10 @@ from pathlib import Path
 import pytest
 
 from raftkv import __version__
-from raftkv.backup import manifest as manifest_module
 from raftkv.backup.directory import Directory
 from raftkv.backup.errors import BackupError
 from raftkv.backup.manifest import GroupFiles, Manifest, Salvaged, decode_manifest
-from raftkv.protocol.levels import COLLECTIONS_LEVEL, PRESENT, Release
+from raftkv.protocol.levels import PRESENT
 from raftkv.storage.checkpoint import Part
 from tests.backup.fake_files import Files, add, names
 
@@ -39,10 +38,9 @@ def test_a_salvaged_manifest_has_a_format_that_they_refuse() -> None:
         assert (json.loads(manifest.encode())["format"], decoded, decoded.id) == (2, manifest, manifest.id)
 
 
-def test_a_release_without_collections_refuses_a_backup_that_may_have_some(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manifest_module, "PRESENT", Release("0.2.0", PRESENT.first[:COLLECTIONS_LEVEL]))
+def test_a_backup_of_a_later_cluster_version_is_refused() -> None:
     with pytest.raises(BackupError, match="use that release or a later one"):
-        decode_manifest(ORDINARY._replace(level=COLLECTIONS_LEVEL).encode(), "file")
+        decode_manifest(ORDINARY._replace(level=PRESENT.highest + 1).encode(), "file")
 
 
 def test_salvages_with_other_contents_have_other_ids() -> None:

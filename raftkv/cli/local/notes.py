@@ -15,7 +15,7 @@ from raftkv.cli.local.state import write_json
 
 NOTES_FILE = "cluster-notes.json"
 RELEASE = "release"
-"""The key of the release that last started a process of the cluster, such as "0.2.0"."""
+"""The key of the release that last started a process of the cluster, such as "0.6.0"."""
 JOINING = "joining"
 """The key of the gids of groups that were added to a running cluster, until they have joined it."""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shlex
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
@@ -21,7 +22,8 @@ from raftkv.cli.local.admission import admit, can_admit, place_of
 from raftkv.cli.local.security import Access
 from raftkv.cli.local.state import LocalProcess, LocalState
 from raftkv.cli.output.printers import note
-from raftkv.client.admin.status import UNFORMED, leader_of, poll_status
+from raftkv.client.admin.status import UNFORMED, Poller, leader_of, poll_status
+from raftkv.protocol.transport.channel import OutdatedServer
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
@@ -230,8 +232,14 @@ async def wait_for_process(
     others = [
         peer for peer in state.processes if (peer.role, peer.gid) == (process.role, process.gid) and peer is not process
     ]
+    poller = Poller(controllers.status_of, STATUS_TIMEOUT_S)
     while True:
-        answer = (await poll_status(controllers, [process.addr], STATUS_TIMEOUT_S))[process.addr]
+        answer = await poller.poll_one(process.addr)
+        if isinstance(error := poller.handshake_errors.get(process.addr), OutdatedServer):
+            raise LocalFailure(
+                f"{process.title} ({process.addr}) runs release {error.release}, which is too old; stop the cluster "
+                f"with `raftkv local down --data-dir {shlex.quote(str(data_dir))}`, then start it again"
+            )
         if child is not None and child.poll() is not None:
             raise _end_of(data_dir, process, child, "at")
         _check_identity(process, answer)

@@ -19,6 +19,7 @@ from raftkv.cli.words import split_words
 from raftkv.client.admin.upgrade import releases
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.levels import PRESENT
+from raftkv.protocol.transport.channel import OutdatedServer
 from tests.cli.commands.admin.rig import run, shell_on
 from tests.cli.commands.admin.statuses import CONTROLLERS, healthy
 from tests.cli.fakes import FakeControllers
@@ -181,6 +182,17 @@ def test_a_replica_that_waits_for_the_operator_makes_the_cluster_unhealthy() -> 
     code, shown = run(shell_on(fake), "Status")
     assert code == ExitCode.UNHEALTHY
     assert "group 1: the replica at g1:2: its peers are too old" in shown and "none yet" not in shown
+
+
+def test_status_says_why_a_replica_of_a_refused_release_is_down() -> None:
+    class Mixed(FakeControllers):
+        async def status_of(self, address: str) -> Mapping[str, Any]:
+            if address == "g1:3":
+                raise OutdatedServer(address, "0.5.0")
+            return await super().status_of(address)
+
+    code, shown = run(shell_on(Mixed(cluster().shard_map, cluster().statuses)), "Status")
+    assert code == ExitCode.UNHEALTHY and str(OutdatedServer("g1:3", "0.5.0")) in shown
 
 
 def test_upgrade_notice_precedes_the_verdict() -> None:

@@ -31,6 +31,7 @@ from raftkv.client.admin.past_owners import Past, look_back
 from raftkv.client.admin.status import SEE_NODES, STATUS_TIMEOUT_S, Answers, Poller, is_managed, leaders_of, responding
 from raftkv.client.members import Group, coordinator_groups, members_of
 from raftkv.protocol.errors import Denied, NotAuthenticated, RaftKVError, TlsRefused
+from raftkv.protocol.transport.channel import OutdatedServer
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
@@ -155,9 +156,10 @@ async def _note_nodes(client: Controllers, problems: list[str], notices: list[st
 
 
 async def _poll(poller: Poller, problems: list[str], addresses: Sequence[str]) -> dict[str, StatusReply | None]:
-    """Poll the addresses. A failed TLS handshake is a problem of its own: that daemon runs, so a restart won't help."""
+    """Poll the addresses. Add a problem for each daemon that runs, but fails the TLS handshake or is too old."""
     answers = await poller.poll(addresses)
-    problems += [str(error) for error in poller.handshake_errors.values() if isinstance(error, TlsRefused)]
+    errors = poller.handshake_errors.values()
+    problems += [str(error) for error in errors if isinstance(error, TlsRefused | OutdatedServer)]
     poller.handshake_errors.clear()
     return answers
 
