@@ -116,7 +116,8 @@ def levels_of(answers: Answers, daemons: int, problems: list[str], warnings: lis
         if any(answer["levels"][-1] == FLOOR.release for answer in controllers):  # later releases raise it themselves
             warnings.append(
                 f"the cluster has version {current}, and releases after {FLOOR.release} require version "
-                f"{FLOOR.number}: run `raftkv-ctl upgrade` with {FLOOR.release} first, before you upgrade any daemon"
+                f"{FLOOR.number}: run `raftkv-ctl upgrade` with {FLOOR.release} first, or with a later release if a "
+                "daemon already runs that"
             )
     elif current < len(levels) - 1:
         upgraded = sum(len(each) == len(levels) for each in supported)
