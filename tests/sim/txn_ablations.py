@@ -1,7 +1,7 @@
 """Ablations of transactions: each disables one rule in the real daemons or clients.
 
-One more, fences that a new leader aborts, needs coincidences that only the worlds of
-tests/machines/transaction_world.py are dense enough for.
+Two more need coincidences that only the worlds of tests/machines/transaction_world.py are dense enough for: fences that
+a new leader aborts, and a decision that a group acknowledges without the shard.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ from raftkv.machines.txids import txid_ms
 from raftkv.protocol.errors import Aborted, Expired, OutcomeUnknown, Timeout
 from raftkv.sim.scenario import Scenario
 from tests.machines.transaction_ablations import (
-    decision_acknowledged_without_the_shard,
     lock_released_before_the_decision,
     locks_stay_behind,
     no_outcome_of_one_group,
@@ -214,9 +213,6 @@ TXN_ABLATIONS: dict[str, Ablation] = {
     "lock released before the decision is applied": Ablation(lock_released_before_the_decision, PLAIN, WRONG),
     "reads not re-checked": Ablation(reads_not_rechecked, PLAIN, WRONG),
     "tombstone missing": Ablation(no_tombstone, STALLED, WRONG),
-    "decision acknowledged by a group that lost the shard": Ablation(
-        decision_acknowledged_without_the_shard, MOVING, WRONG
-    ),
     "locks not migrated": Ablation(locks_stay_behind, MOVING, WRONG),
     "one-group outcome not kept": Ablation(no_outcome_of_one_group, LOSING, WRONG),
     "commit route changed on retry": Ablation(path_changed_on_retry, WANDERING, WRONG),
