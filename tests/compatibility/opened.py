@@ -58,10 +58,6 @@ class OpenedCluster(RecordedCluster):
                 return
             print(ran)
 
-    def upgrade(self) -> None:
-        self.run_when_ready("ctl", "upgrade")
-        self.wait_for_version(PRESENT.highest)
-
 
 @contextmanager
 def opened(name: str) -> Iterator[OpenedCluster]:
@@ -109,6 +105,13 @@ def check_whole(cluster: OpenedCluster) -> None:
     for key, (_, version) in found.items():
         assert kv.put(key, b"new") > version
     cluster.wait_for_version(FLOOR.number)
+
+
+def check_upgrade(cluster: OpenedCluster) -> None:
+    before = cluster.stored()
+    cluster.run_when_ready("ctl", "upgrade")
+    cluster.wait_for_version(PRESENT.highest)
+    assert cluster.stored() == before
 
 
 def check_transactions(cluster: OpenedCluster) -> None:

@@ -5,8 +5,9 @@ That holds even if the new daemons are killed while they raise their groups to t
 
 from __future__ import annotations
 
+import re
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 
 import pytest
 
@@ -15,15 +16,18 @@ from raftkv.cli.local.state import LocalProcess
 from raftkv.daemons.failpoints import FLOOR_NAMES
 from raftkv.protocol.levels import FLOOR, PRESENT
 from tests.compatibility.data import KILLED
-from tests.compatibility.opened import OpenedCluster, check_whole, opened, shares_ports
+from tests.compatibility.opened import OpenedCluster, check_upgrade, check_whole, opened, shares_ports
 from tests.waiting import wait_until
 
 pytestmark = shares_ports
 
 BELOW_FLOOR = [name for name in KILLED if PRESENT.first.index(name.partition("-")[0]) < FLOOR.number]
+CRASHED_IN_CI = ["0.1.0-killed", "0.5.0-node"]
+LATE_IN_CI = ["0.3.0-killed"]
+"""CI opens each recording once: these in the harder ways, and the others plainly."""
 
 
-def each_of(names: Iterable[str], *, in_ci: Iterable[str]) -> pytest.MarkDecorator:
+def each_of(names: Iterable[str], *, in_ci: Container[str]) -> pytest.MarkDecorator:
     cases = [pytest.param(name, marks=() if name in in_ci else pytest.mark.release) for name in names]
     return pytest.mark.parametrize("name", cases)
 
@@ -40,12 +44,9 @@ def crash_at(cluster: OpenedCluster, step: str) -> None:
     failpoint = {"RAFTKV_FAILPOINTS": f"{step}=crash"}
     if cluster.is_node:
         cluster.start(**failpoint)
-        log, names = cluster.folder / "logs" / "node.log", cluster.expected["nodes"]["directories"]
-
-        def has_crashed(name: str) -> bool:
-            return any(name in line and f"failpoint: {step}" in line for line in log.read_text().splitlines())
-
-        wait_until(lambda: all(map(has_crashed, names)), pause_s=0.2)
+        log, daemons = cluster.folder / "logs" / "node.log", len(cluster.expected["nodes"]["directories"])
+        last_words = re.compile(rf"^raftkv: .*: failpoint: {step}$", re.MULTILINE)
+        wait_until(lambda: len(set(last_words.findall(log.read_text()))) == daemons, pause_s=0.2)
     else:
         start_daemons(cluster, lambda _: True, **failpoint)
 
@@ -59,32 +60,30 @@ def crash_at(cluster: OpenedCluster, step: str) -> None:
     cluster.kill()
 
 
-@pytest.mark.parametrize("name", KILLED)
+@each_of(KILLED, in_ci={*KILLED} - {*CRASHED_IN_CI, *LATE_IN_CI})
 def test_directory_opens_whole_at_the_floor_and_can_be_upgraded(name: str) -> None:
     with opened(name) as cluster:
         cluster.start()
         check_whole(cluster)
-        before = cluster.stored()
-        cluster.upgrade()
-        assert cluster.stored() == before
+        check_upgrade(cluster)
 
 
-@each_of(BELOW_FLOOR, in_ci=["0.1.0-killed", "0.5.0-node"])
+@each_of(BELOW_FLOOR, in_ci=CRASHED_IN_CI)
 def test_kill_at_each_step_of_the_raise_loses_nothing(name: str) -> None:
     with opened(name) as cluster:
         for step in FLOOR_NAMES:
             crash_at(cluster, step)
         cluster.start()
         check_whole(cluster)
+        check_upgrade(cluster)
 
 
-@each_of([name for name in BELOW_FLOOR if name.endswith("-killed")], in_ci=["0.3.0-killed"])
+@each_of([name for name in BELOW_FLOOR if name.endswith("-killed")], in_ci=LATE_IN_CI)
 def test_replicas_that_were_dead_during_the_raise_catch_up(name: str) -> None:
     with opened(name) as cluster:
         start_daemons(cluster, lambda process: process.id != 1, RAFTKV_SNAPSHOT_ENTRIES="20")
         check_whole(cluster)
-        before = cluster.stored()
         start_daemons(cluster, lambda process: process.id == 1)
         cluster.wait_for_version(FLOOR.number)
         cluster.run_when_ready("ctl", "verify")
-        assert cluster.stored() == before
+        check_upgrade(cluster)

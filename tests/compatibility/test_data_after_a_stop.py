@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.client.txn_status import TxnStatus
 from raftkv.protocol.levels import FLOOR
-from tests.compatibility.opened import TEST_S_MAX, OpenedCluster, check_resent_write, opened
+from tests.compatibility.opened import TEST_S_MAX, OpenedCluster, check_resent_write, check_upgrade, opened
 from tests.salvage.on_disk import pairs_in
 from tests.system.resp import Resp
 from tests.waiting import wait_until
@@ -71,8 +71,6 @@ def test_keys_expire_when_they_should(cluster: OpenedCluster) -> None:
 def test_it_can_be_backed_up_and_upgraded(cluster: OpenedCluster, tmp_path: Path) -> None:
     """Release 0.1.0 had no backups, so this is the first one of its data."""
     cluster.kv.delete("expires:soon")
-    before = cluster.stored()
     cluster.run("ctl", "backup", str(tmp_path))
-    assert pairs_in(tmp_path) == {key: value for key, (value, _) in before.items()}
-    cluster.upgrade()
-    assert cluster.stored() == before
+    assert pairs_in(tmp_path) == {key: value for key, (value, _) in cluster.stored().items()}
+    check_upgrade(cluster)

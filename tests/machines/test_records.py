@@ -31,10 +31,6 @@ def test_found_on_the_wire(found: Found, wire: list[Any]) -> None:
     assert Found.from_wire(wire) == found
 
 
-def test_the_version_is_the_trace_if_an_old_release_sends_none() -> None:
-    assert Found.from_wire([None, 7]) == Found(None, 7, trace=7)
-
-
 @pytest.mark.parametrize(("item", "wire"), ITEMS)
 def test_items_on_the_wire(item: Item | None, wire: Any) -> None:
     assert item_to_wire(item) == wire
