@@ -208,7 +208,7 @@ def refuse_parts(parts: list[Part], shards: int, level: int) -> Result | None:
         for key, item in writes:
             if isinstance(item, list) and not _is_valid_item(item):
                 return bad_request("malformed transaction: a write is neither an expiring value nor operations")
-            if level < COLLECTIONS_LEVEL and has_operations(item):  # the gateway's group has been upgraded first
+            if level < COLLECTIONS_LEVEL and has_operations(item):
                 return [BUSY, f"collections require cluster version {COLLECTIONS_LEVEL}; this group is at {level}"]
             size_bytes = len(value_of(item) or b"")
             if size_bytes > VALUE_BYTES_MAX and not has_operations(item):
@@ -262,7 +262,7 @@ def _refuse_keys(keys: list[bytes], shard: int, shards: int) -> Result | None:
 
 
 def _refuse_ranges(ranges: list[ScannedRange], bytes_left: int, level: int) -> Result | None:
-    if level < RANGES_LEVEL:  # the controllers have been upgraded first
+    if level < RANGES_LEVEL:
         return [BUSY, f"scans in transactions require cluster version {RANGES_LEVEL}; this group is at {level}"]
     if len(ranges) > TXN_RANGES_MAX:
         return [TOO_LARGE, "the number of the transaction's ranges", TXN_RANGES_MAX]

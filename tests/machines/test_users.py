@@ -16,7 +16,6 @@ from raftkv.machines.users import UserTable, size_of
 from raftkv.protocol import limits
 from raftkv.protocol.errors import BadRequest, from_result
 from raftkv.protocol.frames import FrameParser, encode_frame
-from raftkv.protocol.levels import USERS_LEVEL
 from raftkv.protocol.users import (
     ADMIN,
     BACKUP,
@@ -40,7 +39,7 @@ A, B, C = (bytes([number]) * 32 for number in range(3))
 
 
 class Table(Controllers):
-    def __init__(self, level: int = USERS_LEVEL, *, init: bool = True) -> None:
+    def __init__(self, level: int = UpdateUsers.since, *, init: bool = True) -> None:
         super().__init__(init=init)
         self.machine.set_level(level)
         self.users = self.machine.users
@@ -72,7 +71,7 @@ def user_rows(replica: Replica[Any]) -> dict[bytes, bytes]:
     return {key: row for key, row in replica.engine.rows.items() if key.startswith(USER_PREFIX)}
 
 
-def copy_at(level: int = USERS_LEVEL, *, is_group: bool = True) -> Replica[Any]:
+def copy_at(level: int = UpdateUsers.since, *, is_group: bool = True) -> Replica[Any]:
     replica: Replica[Any] = Replica(KvMachine(1) if is_group else CoordinatorMachine())
     replica.machine.set_level(level)
     return replica
@@ -279,7 +278,7 @@ def test_a_copy_converges_from_any_number(is_group: bool) -> None:
     assert reloaded(table).removed_num == table.users.removed_num > 0
 
 
-@pytest.mark.parametrize("level", range(USERS_LEVEL))
+@pytest.mark.parametrize("level", range(UpdateUsers.since))
 def test_nothing_is_stored_below_the_users_level(level: int) -> None:
     rng, table = random.Random(0), Table(level, init=False)
     replicas = [table, copy_at(level), copy_at(level, is_group=False)]
