@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.daemons.redis.commands.strings import parse_int
-from raftkv.machines.commands.keys import Incr, ShardWrite
+from raftkv.machines.commands.keys import Incr, IncrCapped, IncrExpiring, ShardWrite
 from raftkv.machines.counters import COUNTER_MAX, COUNTER_MIN, REPORTED_BYTES_MAX
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.results import (

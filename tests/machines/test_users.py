@@ -9,6 +9,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from raftkv.machines.commands.replicated import UpdateUsers
 from raftkv.machines.coordinator import CoordinatorMachine
 from raftkv.machines.kv import KvMachine
 from raftkv.machines.rows import AUTH_KEY, USER_PREFIX
