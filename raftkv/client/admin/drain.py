@@ -63,7 +63,7 @@ async def _step(client: Controllers, name: str) -> str | None:
     ids, own = [each.node.id for each in named], [replica for each in named for replica in each.replicas]
     if overview.policy.replicas == 1 and why_needed(overview, ids):
         raise MustStay(f"{name} can't be stopped without an outage, because each group has only one replica")
-    obstacle = why_needed(overview, ids) or await nodes.ask_for_permit(client, name)
+    obstacle: str | None = why_needed(overview, ids) or await nodes.ask_for_permit(client, name)
     if obstacle := obstacle or why_needed(await _confirmed(client, overview, ids), ids):
         return obstacle
     leaders = _leaders(own)
