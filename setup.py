@@ -121,20 +121,16 @@ def compiler_problem(*options: str) -> str | None:
 
 
 def can_install_requirements() -> bool:
-    """Ask pip in advance, because a build requirement that it can't install fails the whole installation."""
-    options, directory = [], None
-    with suppress(OSError):  # pip doesn't pass its command line on to a build; only Linux shows it
-        parent = Path(f"/proc/{os.getppid()}")
-        index_option = r"\0(--no-index|(?:-[if]|--(?:extra-)?index-url|--find-links|--trusted-host)[\0=][^\0]+)"
-        for option in re.findall(index_option, os.fsdecode((parent / "cmdline").read_bytes())):
-            options += option.split("\0")
-        directory = (parent / "cwd").resolve(strict=True)
+    """Ask pip in advance, because a build requirement that it can't install fails the whole installation.
+
+    This follows pip's configuration and environment variables, but not the command line of the installing pip.
+    """
     pip = (sys.executable, "-E", "-m", "pip")  # -E leaves pip's isolated build environment, which hides pip
     if run(*pip, "--version"):
         return True  # another installer, such as uv, which can't be asked
     with tempfile.TemporaryDirectory() as wheels:
-        options += ["--only-binary=:all:", "--retries=1", "--dest", wheels]
-        return run(*pip, "download", *options, *REQUIRED_TO_COMPILE, cwd=directory) is None
+        options = ("--only-binary=:all:", "--retries=1", "--dest", wheels)
+        return run(*pip, "download", *options, *REQUIRED_TO_COMPILE) is None
 
 
 def concatenate(sources: list[str]) -> str:
@@ -168,6 +164,8 @@ class BuildInParallel(build_ext):
     """Builds mypyc's output on all usable processors, and checks that the results load.
 
     The output is one library with all the code, and for each module a shim: an extension that imports it from there.
+    `build_ext -j` parallelizes only across extensions, so it would compile the library's 230 files on one processor,
+    and parse the headers for each. At -O0, it takes 266 CPU seconds instead of 185, and 194 of them are serial.
     """
 
     def build_extensions(self) -> None:

@@ -123,11 +123,9 @@ class Project:
         assert wheel.name.endswith("-py3-none-any.whl") == (names == PACKED)
         return names
 
-    def build_requirements(self, *pip_options: str, fault: str = "", **variables: str) -> str:
-        """Ask the backend from a parent process that has `pip_options` on its command line, as pip does."""
+    def build_requirements(self, fault: str = "", **variables: str) -> str:
         hook = "from setuptools.build_meta import *; print(get_requires_for_build_wheel())"
-        parent = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {hook!r}], check=True)"
-        done = self.run("-c", parent, *pip_options, fault=fault, **variables)
+        done = self.run("-c", hook, fault=fault, **variables)
         assert done.returncode == 0, done.stderr
         return done.stdout.splitlines()[-1]
 
@@ -216,15 +214,6 @@ def test_mypy_and_msgspec_are_required_only_if_both_can_be_installed_and_used(pr
     assert required() == TO_COMPILE
     assert required("broken compiler") == set()
     assert required(RAFTKV_COMPILE="0") == set()
-
-
-@pytest.mark.release
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
-def test_mypy_is_looked_for_where_the_command_line_of_pip_says(project: Project) -> None:
-    project.offer("mypy")
-    project.offer("msgspec")
-    assert "mypy" in project.build_requirements("--no-index", "--find-links", "wheels")
-    assert project.build_requirements("--no-index", "--find-links=tools") == "[]"
 
 
 def test_the_supported_versions_are_the_same_everywhere() -> None:
