@@ -32,7 +32,8 @@ PYTHON_VERSIONS := 3.11 3.12 3.13 3.14
 CLIENT_PYTHON := 3.15
 PLATFORM_CHECKS := $(foreach platform,linux darwin,$(addprefix check-$(platform)-,$(PYTHON_VERSIONS) $(CLIENT_PYTHON)))
 NEWEST := $(lastword $(PYTHON_VERSIONS))
-PYTEST = $(BIN)/python -m pytest --dist loadgroup --no-loadscope-reorder --cpu-times=build/cpu-times/$@.tsv
+# Without the bytecode cache, every worker, and every command and daemon that a test starts, would compile the source.
+PYTEST = env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest --dist loadgroup --no-loadscope-reorder --cpu-times=build/cpu-times/$@.tsv
 COMPILED := compiled=$$($(BIN)/python -m tests.compiled) && RAFTKV_TEST_COMPILED="$$compiled"
 KUBERNETES_TOOLS := $(if $(RAFTKV_TEST_KUBECONFIG),,build/kubernetes/bin/etcd)
 # Each runs alone; its docstring says why.

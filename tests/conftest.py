@@ -10,6 +10,7 @@ from collections.abc import Generator, Iterator
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 from unittest.mock import patch
@@ -65,6 +66,18 @@ DAEMON_COMMAND = re.compile(
     re.DOTALL | re.VERBOSE,
 )
 """What the command lines have in common that start daemons."""
+ONLY_QUICK = re.compile(r"not long and not release( and not \w+)*")
+"""The expressions of `-m` that select only quick tests."""
+SLOW_FILE = re.compile(
+    "|".join(
+        [
+            r"^pytestmark = \[?\s*pytest\.mark\.(long|release|cluster|docker)\b",
+            *(rf"^from {module} import .*\b{name}\b" for module, name in (x.rsplit(".", 1) for x in DAEMON_STARTERS)),
+        ]
+    ),
+    re.MULTILINE,
+)
+"""Text that makes all tests of a file slow, unless they have the marker `smoke`."""
 
 
 @cache
@@ -76,6 +89,23 @@ def starts_daemons(module: ModuleType) -> bool:
     )
 
 
+@cache
+def is_slow_file(path: Path) -> bool:
+    """Whether a file's text shows that it has no quick test."""
+    text = path.read_text(encoding="utf-8")
+    return "mark.smoke" not in text and SLOW_FILE.search(text) is not None
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Don't import a file whose tests would all be deselected. That saves a quarter of the quick tests' collection."""
+    is_test_file = collection_path.name.startswith("test_") and collection_path.suffix == ".py"
+    return (
+        True
+        if is_test_file and ONLY_QUICK.fullmatch(config.option.markexpr) and is_slow_file(collection_path)
+        else None
+    )
+
+
 def import_own_share(config: pytest.Config) -> None:
     """Import this worker's share of the test files first, so that the other workers find them in the bytecode cache.
 
@@ -84,10 +114,12 @@ def import_own_share(config: pytest.Config) -> None:
     worker = getattr(config, "workerinput", None)
     if worker is None or config.args_source is not pytest.Config.ArgsSource.TESTPATHS:
         return
-    paths = sorted(path.relative_to(config.rootpath) for path in config.rootpath.glob("tests/**/test_*.py"))
+    paths = sorted(
+        path for path in config.rootpath.glob("tests/**/test_*.py") if not pytest_ignore_collect(path, config)
+    )
     for path in paths[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
         with suppress(Exception, pytest.skip.Exception):  # the collection reports it
-            import_module(".".join(path.with_suffix("").parts))
+            import_module(".".join(path.relative_to(config.rootpath).with_suffix("").parts))
 
 
 @pytest.hookimpl(wrapper=True)
@@ -121,6 +153,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
                 item.add_marker("cluster")
             if item.get_closest_marker("cluster") and not item.get_closest_marker("smoke"):
                 item.add_marker("long")
+            if is_slow_file(item.path) and not (item.get_closest_marker("long") or item.get_closest_marker("release")):
+                raise pytest.UsageError(f"`make test` would omit {item.nodeid}; correct SLOW_FILE in tests/conftest.py")
             if item.get_closest_marker("release"):
                 own = item.get_closest_marker("timeout")
                 item.add_marker(pytest.mark.timeout(max(RELEASE_HANG_S, own.args[0] if own else 0)), append=False)

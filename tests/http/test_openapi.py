@@ -7,7 +7,6 @@ from pathlib import Path
 
 import jsonschema
 import pytest
-import schemathesis
 
 from raftkv.http import openapi, problems
 from tests.http.gateway import Gateway
@@ -16,6 +15,8 @@ from tests.system.resp import Resp
 
 
 def test_document_is_valid():
+    import schemathesis  # here, so that only one worker pays for it
+
     document = json.loads(json.dumps(openapi.document()))
     schemathesis.openapi.from_dict(document).validate()
     names = [each["operationId"] for path in document["paths"].values() for each in path.values()]
