@@ -165,7 +165,7 @@ class DeclareLost(AdminCommand, tag=75):
 
 
 class RegisterCoordinators(ControlCommand, tag=72):
-    """Store the addresses of a coordinator group. `SetGroupAddresses` has replaced it; old logs have it."""
+    """Store the addresses of a coordinator group, until its log has them and it sends `SetGroupAddresses`."""
 
     label = "register"
 
