@@ -5,7 +5,6 @@
     daemon        what lasts for the process: store, state machine, listeners and peers
     member        what lasts from the group's bootstrap on: the replica and the role
     context       what a member gives its role
-    floor         raises a group to the lowest cluster version at which its role runs
     unformed      the answers before the bootstrap, and below the floor
     founding      a replica's first start: the cluster ID and its first membership
     status        the reply to STATUS

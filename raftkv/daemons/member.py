@@ -19,11 +19,11 @@ from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.controller_view import ControllerView
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.failpoints import Failpoints
-from raftkv.daemons.floor import Floor
 from raftkv.daemons.inspection.events import EventLog
 from raftkv.daemons.options import DaemonOptions
 from raftkv.daemons.relay import Relay
 from raftkv.daemons.replica.backups import Backups
+from raftkv.daemons.replica.floor import Floor
 from raftkv.daemons.replica.lag_probe import LagProbe
 from raftkv.daemons.replica.members import Members
 from raftkv.daemons.replica.peers.peers import Peers
@@ -53,7 +53,7 @@ RoleMachine = ShardMapMachine | KvMachine | CoordinatorMachine
 class Member:
     """Constructing it starts the replica, whose `Listener` it is.
 
-    Below the floor (`floor.py`), the role gets no requests and no leader term, and only `replica_handlers` are in use.
+    Below the floor (`replica/floor.py`), the role gets no requests and no leader term, and only `replica_handlers` are in use.
     `on_serving` is called when that ends.
     """
 

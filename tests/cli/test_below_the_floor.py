@@ -74,7 +74,7 @@ def test_the_operator_is_guided_from_a_running_cluster_of_a_refused_release(
     assert refused.code == 1 and "this client requires version 5" in refused.err, refused
 
     address, _ = restart_with_this_release(cluster, "group-1-0")
-    assert_unhealthy(cluster, address, "run `raftkv-ctl upgrade` with release 0.6.0 first")
+    assert_unhealthy(cluster, address, "or roll back and run it with 0.6.0 first")
     upgraded = cluster.ctl("upgrade", "-o", "json")
     assert upgraded.code == 0 and json.loads(upgraded.out)["level"] == 5, upgraded
     cluster.wait_healthy()

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.timeout(1200)
 
 TOO_OLD = "0.5.0"
 INSTALL_BASELINE = f"upgrade all daemons to {VERSION} and run its `raftkv-ctl upgrade` first, or stop all daemons"
-RUN_UPGRADE = f"run `raftkv-ctl upgrade` with release {VERSION} first"
+RUN_UPGRADE = f"run `raftkv-ctl upgrade` with {raftkv.__version__}, or roll back and run it with {VERSION} first"
 ELECTED = ": leader in term "
 
 
@@ -87,13 +87,7 @@ def make_leader(cluster, replicas, number):
     wait_until(has_led, replicas[number].log, pause_s=1)
 
 
-AIMS_TOO_HIGH = pytest.mark.xfail(
-    strict=True, reason="the daemons name this command, but it aims at the highest version of any daemon and is refused"
-)
-
-
-@pytest.mark.parametrize("ctl", [NEW, pytest.param(VERSION, marks=[pytest.mark.release, AIMS_TOO_HIGH])])
-def test_baseline_below_the_floor_keeps_serving_until_the_upgrade_command(ctl, tmp_path):
+def test_baseline_below_the_floor_keeps_serving_until_the_upgrade_command(tmp_path):
     with old_cluster(tmp_path, [VERSION, NEW]) as operator:
         cluster, load = operator.cluster, operator.load
         groups = [cluster.controllers, cluster.coordinators, cluster.groups[1]]
@@ -106,7 +100,7 @@ def test_baseline_below_the_floor_keeps_serving_until_the_upgrade_command(ctl, t
                     make_leader(cluster, replicas, number)
                 load.goes_on()
                 assert {daemon.status()["level"] for daemon in cluster.processes} == {LEVELS[TOO_OLD]}
-            operator.type("raftkv-ctl upgrade", ctl)
+            operator.type("raftkv-ctl upgrade", NEW)
             operator.wait_until_healthy()
             assert {daemon.status()["level"] for daemon in cluster.processes} == {FLOOR.number}
             operator.stop(operator.machines[2])

@@ -115,7 +115,7 @@ def test_voter_of_the_earlier_release_gets_the_leadership_until_the_operator_upg
             assert rig.leader(group) not in new and leader.replica.raft.term >= term + 2
         assert serves(rig) and levels(rig.cluster.daemons) == {BELOW}
         for process in new:
-            assert problem(process)[1].endswith(f"run `raftkv-ctl upgrade` with release {EARLIER.name} first")
+            assert problem(process)[1].endswith(f"with {NEW.name}, or roll back and run it with {EARLIER.name} first")
         rig.user.do(rig.user.controllers.raise_level(NEW.lowest))
         rig.wait_until(lambda: not any(each.daemon.status()["not_ready"] for each in new), "readiness")
         assert serves(rig) and levels(rig.cluster.daemons) == {NEW.lowest}

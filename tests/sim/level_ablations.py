@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.daemons.floor import Floor
 from raftkv.daemons.replica.applying import Applier
+from raftkv.daemons.replica.floor import Floor
 from raftkv.daemons.replica.peers.identity import IdentityCheck
 from raftkv.daemons.replica.replica import Replica
 from raftkv.machines.commands.base import Command, Invalid

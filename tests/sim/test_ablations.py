@@ -103,7 +103,7 @@ LIKELY_SEEDS = {
     "log truncated before the doubt is durable": 13,
     "tables checked before their checksums are taken": 7,
     "prepared range doesn't block writes": 4,
-    "one-group outcome not kept": 11,
+    "one-group outcome not kept": 5,
     "read-only check ignores prepared inserts": 7,
     "range validated from another scan's origin": 4,
     "prefix deletion ignores other tasks": 2,

@@ -15,6 +15,7 @@
     proposals     coroutines with which a role proposes its own commands and awaits their results
     peers/        the connections to the other replicas: transport, identity checks and address discovery
     formation     bootstrap: how a new group agrees on its initial membership
+    floor         raises a group to the lowest cluster version at which its role runs
     members       membership changes requested by operators
     halts         the write barrier for backups
     backups       copies the replica's state during a write barrier

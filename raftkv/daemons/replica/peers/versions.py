@@ -74,7 +74,8 @@ class Versions:
 
     def floor_obstacle(self) -> str | None:
         """Return what the operator must do before this replica can reach the floor; None if it needs no help."""
-        floor = self._store.release.floor
+        release = self._store.release
+        floor = release.floor
         if self._store.identity.level.number >= floor.number:  # the entry is in the log, if not applied yet
             return None
         if self._directory.too_old:
@@ -83,7 +84,8 @@ class Versions:
             if voter in self._transport.up:
                 return (
                     f"the group is below cluster version {floor.number}, and {self._describe(voter)} runs release "
-                    f"{floor.release}; run `raftkv-ctl upgrade` with release {floor.release} first"
+                    f"{floor.release}; run `raftkv-ctl upgrade` with {release.name}, or roll back and run it with "
+                    f"{floor.release} first"
                 )
         return None
 

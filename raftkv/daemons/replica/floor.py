@@ -19,7 +19,7 @@ from raftkv.daemons.replica.peers.peers import Peers
 from raftkv.daemons.replica.proposals import caught_up, raise_level
 from raftkv.protocol.errors import RaftKVError
 
-log = logging.getLogger("raftkv.daemons.daemon")
+log = logging.getLogger("raftkv.daemons.replica")
 
 RETRY_S = 0.02
 NOTICE_S = 2.0
@@ -50,7 +50,7 @@ class Floor:
 
     async def _raise(self) -> None:
         replica, failpoints, versions = self._replica, self._context.failpoints, self._peers.versions
-        while not self.is_reached:
+        while True:
             with suppress(RaftKVError):
                 await caught_up(replica)  # after a crash, the entry may be in the log already
                 if self.is_reached:
