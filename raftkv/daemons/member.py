@@ -53,8 +53,8 @@ RoleMachine = ShardMapMachine | KvMachine | CoordinatorMachine
 class Member:
     """Constructing it starts the replica, whose `Listener` it is.
 
-    Below the floor (`replica/floor.py`), the role gets no requests and no leader term, and only `replica_handlers` are in use.
-    `on_serving` is called when that ends.
+    Below the floor (`replica/floor.py`), the role gets no requests and no leader term, and only `replica_handlers`
+    are in use. `on_serving` is called when that ends.
     """
 
     def __init__(
