@@ -3,7 +3,7 @@
 #   make demo       watch a disposable cluster survive three failures and a mistake
 #   make run        start a local cluster and open the raftkv-kv shell (or run the commands on stdin)
 #   make stop       stop that cluster and keep its data
-#   make test       run the quick tests, ≤ 2 minutes on two cores
+#   make test       run the quick tests, ≤ 100 s on two cores
 #   make test-all   run the quick and the long tests (more seeds, compiled daemons) from one queue, as CI does
 #   make test-long  run only the long tests; test-in-process and test-daemons run those without and with daemons
 #   make test-docker  test a cluster of containers; skipped without a Docker engine and docker-compose
@@ -55,7 +55,9 @@ run: $(VENV)/.installed
 stop: $(VENV)/.installed
 	@scripts/run --stop
 
+# In a new clone, the workers would otherwise all compile the same modules at the same time.
 test: $(VENV)/.installed-dev
+	@$(BIN)/python -m compileall -q -j $(WORKERS) raftkv
 	$(PYTEST) -n $$(($(WORKERS) + 1)) -m 'not long and not release and not soak'
 
 test-all: $(VENV)/.installed-dev

@@ -7,16 +7,16 @@ import re
 import signal
 import subprocess
 from collections.abc import Generator, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from functools import cache
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from tests import compiled, scheduling, stalls
 from tests import shared_cluster as shared
@@ -89,6 +89,16 @@ def starts_daemons(module: ModuleType) -> bool:
     )
 
 
+def runs_only_quick_tests(config: pytest.Config) -> bool:
+    return ONLY_QUICK.fullmatch(config.option.markexpr) is not None
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if runs_only_quick_tests(config):
+        # Hypothesis parses every loaded module for constants to try, which takes seconds. It still does so in CI.
+        providers.is_local_module_file = lambda path: False
+
+
 @cache
 def is_slow_file(path: Path) -> bool:
     """Whether a file's text shows that it has no quick test."""
@@ -99,11 +109,7 @@ def is_slow_file(path: Path) -> bool:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Don't import a file whose tests would all be deselected. That saves a quarter of the quick tests' collection."""
     is_test_file = collection_path.name.startswith("test_") and collection_path.suffix == ".py"
-    return (
-        True
-        if is_test_file and ONLY_QUICK.fullmatch(config.option.markexpr) and is_slow_file(collection_path)
-        else None
-    )
+    return True if is_test_file and runs_only_quick_tests(config) and is_slow_file(collection_path) else None
 
 
 def import_own_share(config: pytest.Config) -> None:
@@ -144,7 +150,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Mark the tests that start daemons, and say which tests have to run in the same process.
 
     The users of the shared cluster run consecutively in one process. Other tests with a fixture of their module run in
-    one process per module; the rest are spread singly.
+    one process per module; `scheduling.order` spreads the rest.
     """
     items.sort(key=lambda item: not shares_cluster(item))
     for item in items:
@@ -200,11 +206,18 @@ def pytest_sessionfinish() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Fail a test that starts a daemon of its own without the marker `cluster`, or with the marker `smoke`."""
-    if item.get_closest_marker("cluster"):
+    """This runs in place of autouse fixtures, which would cost more than many tests do."""
+    is_cluster_test = item.get_closest_marker("cluster")
+    if is_cluster_test:
         compiled.wait_for_builder()  # here, because the test's timeout hasn't started yet
-        if not item.get_closest_marker("smoke"):
-            return (yield)
+    may_start_daemons = is_cluster_test and not item.get_closest_marker("smoke")
+    with interruptible(), nullcontext() if may_start_daemons else daemons_forbidden():
+        return (yield)
+
+
+@contextmanager
+def daemons_forbidden() -> Iterator[None]:
+    """Fail a test that starts a daemon other than those of the shared cluster."""
     start = subprocess.Popen.__init__
 
     def start_unless_daemon(popen: subprocess.Popen[Any], args: Any, *more: Any, **options: Any) -> None:
@@ -214,15 +227,18 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
             pytest.fail("a test that starts a daemon needs the marker `cluster`, and must not have the marker `smoke`")
         start(popen, args, *more, **options)
 
-    with patch.object(subprocess.Popen, "__init__", start_unless_daemon):
-        return (yield)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(subprocess.Popen, "__init__", start_unless_daemon)
+        yield
 
 
-@pytest.fixture(autouse=True)
+@contextmanager
 def interruptible() -> Iterator[None]:
     """SIGINT and SIGHUP act as in a terminal. Background jobs and `nohup` ignore them, and children inherit that."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     hangup = signal.signal(signal.SIGHUP, signal.SIG_DFL)
-    yield
-    signal.signal(signal.SIGHUP, hangup)
-    signal.signal(signal.SIGINT, before)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGHUP, hangup)
+        signal.signal(signal.SIGINT, before)

@@ -21,6 +21,10 @@ LONGEST = ("tests/compatibility/", "tests/chaos/", "tests/nodes/")
 """Where the tests with daemons take minutes. `--cpu-times` shows the elapsed times."""
 DAEMONS = "<daemons>"
 """Part of the name of each group that starts daemons. The scheduler sees only the names of tests and groups."""
+QUICK = (3,)
+"""The rank of the quick tests without daemons."""
+BATCH_SIZE = 25
+"""How many quick tests a worker gets at once. That saves messages, and fills a file's caches in fewer workers."""
 
 
 def order(items: list[pytest.Item]) -> None:
@@ -33,6 +37,8 @@ def order(items: list[pytest.Item]) -> None:
         if has_marker(unit, "cluster"):
             for item in unit:
                 item.add_marker(pytest.mark.xdist_group(f"{DAEMONS}{number}"))
+        elif unit[0] in units and rank(unit) == QUICK:
+            unit[0].add_marker(pytest.mark.xdist_group(f"quick{number // BATCH_SIZE}"))
         items += unit
 
 
@@ -43,7 +49,7 @@ def rank(unit: list[pytest.Item]) -> tuple[int, ...]:
     behind two long tests.
     """
     if not has_marker(unit, "cluster"):
-        return (2,) if has_marker(unit, "long") or has_marker(unit, "release") else (3,)
+        return (2,) if has_marker(unit, "long") or has_marker(unit, "release") else QUICK
     if "shared_cluster" in getattr(unit[0], "fixturenames", ()):
         return (0,)
     place = next((place for place, prefix in enumerate(LONGEST) if unit[0].nodeid.startswith(prefix)), len(LONGEST))

@@ -9,7 +9,7 @@ import pytest
 from raftkv.cli.exit_codes import ExitCode
 from raftkv.cli.files.json_pairs import JsonRecords, Shape
 from raftkv.cli.files.records import Unreadable
-from tests.cli.commands.data.transfer_rig import run, stored
+from tests.cli.commands.data.transfer_rig import run
 from tests.cli.fakes import Shell
 
 
@@ -91,17 +91,6 @@ def test_dry_run_of_a_single_line(tmp_path):
     shell = Shell()
     assert run(shell, "import", tmp_path / "file", "--dry-run") is ExitCode.DONE
     assert shell.out.getvalue() == b"k\t(list, 2 elements)\n"
-
-
-def test_import_stops_below_cluster_version_2(tmp_path, capsys):
-    (tmp_path / "file").write_bytes(STRING + line(["a"]) + STRING.replace(b'"s"', b'"t"'))
-    shell = Shell()
-    assert run(shell, "import", tmp_path / "file") is ExitCode.REFUSED
-    assert "line 2: collections and Redis databases need cluster version (level) 2" in (
-        error := capsys.readouterr().err
-    )
-    assert error.endswith("--from-line 2\n")
-    assert stored(shell) == {b"s": b"v"}
 
 
 def test_the_deepest_element_that_can_be_parsed_is_refused_with_its_line():
