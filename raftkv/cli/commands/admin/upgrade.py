@@ -51,7 +51,7 @@ def consequences(found: Releases) -> str:
     if found.ordered < highest.number:
         return (
             f"from level {found.level} to {highest.number}: releases before {highest.release} can't open the data "
-            "afterwards, and there is no way back; clients of any release go on working"
+            "afterwards, and there is no way back"
         )
     if behind := found.behind(highest):
         if all(daemon.release is None for daemon in behind):  # whole groups are down: nothing is known to be behind

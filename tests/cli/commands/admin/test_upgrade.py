@@ -42,7 +42,7 @@ def test_upgrade_succeeds_if_all_daemons_support_the_version(capsys: pytest.Capt
     assert ("raise level", 6) in fake.calls
     assert capsys.readouterr().err == (
         "raftkv-ctl: from cluster version 5 to 6: releases before 0.7.0 can't open the data afterwards, and there "
-        "is no way back; clients of any release go on working\n"
+        "is no way back\n"
     )
     assert run(shell_on(fake), "Upgrade") == (ExitCode.DONE, "OK\n"), "it may be repeated"
     assert "there is nothing to do" in capsys.readouterr().err
