@@ -59,7 +59,10 @@ def level_as_a_command(patch: pytest.MonkeyPatch) -> None:
 
 
 def role_serves_below_the_floor(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Floor, "is_reached", property(lambda self: self._store.level.number >= PRESENT.lowest))
+    def is_reached(self: Floor) -> bool:
+        return self._store.level.number >= PRESENT.lowest
+
+    patch.setattr(Floor, "is_reached", property(is_reached))
 
 
 def floor_is_left_to_the_operator(patch: pytest.MonkeyPatch) -> None:
