@@ -36,8 +36,8 @@ RECORDINGS = sorted(path.name.removesuffix(".tar.xz") for path in FOLDER.glob("*
 KILLED = [name for name in RECORDINGS if not name.endswith("-stopped")]
 
 BASE_PORT = 32_600
-BASE_PORTS = {"0.1.0-stopped": 32_000, "0.1.0-killed": 32_200}
-"""A cluster's addresses are in its data. Recordings that aren't listed share BASE_PORT.
+BASE_PORTS = {"0.1.0-stopped": 32_000, "0.1.0-killed": 32_200, "script": 32_400}
+"""A cluster's addresses are in its data, or in what a script prints. Recordings that aren't listed share BASE_PORT.
 Nothing else takes ports from 32,000 to 32,767: `raftkv local` chooses lower ones, the other tests those below 20,000,
 and Linux gives out higher ones."""
 _CLAIM_PORT = 9
