@@ -207,6 +207,7 @@ class Rollout:
         self.cluster.type(version, "raftkv-ctl", script.encode())
 
 
+@pytest.mark.release
 def test_rolling_upgrade_rollback_and_upgrade_of_nodes(tmp_path: Path) -> None:
     """In each direction, the first node to switch leads the others while the number of groups changes.
 

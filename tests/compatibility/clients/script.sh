@@ -47,7 +47,7 @@ hide() {
 members() {
     "$@" | python3 -c '
 import json, sys
-counted = ("operations", "per_second", "histogram")  # different ones each time
+counted = ("operations", "per_second", "histogram", "notices", "warnings")  # different ones each time
 def shape(found):
     if isinstance(found, dict) and " " in "".join(found): return "counts"
     if isinstance(found, dict): return {name: shape(found[name]) for name in found if name not in counted}
