@@ -63,7 +63,7 @@ class Found:
 
     @staticmethod
     def from_wire(array: Sequence[Any]) -> Found:
-        """Parse the array of a reply. If it has no trace, the version serves as one."""
+        """Parse the array of a reply."""
         if array[_VALUE] is None:
             return Found(None, array[_VERSION], 0, 0, array[_TRACE])
         if len(array) == 2:

@@ -47,6 +47,7 @@
     │   ├── WrongPeer             15
     │   ├── ReplicaMustBeReplaced 16
     │   ├── BadVersion            17
+    │   ├── OutdatedServer         –              the daemon's release is too old (`transport/channel.py`)
     │   ├── TlsRefused            31
     │   └── NotAuthenticated      33              the credentials are missing, wrong or revoked
     ├── Malformed                 24   never      the data violates the protocol

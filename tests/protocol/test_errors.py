@@ -13,6 +13,7 @@ from raftkv.protocol import errors
 from raftkv.protocol.error_details import Details, Tried
 from raftkv.protocol.errors import BY_CODE, Malformed, RaftKVError, from_result, from_wire
 from raftkv.protocol.frames import decode_body, encode_body
+from raftkv.protocol.transport.channel import OutdatedServer
 from tests.protocol.strategies import values
 
 EXAMPLES: list[tuple[int, RaftKVError]] = [
@@ -94,7 +95,7 @@ def test_the_docstring_draws_the_tree() -> None:
     assert errors.__doc__ is not None
     drawn = [line for line in errors.__doc__.splitlines() if "──" in line]
     classes = tree(RaftKVError)[1:]
-    assert len(drawn) == len(classes)
+    assert len(drawn) == len(classes) and OutdatedServer in classes
     for error in classes:
         line = next(line for line in drawn if line.split("── ")[1].split()[0] == error.__name__)
         if error.code is not None:

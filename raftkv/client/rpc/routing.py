@@ -16,7 +16,7 @@ import math
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.client.rpc.calls import Caller, Route
 from raftkv.client.rpc.deadlines import set_task_deadline
@@ -662,6 +662,10 @@ def _is_unreachable(call: Call, group: Replicas) -> bool:
     return all(address in call.unreached or address in call.refused for address in group.addresses)
 
 
+_UNCONFIRMED: Final = 10
+"""The position of the unconfirmed groups' own addresses in a CONFIG reply."""
+
+
 def _fetched(body: Any) -> Fetched:
     """Decode a controller's answer to a request for the shard map. Raise ServerError if it has another form."""
     encoded_map, map_time_ms, _, coordinators, level, controllers, locations = first_fields(body, 7)
@@ -677,7 +681,7 @@ def _fetched(body: Any) -> Fetched:
             tuple(controllers),
             _locations(locations),
             decode(ClusterVersion, level).number,
-            _locations(body[10]) if len(body) > 10 else {},  # sent only if there are any
+            _locations(body[_UNCONFIRMED]) if len(body) > _UNCONFIRMED else {},  # sent only if there are any
         )
     except (ValueError, Malformed) as error:
         raise ServerError(ServerError.code, str(error)) from None
