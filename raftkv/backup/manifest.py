@@ -22,7 +22,7 @@ from raftkv.storage.checkpoint import PART_NAME, Part
 
 FORMAT = 1
 SALVAGE_FORMAT = 2
-"""The format of a salvaged backup. Earlier releases must refuse it: they would take missing shards for empty ones."""
+"""The format of a salvaged backup. It has its own number, because its missing shards are not empty ones."""
 MANIFEST_BYTES_MAX = 64 << 20
 FILES = "files"
 STORE_PREFIX_CHARS = 24

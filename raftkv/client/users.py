@@ -183,7 +183,7 @@ class Rollout:
         if silent:
             raise Unavailable(f"nothing was changed: can't check the cluster key of {_some(silent)}")
         statuses = {address: each for address, each in answers.items() if isinstance(each, dict)}
-        keys = {address: set(each.get("auth", {}).get("keys", ())) for address, each in statuses.items()}
+        keys = {address: set(each["auth"]["keys"]) for address, each in statuses.items()}
         if keyless := [address for address, ids in keys.items() if not ids]:
             raise BadRequest(f"no cluster key at {_some(keyless)}; restart all daemons with --cluster-key first")
         if not set.intersection(*keys.values()):
@@ -312,7 +312,7 @@ def _members_of(answer: Answer) -> list[str]:
 
 
 def _table_of(answer: Answer) -> int:
-    return int(answer.get("auth", {}).get("table", -1)) if isinstance(answer, dict) else -1
+    return answer["auth"]["table"] if isinstance(answer, dict) else -1
 
 
 def _describe(address: str, answer: Answer) -> str:

@@ -75,6 +75,8 @@ INTRODUCTION_S_MAX = 0.5
 """How long a daemon that starts waits for the first answers of the other replicas."""
 POLL_S = 0.005
 """How often a daemon that starts or stops checks the condition that it waits for."""
+NOT_SERVING = "is starting, and needs a leader of its group to apply its log"
+"""The state below the floor. After a crash, a replica of any cluster version may be there, so this names no version."""
 
 
 class Daemon:
@@ -233,9 +235,10 @@ class Daemon:
 
     def _why_idle(self) -> str | None:
         """Return why the role doesn't serve, unless it only waits for the bootstrap."""
-        lowest = self._release.lowest
-        waits = None if self.member is None else f"{self.options.name} has not reached cluster version {lowest} yet"
-        return self._peers.versions.floor_obstacle() or waits
+        obstacle = self._peers.versions.floor_obstacle()
+        if obstacle is None and self.member is not None:
+            return f"{self.options.name} {NOT_SERVING}"
+        return obstacle
 
     async def _listen(self, store: Store) -> None:
         options = self.options
@@ -434,7 +437,8 @@ class Daemon:
         if obstacle := self._peers.versions.floor_obstacle():
             checks.insert(0, Check("version", obstacle))
         elif self.member is not None and not self.member.is_serving:
-            checks.append(Check("version", self._why_idle()))
+            starting = Check("applied", f"it {NOT_SERVING}")
+            checks = [starting if each.name == starting.name and not each.problem else each for each in checks]
         return [*certificate_checks(self.options.certificate_expiry), *checks]
 
     @property

@@ -155,6 +155,7 @@ class Member:
     def _serve(self) -> None:
         if not self.is_serving:
             self.is_serving = True
+            self._floor.stop()
             self.role_changed(*self._raft_role)
             self._on_serving()
 

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Final
 import msgpack
 
 from raftkv.daemons.coordinator.role import CoordinatorRole
-from raftkv.daemons.last_words import fault_of
+from raftkv.daemons.last_words import ForGood, fault_of
+from raftkv.daemons.lifecycle import end
 from raftkv.daemons.replica.readiness import CONFIGURATION
 from raftkv.daemons.shardkv.role import ShardKvRole
 from raftkv.daemons.status import plan_waits_for
@@ -75,7 +76,12 @@ class NodePipes:
         self._output = os.dup(_STDOUT)
         os.dup2(_STDERR, _STDOUT)
         os.set_blocking(self._output, False)
-        self._input = socket.socket(fileno=os.dup(_STDIN))
+        try:
+            self._input = socket.socket(fileno=os.dup(_STDIN))
+        except OSError:
+            text = "this daemon's node runs a release that is too old; stop the node, and see `raftkv manual upgrades`"
+            self.tell_end(ForGood(text))
+            end(ForGood(text))
 
     def attach(self, daemon: Daemon, stopping: asyncio.Event) -> None:
         """Send the daemon's status from now on, and set `stopping` when the node closes its pipe."""

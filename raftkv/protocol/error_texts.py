@@ -17,7 +17,7 @@ STALE_FORWARDER: Final = "the daemon that forwards this request has not received
 """The whole reason of an `Unavailable`. A Redis gateway resends the Pub/Sub request that was refused with it."""
 
 REQUIRES_CLUSTER_VERSION: Final = "requires cluster version"
-"""Part of the `BadRequest` for a command above the group's version. A Redis gateway reports it as a transient error."""
+"""Part of the `BadRequest` for a command above the group's version. Redis gateways of 0.6.0 look for it."""
 
 RESERVED_FOR_DELETIONS: Final = "is reserved for deletions"
 """In the Busy of a group whose disks are nearly full. A coordinator then aborts, and gateways don't retry."""

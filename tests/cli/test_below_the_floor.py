@@ -61,6 +61,8 @@ def test_the_operator_is_guided_from_a_running_cluster_of_a_refused_release(
     too_old = "runs release 0.5.0, which is too old; upgrade that cluster to 0.6.0"
     for ran in (cluster.ctl("status"), run("raftkv", "health", "--listen", first)):
         assert ran.code and too_old in ran.err, ran
+    listed = run("raftkv", "local", "status", "--data-dir", str(cluster.data_dir))
+    assert listed.code == 1 and "too old; stop the cluster with `raftkv local down" in listed.err, listed
 
     address, up = restart_with_this_release(cluster, "controller-0")
     assert up.code == 1 and "too old; stop the cluster with `raftkv local down" in up.err, up

@@ -1,5 +1,9 @@
 """A group below the floor. The simulated releases are shifted by one, so that this source can play each of them."""
 
+import os
+import subprocess
+import sys
+
 import pytest
 
 from raftkv.daemons.failpoints import FLOOR_NAMES
@@ -53,6 +57,18 @@ def replicas(rig, places):
 def test_new_cluster_passes_the_floor_on_its_way_to_the_highest_version():
     with Rig(3, 1, controllers=3) as rig:
         rig.wait_until(lambda: levels(rig.cluster.daemons) == {PRESENT.highest}, "the version")
+
+
+def test_crashed_replica_without_a_quorum_does_not_blame_the_version():
+    with Rig(3, 1) as rig:
+        for process in rig.servers:
+            process.lose_power()
+        alone = rig.servers[0]
+        install(rig, [alone], PRESENT)
+        rig.sleep(3)
+        problems = dict(alone.daemon.status()["not_ready"])
+        assert alone.daemon.store.level.number == 0 and "version" not in str(problems)
+        assert problems["leader"] and problems["applied"].startswith("it is starting")
 
 
 def test_majority_raises_its_group_without_a_dead_member_and_stops_at_the_floor():
@@ -115,7 +131,7 @@ def test_voter_of_the_earlier_release_gets_the_leadership_until_the_operator_upg
             assert rig.leader(group) not in new and leader.replica.raft.term >= term + 2
         assert serves(rig) and levels(rig.cluster.daemons) == {BELOW}
         for process in new:
-            assert problem(process)[1].endswith(f"with {NEW.name}, or roll back and run it with {EARLIER.name} first")
+            assert f"with {NEW.name}, or roll back and run it with {EARLIER.name} first" in problem(process)[1]
         rig.user.do(rig.user.controllers.raise_level(NEW.lowest))
         rig.wait_until(lambda: not any(each.daemon.status()["not_ready"] for each in new), "readiness")
         assert serves(rig) and levels(rig.cluster.daemons) == {NEW.lowest}
@@ -130,3 +146,10 @@ def test_majority_raises_its_group_once_the_earlier_voter_is_silent():
         assert serves(rig)
         rig.heal()
         rig.wait_until(lambda: levels(rig.servers) == {NEW.lowest}, "the earlier voter")
+
+
+def test_child_of_a_node_that_is_too_old_says_what_to_do():
+    """Such a node gives its children a pipe instead of a socket."""
+    program = "from raftkv.daemons.supervised import NodePipes; NodePipes()"
+    ended = subprocess.run([sys.executable, "-c", program], input="", capture_output=True, text=True, check=False)
+    assert ended.returncode == os.EX_CONFIG and "too old; stop the node" in ended.stderr

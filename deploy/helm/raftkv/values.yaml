@@ -5,8 +5,7 @@ image:
   # Your image, built from the repository's Dockerfile. No image is published: the default is for machines that have it
   # already, and others would pull it from a public registry's library, which is not ours.
   repository: raftkv
-  # The default is the chart's appVersion. To pin a digest, write 0.7.0@sha256:DIGEST. An image of release 0.5 needs a
-  # tag that begins with 0.5.
+  # The default is the chart's appVersion. To pin a digest, write 0.7.0@sha256:DIGEST.
   tag: ""
   pullPolicy: IfNotPresent
 imagePullSecrets: []

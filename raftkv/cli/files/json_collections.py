@@ -5,7 +5,7 @@
 
 `length` is that of the whole collection, so missing lines are noticed. An element of a hash is [field, value], of a
 sorted set [member, score], and of a stream [id, [field, value, …]]. A stream also has `last_id`. Bytes and the expiry
-time are as in `json_pairs`. There is no member `value`, so earlier releases don't take a line for a string.
+time are as in `json_pairs`. There is no member `value`, so no reader takes a line for a string.
 """
 
 from __future__ import annotations

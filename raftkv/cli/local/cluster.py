@@ -32,6 +32,7 @@ from raftkv.cli.local.ready import (
     STATUS_TIMEOUT_S,
     NotOurs,
     log_path,
+    refuse_outdated,
     wait_until_served,
 )
 from raftkv.cli.local.state import LOCK_FILE as LOCK_FILE
@@ -39,7 +40,7 @@ from raftkv.cli.local.state import LocalProcess, LocalState, is_paused, is_runni
 from raftkv.cli.local.wiping import wipe_cluster
 from raftkv.cli.output.results import count
 from raftkv.client import settings
-from raftkv.client.admin.status import UNFORMED, poll_status
+from raftkv.client.admin.status import UNFORMED, Poller
 
 if TYPE_CHECKING:
     from raftkv.client.controllers import Controllers
@@ -582,7 +583,11 @@ def client_of(data_dir: Path, state: LocalState, timeout_s: float) -> Controller
 async def _process_states(data_dir: Path, state: LocalState, timeout_s: float) -> list[dict[str, Any]]:
     running = {process.addr: process.pid for process in state.processes if is_running(data_dir, process)}
     async with client_of(data_dir, state, timeout_s) as controllers:
-        answers = await poll_status(controllers, list(running), timeout_s)
+        poller = Poller(controllers.status_of, timeout_s)
+        answers = await poller.poll(running)
+    poller.raise_refusal()
+    for process in state.processes:
+        refuse_outdated(poller, data_dir, process)
     return [
         {
             "role": process.role,

@@ -235,11 +235,7 @@ async def wait_for_process(
     poller = Poller(controllers.status_of, STATUS_TIMEOUT_S)
     while True:
         answer = await poller.poll_one(process.addr)
-        if isinstance(error := poller.handshake_errors.get(process.addr), OutdatedServer):
-            raise LocalFailure(
-                f"{process.title} ({process.addr}) runs release {error.release}, which is too old; stop the cluster "
-                f"with `raftkv local down --data-dir {shlex.quote(str(data_dir))}`, then start it again"
-            )
+        refuse_outdated(poller, data_dir, process)
         if child is not None and child.poll() is not None:
             raise _end_of(data_dir, process, child, "at")
         _check_identity(process, answer)
@@ -289,3 +285,12 @@ def last_line(path: Path) -> str:
     except OSError:
         lines = []
     return lines[-1].strip() if lines else "its log is empty"
+
+
+def refuse_outdated(poller: Poller, data_dir: Path, process: LocalProcess) -> None:
+    """Raise LocalFailure if the poller has found that the daemon's release is too old."""
+    if isinstance(error := poller.handshake_errors.get(process.addr), OutdatedServer):
+        raise LocalFailure(
+            f"{process.title} ({process.addr}) runs release {error.release}, which is too old; stop the cluster "
+            f"with `raftkv local down --data-dir {shlex.quote(str(data_dir))}`, then start it again"
+        )

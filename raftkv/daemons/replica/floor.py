@@ -44,9 +44,14 @@ class Floor:
         return self._store.level.number >= self._level.number
 
     def role_changed(self, role: str) -> None:
+        self.stop()
+        if role == "leader":
+            self._raising = self._context.tasks.start(self._raise(), "floor")
+
+    def stop(self) -> None:
         if self._raising is not None:
             self._raising.cancel()
-        self._raising = self._context.tasks.start(self._raise(), "floor") if role == "leader" else None
+            self._raising = None
 
     async def _raise(self) -> None:
         replica, failpoints, versions = self._replica, self._context.failpoints, self._peers.versions

@@ -58,7 +58,7 @@ class EntryClock:
             or self.retain_term == term
             or self._applied_term != term  # a new leader may not have applied a rule yet
         )
-        if not may_be_needed or WallTime in self._machine.above:
+        if not may_be_needed:
             return None
         return WallTime(max(0, int(self._unix_time() * 1e6)), self._view.time_now_ms_max())
 

@@ -136,7 +136,7 @@ class Transactions:
         # A coordinator's command is exempt, because what the coordinators have accepted must finish.
         if not client.is_coordinator and isinstance(command, (TxnCommit, TxnLock, TxnDecide)):
             self._view.check_timestamp(txid_ms(command.txid), machine.map_time_ms)
-        if type(command) in machine.above:  # a new group serves for a moment before it has the cluster's version
+        if type(command) in machine.above:  # the controllers are upgraded first
             raise Busy(machine.too_early(type(command))[REASON])
         if has_parts:
             write = Request(client, request_id, raw, cast(WithParts, command))

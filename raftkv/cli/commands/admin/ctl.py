@@ -528,7 +528,7 @@ COMMANDS = (
         ),
         "The last step of a rolling upgrade: enables the features of a new release once every daemon runs it.\n"
         "Piped output and JSON call the cluster version `level`. Refused while a daemon is not responding or runs an\n"
-        "earlier release. Earlier releases can't open the data afterwards, but their clients keep working.\n"
+        "earlier release. Earlier releases can't open the data afterwards.\n"
         "--timeout limits the time without progress.",
         ("Upgrade --dry-run", "Upgrade"),
         danger="rollback to the earlier release is impossible afterwards",

@@ -71,13 +71,13 @@ def _add_group(found: Endangered, leader: StatusReply, forecast: Forecast) -> No
             found.gaps.append(f"group {leader['gid']} shows txids and keys only to an admin")
             return
         found.keys.setdefault(lock["txid"], set()).update(lock["keys"])
-        if voters := lock.get("voters"):
+        if voters := lock["voters"]:
             found.voters[lock["txid"]] = list(voters)
 
 
 def _is_affected(lock: LockStatus, forecast: Forecast) -> bool:
     """Whether the loss may affect this transaction. One that was prepared without a vote has no `voters`."""
-    if forecast.role == "coordinator" or not lock.get("voters"):
+    if forecast.role == "coordinator" or not lock["voters"]:
         return True
     return not {*forecast.shards, *(shard for shard, _ in forecast.kept)}.isdisjoint(lock["voters"])
 

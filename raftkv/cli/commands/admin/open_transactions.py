@@ -42,9 +42,9 @@ async def open_transactions(client: Controllers, timeout_s: float) -> Transactio
 
 def _transaction(gid: int, txn: TransactionStatus) -> OpenTransaction:
     shards, age_s = [int(shard) for shard in txn["shards"]], txn["age_ms"] / 1000
-    return OpenTransaction(txn["txid"].hex(), str(txn["state"]).lower(), gid, shards, age_s, txn.get("client"))
+    return OpenTransaction(txn["txid"].hex(), str(txn["state"]).lower(), gid, shards, age_s, txn["client"])
 
 
 def _locks(gid: int, held: LockStatus) -> HeldLocks:
     keys, age_s = [bytes(key) for key in held["keys"]], held["age_ms"] / 1000
-    return HeldLocks(held["txid"].hex(), gid, int(held["shard"]), str(held["kind"]), keys, age_s, held.get("client"))
+    return HeldLocks(held["txid"].hex(), gid, int(held["shard"]), str(held["kind"]), keys, age_s, held["client"])

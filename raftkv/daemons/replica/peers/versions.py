@@ -85,7 +85,7 @@ class Versions:
                 return (
                     f"the group is below cluster version {floor.number}, and {self._describe(voter)} runs release "
                     f"{floor.release}; run `raftkv-ctl upgrade` with {release.name}, or roll back and run it with "
-                    f"{floor.release} first"
+                    f"{floor.release} first; in an upgraded cluster, restart that replica with {release.name}"
                 )
         return None
 
