@@ -120,6 +120,7 @@ def test_a_role_is_assumed(signers, configure, serve, monkeypatch):
     assert (notes_of_listing(), signers) == ([], {("ASIAASSUMED", "us-east-1")})
 
 
+@pytest.mark.long
 def test_a_login_with_sso_is_used(signers, configure, serve, tmp_path, monkeypatch):
     role = {"accessKeyId": "ASIASSO", "secretAccessKey": "s/s", "sessionToken": "t/t", "expiration": 4 * 10**12}
     configure(SSO)

@@ -61,6 +61,7 @@ def value_on_terminal(value: bytes, colours: bool = False) -> str:
     return b"\n".join(VALUE.lines(Found(b"k", value, 1), "table", columns=80, colours=colours)).decode()
 
 
+@pytest.mark.long
 @given(
     st.recursive(
         st.none() | st.integers() | st.text(string.printable),

@@ -19,6 +19,7 @@ KEYS = [
 ]
 
 
+@pytest.mark.long
 def test_every_byte_string_is_a_key(gateway, kv):
     for key in KEYS:
         path, query = f"/v1/kv/{escaped(key)}", f"/v1/kv?key={escaped(key)}"

@@ -14,6 +14,7 @@ from tests.manual import read
 from tests.system.resp import Resp
 
 
+@pytest.mark.long
 def test_document_is_valid():
     import schemathesis  # here, so that only one worker pays for it
 

@@ -186,6 +186,7 @@ def test_shard_is_found_at_its_source_if_the_destination_is_down(fate, limit_s):
     with_cluster(run, WithHistory)
 
 
+@pytest.mark.long
 def test_route_changes_only_if_another_group_serves_the_shard():
     """The searches back off, however many requests wait."""
 

@@ -41,9 +41,7 @@ def test_unaffected_transactions_are_not_listed():
 
 
 def test_transactions_with_unknown_voters_are_listed():
-    without_vote = lock(1, b"a")
-    del without_vote["voters"]
-    assert len(warning(leader(without_vote, lock(2, b"b", voters=[])))) == 3
+    assert len(warning(leader(lock(1, b"a", voters=[]), lock(2, b"b", voters=[])))) == 3
 
 
 @pytest.mark.parametrize("order", [1, -1])

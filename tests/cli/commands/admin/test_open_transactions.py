@@ -28,15 +28,19 @@ def shell(output: str = "plain", **statuses: dict[str, Any]) -> Shell:
         "c:2": status(
             "leader",
             transactions=[
-                {"txid": NEW, "state": "begun", "shards": [0, 1], "age_ms": 1500},
-                {"txid": OLD, "state": "COMMITTED", "shards": [1], "age_ms": 61_000},
+                {"txid": NEW, "state": "begun", "shards": [0, 1], "age_ms": 1500, "client": None},
+                {"txid": OLD, "state": "COMMITTED", "shards": [1], "age_ms": 61_000, "client": None},
             ],
         ),
-        "g1:1": status("leader", 3, locks=[{"txid": OLD, "shard": 0, "keys": [], "kind": "stale", "age_ms": 0}]),
+        "g1:1": status(
+            "leader", 3, locks=[{"txid": OLD, "shard": 0, "keys": [], "kind": "stale", "age_ms": 0, "client": None}]
+        ),
         "g1:2": status(
             "leader",
             4,
-            locks=[{"txid": NEW, "shard": 0, "keys": [b"a", b"\xff\n"], "kind": "prepared", "age_ms": 900}],
+            locks=[
+                {"txid": NEW, "shard": 0, "keys": [b"a", b"\xff\n"], "kind": "prepared", "age_ms": 900, "client": None}
+            ],
         ),
         "g2:1": status("leader"),
         **{name.replace("_", ":"): answer for name, answer in statuses.items()},
