@@ -117,7 +117,7 @@ def test_pauses_and_backlogs_are_safe_under_faults(scenario: str, monkeypatch: p
 @pytest.mark.long
 @pytest.mark.usefixtures("small_backlog")
 def test_new_leader_serves_reads_with_a_backlogged_follower() -> None:
-    with Rig(3, 1) as rig:
+    with Rig(3, 3) as rig:  # with this seed, the healthy follower wins the election
         clerk, leader = rig.clerk(), rig.leader()
         slow, healthy = (server for server in rig.servers if server is not leader)
         slow.engine_stalls = True

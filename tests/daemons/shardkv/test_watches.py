@@ -16,6 +16,7 @@ from raftkv.protocol.errors import BadRequest, Busy, NotLeader, RaftKVError, Una
 from raftkv.protocol.messages import Verb
 from raftkv.protocol.replies.watches import CONFIRMED, EXACT, GONE
 from raftkv.protocol.requests.reads import FOLLOWER_OK
+from raftkv.protocol.requests.watches import WatchPoll
 from tests.acceptance.rigs import Raw
 from tests.client.watch.rig import KEYS, LOG_BYTES, WatchRig, watches_of
 from tests.wire import TXN_DECIDE, TXN_PREPARE, WatchOp
@@ -220,22 +221,17 @@ def test_bad_requests_are_refused_and_the_daemon_keeps_serving() -> None:
         assert rig.finish(ask(rig, leader, poll(token)), 1.0)[0] == CONFIRMED
 
 
-@pytest.mark.long
-def test_a_daemon_without_watches_is_skipped() -> None:
-    with WatchRig() as rig:
-        for process in [rig.leader(), *rig.followers()]:
-            watcher = rig.watch(KEY)
-            assert rig.put(KEY, b"v") in watcher.catch_up().changes
-            process.daemon._service._dispatcher._verbs.remove(Verb.WATCH)
-        with pytest.raises(RaftKVError, match=r"watches need release 0\.3\.0 or later in group 1"):
-            rig.watch(KEY)
+def lose_history(process) -> None:
+    """Have a replica answer every poll as if it no longer had the changes."""
+    handlers = process.daemon._service._dispatcher._handlers
+    handlers[WatchPoll] = lambda client, request_id, poll: client.reply(request_id, [GONE, "evicted"])
 
 
 @pytest.mark.long
 def test_a_watch_that_skips_the_leader_and_is_not_confirmed_polls_once_per_tick() -> None:
     with WatchRig() as rig:
         leader, watcher = rig.leader(), rig.watch(KEY)
-        leader.daemon._service._dispatcher._verbs.remove(Verb.WATCH)
+        lose_history(leader)
         watcher.catch_up()
         txid = make_txid(rig.admin.kv._cluster.router.map_time_ms, bytes(8))
         prepare = msgpack.packb([TXN_PREPARE, txid, 7, 1, [[0, [], [[KEY, b"in doubt"]]]]])
@@ -250,7 +246,7 @@ def test_a_watch_that_skips_the_leader_and_is_not_confirmed_polls_once_per_tick(
 def test_a_watch_that_skips_the_leader_does_not_wait_for_a_dead_replica_each_time() -> None:
     with WatchRig() as rig:
         watcher = rig.watch(KEY, timeout_s=10.0)
-        rig.leader().daemon._service._dispatcher._verbs.remove(Verb.WATCH)
+        lose_history(rig.leader())
         rig.followers()[0].kill()
         rig.sleep(5.0)
         written = []

@@ -54,12 +54,13 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
     answers |= await poll([address for address in controllers if address not in answers])
     if not any(answers.values()):
         poller.raise_refusal()
+    shard_map: ShardMap | None = None
     try:
-        shard_map: ShardMap | None = await client.query()
+        if not _only_wait_for_upgrade(answers):
+            shard_map = await client.query()
     except Exception as error:
         if not _is_outage(error) or not any(answers.values()):
             raise
-        shard_map = None
         problems.append(f"the shard map can't be read: {error}")
     replicas = replicas_in("controller", None, controllers, answers)
     views = {Group("controller", "controller", 0, tuple(controllers)): view_of(None, controllers, answers)}
@@ -123,6 +124,12 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
         lines += [SEE_NODES] if problems else []
     number = shard_map.num if shard_map else None
     return ClusterHealth(number, replicas, shards, moves, problems, notices + lines, mode, warnings)
+
+
+def _only_wait_for_upgrade(answers: dict[str, StatusReply | None]) -> bool:
+    """Whether older daemons keep every responding controller from serving, so that a query would only time out."""
+    replies = responding(answers).values()
+    return bool(replies) and all("version" in dict(reply["not_ready"]) for reply in replies)
 
 
 def _advise_on_joins(shard_map: ShardMap, states: States, notices: list[str]) -> None:
