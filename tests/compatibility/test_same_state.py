@@ -28,7 +28,11 @@ def printed_by_baseline(program: str) -> list[str]:
     return lines
 
 
-@pytest.mark.parametrize("level", range(LEVELS[VERSION] + 1))
+OLD_LEVELS = [pytest.param(level, marks=pytest.mark.release) for level in range(LEVELS[VERSION])]
+"""In CI, `STATES` in tests/machines/test_levels.py and the recorded logs stand for these."""
+
+
+@pytest.mark.parametrize("level", [*OLD_LEVELS, LEVELS[VERSION]])
 def test_streams_of_commands_leave_the_same_rows(level: int) -> None:
     program = f"from tests.machines.streams import state_digest; [print(state_digest(s, {level})) for s in {SEEDS}]"
     expected = printed_by_baseline(program)
