@@ -297,6 +297,18 @@ def checkpoint_released_while_it_is_read(patch: pytest.MonkeyPatch) -> None:
     small_chunks_and_short_lived_checkpoints(patch)
 
 
+def checkpoints_damaged_after_their_check(patch: pytest.MonkeyPatch) -> None:
+    """Not a rule: the faults nearly always strike a checkpoint before its sender has checked it."""
+    read = Checkpoint.read
+
+    async def read_damaged(self: Checkpoint, offset: int, length: int) -> bytes:
+        chunk = await read(self, offset, length)
+        is_damaged = self.id[0] % 2 and offset + len(chunk) == self.total_bytes
+        return chunk[:-1] + bytes([chunk[-1] ^ 1]) if is_damaged else chunk
+
+    patch.setattr(Checkpoint, "read", read_damaged)
+
+
 def damaged_checkpoint_offered_again(patch: pytest.MonkeyPatch) -> None:
     usable = SnapshotTransfers._usable_checkpoint
 
@@ -305,6 +317,7 @@ def damaged_checkpoint_offered_again(patch: pytest.MonkeyPatch) -> None:
         return await usable(self, to)
 
     patch.setattr(SnapshotTransfers, "_usable_checkpoint", usable_again)
+    checkpoints_damaged_after_their_check(patch)
 
 
 CRASHES = {"kill": 4.0, "kill_leader": 4.0, "kill_group": 4.0, "power_loss": 4.0, "power_group": 4.0, "power_all": 1.0}
@@ -420,5 +433,6 @@ ABLATIONS: dict[str, Ablation] = {
             cluster={"snapshot_entries": [5, 60], "snapshot_kib": [0.25, 4]},
         ),
         ("NotWell",),
+        beside=checkpoints_damaged_after_their_check,
     ),
 }

@@ -72,7 +72,7 @@ LIKELY_SEEDS = {
     "a frozen shard is read": 4,
     "messages from a newly admitted member ignored": 3,
     "new leader ignores the write barrier": 2,
-    "damaged checkpoint offered again": 32,
+    "OPERATE retried with a new sequence number": 2,
     "a retried INCR applies again": 4,
     "a shard is read while it is imported": 7,
     "abort reported before its tombstone": 3,
