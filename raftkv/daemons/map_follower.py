@@ -257,7 +257,6 @@ class MapFollower(ControllerPolls):
                 self._name,
                 "complete" if is_complete else "cancelled",
             )
-        await self._tell_initial_addresses(config, reply)
         while machine.config_num < config.num:
             await self._log_next_configs(channel, config, reply)
         if machine.config is not None and machine.config_num == config.num:
@@ -277,18 +276,6 @@ class MapFollower(ControllerPolls):
         for _ in range(SWEEPS_PER_POLL):
             if machine.participants.sweep_pending:
                 await self._log(TxnSweep(0, []))
-
-    async def _tell_initial_addresses(self, latest: ShardMap, reply: ConfigReply) -> None:
-        """Report the addresses of --peers before the group takes shards, if it has joined with none of them.
-
-        The log of a new group has no addresses until its leader has recorded them.
-        """
-        gid, peers = self._options.gid, self._options.peers
-        if self._told is not None or seats_of(self._replica.raft.membership):
-            return
-        if gid in latest.groups and set(latest.groups[gid]).isdisjoint(peers.values()):
-            await self._control(SetGroupAddresses(*NO_SESSION, "shardkv", gid, 1, sorted(peers.items())), reply)
-            self._told = "initial addresses"
 
     async def _log_next_configs(self, channel: Channel, latest: ShardMap, reply: ConfigReply) -> None:
         """Fetch a batch of configurations concurrently, and log them in one entry. A new group needs all of them."""

@@ -24,7 +24,7 @@ def own_addresses_not_published(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(JoinAddresses, "publish", lambda self, latest, is_daemon: publish(self, latest, False))
 
 
-addresses_not_reported = setting(MapFollower, "_tell_initial_addresses", do_nothing)
+addresses_not_reported = setting(MapFollower, "_tell_addresses", do_nothing)
 earlier_owners_not_tried = setting(routing.Router, "_locate_shards", do_nothing)
 responding_addresses_corrected = setting(joins, "find_member", do_nothing)
 any_correction_accepted = returning(Directory, "may_correct", True)

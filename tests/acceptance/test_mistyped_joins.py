@@ -5,7 +5,6 @@ The daemons, the SDK and the commands of `raftkv-ctl` run in the simulator. The 
 
 import asyncio
 import dataclasses
-from functools import partial
 
 import pytest
 
@@ -320,7 +319,7 @@ ABLATIONS = {
     ),
     "responding addresses are corrected": (
         responding_addresses_corrected,
-        partial(test_published_ports_that_only_clients_reach_are_kept, False),
+        lambda _: test_published_ports_that_only_clients_reach_are_kept(),
         "DID NOT RAISE",
     ),
     "a correction may name another group": (
