@@ -10,7 +10,7 @@ from raftkv.machines.control.directory import Directory
 from tests.patching import returning, setting
 
 
-async def do_nothing(*arguments: object) -> None:
+async def do_nothing(*arguments: object, **options: object) -> None:
     pass
 
 
