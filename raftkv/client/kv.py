@@ -324,7 +324,7 @@ class RaftKV:
         This is not atomic: for a consistent result, scan in a `snapshot` or a transaction.
 
         Keys that hold collections are left out, and don't count towards `limit`. `skipped` is called with each of them.
-        With `keys_only` they are included, and values may be empty.
+        With `keys_only` they are included, and values are empty.
         """
         keys = key_range(prefix, start, end, after, reverse)
         scanner = self._scanner(keys, keys_only, skipped is not None)
@@ -665,8 +665,8 @@ class RaftKV:
     ) -> tuple[list[tuple[bytes, Value]], bytes | None]:
         """Return one page of a shard's key-value pairs, and the key after which to resume (None at the end).
 
-        Any page may be empty. This method is for callers that keep their own cursor. With `keys_only`, values may be
-        returned empty, and the keys of collections are included.
+        Any page may be empty. This method is for callers that keep their own cursor. With `keys_only`, values are
+        empty, and the keys of collections are included.
         """
         keys, after = key_range(prefix), None if after is None else key_bytes(after, "after")
         with self._cluster.span("scan_shard", keys.prefix):

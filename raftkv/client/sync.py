@@ -253,7 +253,7 @@ class SyncRaftKV:
         This is not atomic: for a consistent result, scan in a `snapshot` or a transaction.
 
         Keys that hold collections are left out, and don't count towards `limit`. `skipped` is called with each of them.
-        With `keys_only` they are included, and values may be empty.
+        With `keys_only` they are included, and values are empty.
         """
         keys = key_range(prefix, start, end, after, reverse)
         yield from blocking_scan(self._runner, self._kv, keys, limit, reverse, keys_only, skipped)

@@ -158,7 +158,7 @@ def _membership(replica: Replica, peers: Peers) -> MembershipStatus:
 
 
 def plan_waits_for(replica: Replica) -> str:
-    """Clients of all releases time out unless this text keeps changing, so it must show the progress of long steps."""
+    """Clients time out unless this text keeps changing, so it must show the progress of long steps."""
     if replica.is_leader and replica.snapshots.verified_bytes:
         return f"the leader verifies its snapshot: {replica.snapshots.verified_bytes >> 20} MiB read"
     return replica.raft.plan_waits_for

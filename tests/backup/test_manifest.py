@@ -32,7 +32,7 @@ def test_an_ordinary_manifest_is_what_earlier_releases_write() -> None:
     assert ORDINARY.id.hex() == "6e0009e4170299f02283b75f54d58875"
 
 
-def test_a_salvaged_manifest_has_a_format_that_they_refuse() -> None:
+def test_a_salvaged_manifest_has_format_2() -> None:
     for manifest in (SALVAGED, SALVAGED._replace(salvage=Salvaged((), (), ()))):
         decoded = decode_manifest(manifest.encode(), "file")
         assert (json.loads(manifest.encode())["format"], decoded, decoded.id) == (2, manifest, manifest.id)

@@ -54,7 +54,7 @@ from tests.wire import (
 )
 
 KINDS = [EntryKind.COMMANDS, EntryKind.NOOP, EntryKind.MEMBERSHIP, EntryKind.TICK]
-"""Those of release 0.1.0, so that the streams are the same there."""
+"""Those of cluster version 0. The frozen digests depend on this list."""
 SHARDS = 10
 LIFETIME_MS = 5_000
 """The lifetime of sessions. It is short, so that many of them expire in a stream."""
@@ -411,7 +411,7 @@ def digest(seed: int, entries: int = 150) -> str:
 def state_digest(seed: int, level: int = 0, entries: int = 150) -> str:
     """Return a digest of the rows that are left at the end, at a group's level.
 
-    Release 0.1.0 has level 0 only, and passes over unknown commands.
+    At level 0, a machine skips unknown commands.
     """
     running = hashlib.sha256()
     for make, stream in (
@@ -430,19 +430,7 @@ def state_digest(seed: int, level: int = 0, entries: int = 150) -> str:
 
 def known_commands(machine: Any, entry: Entry) -> list[Any]:
     """Return the commands of the entry without those of later releases, at which a machine above level 0 stops."""
-    if hasattr(machine, "codec"):  # releases up to 0.4.0 have none
-        return [
-            each for each in machine.codec.decode_entry(entry.data) if getattr(each, "unknown_number", None) is None
-        ]
-    return [command for command in machine.decode(entry.data) if not _stops(machine, command)]
-
-
-def _stops(machine: Any, command: Any) -> bool:
-    try:
-        machine.stop_if_unknown(command)
-    except Exception:
-        return True
-    return False
+    return [each for each in machine.codec.decode_entry(entry.data) if getattr(each, "unknown_number", None) is None]
 
 
 if __name__ == "__main__":

@@ -222,5 +222,5 @@ def test_a_dialler_answers_a_valid_challenge() -> None:
     assert (result, [frame[0] for frame in received]) == ("client", [KIND_PROOF])
 
 
-def test_a_server_of_an_earlier_release_is_accepted_until_proof_is_demanded() -> None:
+def test_a_server_without_a_key_is_accepted_until_proof_is_demanded() -> None:
     assert dial_mock(key_of(OLD), lambda _: REPLY) == ("controller", [])

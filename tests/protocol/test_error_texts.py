@@ -1,4 +1,4 @@
-"""Daemons of release 0.3.0 match these texts in the replies of later releases."""
+"""Daemons of release 0.6.0 match these texts in the replies of later releases."""
 
 from raftkv.machines.commands.keys import Operate
 from raftkv.machines.kv import KvMachine

@@ -47,10 +47,7 @@ def test_a_node_record_may_gain_fields():
     assert decoded(Verb.NODES, [7, ["n:1", True, [], "later"]]).departure == ("n:1", True, ())
 
 
-def test_node_records_of_release_0_4_0_get_defaults():
-    child = [10, 4, b"", None, False, -1, 0, "", 0, False]
-    report = decoded(Verb.NODES, [4, [[bytes(8), "n:1", "", 1], b"b", 5, "0.4.0", 3, True, 99, [child], [], ""]]).report
-    assert (report.warnings, report.replicas_max, report.children[0].restarts) == ((), 0, 0)
+def test_omitted_fields_of_a_node_record_get_defaults():
     assert decoded(Verb.NODES, [7, ["n:1", True]]).departure == ("n:1", True, ())
 
 

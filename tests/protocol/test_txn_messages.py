@@ -61,7 +61,7 @@ def test_answers() -> None:
     assert decode_states_reply([[TXID, 2]]) == {TXID: State.ABORTED}
     assert txn.decode_decide_reply([0, [[3, 1, 9], [4, -1, 0]]]) == {3: 1, 4: -1}
     assert txn.decode_vote_reply([0, 1]) == 1
-    assert decode_resolve_reply([0, [[TXID, [3, 4]]]]) == ({TXID: [3, 4]}, {}), "of a group below level 2"
+    assert decode_resolve_reply([0, [[TXID, [3, 4]]]]) == ({TXID: [3, 4]}, {}), "a reply without votes"
     assert decode_resolve_reply([0, [], [[TXID, [3, 4]]]]) == ({}, {TXID: [3, 4]})
     assert decode_resolve_reply([0, [], [], "later"]) == ({}, {})
 

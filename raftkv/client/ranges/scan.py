@@ -107,7 +107,7 @@ def check_limit(limit: int | None) -> None:
 
 
 class Scanner:
-    """Fetches the pages of a range of `keys`. With `keys_only` their values may be empty.
+    """Fetches the pages of a range of `keys`. With `keys_only` their values are empty.
 
     Collections are included with `keys_only` or `is_typed`. With the latter they don't count towards a limit.
     `timeout_s` replaces the client's timeout. `on_reply` is called with each reply to a RANGE.

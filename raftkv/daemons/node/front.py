@@ -1,8 +1,8 @@
 """Answers at a node's address while no controller runs there.
 
-It introduces itself as a controller and redirects every request to the controllers' leader, which clients of all
-releases follow. It serves only the first steps of `init` itself. It has no user table, so it must never reveal more
-than the leader's address to a client without the cluster key.
+It introduces itself as a controller and redirects every request to the controllers' leader. It serves only the first
+steps of `init` itself. It has no user table, so it must never reveal more than the leader's address to a client without
+the cluster key.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A follower can't tell from the leader's messages: until the two logs are known to match, heartbeats carry only the part
 of the commit index that the follower has acknowledged. A read through the leader (ReadIndex, thesis §6.4) succeeds only
 if messages pass in both directions, a quorum confirms the leader, and this replica applies the leader's commit index
-within an election timeout. Leaders of every release support it.
+within an election timeout.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ may read it. This module must never do I/O.
 
 from __future__ import annotations
 
-from typing import Final, NotRequired, TypedDict
+from typing import Final, TypedDict
 
 SAMPLE_MS_MAX: Final = 60_000
 HOT_KEYS_MAX: Final = 100
@@ -80,7 +80,7 @@ class SlowRequest(TypedDict):
     disk_us: int
     replication_us: int
     other_us: int
-    read_us: NotRequired[int]
+    read_us: int
 
 
 class SlowReply(TypedDict):

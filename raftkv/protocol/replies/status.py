@@ -1,7 +1,7 @@
 """The fields of a daemon's reply to STATUS and HEALTH. `StatusReply` is the whole reply; the other types are its parts.
 
-Clients of all releases read the reply, so fields are only ever added. A field is optional if another role or an
-unformed replica omits it. A tuple arrives at the client as a list.
+Clients of the previous release read the reply too, so fields are only ever added. A field is optional if another
+role or an unformed replica omits it. A tuple arrives at the client as a list.
 
 These types are internal. The public `raftkv.Status` is a plain dict.
 """
@@ -100,7 +100,7 @@ MoveStatus = TypedDict(
         "state": str,
         "phase": str,
         "bytes": int,
-        "bytes_per_s": NotRequired[int],
+        "bytes_per_s": int,
         "age_s": float,
         "waits_for": str | None,
         "slowed_by": str | None,

@@ -45,7 +45,7 @@ def decode_decide_reply(body: Any) -> dict[int, int]:
 
 
 def decode_vote_reply(body: Any) -> int:
-    """Return the vote in a group's answer to `TxnPrepare` or `TxnVote`, which is [0, vote]. Raise Malformed."""
+    """Return the vote in a group's answer to `TxnVote`, which is [0, vote]. Raise Malformed."""
     code, vote = exact_fields(body, 2)
     if type(code) is not int or code != 0 or type(vote) is not int:
         raise Malformed("not a vote")

@@ -22,7 +22,7 @@ NO_FLAGS: Final = 0
 FOLLOWER_OK: Final = 1
 """A follower may answer, too. It first asks its leader for the read index."""
 KEYS_ONLY: Final = 2
-"""A scan's values may be sent empty."""
+"""A scan's values are sent empty."""
 UNCONFIRMED: Final = 4
 """The leader may answer without confirming that it still leads. The value may be stale, so the client has to validate
 it."""

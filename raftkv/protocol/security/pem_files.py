@@ -25,8 +25,6 @@ PIPE_BYTES_MAX = 2 << 20
 class BadTls(ValueError):
     """A TLS file can't be used. The one-line message names the file and the reason."""
 
-    __module__ = "raftkv.protocol.tls"  # its public path, which pickles contain
-
 
 class PemFile:
     """The content of a file. `is_on_disk` means that reading `path` again yields the same.

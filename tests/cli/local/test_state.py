@@ -136,7 +136,7 @@ def test_the_state_is_read_back(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["cluster.json"]
 
 
-def test_the_state_file_has_the_fields_that_release_0_1_0_knows(tmp_path: Path) -> None:
+def test_the_state_file_has_the_fields_that_release_0_6_0_knows(tmp_path: Path) -> None:
     """It refuses any other: what is new is remembered in `local_notes`."""
     save(tmp_path, new_state(1, 1, 7, 20_000))
     written = json.loads((tmp_path / "cluster.json").read_text())

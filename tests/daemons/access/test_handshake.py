@@ -111,7 +111,7 @@ def test_a_request_inside_the_hello_is_checked_like_any_other(rig: SecureRig) ->
     assert kinds(replies(monitor, request=b"\xc1")) == [KIND_HELLO_REPLY, KIND_REFUSED]
 
 
-@pytest.mark.parametrize("items", [HELLO_ITEMS_OF_LEVEL_0, HELLO_ITEMS, None], ids=["0.1.0", "0.2.0", "admin"])
+@pytest.mark.parametrize("items", [HELLO_ITEMS_OF_LEVEL_0, HELLO_ITEMS, None], ids=["short", "full", "admin"])
 @pytest.mark.parametrize(("role", "purpose"), [("controller", "client"), ("shardkv", "peer"), ("client", "peer")])
 def test_a_daemons_hello_needs_the_key(rig: SecureRig, role: str, purpose: str, items: int | None) -> None:
     hello = Hello(role=role, purpose=purpose, gid=1, replica=1, address="elsewhere:1", level=9, highest=9)

@@ -64,7 +64,7 @@ def test_a_lost_group_leaves_and_its_loss_is_recorded_outside_the_shard_map() ->
     lost = controllers.latest.shards_of(2)
     assert controllers.lose("shardkv", [2], 1, lost[1:], [[lost[0], 3]]) == [0, 2]
     check_config(controllers.latest, [1, 3])
-    assert len(controllers.latest.encode()) < 400 and controllers.latest.given_up_ms == 0, "0.1.0 can read the map"
+    assert len(controllers.latest.encode()) < 400 and controllers.latest.given_up_ms == 0
     loss = Loss(LOST_MS, [2], lost[1:], [(lost[0], 3)])
     for _ in range(2):
         assert controllers.machine.losses(1) == Losses(None, {2: 2}, {})

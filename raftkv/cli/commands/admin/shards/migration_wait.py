@@ -94,8 +94,8 @@ async def wait_for_level(
 ) -> str | None:
     """Wait until the daemons of new groups have reached the cluster version. Return a warning if they haven't.
 
-    A group serves with a majority, but raises its version only when its leader is connected to all replicas. Until then
-    a lost disk can't be replaced. The wait ends early if one of the `addresses` doesn't respond.
+    A group serves with a majority, but goes above the floor only when its leader is connected to all replicas. The wait
+    ends early if one of the `addresses` doesn't respond.
     """
     loop = asyncio.get_running_loop()
     deadline_s = loop.time() + min(timeout_s, UPGRADE_WAIT_S)
