@@ -15,6 +15,7 @@ from raftkv.daemons.tasks import Tasks
 from raftkv.machines.addresses import Groups
 from raftkv.machines.control.directory import Mismatch
 from raftkv.machines.controller import ShardMapMachine
+from raftkv.machines.placement import host_of
 from raftkv.machines.shard_map import ShardMap
 from raftkv.protocol.errors import RaftKVError
 from raftkv.protocol.messages import Hello
@@ -55,13 +56,17 @@ class JoinAddresses:
         return {group.gid: group.own for group, probe in self._probes.items() if not probe.done()}
 
     def publish(self, latest: ShardMap, is_daemon: bool) -> tuple[ShardMap, Groups]:
-        """Return the latest map, and the changed addresses of the groups that have left, for a daemon or a client."""
+        """Return the latest map, and the changed addresses of the groups that have left, for a daemon or a client.
+
+        Clients that follow docs/reference/protocol.md know only the map. For them, it lists the own addresses too if
+        only the ports differ. Addresses on other hosts may be all that they can reach.
+        """
         groups, departed = {}, self._machine.moved_away
         for gid, joined, own in self.bypassed:
             addresses = own if is_daemon else joined + own
             if gid not in latest.groups:
                 departed[gid] = addresses
-            elif is_daemon:
+            elif is_daemon or set(map(host_of, joined)) & set(map(host_of, own)):
                 groups[gid] = addresses
         return replace(latest, groups={**latest.groups, **groups}) if groups else latest, departed
 

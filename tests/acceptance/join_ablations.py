@@ -6,8 +6,10 @@ from raftkv.client.admin import joins
 from raftkv.client.rpc import routing
 from raftkv.daemons.join_addresses import JoinAddresses
 from raftkv.daemons.map_follower import MapFollower
+from raftkv.machines.addresses import Groups
 from raftkv.machines.control.directory import Directory
-from tests.patching import returning, setting
+from raftkv.machines.shard_map import ShardMap
+from tests.patching import Patch, returning, setting
 
 
 async def do_nothing(*arguments: object, **options: object) -> None:
@@ -15,13 +17,18 @@ async def do_nothing(*arguments: object, **options: object) -> None:
 
 
 def ignore_own_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Read only those items of the controllers' replies that a client of the wire protocol knows."""
     decode = routing._fetched
     monkeypatch.setattr(routing, "_fetched", lambda body: decode(body[:10]))
 
 
-def own_addresses_not_published(monkeypatch: pytest.MonkeyPatch) -> None:
+def publishing_only(to_daemons: bool) -> Patch:
     publish = JoinAddresses.publish
-    monkeypatch.setattr(JoinAddresses, "publish", lambda self, latest, is_daemon: publish(self, latest, False))
+
+    def replacement(self: JoinAddresses, latest: ShardMap, is_daemon: bool) -> tuple[ShardMap, Groups]:
+        return publish(self, latest, is_daemon) if is_daemon == to_daemons else (latest, {})
+
+    return setting(JoinAddresses, "publish", replacement)
 
 
 addresses_not_reported = setting(MapFollower, "_tell_addresses", do_nothing)

@@ -5,6 +5,7 @@ The daemons, the SDK and the commands of `raftkv-ctl` run in the simulator. The 
 
 import asyncio
 import dataclasses
+from functools import partial
 
 import pytest
 
@@ -24,7 +25,7 @@ from tests.acceptance.join_ablations import (
     do_nothing,
     earlier_owners_not_tried,
     ignore_own_addresses,
-    own_addresses_not_published,
+    publishing_only,
     responding_addresses_corrected,
 )
 from tests.acceptance.kv_rig import Rig
@@ -207,7 +208,18 @@ def test_leave_cancels_the_join_and_a_gid_alone_joins_again():
             rig.ctl("Join 3")
 
 
-def test_published_ports_that_only_clients_reach_are_kept():
+def test_client_of_the_wire_protocol_reads_after_mistyped_ports(monkeypatch):
+    ignore_own_addresses(monkeypatch)
+    with JoinRig() as rig:
+        rig.join_at(WRONG_PORTS)
+        rig.wait_for_migration()
+        rig.check_keys()
+
+
+@pytest.mark.parametrize("is_sdk", [True, False])
+def test_published_ports_that_only_clients_reach_are_kept(is_sdk, monkeypatch):
+    if not is_sdk:
+        ignore_own_addresses(monkeypatch)
     with JoinRig() as rig:
         rig.publish_ports()
         rig.ctl(join_line(PUBLISHED))
@@ -217,8 +229,9 @@ def test_published_ports_that_only_clients_reach_are_kept():
         health = rig.health()
         assert rig.query().groups[2] == PUBLISHED and not health.problems and "Join" not in str(health.warnings)
         rig.ctl("Leave 2")
-        rig.ctl("Join 2")
-        assert rig.joined_with() == PUBLISHED
+        if is_sdk:
+            rig.ctl("Join 2")
+            assert rig.joined_with() == PUBLISHED
 
 
 def test_typo_is_corrected_to_published_ports():
@@ -303,9 +316,14 @@ ABLATIONS = {
         "group 2",
     ),
     "daemons get the joined addresses": (
-        own_addresses_not_published,
+        publishing_only(to_daemons=False),
         lambda _: test_leave_cancels_the_join_and_a_gid_alone_joins_again(),
         "did not end within 60 s",  # the coordinators never reach group 2
+    ),
+    "clients of the wire protocol get the joined addresses": (
+        publishing_only(to_daemons=True),
+        test_client_of_the_wire_protocol_reads_after_mistyped_ports,
+        "group 2",
     ),
     "a new group reports no addresses": (
         addresses_not_reported,
@@ -319,7 +337,7 @@ ABLATIONS = {
     ),
     "responding addresses are corrected": (
         responding_addresses_corrected,
-        lambda _: test_published_ports_that_only_clients_reach_are_kept(),
+        partial(test_published_ports_that_only_clients_reach_are_kept, True),
         "DID NOT RAISE",
     ),
     "a correction may name another group": (
