@@ -88,6 +88,18 @@ def test_unusual_cas_in_a_bundle_cause_no_warning_or_error(tmp_path: Path) -> No
         expiry_of(str(broken), ca)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "extension",
+    ["basicConstraints=CA:FALSE,pathlen:0", "basicConstraints=DER:30:03:01:01:00", "keyUsage=encipherOnly"],
+)
+def test_an_irregular_extension_does_not_hide_the_dates(tmp_path: Path, extension: str) -> None:
+    authority = Authority(tmp_path, days=50)
+    early, late = (authority.issue(f"node{days}", days=days, extension=extension) for days in (5, 90))
+    assert expiry_of(early.cert, early.ca).unix_s == end_by_openssl(early.cert)
+    assert expiry_of(late.cert, late.ca).unix_s == end_by_openssl(late.ca)
+
+
 def test_the_warning_begins_30_days_ahead() -> None:
     expiry = Expiry(100 * DAY_S, "it")
     assert expiry.warning(70 * DAY_S - 1) is None

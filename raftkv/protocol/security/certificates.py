@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import re
 import warnings
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -94,10 +95,11 @@ def _decode(der: bytes, what: str) -> _Certificate:
     header_bytes = 2 + der[1] - 0x80  # a TRUSTED CERTIFICATE has OpenSSL's trust settings after the certificate's end
     certificate = x509.load_der_x509_certificate(der[: header_bytes + int.from_bytes(der[2:header_bytes])])
     key_id = issuer_key_id = None
-    for extension in certificate.extensions:
-        if isinstance(extension.value, x509.SubjectKeyIdentifier):
-            key_id = extension.value.key_identifier
-        elif isinstance(extension.value, x509.AuthorityKeyIdentifier):
-            issuer_key_id = extension.value.key_identifier
+    with suppress(Exception):  # `cryptography` rejects extensions that OpenSSL accepts; the names decide then
+        for extension in certificate.extensions:
+            if isinstance(extension.value, x509.SubjectKeyIdentifier):
+                key_id = extension.value.key_identifier
+            elif isinstance(extension.value, x509.AuthorityKeyIdentifier):
+                issuer_key_id = extension.value.key_identifier
     expiry = Expiry(int(certificate.not_valid_after_utc.timestamp()), what)
     return _Certificate(certificate.subject, certificate.issuer, key_id, issuer_key_id, expiry)
