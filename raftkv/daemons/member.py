@@ -17,6 +17,7 @@ from raftkv.daemons.context import Context
 from raftkv.daemons.controller.announcement import announce
 from raftkv.daemons.controller.role import ControllerRole
 from raftkv.daemons.controller_view import ControllerView
+from raftkv.daemons.coordinator.floor_wait import floor_obstacle
 from raftkv.daemons.coordinator.role import CoordinatorRole
 from raftkv.daemons.failpoints import Failpoints
 from raftkv.daemons.inspection.events import EventLog
@@ -93,7 +94,10 @@ class Member:
             self.role = ShardKvRole(context, machine)
         self.relay = Relay(options, replica, logins, tasks)
         self._members = Members(options, replica, peers, tasks)
-        self._floor = Floor(context, peers)
+        role_obstacle = None
+        if isinstance(machine, CoordinatorMachine) and store.hard_state.term > 0:  # nothing relies on a new group yet
+            role_obstacle = partial(floor_obstacle, context, machine)
+        self._floor = Floor(context, peers, role_obstacle)
         self.is_serving = self._floor.is_reached
         self.replica_handlers: Handlers = {Transfer: self._transfer}
         self.role_handlers: Handlers = {

@@ -3,6 +3,7 @@
     role               dispatches requests
     term               assembles the leader's parts for one term, and polls the controllers for the shard map
     registration       decides when a new group may register
+    floor_wait         decides when an old group may raise itself to the floor
     two_phase_commit   validates the leader's requests, and starts a ballot or a fence
     voting             commits that the votes alone decide, and their recovery
     fences             makes the outcome of a transaction final, with a record in the coordinators' log

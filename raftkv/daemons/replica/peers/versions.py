@@ -27,6 +27,8 @@ class Versions:
         self._store = store
         self._directory = directory
         self._transport = transport
+        self.role_obstacle: str | None = None
+        """Why this leader's role keeps the group below the floor; set by `Floor`."""
 
     def check_daemon(self, hello: Hello) -> None:
         """Raise WrongPeer if a daemon of another group doesn't support the floor, or this group's version."""
@@ -87,7 +89,7 @@ class Versions:
                     f"{floor.release}; run `raftkv-ctl upgrade` with {release.name}, or roll back and run it with "
                     f"{floor.release} first; in an upgraded cluster, restart that replica with {release.name}"
                 )
-        return None
+        return self.role_obstacle
 
     def _describe(self, peer: int) -> str:
         return f"{self._options.place(self._directory.replica_id_of(peer))} at {self._directory.address_of(peer)}"
