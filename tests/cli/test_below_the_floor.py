@@ -66,7 +66,8 @@ def test_the_operator_is_guided_from_a_running_cluster_of_a_refused_release(
 
     address, up = restart_with_this_release(cluster, "controller-0")
     assert up.code == 1 and "too old; stop the cluster with `raftkv local down" in up.err, up
-    assert too_old in assert_unhealthy(cluster, address, "runs release 0.5.0, which can't run beside")
+    status = assert_unhealthy(cluster, address, "runs release 0.5.0, which can't run beside")
+    assert too_old in status and "outdated" in status and "is down" not in status and "recovery" not in status
 
     cluster.down()
     old_up("0.6.0", cluster)
@@ -81,6 +82,32 @@ def test_the_operator_is_guided_from_a_running_cluster_of_a_refused_release(
     assert upgraded.code == 0 and json.loads(upgraded.out)["level"] == 5, upgraded
     cluster.wait_healthy()
     assert cluster.ctl("backup", str(tmp_path / "backup")).code == 0
+
+
+def test_coordinators_wait_for_groups_that_cannot_vote(cluster: LocalCluster) -> None:
+    def assert_commits() -> None:
+        script = "".join(["begin\n", *(f"put {key} v\n" for key in "abcdefgh"), "commit\n"])
+        ran = cluster.kv("--timeout", str(HANG_S), stdin=script.encode())
+        assert ran.code == 0, ran
+
+    def restart_coordinator() -> str:
+        state = local_state.load(cluster.data_dir)
+        (name,) = (each.name for each in state.processes if each.role == "coordinator")
+        address, _ = restart_with_this_release(cluster, name)
+        return assert_unhealthy(cluster, address, "below cluster version 2, where coordinators of")
+
+    old_up("0.2.0", cluster, "--groups=2", "--replicas=1", "--coordinators=1", f"--base-port={free_base_port()}")
+    cluster.down()
+    old_up("0.6.0", cluster)
+    assert_commits()
+    restart_coordinator()
+    cluster.down()
+    old_up("0.6.0", cluster)
+    assert_commits()
+    restart_coordinator()
+    assert cluster.ctl("upgrade").code == 0
+    cluster.wait_healthy()
+    assert_commits()
 
 
 def test_keys_with_the_prefix_of_the_redis_databases_survive_the_raise(cluster: LocalCluster) -> None:

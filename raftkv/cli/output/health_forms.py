@@ -91,6 +91,7 @@ def _zone_lines(health: ClusterHealth) -> list[str]:
 _COLOURS = {
     "down": 31,
     "denied": 31,
+    "outdated": 31,
     "UNHEALTHY:": 31,
     "WARNING:": 33,
     "non-member": 33,

@@ -47,8 +47,9 @@ async def cluster_health(client: Controllers, controllers: Sequence[str], timeou
     problems: list[str] = []
     notices: list[str] = []
     poller = Poller(client.status_of, min(timeout_s, STATUS_TIMEOUT_S))
-    poll = partial(_poll, poller, problems)
-    replicas_in = partial(replicas_of, problems=problems, notices=notices, refusals=poller.refusals)
+    outdated: set[str] = set()
+    poll = partial(_poll, poller, problems, outdated)
+    replicas_in = partial(replicas_of, problems=problems, notices=notices, refusals=poller.refusals, outdated=outdated)
     answers = await poller.poll_group(client, controllers)
     controllers = all_members(_without_former_members(list(answers), answers), answers)
     answers |= await poll([address for address in controllers if address not in answers])
@@ -162,11 +163,14 @@ async def _note_nodes(client: Controllers, problems: list[str], notices: list[st
                 (problems if replica.is_failing else notices).append(text)
 
 
-async def _poll(poller: Poller, problems: list[str], addresses: Sequence[str]) -> dict[str, StatusReply | None]:
-    """Poll the addresses. Add a problem for each daemon that runs, but fails the TLS handshake or is too old."""
+async def _poll(
+    poller: Poller, problems: list[str], outdated: set[str], addresses: Sequence[str]
+) -> dict[str, StatusReply | None]:
+    """Poll the addresses. Add a problem for each daemon that runs, but fails the TLS handshake or is `outdated`."""
     answers = await poller.poll(addresses)
     errors = poller.handshake_errors.values()
     problems += [str(error) for error in errors if isinstance(error, TlsRefused | OutdatedServer)]
+    outdated.update(error.address for error in errors if isinstance(error, OutdatedServer))
     poller.handshake_errors.clear()
     return answers
 

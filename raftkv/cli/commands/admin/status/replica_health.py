@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Set
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -35,6 +35,7 @@ def replicas_of(
     has_left: bool = False,
     coordinator_gid: int = 1,
     refusals: Mapping[str, RaftKVError] | None = None,
+    outdated: Set[str] = frozenset(),
 ) -> list[ReplicaHealth]:
     """Return the health of each replica of one Raft group, and add the group's problems to `problems`.
 
@@ -42,19 +43,23 @@ def replicas_of(
     of a former member is omitted unless a daemon responds there.
 
     `refusals` has the errors of the daemons that refuse this client. One is raised unless the group's leader accepts
-    the client, which shows that the replica is at fault.
+    the client, which shows that the replica is at fault. The daemons at the `outdated` addresses are too old to poll,
+    but they may be serving.
     """
     view = view_of(gid, addresses, answers)
     report = _GroupReport(role, gid, has_left, GroupId(role, gid or coordinator_gid), view, problems, notices)
     for address in addresses:
         answer = answers.get(address)
-        if answer is None:
+        if address in outdated:
+            report.replicas.append(ReplicaHealth(role, gid, None, address, "outdated", has_left=has_left))
+        elif answer is None:
             report.add_unresponsive(address, (refusals or {}).get(address))
         else:
             report.check_replica(address, answer, is_group_incomplete=len(view.answers) < len(addresses))
             report.add_responsive(address, answer)
     report.check_membership()
-    report.check_leader()
+    if outdated.isdisjoint(addresses):
+        report.check_leader()
     return [replace(each, coordinator_gid=coordinator_gid) for each in report.replicas]
 
 
