@@ -26,7 +26,7 @@ def test_checkers_read_a_bad_block_and_leave_it_damaged(tmp_path):
 @pytest.mark.release
 def test_watchers_get_each_requeue_of_one_command(monkeypatch):
     many_requeues(monkeypatch)
-    report = run_seed(2, replace(REQUEUED, watch=WATCHED.watch))
+    report = run_seed(3, replace(REQUEUED, watch=WATCHED.watch))
     assert report.passed, report.violations
     assert report.probes["requeue after a timeout"] > 10
     assert report.probes["watch got a collection's operations"] > 10
