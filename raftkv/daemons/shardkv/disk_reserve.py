@@ -160,6 +160,7 @@ class DiskReserve:
         self._now_s = asyncio.get_running_loop().time
         self._calls = GroupCalls(named_client(options, replica.store), ssl=options.client_ssl)
         self._demands = Demands(machine)
+        self._announcement: PausePops | None = None
         self._announcing: dict[str, asyncio.Task[None]] = {}
         self._spaces: dict[int, Space] = {}
         self._fullest = Space("", DiskRoom(0, 0))
@@ -302,20 +303,25 @@ class DiskReserve:
         Of several full groups, only the lowest keeps announcing. It gets its own pause too, for the handover.
         """
         gid, shards = self._options.gid, self._machine.shards
+        self._announcement = None
         if len(shards.groups) < 2 or self._state.hears_group_below(gid):
             return
         if self._stage >= Stage.POPS and shards.serving:
-            request = PausePops(gid, self._fullest.refusal(Stage.POPS))
+            self._announcement = PausePops(gid, self._fullest.refusal(Stage.POPS))
         elif self._is_settled and self._state.hears_group_below(gid + 1):
-            request = PausePops(gid, "")
+            self._announcement = PausePops(gid, "")
         else:
             return
         self._announcing = {address: task for address, task in self._announcing.items() if not task.done()}
         for other, addresses in shards.groups.items():
             for address in addresses:
                 if address not in self._announcing:
-                    self._announcing[address] = self._tasks.start(self._send(other, address, request), "pause-pops")
+                    self._announcing[address] = self._tasks.start(self._send(other, address), "pause-pops")
 
-    async def _send(self, gid: int, address: str, request: PausePops) -> None:
-        with suppress(RaftKVError):
-            await self._calls.ask_replica(gid, address, request)
+    async def _send(self, gid: int, address: str) -> None:
+        """Each address has one request in flight. If the announcement changes meanwhile, the new one follows it."""
+        sent = None
+        while self._announcement is not None and self._announcement != sent:
+            sent = self._announcement
+            with suppress(RaftKVError):
+                await self._calls.ask_replica(gid, address, sent)

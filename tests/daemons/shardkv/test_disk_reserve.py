@@ -213,6 +213,26 @@ def test_only_its_sender_ends_a_pause_early_and_leaves_time_for_a_handover(gid, 
     run_virtual(scenario())
 
 
+def test_end_of_a_pause_follows_the_announcement_in_flight():
+    async def scenario():
+        leader, sent, answered = await Leader().start(500), [], asyncio.Event()
+
+        async def ask_replica(gid, address, request):
+            sent.append(bool(request.refusal))
+            leader.role.handlers[PausePops](SimpleNamespace(reply=lambda *_: None), 1, request)
+            await answered.wait()
+
+        leader.reserve._calls.ask_replica = ask_replica
+        leader.role.machine.shards.groups = {1: ("rig:1",), 2: ()}
+        await leader.leave_free(100, wait_s=0.7)
+        await leader.leave_free(500, wait_s=0.5)
+        answered.set()
+        await asyncio.sleep(0.01)
+        assert sent == [True, False]
+
+    run_virtual(scenario())
+
+
 @pytest.mark.parametrize("has_led", [False, True])
 def test_pause_also_stops_a_pop_that_arrives_before_the_new_term_has_begun(has_led):
     """The core leads as soon as it has counted the votes. The role learns that at the end of the iteration."""
