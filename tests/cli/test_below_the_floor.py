@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,6 +14,8 @@ import pytest
 
 from raftkv import SyncRaftKV
 from raftkv.cli.local import state as local_state
+from raftkv.daemons.replica.floor import OBSTACLE_RETRY_S
+from raftkv.protocol.transport.channel import CONNECT_TIMEOUT_S
 from tests.cli.clusters import LocalCluster, Ran, clean_environment, run
 from tests.compatibility.old_release import old_command, old_environment
 from tests.ports import free_base_port
@@ -90,17 +95,29 @@ def test_coordinators_wait_for_groups_that_cannot_vote(cluster: LocalCluster) ->
         ran = cluster.kv("--timeout", str(HANG_S), stdin=script.encode())
         assert ran.code == 0, ran
 
-    def restart_coordinator() -> str:
-        state = local_state.load(cluster.data_dir)
-        (name,) = (each.name for each in state.processes if each.role == "coordinator")
-        address, _ = restart_with_this_release(cluster, name)
-        return assert_unhealthy(cluster, address, "below cluster version 2, where coordinators of")
+    def processes(role: str) -> list[local_state.LocalProcess]:
+        return [each for each in local_state.load(cluster.data_dir).processes if each.role == role]
+
+    def assert_waits() -> None:
+        assert_unhealthy(cluster, processes("coordinator")[0].addr, "below cluster version 2, where coordinators of")
+
+    def restart_coordinator() -> None:
+        restart_with_this_release(cluster, processes("coordinator")[0].name)
+        assert_waits()
+
+    def signal_controllers(number: signal.Signals) -> None:
+        for each in processes("controller"):
+            os.kill(each.pid, number)
 
     old_up("0.2.0", cluster, "--groups=2", "--replicas=1", "--coordinators=1", f"--base-port={free_base_port()}")
     cluster.down()
     old_up("0.6.0", cluster)
     assert_commits()
     restart_coordinator()
+    signal_controllers(signal.SIGSTOP)
+    time.sleep(2 * (CONNECT_TIMEOUT_S + OBSTACLE_RETRY_S))  # a whole round of dials gets no answer
+    signal_controllers(signal.SIGCONT)
+    assert_waits()
     cluster.down()
     old_up("0.6.0", cluster)
     assert_commits()

@@ -18,10 +18,11 @@ from raftkv.protocol.levels import FLOOR, PRESENT, VOTES_LEVEL
 from raftkv.protocol.messages import Hello
 
 
-async def floor_obstacle(context: Context, machine: CoordinatorMachine) -> str | None:
+async def floor_obstacle(context: Context, machine: CoordinatorMachine, is_waiting: bool) -> str | None:
     """Return what the operator must do before this group may raise itself; None if it may.
 
-    Controllers of this release raise themselves, and silent ones may never return, so the group waits for neither.
+    Controllers of this release raise themselves, and silent ones may never return, so the group waits for neither. But
+    once it `is_waiting`, only a controller at version 2 or later ends that, because the raise is irreversible.
     """
     if machine.level >= VOTES_LEVEL:
         return None
@@ -36,7 +37,8 @@ async def floor_obstacle(context: Context, machine: CoordinatorMachine) -> str |
         return channel.server_hello
 
     hellos = [each for each in await asyncio.gather(*map(hello_of, known_controllers(options, store))) if each]
-    if any(each.highest == FLOOR.number for each in hellos) and all(each.level < VOTES_LEVEL for each in hellos):
+    has_earlier_controllers = is_waiting or any(each.highest == FLOOR.number for each in hellos)
+    if has_earlier_controllers and all(each.level < VOTES_LEVEL for each in hellos):
         return (
             f"the controllers run release {FLOOR.release} below cluster version {VOTES_LEVEL}, where coordinators of "
             f"{PRESENT.name} can't commit; run `raftkv-ctl upgrade` with {PRESENT.name}, or roll back and run it with "

@@ -28,8 +28,8 @@ OBSTACLE_RETRY_S = 0.5
 NOTICE_S = 2.0
 """How often a replica checks whether it waits for the operator."""
 
-RoleObstacle = Callable[[], Awaitable[str | None]]
-"""Returns what the operator must do before the leader may raise its group; None if nothing."""
+RoleObstacle = Callable[[bool], Awaitable[str | None]]
+"""Given whether the leader already waits, returns what the operator must do before the raise; None if nothing."""
 
 
 class Floor:
@@ -69,7 +69,7 @@ class Floor:
                 if self.is_reached:
                     return
                 if self._role_obstacle is not None:
-                    versions.role_obstacle = await self._role_obstacle()
+                    versions.role_obstacle = await self._role_obstacle(versions.role_obstacle is not None)
                 earlier = versions.earlier_voters()
                 if responding := [voter for voter in earlier if not versions.is_silent(voter)]:
                     replica.transfer(self._context.rng.choice(responding))
