@@ -71,11 +71,11 @@ def rates(cluster: Cluster, options: argparse.Namespace) -> None:
         kv.put_many((key_of(number), bytes(VALUE_BYTES)) for number in range(HOT_KEYS))
         with in_processes(partial(puts, cluster.controller_addresses)) as timelines:
             for is_retained in [False, True] * WINDOW_PAIRS:
-                kv.retain("", DAY_S if is_retained else None)
+                kv.retain("", DAY_S if is_retained else None, all=True)
                 windows[is_retained].append((began_s := time.monotonic(), began_s + options.seconds))
                 time.sleep(options.seconds)
         for is_retained in [False, True] * WINDOW_PAIRS:
-            kv.retain("", DAY_S if is_retained else None)
+            kv.retain("", DAY_S if is_retained else None, all=True)
             spent_s[is_retained] -= cpu_s(cluster.groups[1])
             sets[is_retained] += set_for(cluster, options.seconds)
             spent_s[is_retained] += cpu_s(cluster.groups[1])
@@ -139,7 +139,7 @@ def undo(cluster: Cluster, options: argparse.Namespace) -> None:
 def disk(cluster: Cluster, options: argparse.Namespace) -> None:
     directory = Path(cluster.groups[1][0].data_dir)
     with cluster.client() as kv:
-        kv.retain("", options.keep)
+        kv.retain("", options.keep, all=True)
         for step in range(1, 16):
             count = set_for(cluster, options.keep)
             used = subprocess.run(["du", "-sm", directory], capture_output=True, text=True, check=False).stdout.split()

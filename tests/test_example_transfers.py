@@ -61,7 +61,7 @@ def cluster(tmp_path_factory):
 def kv(program, cluster):
     """A client of the healthy cluster, in which alice has 100 and no other key exists."""
     with cluster.client() as client:
-        client.delete_prefix("")
+        client.delete_prefix(all=True)
         client.put("alice", "100")
         yield client
     for node in cluster.groups[1]:

@@ -26,6 +26,7 @@ from raftkv.client.losses import (
     status_unless_dead,
 )
 from raftkv.client.members import MemberChange
+from raftkv.client.ranges.selection import OMITTED, prefix_of_grant
 from raftkv.client.rpc.calls import Route, fixed_route
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, bad_reply
 from raftkv.client.rpc.replicas import Replicas
@@ -33,7 +34,6 @@ from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import LATEST
 from raftkv.client.tasks import gather_ordered
 from raftkv.client.users import Rollout, UserChange, Users, commit, commit_secret, list_users, submit
-from raftkv.client.values import as_key
 from raftkv.machines.commands.base import CONTROLLERS_SHARD, NO_SESSION
 from raftkv.machines.commands.controller import (
     Allow,
@@ -401,18 +401,25 @@ class Controllers:
         """Revoke the older of a user's two credentials. Raise Unconfirmed as `deny` does."""
         return await self._change_users("secret", SetSecret(*NO_SESSION, name, None, False), revokes=True)
 
-    async def allow(self, name: str, permissions: str | Iterable[str], prefix: bytes | str = b"") -> UserChange:
-        """Grant permissions, such as "read,write", on the keys or channels under `prefix`, or cluster-wide."""
-        return await self._change_users("allow", Allow(*NO_SESSION, name, _bits(permissions), as_key(prefix, "prefix")))
+    async def allow(
+        self, name: str, permissions: str | Iterable[str], prefix: bytes | str = OMITTED, *, all: bool = False
+    ) -> UserChange:
+        """Grant permissions, such as "read,write", on the keys or channels under `prefix`.
 
-    async def deny(self, name: str, permissions: str | Iterable[str], prefix: bytes | str = b"") -> UserChange:
-        """Revoke permissions under `prefix`. Once this returns, no new request can use them.
+        Without a prefix, or with `all=True`, the grant is cluster-wide. An empty prefix alone raises BadRequest.
+        """
+        prefix = prefix_of_grant("allow", prefix, all)
+        return await self._change_users("allow", Allow(*NO_SESSION, name, _bits(permissions), prefix))
+
+    async def deny(
+        self, name: str, permissions: str | Iterable[str], prefix: bytes | str = OMITTED, *, all: bool = False
+    ) -> UserChange:
+        """Revoke permissions under `prefix`, which is as in `allow`. Once this returns, no new request can use them.
 
         Raise BadRequest if another grant would still give them, and Unconfirmed if a replica doesn't confirm in time.
         """
-        return await self._change_users(
-            "deny", Deny(*NO_SESSION, name, _bits(permissions), as_key(prefix, "prefix")), revokes=True
-        )
+        prefix = prefix_of_grant("deny", prefix, all)
+        return await self._change_users("deny", Deny(*NO_SESSION, name, _bits(permissions), prefix), revokes=True)
 
     async def remove_user(self, name: str) -> UserChange:
         """Remove a user, and close its connections. Raise Unconfirmed as `deny` does."""

@@ -33,6 +33,7 @@ from raftkv.client.ranges.deleting import PrefixDeletion
 from raftkv.client.ranges.groups import PAGE_BYTES_MAX
 from raftkv.client.ranges.names import Name, delimiters_of, name_batches
 from raftkv.client.ranges.scan import FIRST_PAGES_AT_ONCE, Scanner, Tally, key_range, strings_in
+from raftkv.client.ranges.selection import OMITTED, prefix_to_change, range_to_delete
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, Cluster, ClusterView, bad_reply
 from raftkv.client.rpc.retry import Call
 from raftkv.client.rpc.routing import split_by_group
@@ -239,7 +240,7 @@ class RaftKV:
 
     # ---- many keys
 
-    async def get_many(self, keys: Iterable[bytes | str]) -> Values:
+    async def get_many(self, keys: Iterable[bytes | str], *, atomic: bool = True) -> Values:
         """Return a dict of the keys that exist and their values, in the order of `keys`.
 
         The dict's keys are bytes, but lookups also accept str. One request reads hundreds of keys. This is not atomic:
@@ -251,7 +252,7 @@ class RaftKV:
             found = await self._read_many("get", Gets, wanted, _values, self.get)
         return Values((key, value) for key in wanted if (value := found[key]) is not None)
 
-    async def existing(self, keys: Iterable[bytes | str]) -> set[bytes]:
+    async def existing(self, keys: Iterable[bytes | str], *, atomic: bool = True) -> set[bytes]:
         """Return the subset of `keys` that exist, without fetching values. Like `get_many`, this is not atomic."""
 
         async def exists(key: bytes) -> bool:
@@ -383,18 +384,21 @@ class RaftKV:
 
     async def delete_prefix(
         self,
-        prefix: bytes | str,
+        prefix: bytes | str = OMITTED,
         *,
         start: bytes | str | None = None,
         end: bytes | str | None = None,
+        all: bool = False,
         progress: Callable[[int], object] | None = None,
     ) -> int:
-        """Delete the keys that begin with `prefix`, and return their number. An empty prefix deletes ALL keys.
+        """Delete the keys that begin with `prefix`, and return their number.
+
+        An empty prefix or bound raises BadRequest. `all=True` deletes all keys, and bounds alone delete a range.
 
         This is not atomic: keys are deleted in batches, and a key created concurrently may remain. After OutcomeUnknown
         some keys may have been deleted, and it is safe to repeat the call. The other arguments are as in `count`.
         """
-        keys = key_range(prefix, start, end)
+        keys = range_to_delete(prefix, start, end, all)
         scanner = self._scanner(keys, keys_only=True)
         with self._cluster.span("delete_prefix", keys.prefix):
             return await PrefixDeletion(self._cluster, scanner, self.delete, progress).run()
@@ -453,15 +457,15 @@ class RaftKV:
 
     # ---- old values, and undo
 
-    async def retain(self, prefix: bytes | str, keep_s: float | timedelta | None) -> bool:
+    async def retain(self, prefix: bytes | str, keep_s: float | timedelta | None, *, all: bool = False) -> bool:
         """Record what each change of the keys with `prefix` replaces, and keep that for `keep_s`. This needs `admin`.
 
         None deletes the rule and its records. Return whether the rule existed. Only changes after the call can be
-        undone. This is not atomic: after OutcomeUnknown, repeat it.
+        undone. An empty prefix needs `all=True`. This is not atomic: after OutcomeUnknown, repeat it.
         """
         from raftkv.client.undo.rules import retain
 
-        prefix = as_key(prefix, "prefix")
+        prefix = prefix_to_change("retain", prefix, all)
         with self._cluster.span("retain", prefix):
             return await retain(self, prefix, keep_s)
 
@@ -520,10 +524,11 @@ class RaftKV:
 
     async def undo_prefix(
         self,
-        prefix: bytes | str,
+        prefix: bytes | str = OMITTED,
         *,
         since: datetime | timedelta | float,
         until: datetime | timedelta | float | None = None,
+        all: bool = False,
         skip: bool = False,
         with_ttl: bool = False,
         dry_run: bool = False,
@@ -533,13 +538,15 @@ class RaftKV:
 
         The times are as in `changes`. Raise UndoRefused if one of the keys changed again after `until`, or can't be
         undone as in `undo`. `skip` leaves such keys alone instead, which can split transactions. `dry_run` only counts.
+        An empty prefix raises BadRequest; `all=True` undoes the changes of all keys.
 
         This is atomic up to 10,000 keys and 8 MiB, and otherwise writes batches. To resume those, repeat the call with
         the same absolute times: keys that already have their old values are left alone. `progress` is as in `count`.
         """
         from raftkv.client.undo.prefixes import Planning
 
-        with self._cluster.span("undo_prefix", as_key(prefix, "prefix")):
+        prefix = prefix_to_change("undo_prefix", prefix, all)
+        with self._cluster.span("undo_prefix", prefix):
             async with Planning(self, prefix, since, until, with_ttl) as plan:
                 if not skip:
                     plan.refuse_obstacles()
@@ -626,13 +633,15 @@ class RaftKV:
 
     # ---- single shards
 
-    async def clear_shard(self, shard: int, prefix: bytes | str, *, spared: bytes | str = b"") -> None:
+    async def clear_shard(
+        self, shard: int, prefix: bytes | str, *, spared: bytes | str = b"", all: bool = False
+    ) -> None:
         """Delete all keys of a shard that begin with `prefix`, except those that begin with `spared`.
 
         This is atomic for any number of keys, except that keys locked by transactions are deleted afterwards, and
-        that retained keys are deleted in batches.
+        that retained keys are deleted in batches. An empty prefix needs `all=True`.
         """
-        prefix, spared = key_bytes(prefix, "prefix"), key_bytes(spared, "spared")
+        prefix, spared = prefix_to_change("clear_shard", prefix, all), key_bytes(spared, "spared")
         call = self._cluster.call("clear", prefix or None, is_write=True)
         with self._cluster.span("clear_shard", prefix):
             try:

@@ -58,9 +58,9 @@ class Snapshot:
         """Like the client's `get`. A remaining time to live counts from when the snapshot was taken."""
         return await self._view.get(key, at_version=at_version)
 
-    async def get_many(self, keys: Iterable[bytes | str]) -> Values:
-        """Like the client's `get_many`, but atomic."""
-        return await self._view.get_many(keys)
+    async def get_many(self, keys: Iterable[bytes | str], *, atomic: bool = True) -> Values:
+        """Like the client's `get_many`, but atomic whatever `atomic` is."""
+        return await self._view.get_many(keys, atomic=False)
 
     def scan(
         self,

@@ -26,6 +26,7 @@ from raftkv.client.controllers import Controllers, Status
 from raftkv.client.kv import RaftKV
 from raftkv.client.members import MemberChange
 from raftkv.client.ranges.scan import key_range
+from raftkv.client.ranges.selection import OMITTED
 from raftkv.client.rpc.cluster import TIMEOUT_S_DEFAULT, is_tracing
 from raftkv.client.values import Value, Values, as_key, as_keys, expiring
 from raftkv.protocol.errors import Interrupted, RaftKVError
@@ -191,18 +192,19 @@ class SyncRaftKV:
         """
         return self._write(writes.cas(key, expected, new, keep_ttl))
 
-    def get_many(self, keys: Iterable[bytes | str]) -> Values:
+    def get_many(self, keys: Iterable[bytes | str], *, atomic: bool = True) -> Values:
         """Return a dict of the keys that exist and their values, in the order of `keys`.
 
         The dict's keys are bytes, but lookups also accept str. One request reads hundreds of keys. This is not atomic:
         each key is read linearizably, but a transaction may commit between two reads. Raise WrongType if one of the
         keys holds a collection.
         """
-        return self._runner.run(self._kv.get_many(as_keys(keys)))  # an iterator runs here: it may use the client
+        wanted = as_keys(keys)  # an iterator runs here: it may use the client
+        return self._runner.run(self._kv.get_many(wanted, atomic=atomic))
 
-    def existing(self, keys: Iterable[bytes | str]) -> set[bytes]:
+    def existing(self, keys: Iterable[bytes | str], *, atomic: bool = True) -> set[bytes]:
         """Return the subset of `keys` that exist, without fetching values. Like `get_many`, this is not atomic."""
-        return self._runner.run(self._kv.existing(as_keys(keys)))
+        return self._runner.run(self._kv.existing(as_keys(keys), atomic=atomic))
 
     @overload  # given the union, mypy rejects a dict literal that mixes bytes and str
     def put_many(self, mapping: ByKey[bytes | str], *, ttl_s: float | timedelta | None = None) -> None: ...
@@ -293,19 +295,22 @@ class SyncRaftKV:
 
     def delete_prefix(
         self,
-        prefix: bytes | str,
+        prefix: bytes | str = OMITTED,
         *,
         start: bytes | str | None = None,
         end: bytes | str | None = None,
+        all: bool = False,
         progress: Callable[[int], object] | None = None,
     ) -> int:
-        """Delete the keys that begin with `prefix`, and return their number. An empty prefix deletes ALL keys.
+        """Delete the keys that begin with `prefix`, and return their number.
+
+        An empty prefix or bound raises BadRequest. `all=True` deletes all keys, and bounds alone delete a range.
 
         This is not atomic: keys are deleted in batches, and a key created concurrently may remain. After OutcomeUnknown
         some keys may have been deleted, and it is safe to repeat the call. The other arguments are as in `count`.
         """
         progress = self._runner.in_caller(progress)
-        return self._runner.run(self._kv.delete_prefix(prefix, start=start, end=end, progress=progress))
+        return self._runner.run(self._kv.delete_prefix(prefix, start=start, end=end, all=all, progress=progress))
 
     def copy(
         self,
@@ -357,13 +362,13 @@ class SyncRaftKV:
 
         return SyncSnapshot(self._kv.snapshot(), self._runner)
 
-    def retain(self, prefix: bytes | str, keep_s: float | timedelta | None) -> bool:
+    def retain(self, prefix: bytes | str, keep_s: float | timedelta | None, *, all: bool = False) -> bool:
         """Record what each change of the keys with `prefix` replaces, and keep that for `keep_s`. This needs `admin`.
 
         None deletes the rule and its records. Return whether the rule existed. Only changes after the call can be
-        undone. This is not atomic: after OutcomeUnknown, repeat it.
+        undone. An empty prefix needs `all=True`. This is not atomic: after OutcomeUnknown, repeat it.
         """
-        return self._runner.run(self._kv.retain(prefix, keep_s))
+        return self._runner.run(self._kv.retain(prefix, keep_s, all=all))
 
     def retention(self, prefix: bytes | str = b"") -> list[Retention]:
         """Return the retention rules that apply to some or all keys with `prefix`, in order. This is not atomic."""
@@ -398,10 +403,11 @@ class SyncRaftKV:
 
     def undo_prefix(
         self,
-        prefix: bytes | str,
+        prefix: bytes | str = OMITTED,
         *,
         since: datetime | timedelta | float,
         until: datetime | timedelta | float | None = None,
+        all: bool = False,
         skip: bool = False,
         with_ttl: bool = False,
         dry_run: bool = False,
@@ -411,12 +417,13 @@ class SyncRaftKV:
 
         The times are as in `changes`. Raise UndoRefused if one of the keys changed again after `until`, or can't be
         undone as in `undo`. `skip` leaves such keys alone instead, which can split transactions. `dry_run` only counts.
+        An empty prefix raises BadRequest; `all=True` undoes the changes of all keys.
 
         This is atomic up to 10,000 keys and 8 MiB, and otherwise writes batches. To resume those, repeat the call with
         the same absolute times: keys that already have their old values are left alone. `progress` is as in `count`.
         """
         call = partial(self._kv.undo_prefix, prefix, since=since, until=until, skip=skip, with_ttl=with_ttl)
-        return self._runner.run(call(dry_run=dry_run, progress=self._runner.in_caller(progress)))
+        return self._runner.run(call(all=all, dry_run=dry_run, progress=self._runner.in_caller(progress)))
 
     def watch(
         self,
@@ -665,16 +672,23 @@ class SyncControllers:
         """Revoke the older of a user's two credentials. Raise Unconfirmed as `deny` does."""
         return self._runner.run(self._controllers.drop_old_secret(name))
 
-    def allow(self, name: str, permissions: str | Iterable[str], prefix: bytes | str = b"") -> UserChange:
-        """Grant permissions, such as "read,write", on the keys or channels under `prefix`, or cluster-wide."""
-        return self._runner.run(self._controllers.allow(name, permissions, prefix))
+    def allow(
+        self, name: str, permissions: str | Iterable[str], prefix: bytes | str = OMITTED, *, all: bool = False
+    ) -> UserChange:
+        """Grant permissions, such as "read,write", on the keys or channels under `prefix`.
 
-    def deny(self, name: str, permissions: str | Iterable[str], prefix: bytes | str = b"") -> UserChange:
-        """Revoke permissions under `prefix`. Once this returns, no new request can use them.
+        Without a prefix, or with `all=True`, the grant is cluster-wide. An empty prefix alone raises BadRequest.
+        """
+        return self._runner.run(self._controllers.allow(name, permissions, prefix, all=all))
+
+    def deny(
+        self, name: str, permissions: str | Iterable[str], prefix: bytes | str = OMITTED, *, all: bool = False
+    ) -> UserChange:
+        """Revoke permissions under `prefix`, which is as in `allow`. Once this returns, no new request can use them.
 
         Raise BadRequest if another grant would still give them, and Unconfirmed if a replica doesn't confirm in time.
         """
-        return self._runner.run(self._controllers.deny(name, permissions, prefix))
+        return self._runner.run(self._controllers.deny(name, permissions, prefix, all=all))
 
     def remove_user(self, name: str) -> UserChange:
         """Remove a user, and close its connections. Raise Unconfirmed as `deny` does."""

@@ -23,8 +23,8 @@ class SyncSnapshot:
         """Like the client's `get`. A remaining time to live counts from when the snapshot was taken."""
         return self._runner.run(self._snapshot.get(key, at_version=at_version))
 
-    def get_many(self, keys: Iterable[bytes | str]) -> Values:
-        """Like the client's `get_many`, but atomic."""
+    def get_many(self, keys: Iterable[bytes | str], *, atomic: bool = True) -> Values:
+        """Like the client's `get_many`, but atomic whatever `atomic` is."""
         return self._runner.run(self._snapshot.get_many(as_keys(keys)))
 
     def scan(

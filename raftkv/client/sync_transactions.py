@@ -26,6 +26,7 @@ from raftkv.client.blocking.runner import CLOSED, Runner
 from raftkv.client.blocking.shortcut import Shortcut
 from raftkv.client.blocking.waiting import caller_id
 from raftkv.client.ranges.scan import key_range, strings_in
+from raftkv.client.ranges.selection import OMITTED
 from raftkv.client.transactions import Transaction, TxnPhase
 from raftkv.client.txn.scanned import ScanOptions
 from raftkv.client.values import Value, Values, as_key, as_keys
@@ -168,10 +169,15 @@ class SyncTransaction:
         return self._in_loop(self._txn.count(prefix, start=start, end=end))
 
     def delete_prefix(
-        self, prefix: bytes | str, *, start: bytes | str | None = None, end: bytes | str | None = None
+        self,
+        prefix: bytes | str = OMITTED,
+        *,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        all: bool = False,
     ) -> int:
-        """Delete the keys in the range at commit, and return their number. The commit depends on them as in `scan`."""
-        return self._in_loop(self._txn.delete_prefix(prefix, start=start, end=end))
+        """Like the client's `delete_prefix`, but atomically at commit, which depends on the keys as in `scan`."""
+        return self._in_loop(self._txn.delete_prefix(prefix, start=start, end=end, all=all))
 
     def copy(
         self, source: bytes | str, target: bytes | str, *, recursive: bool = False, overwrite: bool = False

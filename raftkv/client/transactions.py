@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from raftkv.client.ranges.groups import Pair
 from raftkv.client.ranges.scan import check_limit, key_range, strings_in
+from raftkv.client.ranges.selection import OMITTED, range_to_delete
 from raftkv.client.rpc.calls import log
 from raftkv.client.rpc.cluster import NO_SPAN, Cluster, ReadAt, bad_reply, is_tracing
 from raftkv.client.rpc.retry import Call
@@ -446,10 +447,15 @@ class Transaction:
         return len(await self._scan(key_range(prefix, start, end), _ALL_KEYS))
 
     async def delete_prefix(
-        self, prefix: bytes | str, *, start: bytes | str | None = None, end: bytes | str | None = None
+        self,
+        prefix: bytes | str = OMITTED,
+        *,
+        start: bytes | str | None = None,
+        end: bytes | str | None = None,
+        all: bool = False,
     ) -> int:
-        """Delete the keys in the range at commit, and return their number. The commit depends on them as in `scan`."""
-        keys = key_range(prefix, start, end)
+        """Like the client's `delete_prefix`, but atomically at commit, which depends on the keys as in `scan`."""
+        keys = range_to_delete(prefix, start, end, all)
         listing = await self._list(keys, _ALL_KEYS)
         own = {key: item for key, item in self._writes.items() if keys.holds(key)}  # other tasks may have added some
         unwritten = [key for key in listing.versions if key not in own] if listing else []

@@ -163,7 +163,7 @@ class Host:
             for daemon in self._daemons:
                 if daemon.gateway is not None:
                     daemon.gateway.reset()
-            await asyncio.gather(*(kv.retain(rule.prefix, None) for rule in await kv.retention()))
+            await asyncio.gather(*(kv.retain(rule.prefix, None, all=not rule.prefix) for rule in await kv.retention()))
             keys = [key async for key, _ in kv.scan(limit=RESET_KEYS_MAX + 1, keys_only=True)]
             if len(keys) <= RESET_KEYS_MAX:
                 await asyncio.gather(*map(kv.delete, keys))

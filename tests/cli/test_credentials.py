@@ -24,7 +24,7 @@ def world(tmp_path_factory):
         with raftkv.SyncControllers(cluster.controllers, cluster_key=cluster.cluster_key, timeout_s=HANG_S) as admin:
             secret = admin.new_secret("app").secret
             for prefix in ("app/", "bench:"):
-                admin.allow("app", "write", prefix)
+                admin.allow("app", "write", prefix, all=not prefix)
         path = tmp_path_factory.mktemp("credentials") / "app.secret"
         path.write_text(secret + "\r\n")
         variables = {"RAFTKV_CONTROLLERS": cluster.controllers[0], "RAFTKV_TIMEOUT": str(HANG_S), "RAFTKV_USER": "app"}

@@ -79,7 +79,7 @@ def test_more_keys_than_one_request_takes(kv):
     assert kv.delete_prefix("n:", progress=deleted.append) == 1800
     for sums in (counted, deleted):
         assert sums == sorted(set(sums)) and sums[-1] == 1800
-    assert (kv.delete_prefix("n:"), kv.count("n:"), kv.delete_prefix(""), kv.count()) == (0, 0, 2, 0)
+    assert (kv.delete_prefix("n:"), kv.count("n:"), kv.delete_prefix(all=True), kv.count()) == (0, 0, 2, 0)
 
 
 def test_more_bytes_than_one_transaction_takes(blocking):
@@ -221,7 +221,7 @@ def test_bulk_calls_follow_moving_shards():
             (lambda: kv.put_many(pairs), None),
             (lambda: len(kv.get_many(pairs)), 200),
             (kv.count, 200),
-            (lambda: kv.delete_prefix(""), 200),
+            (lambda: kv.delete_prefix(all=True), 200),
         ]
         for shard, (call, expected) in enumerate(calls):
             admin.move(shard, 3 - admin.query().owners[shard])

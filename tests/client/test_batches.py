@@ -13,7 +13,8 @@ from tests.virtual import run_virtual
 
 A, B = key_at(0), key_at(1)  # at groups 1 and 2
 BULK_CALLS = pytest.mark.parametrize(
-    ("name", "argument", "result"), [("put_many", {A: b"new", B: b"new"}, b"new"), ("delete_prefix", b"", None)]
+    ("name", "argument", "result"),
+    [("put_many", {A: b"new", B: b"new"}, b"new"), ("delete_prefix", b"k", None)],
 )
 
 

@@ -34,7 +34,7 @@ class World:
         key = {"cluster_key": self.cluster.cluster_key, "timeout_s": HANG_S}
         self.kv = stack.enter_context(raftkv.connect(self.controllers, **key))
         self.admin = stack.enter_context(raftkv.SyncControllers(self.controllers, **key))
-        self.kv.retain("", 3_600)
+        self.kv.retain("", 3_600, all=True)
         assert self.kv.put(KEY, "first") == 1
         self.logins = {
             None: {"timeout_s": HANG_S},
@@ -49,7 +49,7 @@ class World:
         name = next(NAMES)
         secret = self.admin.new_secret(name).secret
         for permissions, prefix in grants:
-            self.admin.allow(name, permissions, prefix)
+            self.admin.allow(name, permissions, prefix, all=not prefix)
         return {"user": name, "password": secret, "timeout_s": HANG_S}
 
     def state(self):

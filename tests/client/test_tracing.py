@@ -74,7 +74,7 @@ def test_each_call_is_one_span_without_keys_or_values(kv, spans, raftkv_cluster)
         "ping": (), "put": (key, "1"), "get": (key,), "append": (key, "0"), "incr": (key,), "expire": (key, 1000),
         "cas": (key, "11", "s3cret"), "get_many": ([key, "b"],), "existing": ([key],), "scan": (key,), "ls": (key,),
         "count": (key,), "put_many": ({key: "s3cret", "b": "2"},), "commit_if": ({"c": 0}, {"c": "s3cret"}),
-        "delete": (key,), "delete_prefix": ("",), "txn_status": (bytes(16),),
+        "delete": (key,), "delete_prefix": (key,), "txn_status": (bytes(16),),
     }  # fmt: skip
     for name, arguments in calls.items():
         result = getattr(kv, name)(*arguments)

@@ -34,7 +34,7 @@ def bash(gateway, shared_cluster, tmp_path):
 
 @needs("curl", "jq")
 def test_commands_print_what_the_page_shows(bash, kv, tmp_path):
-    kv.delete_prefix("")
+    kv.delete_prefix(all=True)
     (tmp_path / "order.json").write_text(blocks(PAGE, "json")[0].text)
     chosen = [step for block in blocks(PAGE, "console") for step in steps(block)]
     printed, _ = bash("".join(f"{command}\necho -n @@\n" for command, _ in chosen)).communicate(timeout=HANG_S)

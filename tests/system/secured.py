@@ -41,7 +41,7 @@ class Secured:
             for name, grants in users.items():
                 self.secrets[name] = (await admin.new_secret(name)).secret
                 for prefix, bits in grants.items():
-                    await admin.allow(name, ",".join(names_of(bits)), prefix)
+                    await admin.allow(name, ",".join(names_of(bits)), prefix, all=not prefix)
             await admin.confirm_users()
 
         self.manage(add)

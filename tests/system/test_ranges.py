@@ -24,7 +24,7 @@ KEYS = [b"r/%02d" % number for number in range(30)]
 @pytest.fixture
 def kv(shared_cluster):
     with shared_cluster.client() as kv:
-        kv.delete_prefix("")
+        kv.delete_prefix(all=True)
         kv.put_many({key: key for key in KEYS})
         with Resp(shared_cluster.leader(1).redis_port) as resp:
             assert resp.ask("RPUSH", "r/10-list", "a", "b") == 2

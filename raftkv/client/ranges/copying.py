@@ -53,6 +53,8 @@ class Copy(NamedTuple):
         source, target = as_key(source, "source"), as_key(target, "target")
         if recursive and (source.startswith(target) or target.startswith(source)):
             raise BadRequest(f"the prefixes {show(source)} and {show(target)} overlap: one begins with the other")
+        if not target:
+            raise BadRequest("the target is empty; name the key to write to")
         if source == target:
             raise BadRequest(f"the source and the target are the same key, {show(source)}")
         return cls(source, target, recursive, overwrite, moves)

@@ -85,7 +85,9 @@ class Admin:
             permissions += [("write", prefix) for prefix in RANGE_PREFIXES]
         if cluster.undo:
             permissions += [("write", prefix) for prefix in UNDO_PREFIXES]
-        grants = [_until_done(partial(client.allow, WORKER, *permission)) for permission in permissions]
+        grants = [
+            _until_done(partial(client.allow, WORKER, name, prefix, all=not prefix)) for name, prefix in permissions
+        ]
         num = max(change.table for change in await asyncio.gather(*grants))
         cluster.workload.login = Password(WORKER, worker.secret)
         for prober in self._probers:
@@ -141,7 +143,7 @@ class Admin:
 
     async def _deny(self, prober: Prober, permissions: Sequence[str]) -> None:
         prefix = b"" if permissions == ("monitor",) else prober.prefix
-        change = self._client.deny(prober.name, permissions, prefix)
+        change = self._client.deny(prober.name, permissions, prefix, all=not prefix)
         await self._revoke(f"deny {prober.name} {','.join(permissions)}", prober.accesses(permissions), change)
 
     async def _new_secret(self, prober: Prober, *, keep_old: bool) -> None:

@@ -107,7 +107,7 @@ class WatchWorkload:
         ):
             await asyncio.sleep(MAP_SETTLED_S)
             for shard in range(self._oracle.shards):
-                await kv.clear_shard(shard, b"")
+                await kv.clear_shard(shard, b"", all=True)
             await controllers.leave(list((await controllers.query()).groups))
             await asyncio.sleep(STEP_S)
             groups = rng.sample(cluster.serving_groups, rng.randint(1, len(cluster.serving_groups)))

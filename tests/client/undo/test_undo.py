@@ -30,7 +30,7 @@ def stored(client, prefix=""):
 
 def planted(client, prefix="a/"):
     """Store TREE under a rule, and return a time after that."""
-    client.retain(prefix, HOUR_S)
+    client.retain(prefix, HOUR_S, all=not prefix)
     client.commit_if({}, TREE)
     return time.time()
 
@@ -102,7 +102,7 @@ def test_requests_without_a_rule_or_below_the_floor_write_nothing(blocking):
     assert rule.floor - 0.001 <= pickle.loads(pickle.dumps(raised.value)).floor_us / 1e6 <= rule.floor
     assert blocking.undo_prefix("a/", since=rule.floor) == Undone(0, 0, 0, True)
     with pytest.raises(NotRetained, match="only those of 'a/'"):
-        blocking.undo_prefix("", since=rule.floor)
+        blocking.undo_prefix(all=True, since=rule.floor)
     assert stored(blocking) == {"a/k": "too"}
 
 
@@ -177,14 +177,14 @@ def test_every_way_to_write_is_undone(blocking, other):
 
 def test_flush_of_many_keys_is_recorded_and_spares_other_databases(blocking, other):
     keys = {f"{{a}}{number}": "v" for number in range(FEW_KEYS_MAX + 1)}
-    blocking.retain("", HOUR_S)
+    blocking.retain("", HOUR_S, all=True)
     blocking.put_many(keys)
     other.set("{a}elsewhere", "stays")
     other.move("{a}elsewhere", 1)
     before, since = dict(blocking.scan()), time.time()
     other.flushdb()
     assert [found.text for _, found in blocking.scan()] == ["stays"]
-    assert blocking.undo_prefix("", since=since).restored == len(keys)
+    assert blocking.undo_prefix(all=True, since=since).restored == len(keys)
     assert dict(blocking.scan()).keys() == before.keys()
 
 

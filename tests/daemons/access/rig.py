@@ -132,7 +132,7 @@ class SecureRig(Rig):
     def user(self, name: str, permissions: str = "", prefix: bytes = b"") -> Password:
         secret = self.do(self.admin.new_secret(name)).secret
         if permissions:
-            self.do(self.admin.allow(name, permissions, prefix))
+            self.do(self.admin.allow(name, permissions, prefix, all=not prefix))
         return Password(name, secret)
 
     def turn_on(self) -> None:

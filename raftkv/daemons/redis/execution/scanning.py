@@ -144,7 +144,9 @@ class Scanner:
             raise Refusal(SYNTAX)
         shards = _lowest(await self.shards(), SHARDS_MAX)
         try:
-            clearing = (self._kv.clear_shard(shard, scope.prefix, spared=scope.hidden) for shard in shards)
+            clearing = (
+                self._kv.clear_shard(shard, scope.prefix, spared=scope.hidden, all=not scope.prefix) for shard in shards
+            )
             await gather_ordered(clearing, AHEAD_MAX)
         except RaftKVError as error:
             raise Refusal(f"ERR the flush failed; some shards may have been emptied ({refusal_of(error)})") from None

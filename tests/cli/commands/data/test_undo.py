@@ -173,7 +173,7 @@ def test_mistakes_get_advice(cli, line, code, text):
 
 
 def test_a_protected_cluster_refuses_an_empty_prefix(blocking, tmp_path):
-    blocking.retain("", 3600)
+    blocking.retain("", 3600, all=True)
     since = now()
     blocking.put("k", "v")
     (tmp_path / "config.toml").write_text("protected = true")
@@ -213,9 +213,9 @@ def test_a_change_after_planning_is_a_conflict(cli, stored, since, blocking, mon
 def test_batches_print_their_resuming_command_first(in_process, blocking, monkeypatch, capsys, prefix, failure):
     pairs = {prefix + b"%d" % number: b"v" for number in range(20)}
     blocking.put_many(pairs)
-    blocking.retain(prefix, 3600)
+    blocking.retain(prefix, 3600, all=not prefix)
     since = now()
-    blocking.delete_prefix(prefix)
+    blocking.delete_prefix(prefix, all=not prefix)
     printed, commit = [], prefixes.UndoPlan._commit
 
     async def commit_once(plan, steps):
@@ -249,7 +249,7 @@ def test_a_full_restore_says_what_became_of_the_rules(in_process, stored, blocki
     assert programs.main("raftkv-ctl", ["backup", str(tmp_path)]) == 0
     blocking.retain("app/", None)
     blocking.retain("new/", 60)
-    blocking.delete_prefix("")
+    blocking.delete_prefix(all=True)
     assert programs.main("raftkv-ctl", ["restore", str(tmp_path)]) == 0 and stored() == APP
     err = capsys.readouterr().err
     assert "the journals were emptied" in err and err.endswith("run:\n  raftkv-ctl retain app/ 1h\n")
