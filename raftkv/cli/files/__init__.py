@@ -5,6 +5,7 @@
     dialects          RaftKV's line formats: `tsv`, `text`, and the output of Scan
     json_pairs        JSON Lines, an array of objects, or a single object
     json_collections  the JSON lines of hashes, lists, sets, sorted sets and streams
+    framing           the header and the end record of the default export
     stores            etcd and Consul exports
     tables            CSV and other delimited formats: separators, quotes, headers, columns
     env               `.env` files

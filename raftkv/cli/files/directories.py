@@ -11,6 +11,7 @@ import stat
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -175,7 +176,8 @@ class DirectoryWriter:
     """Writes pairs, in key order, as the files of a new or empty directory. Call `close` in any case.
 
     The files stay in a private subdirectory until `finish`, so a failed export leaves no partial tree. Every file and
-    directory is created exclusively, which detects names that the file system treats as equal. Raises OSError.
+    directory is created exclusively, which detects names that the file system treats as equal. Values may be
+    secrets, so only the owner gets access. Raises OSError.
     """
 
     def __init__(self, path: Path) -> None:
@@ -184,7 +186,7 @@ class DirectoryWriter:
         self.files = 0
         self._path = path
         self._is_new = not path.exists()
-        path.mkdir(parents=True, exist_ok=True)
+        path.mkdir(0o700, parents=True, exist_ok=True)
         if found := next((child.name for child in path.iterdir() if child.name != ".git"), ""):
             name = printable(os.fsencode(found))
             raise FileExistsError(
@@ -203,8 +205,8 @@ class DirectoryWriter:
         try:
             for depth in range(1, len(parts)):
                 if parents[:depth] != self._parents[:depth]:
-                    Path(self._staging.name, *parents[:depth]).mkdir()
-            with Path(self._staging.name, *parents, last).open("xb") as file:
+                    Path(self._staging.name, *parents[:depth]).mkdir(0o700)
+            with open(Path(self._staging.name, *parents, last), "xb", opener=partial(os.open, mode=0o600)) as file:
                 file.write(value)
         except FileExistsError:
             raise Unwritable(

@@ -79,9 +79,11 @@ class Decoder:
         found = error.object[error.start]
         name = "UTF-8" if error.encoding == "utf-8" else self._name
         advice = f"--encoding {'windows-1252' if self._name == 'utf-8' else 'utf-8'}"
+        is_cut = error.reason in ("unexpected end of data", "truncated data")
+        cause = ", perhaps because the file is truncated" if is_cut else ""
         return (
-            f"column {self._column}: the byte 0x{found:02x} is not valid {name}: specify the encoding, such as "
-            f"{advice}, or import the bytes unchanged with --encoding {RAW}"
+            f"column {self._column}: the byte 0x{found:02x} is not valid {name}{cause}: specify the encoding, "
+            f"such as {advice}, or import the bytes unchanged with --encoding {RAW}"
         )
 
 

@@ -303,6 +303,11 @@ class JsonRecords:
         key_name, value_name = self._names
         for name in self._names:
             if name is not None and name not in found:
+                if found.keys() & {"raftkv_export", "raftkv_export_end"}:
+                    raise Unreadable(
+                        "this line belongs to an export, but the file doesn't begin with the export's header on one "
+                        "line: it is truncated or edited; to import it anyway, remove this line"
+                    )
                 raise Unreadable(
                     f'there is no "{name}" among the members {", ".join(found) or "(none)"}; '
                     "select the members to store with --key NAME and --value NAME or --record"

@@ -17,6 +17,7 @@ from raftkv.cli.files.compression import Compression, compression_of
 from raftkv.cli.files.content import MARK_BYTES, Content, Read, read_from
 from raftkv.cli.files.documents import DOCUMENTS, DocumentRecords
 from raftkv.cli.files.encodings import RAW
+from raftkv.cli.files.framing import Framing, begins_export
 from raftkv.cli.files.recognition import FirstPart, Stated, is_recognisable, needs_more_rows, recognise
 from raftkv.cli.files.records import Record, RecordReader, Unreadable
 from raftkv.cli.files.tables import TableRecords
@@ -94,7 +95,13 @@ class PairFile:
             start = await read()
         self._content = self._content_of(start, read)
         part = await self._first_part()
-        if self._stated.form in DOCUMENTS:
+        if begins_export(part.text):
+            self._named = None
+            if self._is_regular or self._compression:
+                await self._check_framing()
+        elif not self._stated.form and part.is_whole and not part.lines():
+            raise Unreadable("the input is empty, as after a failed export: if that is intended, specify --format")
+        elif self._stated.form in DOCUMENTS:
             await self._open_document(self._stated.form, part.text)
             return
         try:
@@ -115,6 +122,15 @@ class PairFile:
                 self._report_name(self._named, part, self._first)
             elif self._is_strict and type(self._reader) is TableRecords and (form := self._document_form(part)):
                 raise Unreadable(f"the file can be read as csv and as {form}: specify --format")
+
+    async def _check_framing(self) -> None:
+        """Refuse a truncated export before anything is stored. This only counts its lines."""
+        position, framing = self._file.tell(), Framing()
+        async for text in self._whole_text():
+            for _ in framing.feed(text):
+                pass
+        framing.end()
+        self._file.seek(position)
 
     async def _recognise(self, part: FirstPart) -> tuple[RecordReader, str]:
         """Detection may read a regular file once more, to its end."""

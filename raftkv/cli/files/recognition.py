@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from raftkv.cli.files.dialects import DECODERS, LineRecords, begins_text, has_expiry
 from raftkv.cli.files.documents import DOCUMENTS
 from raftkv.cli.files.escapes import Escapes
+from raftkv.cli.files.framing import ExportRecords, begins_export
 from raftkv.cli.files.json_collections import is_collection
 from raftkv.cli.files.json_pairs import JsonRecords, Shape, first_objects
 from raftkv.cli.files.records import Misread, RecordReader, Unreadable, excerpt
@@ -82,7 +83,7 @@ def is_recognisable(text: bytes, stated: Stated) -> bool:
     """Return whether the beginning of a file has enough complete records to show its format."""
     if b"\n" not in text.lstrip():
         return False
-    if stated.form or stated.is_table or not _begins_json(text):
+    if stated.form or stated.is_table or not _begins_json(text) or begins_export(text):
         return True
     objects, _ = first_objects(text.decode("utf-8", "replace"), 2)
     return len(objects) == 2 or any(map(_is_record, objects))
@@ -112,6 +113,11 @@ async def recognise(
 
     `whole` yields all text of a file that can be read twice. Raises Unreadable if the file is ambiguous.
     """
+    if begins_export(part.text):
+        if stated.form not in (None, "jsonl"):
+            raise Unreadable(f"the file is a RaftKV export in JSON Lines: omit --format {stated.form}")
+        reader, _ = _json_reader(part, stated._replace(form="jsonl"), from_line)
+        return ExportRecords(reader), "a RaftKV export"
     lines = part.lines()
     form, remark = (stated.form, "") if stated.form else _form_of(part, lines, stated)
     if form == "csv":

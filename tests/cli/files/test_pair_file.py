@@ -52,7 +52,7 @@ def arbitrary_pairs(rng: random.Random) -> Pairs:
             return rng.randbytes(rng.randrange(8))
         return b"".join(rng.choices(PIECES, k=rng.randrange(4)))
 
-    return sorted({field(): field() for _ in range(rng.randrange(5))}.items())
+    return sorted({field(): field() for _ in range(rng.randrange(1, 5))}.items())
 
 
 def check_round_trip(path: Path, form: str, pairs: Pairs) -> bool:

@@ -52,7 +52,7 @@ def test_blank_lines_crlf_and_byte_order_marks_are_accepted(
     data: bytes, pairs: dict[bytes, bytes], tmp_path: Path
 ) -> None:
     shell = Shell()
-    assert run(shell, "import", file_of(tmp_path, data)) is ExitCode.DONE
+    assert run(shell, "import", file_of(tmp_path, data), *([] if pairs else ["--format", "tsv"])) is ExitCode.DONE
     assert stored(shell) == pairs
 
 
