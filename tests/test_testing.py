@@ -298,3 +298,45 @@ def test_the_fixture_gives_each_test_an_empty_cluster_in_place_of_the_developers
     done = subprocess.run([sys.executable, "-m", "pytest", "-p", PLUGIN], cwd=tmp_path, capture_output=True, text=True)
     assert "5 passed, 1 error" in done.stdout, done.stdout + done.stderr
     assert "ERROR at teardown of test_begins_empty[kill]" in done.stdout
+
+
+EARLIER_CLIENTS = """
+import asyncio, os
+import pytest, raftkv
+
+kv, asynchronous, targeted = raftkv.connect(), raftkv.connect_async(), raftkv.connect(os.environ["RAFTKV_CONTROLLERS"])
+view = kv.with_timeout(60)
+for _ in range(3):  # afterwards, `get` and `put` take the fast path
+    kv.put("k", "real")
+created_in_a_test = []
+
+@pytest.mark.parametrize("number", range(2))
+def test_under_the_fixture(raftkv_cluster, number):
+    for call in (
+        lambda: kv.put("k", "test"),
+        lambda: kv.get("k"),
+        lambda: view.delete("k"),
+        lambda: kv.delete_prefix(all=True),
+        lambda: kv.run_transaction(lambda txn: txn.put("k", "test")),
+        lambda: asyncio.run(asynchronous.put("k", "test")),
+    ):
+        with pytest.raises(raftkv.BadRequest, match="created before the fixture"):
+            call()
+    assert targeted.get("k").text == "real"
+    created_in_a_test.append(raftkv.connect())
+    assert created_in_a_test[0].get("k") is None
+
+def test_afterwards():
+    assert kv.get("k").text == "real"
+"""
+
+
+@pytest.mark.cluster
+def test_the_fixture_suspends_earlier_clients_of_the_developers_cluster(tmp_path, monkeypatch):
+    (tmp_path / "test_user.py").write_text(EARLIER_CLIENTS)
+    with cluster(groups=1) as developers:
+        monkeypatch.setenv("RAFTKV_CONTROLLERS", ",".join(developers.controllers))
+        monkeypatch.setenv("RAFTKV_TIMEOUT", str(HANG_S))
+        command = [sys.executable, "-m", "pytest", "-p", PLUGIN]
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert "3 passed" in done.stdout and done.returncode == 0, done.stdout + done.stderr

@@ -8,6 +8,7 @@ from collections.abc import Collection, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal
 from urllib.parse import parse_qsl, unquote
+from weakref import WeakSet
 
 from raftkv.client.access import Access, rotatable, secure_local_dir
 from raftkv.client.kv import RaftKV
@@ -28,6 +29,7 @@ from raftkv.protocol.errors import BadRequest
 if TYPE_CHECKING:
     import ssl
 
+    from raftkv.client.rpc.cluster import Cluster
     from raftkv.protocol.credentials import ClusterKey
 
 URL_KEYS = ("timeout", "reads", *FILE_KEYS)
@@ -35,6 +37,9 @@ BAD_URL = (
     "a URL must have the form raftkv://[USER:SECRET@]HOST:PORT,HOST:PORT?timeout=5, with at least one HOST:PORT and no "
     "path; percent-encode special characters in USER and SECRET as UTF-8"
 )
+
+untargeted: WeakSet[Cluster] = WeakSet()
+"""The clients that found their cluster in the environment. The pytest fixture suspends them."""
 
 
 def connect(
@@ -57,12 +62,15 @@ def connect(
     Without a target, the client locates the cluster as `raftkv-kv` does: from RAFTKV_CONTEXT, RAFTKV_CONTROLLERS, the
     settings file, or `raftkv local up`. The timeout, TLS files and credentials in the environment and the settings file
     apply only in this case. On a secure local cluster, credentials in the environment always apply, and the default
-    user is `admin`.
+    user is `admin`. An empty target, or an empty variable that would select the cluster, is an error.
 
     The other arguments are passed to `SyncRaftKV`, and take precedence. Raise BadRequest or BadTls.
     """
     arguments = _arguments(target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key)
-    return SyncRaftKV(**arguments, trace_keys=trace_keys)
+    client = SyncRaftKV(**arguments, trace_keys=trace_keys)
+    if target is None:
+        untargeted.add(client._kv._cluster)
+    return client
 
 
 def connect_async(
@@ -78,7 +86,10 @@ def connect_async(
 ) -> RaftKV:
     """Like `connect`, but return an asyncio client. Await it, or use `async with raftkv.connect_async() as kv:`."""
     arguments = _arguments(target, timeout_s, ssl, reads, user=user, password=password, cluster_key=cluster_key)
-    return RaftKV(**arguments, trace_keys=trace_keys)
+    client = RaftKV(**arguments, trace_keys=trace_keys)
+    if target is None:
+        untargeted.add(client._cluster)
+    return client
 
 
 def _arguments(
@@ -145,15 +156,15 @@ def _parse_url(url: str) -> dict[str, Any]:
     scheme, _, rest = url.partition("://")
     authority, _, query = rest.partition("?")
     login, _, hosts = authority.removesuffix("/").rpartition("@")
-    user, _, password = login.partition(":")
+    user, colon, password = login.partition(":")
     if scheme.lower() != "raftkv" or "/" in hosts:
         raise BadSettings(BAD_URL)
     try:
-        settings: dict[str, Any] = {
-            "controllers": parse_controllers(hosts),
-            "user": unquote(user, errors="strict"),
-            "password": unquote(password, errors="strict"),
-        }
+        settings: dict[str, Any] = {"controllers": parse_controllers(hosts)}
+        if user:
+            settings["user"] = unquote(user, errors="strict")
+        if colon:
+            settings["password"] = unquote(password, errors="strict")
     except ValueError:
         raise BadSettings(BAD_URL) from None
     for key, text in parse_qsl(query, keep_blank_values=True):

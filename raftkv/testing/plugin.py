@@ -17,6 +17,10 @@ CONNECTION_VARIABLES = tuple(
     f"RAFTKV_{name}" for name in ("TLS_", "USER", "PASSWORD", "CLUSTER_KEY", "DATA_DIR", "CONTEXT")
 )
 """Prefixes of the variables that say how to connect to the developer's own cluster."""
+CREATED_EARLIER = (
+    "this client was created before the fixture raftkv_cluster, so it would reach {controllers} instead of the test "
+    "cluster; call raftkv.connect() inside the test, or in a fixture that requests raftkv_cluster"
+)
 
 
 @pytest.fixture(scope="session")
@@ -50,8 +54,16 @@ def raftkv_cluster(_raftkv_empty_cluster: Callable[[], Cluster], monkeypatch: py
 
     During the test, RAFTKV_CONTROLLERS names it, and the settings file, TLS settings and credentials are ignored. So
     `raftkv.connect()` and `raftkv-kv` reach this cluster. Tests share it, and it is reset or replaced for each.
+
+    A client that was created earlier without a target raises BadRequest during the test, if it has found another
+    cluster: that may be the developer's own.
     """
+    from raftkv.client.connecting import untargeted
+
     running = _raftkv_empty_cluster()
+    for client in list(untargeted):
+        if set(client.addresses) != set(running.controllers):
+            monkeypatch.setattr(client, "refusal", CREATED_EARLIER.format(controllers=",".join(client.addresses)))
     for name in list(os.environ):
         if name.startswith(CONNECTION_VARIABLES):
             monkeypatch.delenv(name)

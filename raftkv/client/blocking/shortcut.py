@@ -171,7 +171,7 @@ class Shortcut:
     def _prepare(self, first: FirstAttempt, now: float, *, any_replica: bool) -> int | None:
         """Route the attempt and give it a link. Return the number of the map; None if the event loop has to act."""
         route = self._cluster.router.cached_route(first.key)
-        if route is None or len(self._busy) >= LINKS_MAX or green_library():
+        if route is None or len(self._busy) >= LINKS_MAX or green_library() or self._cluster.refusal:
             return None
         shard_map, first.shard, group = route
         first.group, first.gid = group, group.gid

@@ -78,6 +78,8 @@ class Cluster:
     __slots__ = ("__dict__", "__weakref__", "timeout_s")  # a view shares the dict, so it follows a reset after a fork
 
     traces_keys = False
+    refusal: str | None = None
+    """While this is set, every request raises BadRequest with this text."""
 
     def __init__(
         self,
@@ -138,6 +140,8 @@ class Cluster:
         """
         if self.process != os.getpid():
             self.reset_after_fork()
+        if self.refusal is not None:
+            raise BadRequest(self.refusal)
         timeout_s = self.timeout_s if timeout_s is None else timeout_s
         return self.caller.call(name, key, is_write=is_write, timeout_s=timeout_s, command=command)
 
