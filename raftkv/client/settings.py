@@ -11,7 +11,7 @@ The settings file is `$XDG_CONFIG_HOME/raftkv/config.toml`:
     tls_ca = "ca.crt"
     user = "app"
     password_file = "app.secret"     # or, instead of a user: cluster_key = "cluster.key"
-    protected = true                 # the command-line clients refuse likely mistakes (`cli/slips.py`)
+    protected = true                 # the command-line clients mark the prompt and the confirmations
 
     [contexts.staging]               # for `--context staging`; it takes the same keys
     controllers = ["10.1.0.1:7000"]
@@ -38,6 +38,8 @@ if TYPE_CHECKING:
 
 VARIABLE = "RAFTKV_CONFIG"
 CONTEXT_VARIABLE = "RAFTKV_CONTEXT"
+SELECTING_VARIABLES = (CONTEXT_VARIABLE, "RAFTKV_CONTROLLERS", "RAFTKV_DATA_DIR")
+"""The variables that select a cluster. Each overrides the following ones."""
 DAEMON, CONTEXTS = "daemon", "contexts"
 OUTPUTS = ("plain", "json", "table")
 TLS_KEYS = ("tls_cert", "tls_key", "tls_ca")
@@ -87,8 +89,20 @@ class SettingsFile:
 
 
 def context_name(given: Mapping[str, Any], environment: Mapping[str, str]) -> str:
-    """Return the selected context, or an empty name. Controllers among the `given` options override the variable."""
-    return str(given.get("context", "" if given.get("controllers") else environment.get(CONTEXT_VARIABLE, "")))
+    """Return the selected context, or an empty name. Controllers among the `given` options override the variable.
+
+    Raise BadSettings if the option or variable that selects the cluster is empty. It probably comes from an unset
+    variable, and ignoring it would select another cluster.
+    """
+    for option in ("context", "controllers"):
+        if given.get(option) is not None and not given[option]:
+            raise BadSettings(f"--{option} is empty; name a cluster, or omit the option to use the default cluster")
+    if given.get("context") or given.get("controllers"):
+        return str(given.get("context") or "")
+    variable = next((name for name in SELECTING_VARIABLES if name in environment), None)
+    if variable is not None and not environment[variable]:
+        raise BadSettings(f"{variable} is empty; name a cluster, or unset the variable to use the default cluster")
+    return environment.get(CONTEXT_VARIABLE, "")
 
 
 def client_settings(
@@ -113,7 +127,7 @@ def client_settings(
 def access_variables(environment: Mapping[str, str]) -> dict[str, Any]:
     """Return the TLS files and the credentials that variables set. Only a variable can hold the password itself."""
     found = {key: environment.get(f"RAFTKV_{key.upper()}") for key in ("user", "password", *FILE_KEYS)}
-    return {key: text for key, text in found.items() if text}
+    return {key: text for key, text in found.items() if text is not None}
 
 
 # ---- the settings file

@@ -20,10 +20,10 @@ from tests.waiting import HANG_S, wait_until
 BIN = Path(sys.executable).parent
 
 
-def clean_environment(**more: str) -> dict[str, str]:
-    """The environment without settings of raftkv from outside."""
+def clean_environment(**more: str | None) -> dict[str, str]:
+    """The environment without settings of raftkv from outside. None unsets a variable."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
-    return {**kept, **more}
+    return {name: value for name, value in {**kept, **more}.items() if value is not None}
 
 
 @dataclass

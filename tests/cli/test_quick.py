@@ -119,7 +119,7 @@ ALLOWED_WITH_TLS = {
 @pytest.mark.parametrize("source", ["option", "local cluster", "settings file"])
 def test_get_and_put_import_nothing_heavy(served: Served, source: str, tmp_path: Path) -> None:
     addresses, options = served.cluster.addresses, []
-    variables = {"RAFTKV_CONTROLLERS": ""}
+    variables = {"RAFTKV_CONTROLLERS": None}
     if source == "option":
         parser, options = "os", ["--controllers", ",".join(addresses)]
     elif source == "local cluster":
@@ -254,7 +254,7 @@ def test_options_override_variables_which_override_the_file(tmp_path: Path) -> N
     path = tmp_path / "config.toml"
     path.write_text('controllers = ["a:1"]\ntimeout = 7\noutput = "json"\n')
     for options in ([], ["-o", "table", "--timeout=2", "--controllers=c:3"]):
-        for variables in ({"RAFTKV_CONTROLLERS": ""}, {"RAFTKV_OUTPUT": "plain", "RAFTKV_TIMEOUT": "3"}):
+        for variables in ({"RAFTKV_CONTROLLERS": None}, {"RAFTKV_OUTPUT": "plain", "RAFTKV_TIMEOUT": "3"}):
             assert is_taken_by_fast_path(["get", "k", *options], RAFTKV_CONFIG=str(path), **variables)
     path.write_text("[daemon]\nunknown = 1\n")
     assert not is_taken_by_fast_path(["get", "k"], RAFTKV_CONFIG=str(path))
@@ -265,7 +265,7 @@ def test_a_settings_file_that_is_a_pipe_is_read_once(served: Served) -> None:
     """As with RAFTKV_CONFIG=<(…). If the fast path drained it, a retry would go to the local cluster instead."""
     served.cluster.data[b"k"] = (b"a\nb", 1)
     settings = f'controllers = {json.dumps(served.cluster.addresses)}\noutput = "table"\n'
-    process = start(served, "get", "k", RAFTKV_CONFIG="/dev/stdin", RAFTKV_CONTROLLERS="")
+    process = start(served, "get", "k", RAFTKV_CONFIG="/dev/stdin", RAFTKV_CONTROLLERS=None)
     assert finish(process, settings.encode()) == (0, b"a\nb\n", "")
 
 
@@ -530,7 +530,7 @@ def test_a_retry_uses_the_settings_of_the_first_attempt(served, tmp_path, change
     once = first(1, lambda asked: path.write_text(changed) and apply_and_reset(asked))
     for gid in cluster.gids:
         cluster.groups[gid][0].rules.append(once)
-    code, out, err = kv(served, "append", "k", "v", RAFTKV_CONFIG=str(path), RAFTKV_CONTROLLERS="")
+    code, out, err = kv(served, "append", "k", "v", RAFTKV_CONFIG=str(path), RAFTKV_CONTROLLERS=None)
     assert (code, err, cluster.data[b"k"][0]) == (0, "", b"v") and json.loads(out)["ok"]
 
 

@@ -7,7 +7,7 @@ import ssl
 import pytest
 
 import raftkv
-from raftkv.client.settings import STATE_FILE, STATE_FORMAT, TIMEOUT_S_DEFAULT
+from raftkv.client.settings import STATE_FILE, STATE_FORMAT, TIMEOUT_S_DEFAULT, BadSettings, client_settings
 from tests.client.fakes import with_cluster
 from tests.protocol.certificates import Authority, needs_openssl
 
@@ -104,6 +104,32 @@ def test_environment_overrides_settings_file_which_overrides_local_cluster(optio
     monkeypatch.setenv("RAFTKV_TIMEOUT", "3")
     assert options()[:2] == ((C,), 3)
     assert options(timeout_s=4)[:2] == ((C,), 4)
+
+
+@pytest.mark.parametrize("variable", ["RAFTKV_CONTEXT", "RAFTKV_CONTROLLERS", "RAFTKV_DATA_DIR"])
+def test_an_empty_variable_does_not_select_the_default_cluster(options, tmp_path, monkeypatch, variable):
+    (tmp_path / "config.toml").write_text(f'controllers = ["{A}"]\ncontexts.staging.controllers = ["{B}"]')
+    monkeypatch.setenv("RAFTKV_CONFIG", str(tmp_path / "config.toml"))
+    monkeypatch.setenv(variable, "")
+    with pytest.raises(raftkv.BadRequest, match=f"{variable} is empty"):
+        options()
+    assert options(C)[0] == (C,)
+    monkeypatch.setenv("RAFTKV_CONTEXT", "staging")
+    assert options()[0] == (B,)
+
+
+@pytest.mark.parametrize("given", [{"context": ""}, {"controllers": ()}, {"context": "", "controllers": (A,)}])
+def test_an_empty_option_does_not_select_the_default_cluster(given):
+    with pytest.raises(BadSettings, match="is empty"):
+        client_settings({"RAFTKV_CONFIG": "", "RAFTKV_CONTROLLERS": A}, given)
+
+
+@pytest.mark.parametrize("line", ['controllers = ""', "controllers = []", 'contexts.a.controllers = [""]'])
+def test_empty_controllers_in_the_file_are_refused(options, tmp_path, monkeypatch, line):
+    (tmp_path / "config.toml").write_text(line)
+    monkeypatch.setenv("RAFTKV_CONFIG", str(tmp_path / "config.toml"))
+    with pytest.raises(raftkv.BadRequest, match="at least one HOST:PORT"):
+        options()
 
 
 def test_bad_settings_matter_only_without_a_target(options, monkeypatch):
